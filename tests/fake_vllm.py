@@ -1,5 +1,4 @@
-"""A stand-in for ``vllm serve`` that starts in milliseconds, for tests of supervision, scaling and
-rollouts.
+"""A fast fake of ``vllm serve``, for tests of supervision, scaling and rollouts.
 
 It passes every text that does not contain the name of the model's directory. Files in that
 directory control it: with

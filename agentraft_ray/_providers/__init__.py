@@ -1,9 +1,9 @@
-"""The clients of model providers, for verifiers and for steps: one module per provider, over its
-official SDK, imported on first use.
+"""Clients for model providers, used by verifiers and steps.
 
-`registry.py` lists them and picks one from the environment. `complete` sends a request. No SDK
-retries by itself, and every request has a time-out: only the coordinator retries. Every outcome at
-a provider becomes a `Completion` or a `VerifierFault`.
+Each provider has a module that wraps its official SDK and is imported on first use. `registry.py`
+lists the providers and selects one from the environment, and `complete` sends a request. SDK
+retries are disabled and every request has a timeout, because only the coordinator retries. Every
+outcome becomes a `Completion` or a `VerifierFault`.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from typing import Any, TypeVar
 
 from agentraft_ray._blocking import runtime_threads
 from agentraft_ray._providers.base import Completion, ProviderConfig, StopReason
-from agentraft_ray._providers.connections import ProviderConnections, current_visit
+from agentraft_ray._providers.connections import ProviderConnections, current_verdict_scope
 from agentraft_ray._providers.context_window import filled_context
 from agentraft_ray._providers.models import (
     DEFAULT_MODELS,
@@ -70,24 +70,26 @@ __all__ = [
 
 T = TypeVar("T")
 
-# Request options that a server may reject before the request fails; each is omitted from then on.
+# The number of request options that a server may reject before the request fails. Each rejected
+# option is omitted from later requests.
 MAX_ADAPTATIONS = 8
-# Such as <think>, if the server leaves the thinking in the text.
+# Matches the start of a tag such as <think>, if the server leaves the reasoning in the text.
 _THINKING_TAG = re.compile(r"\s*[<\[◁]")
 
 
 async def complete(
     config: ProviderConfig, system: str, user: str, left_s: float, max_tokens: int = 0
 ) -> Completion | VerifierFault:
-    """One request to a model, through its endpoint, answered within `left_s` seconds. Never raises
-    but for a cancellation.
+    """Send one request to a model, and return its reply or a fault within `left_s` seconds.
 
-    What a server says that it does not know is left out, and remembered; that takes another request
-    at once. `max_tokens` is the most that it can use, for rate limits.
+    If the server rejects an option, the request is repeated immediately without it, and later
+    requests omit it too. `max_tokens` is an upper bound on the tokens used, for rate limits.
     """
 
     async def send(client: Any, timeout_s: float) -> Completion | VerifierFault:
-        return await _send(client, current_visit().connections, config, system, user, timeout_s)
+        return await _send(
+            client, current_verdict_scope().connections, config, system, user, timeout_s
+        )
 
     return await call(config, send, left_s, max_tokens)
 
@@ -98,22 +100,23 @@ async def call(
     left_s: float,
     max_tokens: int = 0,
 ) -> T | VerifierFault:
-    """Run ``send(client, timeout_s)`` with the provider's shared client, through the rate limits
-    and breaker of `config.endpoint`.
+    """Run ``send(client, timeout_s)`` under the endpoint's rate limits and breaker.
+
+    `client` is the provider's shared client.
     """
     known = PROVIDERS.get(config.provider)
     if known is None:
         raise InvalidConfig(
-            f"unknown provider {config.provider!r}: use one of {', '.join(PROVIDERS)}, or pass "
-            "complete_fn="
+            f"provider must be one of {', '.join(PROVIDERS)}, got {config.provider!r}. For "
+            "another provider, pass complete_fn=."
         )
-    visit = current_visit()
-    connections = visit.connections
+    scope = current_verdict_scope()
+    connections = scope.connections
     started = time.monotonic()
-    with visit.waiting():
+    with scope.waiting():
         try:
             client = await connections.client(config.client_key, lambda: _open(known, config))
-        except Exception as error:  # noqa: BLE001 - the boundary: an SDK refuses what it was made with
+        except Exception as error:  # noqa: BLE001 - an SDK may reject its settings with any exception
             return VerifierFault(FaultKind.UNAVAILABLE, brief(error), config.endpoint)
         endpoint, left_s = (
             connections.endpoint(config.endpoint, config.limits),
@@ -125,15 +128,17 @@ async def call(
 
 
 def output_limit(config: ProviderConfig) -> int:
-    """Return the output limit of the next request. It grows after a model has run out of tokens
-    while thinking.
+    """Return the output token limit for the next request.
+
+    The limit grows after a model has run out of tokens while reasoning.
     """
-    return config.output_token_limit(_traits(current_visit().connections, config))
+    return config.output_token_limit(_traits(current_verdict_scope().connections, config))
 
 
 def without_secrets(text: str, config: ProviderConfig) -> str:
-    """Return `text` with the provider's keys masked. Servers quote keys in errors, and verdicts are
-    stored in the log.
+    """Return `text` with the provider's API keys masked.
+
+    Servers quote keys in error messages, and verdicts are stored in the log.
     """
     for key in (config.api_key, *secrets_of(config.provider, os.environ)):
         text = text.replace(key, "[key]") if key else text
@@ -170,7 +175,7 @@ async def _send(
             "Increase its context size."
         )
         return replace(answer, stop=StopReason.TOO_LONG, detail=detail)
-    # Some gateways remove the thinking.
+    # Some gateways remove the reasoning from the reply.
     is_hidden = config.is_third_party and not answer.text and answer.verdict is None
     if (
         answer.has_thinking
@@ -196,11 +201,11 @@ def _traits(connections: ProviderConnections, config: ProviderConfig) -> ModelTr
 async def _open(known: Provider, config: ProviderConfig) -> Any:
     if not known.is_installed():
         raise VerifierUnavailable(
-            f"the {config.provider} verifier needs {known.package}: {known.install_hint()}, or "
-            "pass complete_fn=",
+            f"the {config.provider} verifier needs the package {known.package}: "
+            f"{known.install_hint()}, or pass complete_fn=",
             provider=config.provider,
         )
-    # For seconds, in which other requests continue.
+    # The import takes seconds, so run it in a thread and let other requests continue.
     await runtime_threads.run(importlib.import_module, known.package)
     module = importlib.import_module(f"{__name__}.{known.module}")
     return await module.open_client(config)

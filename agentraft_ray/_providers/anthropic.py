@@ -1,4 +1,4 @@
-"""Anthropic, through the messages API of its own SDK."""
+"""The client for Anthropic's Messages API, built on the official SDK."""
 
 from __future__ import annotations
 
@@ -37,8 +37,8 @@ _TOOL_CHOICE = {"type": "tool", "name": VERDICT_NAME, "disable_parallel_tool_use
 
 
 async def open_client(config: ProviderConfig) -> AnthropicClient:
-    """A client of the place that `config` names."""
-    import anthropic  # noqa: PLC0415 - an extra
+    """Create an Anthropic client for the server and key in `config`."""
+    import anthropic  # noqa: PLC0415 - optional dependency
 
     key = config.api_key
     if (
@@ -51,12 +51,12 @@ async def open_client(config: ProviderConfig) -> AnthropicClient:
 
 
 class AnthropicClient(SdkClient):
-    """One `AsyncAnthropic`."""
+    """A wrapper around one `AsyncAnthropic` client."""
 
     async def send(
         self, config: ProviderConfig, traits: ModelTraits, system: str, user: str, timeout_s: float
     ) -> Completion | VerifierFault:
-        """One request."""
+        """Send one Messages request, and return the reply or a fault."""
         import anthropic  # noqa: PLC0415
 
         try:
@@ -69,29 +69,30 @@ class AnthropicClient(SdkClient):
                 **_options(config, traits),
             )
         except anthropic.APIStatusError as error:
-            said, code = _words(error.body)
+            error_message, code = _error_details(error.body)
             return fault_of_status(
                 error.status_code,
-                said or error.message,
+                error_message or error.message,
                 config.endpoint,
                 error.response.headers,
                 code=code,
             )
-        except Exception as error:  # noqa: BLE001 - the boundary to the SDK
+        except Exception as error:  # noqa: BLE001 - any SDK error becomes a fault
             fault = fault_of_raise(error, config.endpoint)
-            # Only a request shows that there are none.
-            has_none = isinstance(error, TypeError) and "authentication" in str(error)
+            # The SDK reports missing credentials only when a request is made.
+            lacks_credentials = isinstance(error, TypeError) and "authentication" in str(error)
             return (
                 VerifierFault(FaultKind.UNAVAILABLE, fault.message, config.endpoint)
-                if has_none
+                if lacks_credentials
                 else fault
             )
         return read(_completion, message, config.endpoint)
 
 
-def _words(body: Any) -> tuple[str, str]:
-    """(message, code) of an error's body; read here, since versions of the SDK name them
-    differently.
+def _error_details(body: Any) -> tuple[str, str]:
+    """Return the message and code of an error body.
+
+    The body is parsed here because SDK versions expose these fields under different names.
     """
     error = body.get("error") if isinstance(body, dict) else None
     if not isinstance(error, dict):
@@ -118,7 +119,7 @@ def _options(config: ProviderConfig, traits: ModelTraits) -> dict[str, Any]:
     if output:
         options["output_config"] = output
     if traits.temperature and config.temperature is not None:
-        # The SDK's signature no longer has one.
+        # The SDK's signature no longer has a temperature parameter.
         options["extra_body"] = {"temperature": config.temperature}
     return options
 

@@ -1,5 +1,6 @@
-"""What all providers share: the settings of a request, the form of an answer, the JSON schema of a
-verdict, and the mapping of errors to `VerifierFault`. The list of providers is in `registry.py`.
+"""Request settings, reply types, the verdict schema and error mapping for all providers.
+
+The list of providers is in `registry.py`.
 """
 
 from __future__ import annotations
@@ -46,8 +47,9 @@ _PROBE_TOKENS = 16  # the lowest output limit that every gateway accepts
 
 @dataclass(frozen=True)
 class ProviderConfig:
-    """One model at one provider. `base_url` is where it is served, if not at the usual place.
-    `api_key` is never shown.
+    """The settings for requests to one model at one provider.
+
+    `base_url` overrides the provider's default address. `api_key` is excluded from the repr.
     """
 
     provider: str
@@ -62,22 +64,20 @@ class ProviderConfig:
 
     @cached_property
     def is_third_party(self) -> bool:
-        """Whether another server, such as Ollama or a gateway, implements the protocol of OpenAI or
-        Anthropic.
-        """
+        """Whether a compatible server, such as Ollama, replaces OpenAI or Anthropic."""
         host = urlsplit(self.base_url or "").hostname
         official = OFFICIAL_HOSTS.get(self.provider)
         return host is not None and official is not None and not f".{host}".endswith(f".{official}")
 
     @cached_property
     def endpoint(self) -> str:
-        """The name of its connections and breaker: ``provider:model``, and its address."""
+        """The key of the model's connections and breaker: ``provider:model[@address]``."""
         where = urlsplit(self.base_url).netloc.rpartition("@")[2] if self.base_url else self.region
         return f"{self.provider}:{self.model}@{where}" if where else f"{self.provider}:{self.model}"
 
     @cached_property
     def limit_names(self) -> tuple[str, ...]:
-        """The names of the rate limits that apply to its requests."""
+        """The names of the rate limits that apply to this model's requests."""
         return tuple(
             model_names(
                 self.provider,
@@ -88,13 +88,11 @@ class ProviderConfig:
 
     @cached_property
     def client_key(self) -> tuple[object, ...]:
-        """What requests must have in common to share a client."""
+        """The settings that requests must have in common to share a client."""
         return self.provider, self.api_key, self.region, self.base_url, self.limits
 
     def output_token_limit(self, traits: ModelTraits) -> int:
-        """Return the output limit of a request, including tokens for thinking if the model needs
-        them.
-        """
+        """Return a request's output token limit, including reasoning tokens if needed."""
         if self.is_probe:
             return _PROBE_TOKENS
         return self.max_tokens + (
@@ -103,32 +101,43 @@ class ProviderConfig:
 
 
 class StopReason(str, Enum):
-    """Why a model stopped writing. Closed; what a provider calls it is mapped in that provider's
-    module.
+    """The reason why a model stopped generating.
+
+    Each provider's module maps its own stop reasons to these values.
     """
 
     COMPLETE = "complete"
-    TRUNCATED = "truncated"  # by max_tokens
-    TOO_LONG = "too_long"  # the prompt and the answer do not fit the model
+    TRUNCATED = "truncated"  # the reply reached max_tokens
+    TOO_LONG = "too_long"  # the prompt and reply exceed the model's context window
     REFUSED = "refused"
     FILTERED = "filtered"
-    MALFORMED = "malformed"  # a broken tool call, or output that the provider itself could not read
-    OTHER = "other"  # one that did not exist when this was written: never a verdict
+    MALFORMED = "malformed"  # an invalid tool call, or output that the provider could not parse
+    OTHER = "other"  # an unrecognized stop reason, which never yields a verdict
 
     @property
     def fault(self) -> FaultKind | None:
-        """The fault that it amounts to; None for a complete answer."""
+        """The corresponding kind of fault, or None for a complete reply."""
         return None if self is StopReason.COMPLETE else FaultKind(self.value)
 
 
 @dataclass(frozen=True, slots=True)
 class Completion:
-    """A reply, and what it took.
+    """A model's reply and its token usage.
 
-    `text` is what the model wrote; of a tool call, its arguments as JSON. `verdict` holds the
-    arguments as data where the provider's SDK has read them. `tokens_cached` are among `tokens_in`,
-    `tokens_reasoning` among `tokens_out`. `model` = the one that answered, as the provider names
-    it. `detail` = what the provider says about a stop that is not complete.
+    Attributes:
+        text: The generated text, or a tool call's arguments as JSON.
+        tokens_in: All input tokens.
+        tokens_out: All output tokens.
+        stop: The reason why generation stopped.
+        verdict: The tool call's arguments, if the provider's SDK has already parsed them.
+        tokens_cached: The input tokens that were read from the prompt cache.
+        tokens_reasoning: The output tokens that were used for reasoning.
+        model: The provider's name for the model that responded.
+        detail: The provider's explanation for an incomplete reply.
+        tokens_cache_write: The input tokens that were written to the prompt cache.
+        service_tier: The tier that served the request, if reported.
+        has_thinking: Whether the reply contained reasoning.
+        fingerprint: OpenAI's ``system_fingerprint``, which identifies the server software.
     """
 
     text: str
@@ -140,17 +149,15 @@ class Completion:
     tokens_reasoning: int = 0
     model: str = ""
     detail: str = ""
-    tokens_cache_write: int = 0  # included in `tokens_in`
+    tokens_cache_write: int = 0
     service_tier: str | None = None
-    # Some servers return the thinking without counting it in `tokens_reasoning`.
+    # Some servers return reasoning without counting it in `tokens_reasoning`.
     has_thinking: bool = False
-    fingerprint: str = ""  # OpenAI's `system_fingerprint`, which identifies the server software
+    fingerprint: str = ""
 
 
 class SdkClient:
-    """The base of the clients for OpenAI and Anthropic, whose SDKs are set up and closed in the
-    same way.
-    """
+    """The base class of the OpenAI and Anthropic clients, whose SDKs work alike."""
 
     def __init__(
         self, sdk_class: Any, timeout_class: Any, config: ProviderConfig, api_key: str | None
@@ -167,14 +174,14 @@ class SdkClient:
         return self._timeout_class(timeout_s, connect=min(timeout_s, limits.connect_timeout_s))
 
     async def close(self) -> None:
-        """Close its connections."""
+        """Close the SDK's connections."""
         await self._sdk.close()
 
 
-# The JSON schema of a verdict, in the form that every provider's strict mode takes: all properties
-# required, nothing else allowed.
+# The JSON Schema of a verdict, in the form that every provider's strict mode accepts: all
+# properties are required, and no others are allowed.
 #
-# `parse` checks every answer against the same rules again.
+# `parse_reply` validates every reply again.
 
 VERDICT_NAME = "verdict"
 VERDICT_PURPOSE = "Give your verdict about the output."
@@ -197,11 +204,11 @@ VERDICT_SCHEMA: dict[str, Any] = {
 VERDICT_SCHEMA_JSON = json.dumps(VERDICT_SCHEMA)
 
 
-# From an exception of a provider's package to a `VerifierFault`: one table of HTTP statuses,
-# refined by error bodies and classes.
+# Provider errors map to a `VerifierFault` through one table of HTTP statuses, refined by error
+# bodies and exception classes.
 #
-# Packages raise their own classes for what a server answered, and let those of their HTTP libraries
-# through for what never came.
+# SDKs raise their own exceptions for error responses, and let their HTTP library's exceptions
+# through if there was no response.
 
 MAY_BE_BILLED = frozenset(
     {
@@ -212,9 +219,9 @@ MAY_BE_BILLED = frozenset(
         FaultKind.OTHER,
     }
 )
-"""The request may have been worked on: its price is unknown, never nothing."""
+"""Faults after which the provider may still bill the request, so its cost is unknown."""
 
-_MESSAGE_CHARS_MAX = 300
+_MAX_MESSAGE_CHARS = 300
 _STATUSES = {
     400: FaultKind.BAD_REQUEST,
     401: FaultKind.AUTH,
@@ -232,7 +239,7 @@ _STATUSES = {
     504: FaultKind.TIMEOUT,
     529: FaultKind.OVERLOADED,
 }
-# Codes and types from error bodies that say more than the status.
+# Error codes and types in response bodies that are more specific than the status.
 _CODES = {
     "insufficient_quota": FaultKind.QUOTA,
     "billing_hard_limit_reached": FaultKind.QUOTA,
@@ -256,7 +263,7 @@ _TOO_LONG = re.compile(
     r"size)|exceeds? the maximum number of tokens",
     re.IGNORECASE,
 )
-# llama.cpp, with any status.
+# llama.cpp sends this message with varying statuses.
 _PROMPT_EXCEEDS_CONTEXT = re.compile(r"exceeds the available context size")
 _SHARED_CONTEXT_FULL = re.compile(r"context size has been exceeded", re.IGNORECASE)
 _SHARED_CONTEXT_PAUSE_S = 1.0
@@ -265,23 +272,24 @@ _TRANSPORTS = ("aiohttp", "httpx", "httpx2", "httpcore", "httpcore2", "anyio", "
 
 def fault_of_status(
     status: int,
-    said: str,
+    body_message: str,
     source: str,
     headers: Mapping[str, str],
     *,
     code: str = "",
     after_s: float | None = None,
 ) -> VerifierFault:
-    """The fault that an HTTP answer is. `said` = its message, `code` = the error's name in its
-    body, `after_s` = when its body says to ask again; a header takes precedence, and a past time is
-    ignored.
+    """Convert an HTTP error response to a fault.
+
+    `body_message` and `code` are the message and error code in the body. `after_s` is the retry
+    delay in the body. A header takes precedence over it, and a time in the past is ignored.
     """
     kind = (
         FaultKind.TOO_LONG
-        if _PROMPT_EXCEEDS_CONTEXT.search(said)
+        if _PROMPT_EXCEEDS_CONTEXT.search(body_message)
         else _CODES.get(code) or _STATUSES.get(status)
     )
-    if kind is None and status >= 500 and _SHARED_CONTEXT_FULL.search(said):
+    if kind is None and status >= 500 and _SHARED_CONTEXT_FULL.search(body_message):
         kind, after_s = FaultKind.OVERLOADED, _SHARED_CONTEXT_PAUSE_S
     if kind is None:
         kind = (
@@ -291,29 +299,28 @@ def fault_of_status(
             if status >= 400
             else FaultKind.MALFORMED
         )
-    if kind is FaultKind.BAD_REQUEST and _TOO_LONG.search(said):
+    if kind is FaultKind.BAD_REQUEST and _TOO_LONG.search(body_message):
         kind = FaultKind.TOO_LONG
-    is_a_matter_of_time = kind in (FaultKind.RATE_LIMITED, FaultKind.QUOTA, FaultKind.OVERLOADED)
+    may_have_retry_delay = kind in (FaultKind.RATE_LIMITED, FaultKind.QUOTA, FaultKind.OVERLOADED)
     found_s = (
         retry_after_s({name.lower(): value for name, value in headers.items()})
-        if is_a_matter_of_time
+        if may_have_retry_delay
         else None
     )
-    message = _line(" ".join(filter(None, (str(status), code, said))))
+    message = _line(" ".join(filter(None, (str(status), code, body_message))))
     return VerifierFault(kind, message, source, found_s or after_s or None, status)
 
 
 def is_shared_context_full(fault: VerifierFault) -> bool:
-    """Return True if llama.cpp aborted a request because concurrent requests filled the context
-    that its slots share.
+    """Return whether llama.cpp aborted a request because its shared context was full.
+
+    Concurrent requests share one context there.
     """
     return fault.kind is FaultKind.OVERLOADED and bool(_SHARED_CONTEXT_FULL.search(fault.message))
 
 
 def fault_of_raise(error: BaseException, source: str) -> VerifierFault:
-    """The fault of anything else that was raised: it never got an answer, or none that could be
-    read.
-    """
+    """Convert an exception to a fault, for requests without a readable response."""
     name, module = type(error).__name__.lower(), type(error).__module__.partition(".")[0]
     outage = outage_of(error)
     kind = FaultKind.OTHER
@@ -324,24 +331,22 @@ def fault_of_raise(error: BaseException, source: str) -> VerifierFault:
     elif isinstance(error, OSError) or module in _TRANSPORTS or "connection" in name:
         kind = FaultKind.CONNECTION
     elif isinstance(error, (ValueError, AttributeError, LookupError, TypeError)):
-        # An answer of a form that the package cannot read.
+        # The SDK could not parse the response.
         kind = FaultKind.MALFORMED
     return VerifierFault(kind, _line(brief(error)), source)
 
 
 def read(reader: Callable[[Any], T], answer: Any, source: str) -> T | VerifierFault:
-    """Return ``reader(answer)``, or a MALFORMED fault if the response does not have the documented
-    form.
-    """
+    """Return ``reader(answer)``, or a MALFORMED fault if the response cannot be parsed."""
     try:
         return reader(answer)
     except (AttributeError, LookupError, TypeError, ValueError) as error:
         return VerifierFault(
             FaultKind.MALFORMED,
-            f"the answer cannot be read: {brief(error)}"[:_MESSAGE_CHARS_MAX],
+            f"the response cannot be parsed: {brief(error)}"[:_MAX_MESSAGE_CHARS],
             source,
         )
 
 
 def _line(text: str) -> str:
-    return " ".join(text.split())[:_MESSAGE_CHARS_MAX]
+    return " ".join(text.split())[:_MAX_MESSAGE_CHARS]

@@ -1,5 +1,6 @@
-"""Amazon Bedrock, through the Converse API of boto3: one path for all its models. boto3 blocks, so
-calls run in bounded threads.
+"""The client for Amazon Bedrock, which uses boto3's Converse API for all models.
+
+boto3 is synchronous, so calls run in a bounded thread pool.
 """
 
 from __future__ import annotations
@@ -55,17 +56,17 @@ _KINDS = {
     "CredentialRetrievalError": FaultKind.UNAVAILABLE,
     "NoAuthTokenError": FaultKind.UNAVAILABLE,
     "NoCredentialsError": FaultKind.UNAVAILABLE,
-    # A boto3 that is older than what it is asked for.
+    # The installed boto3 is too old for a request parameter.
     "ParamValidationError": FaultKind.BAD_REQUEST,
     "PartialCredentialsError": FaultKind.UNAVAILABLE,
     "ProfileNotFound": FaultKind.UNAVAILABLE,
-    # boto3 takes what came of a body that broke off for the whole of it.
+    # boto3 tries to parse a truncated body as if it were complete.
     "ResponseParserError": FaultKind.CONNECTION,
 }
 
 
 async def open_client(config: ProviderConfig) -> BedrockClient:
-    """A client of the region, or the endpoint, that `config` names."""
+    """Create a Bedrock client for the region or endpoint in `config`."""
     limits = config.limits
     advice = (
         "Cancelled requests keep their threads until Bedrock responds. Raise "
@@ -74,12 +75,12 @@ async def open_client(config: ProviderConfig) -> BedrockClient:
     threads = ThreadPool(
         "agentraft-bedrock", limits.max_connections, advice, idle_timeout_s=_THREAD_IDLE_S
     )
-    return BedrockClient(await threads.run(_make, config), threads)
+    return BedrockClient(await threads.run(_create_client, config), threads)
 
 
 def default_region() -> str:
-    """Return the region that a client uses if none is given: that of the AWS profile, or us-east-1."""
-    from botocore.exceptions import BotoCoreError  # noqa: PLC0415 - an extra
+    """Return the AWS profile's region, or us-east-1 if it has none."""
+    from botocore.exceptions import BotoCoreError  # noqa: PLC0415 - optional dependency
     from botocore.session import get_session  # noqa: PLC0415
 
     try:
@@ -88,8 +89,8 @@ def default_region() -> str:
         return "unknown"
 
 
-def _make(config: ProviderConfig) -> Any:
-    import boto3  # noqa: PLC0415 - an extra
+def _create_client(config: ProviderConfig) -> Any:
+    import boto3  # noqa: PLC0415 - optional dependency
     from botocore.config import Config  # noqa: PLC0415
     from botocore.session import get_session  # noqa: PLC0415
 
@@ -113,15 +114,13 @@ def _make(config: ProviderConfig) -> Any:
 
 
 class _ApiKey:
-    """An API key of Bedrock, given where boto3 looks for tokens. It never leaves over anything but
-    HTTPS; boto3 sees to that.
-    """
+    """A boto3 token provider for a Bedrock API key. boto3 sends it only over HTTPS."""
 
     def __init__(self, key: str) -> None:
         self._key = key
 
     def load_token(self, **_: object) -> Any:
-        """What boto3 calls."""
+        """Return the API key as a bearer token. Called by boto3."""
         from botocore.tokens import FrozenAuthToken  # noqa: PLC0415
 
         return FrozenAuthToken(self._key)
@@ -129,14 +128,14 @@ class _ApiKey:
 
 @cache
 def _descriptions() -> Any:
-    """What boto3 knows about services, read once a process: most of what it takes to make a client."""
+    """Return a shared loader of service descriptions, the slowest part of client creation."""
     from botocore.loaders import create_loader  # noqa: PLC0415
 
     return create_loader()
 
 
 class BedrockClient:
-    """One client of boto3, which threads may share."""
+    """A thread-safe wrapper around one boto3 client."""
 
     def __init__(self, sdk: Any, threads: ThreadPool) -> None:
         self._sdk = sdk
@@ -158,10 +157,10 @@ class BedrockClient:
     async def invoke(
         self, operation: str, parameters: dict[str, Any], required_key: str, endpoint: str
     ) -> dict[str, Any] | VerifierFault:
-        """Call a method of the boto3 client in a thread, which keeps running after a cancellation
-        until the call returns.
+        """Call a method of the boto3 client in a thread.
 
-        A response without `required_key` counts as cut off.
+        After a cancellation, the thread keeps running until the call returns. A response without
+        `required_key` counts as truncated.
         """
         from botocore.exceptions import ClientError  # noqa: PLC0415
 
@@ -170,33 +169,33 @@ class BedrockClient:
                 lambda: getattr(self._sdk, operation)(**parameters)
             )
         except ClientError as error:
-            said, answered = (
+            details, metadata = (
                 error.response.get("Error", {}),
                 error.response.get("ResponseMetadata", {}),
             )
-            status, headers = answered.get("HTTPStatusCode", 0), answered.get("HTTPHeaders", {})
+            status, headers = metadata.get("HTTPStatusCode", 0), metadata.get("HTTPHeaders", {})
             return fault_of_status(
-                status, said.get("Message", ""), endpoint, headers, code=said.get("Code", "")
+                status, details.get("Message", ""), endpoint, headers, code=details.get("Code", "")
             )
-        except Exception as error:  # noqa: BLE001 - the boundary to the SDK
+        except Exception as error:  # noqa: BLE001 - any SDK error becomes a fault
             fault = fault_of_raise(error, endpoint)
             kind = _KINDS.get(type(error).__name__)
             return fault if kind is None else VerifierFault(kind, fault.message, endpoint)
         return (
             response
             if required_key in response
-            else VerifierFault(FaultKind.CONNECTION, "the answer broke off", endpoint)
+            else VerifierFault(FaultKind.CONNECTION, "the response was truncated", endpoint)
         )
 
     async def close(self) -> None:
-        """See `ProviderClient`. Calls in flight end by themselves."""
+        """Close the client. Calls in flight run to completion."""
         self._threads.shutdown()
         self._sdk.close()
 
 
 def _request(config: ProviderConfig, traits: ModelTraits, system: str, user: str) -> dict[str, Any]:
-    # Bedrock sets the quota for maxTokens aside when a call starts; left out, that would be the
-    # model's maximum.
+    # Bedrock reserves maxTokens from the quota when a call starts. If it is omitted, Bedrock
+    # reserves the model's maximum.
     inference: dict[str, Any] = {"maxTokens": config.output_token_limit(traits)}
     if traits.temperature and config.temperature is not None:
         inference["temperature"] = config.temperature
@@ -221,7 +220,7 @@ def _request(config: ProviderConfig, traits: ModelTraits, system: str, user: str
 
 
 def _tool_choice(model: str) -> dict[str, Any]:
-    """Claude and Nova take the name of a tool; the others only that there must be one."""
+    """Force a tool call. Only Claude and Nova accept the name of a specific tool."""
     return {"tool": {"name": VERDICT_NAME}} if "claude" in model or "nova" in model else {"any": {}}
 
 

@@ -1,8 +1,7 @@
-"""The provider connections of one event loop: an endpoint and a client for each, created once and
-closed with the loop, and the engines of local models.
+"""The provider clients, endpoints and local model servers of one event loop.
 
-A client costs far more than a call: it reads certificates, and Bedrock's the description of the
-whole service.
+Clients are created once and closed with the loop. Creating a client costs far more than a call,
+because it loads TLS certificates and, for Bedrock, the whole service description.
 """
 
 from __future__ import annotations
@@ -20,11 +19,11 @@ from agentraft_ray.limits import ProviderLimits
 __all__ = [
     "ProviderClient",
     "ProviderConnections",
-    "Visit",
-    "connections_here",
-    "current_visit",
+    "VerdictScope",
+    "current_verdict_scope",
     "guard_process",
-    "visiting",
+    "in_verdict_scope",
+    "loop_connections",
 ]
 
 
@@ -32,19 +31,21 @@ class ProviderClient(Protocol):
     """One provider's client, with its connections."""
 
     async def close(self) -> None:
-        """Close every connection and end every thread."""
+        """Close all connections and stop all threads."""
 
 
 class ProviderConnections:
-    """Endpoints and clients of one event loop. Without its own `guard`, that of the process applies
-    (see `guard_process`). `engines` = who runs those of local models, where it is not the process
-    itself.
+    """The endpoints and clients of one event loop.
+
+    Args:
+        guard: The breakers for these endpoints. Defaults to those set with `guard_process`.
+        engines: The servers of local models, if this process does not run them itself.
     """
 
     def __init__(self, guard: EndpointGuard | None = None, engines: Any = None) -> None:
         self.engines = engines
         self.endpoints: dict[str, Endpoint] = {}
-        # By endpoint, without the settings that its server does not know.
+        # The request options by endpoint, without those that its server has rejected.
         self.traits: dict[str, ModelTraits] = {}
         self._guard = guard
         self._own = LocalGuard()
@@ -53,19 +54,20 @@ class ProviderConnections:
 
     @property
     def guard(self) -> EndpointGuard:
-        """Who says whether a request may be sent."""
+        """The breakers that decide whether a request may be sent."""
         return self._guard or _process_guard or self._own
 
     def endpoint(self, name: str, limits: ProviderLimits) -> Endpoint:
-        """The endpoint of this name; its limits are those of its first use."""
+        """Return the endpoint with this name, creating it with `limits` on first use."""
         found = self.endpoints.get(name)
         if found is None:
             found = self.endpoints[name] = Endpoint(name, limits)
         return found
 
-    async def client(self, key: Hashable, make: Maker) -> ProviderClient:
-        """The client under `key`, made by `make` the first time. What that raises passes through,
-        and is tried again the next time.
+    async def client(self, key: Hashable, make: ClientFactory) -> ProviderClient:
+        """Return the client for `key`, creating it with `make` on first use.
+
+        If `make` raises, the exception propagates and the next call tries again.
         """
         if self._keeper is None:
             self._keeper = self._closing_with_the_loop()
@@ -73,25 +75,29 @@ class ProviderConnections:
         found = self._clients.get(key)
         if found is None:
             found = self._clients[key] = asyncio.ensure_future(make())
-            found.add_done_callback(lambda made: self._forget_failed(key, made))
+            found.add_done_callback(lambda creation: self._forget_failed(key, creation))
         return await asyncio.shield(found)
 
     async def close(self) -> None:
-        """Close all clients. Later calls get new ones."""
+        """Close all clients. Later calls create new ones."""
         clients, self._clients = list(self._clients.values()), {}
-        for made in clients:
-            if made.done() and not made.cancelled() and made.exception() is None:
-                await made.result().close()
+        for creation in clients:
+            if creation.done() and not creation.cancelled() and creation.exception() is None:
+                await creation.result().close()
             else:
-                made.cancel()
+                creation.cancel()
 
-    def _forget_failed(self, key: Hashable, made: asyncio.Future[ProviderClient]) -> None:
-        if (made.cancelled() or made.exception() is not None) and self._clients.get(key) is made:
+    def _forget_failed(self, key: Hashable, creation: asyncio.Future[ProviderClient]) -> None:
+        if (creation.cancelled() or creation.exception() is not None) and self._clients.get(
+            key
+        ) is creation:
             del self._clients[key]
 
     async def _closing_with_the_loop(self) -> AsyncGenerator[None, None]:
-        """An event loop closes its open generators when it ends: the one moment at which
-        connections can still be closed in order.
+        """Close the clients when the event loop shuts down.
+
+        The loop finalizes open async generators at shutdown, which is the last chance to close
+        connections cleanly.
         """
         try:
             yield
@@ -100,47 +106,51 @@ class ProviderConnections:
             await self.close()
 
 
-class Maker(Protocol):
-    """Makes a client."""
+class ClientFactory(Protocol):
+    """An async function that creates a client."""
 
     async def __call__(self) -> ProviderClient: ...
 
 
-def _nothing() -> None:
-    """What a host without bounded room does."""
+def _no_op() -> None:
+    """Do nothing. This is the callback for hosts without a concurrency limit."""
 
 
-class Visit:
-    """One verdict, as far as its host must know of it: which connections it uses, and when it
-    `leaves` to wait for a provider and when it `returns`.
+class VerdictScope:
+    """The link between one verdict and the host that runs it.
+
+    Args:
+        connections: The connections that the verdict uses.
+        on_wait: Called when the verdict starts waiting for a provider.
+        on_resume: Called when the verdict stops waiting.
     """
 
     def __init__(
         self,
         connections: ProviderConnections,
-        leaves: Callable[[], None] = _nothing,
-        returns: Callable[[], None] = _nothing,
+        on_wait: Callable[[], None] = _no_op,
+        on_resume: Callable[[], None] = _no_op,
     ) -> None:
         self.connections = connections
-        self._leaves = leaves
-        self._returns = returns
+        self._on_wait = on_wait
+        self._on_resume = on_resume
         self._waits = 0
 
     @contextmanager
     def waiting(self) -> Iterator[None]:
-        """Around every wait for a provider: meanwhile the verdict frees its slot for others."""
+        """Free the verdict's concurrency slot while the block waits for a provider."""
         self._waits += 1
         if self._waits == 1:
-            self._leaves()
+            self._on_wait()
         try:
             yield
         finally:
             self._waits -= 1
             if self._waits == 0:
-                self._returns()
+                self._on_resume()
 
 
-_visit: contextvars.ContextVar[Visit | None] = contextvars.ContextVar(
+_scope: contextvars.ContextVar[VerdictScope | None] = contextvars.ContextVar(
     "agentraft_visit", default=None
 )
 _by_loop: dict[int, tuple[asyncio.AbstractEventLoop, ProviderConnections]] = {}
@@ -148,31 +158,29 @@ _process_guard: EndpointGuard | None = None
 
 
 def guard_process(guard: EndpointGuard) -> None:
-    """Set `guard` for all endpoints of this process that have no other guard; the first one stays."""
-    global _process_guard  # noqa: PLW0603 - providers limit accounts, not event loops: all loops share it
+    """Set the default guard for this process's endpoints. Later calls have no effect."""
+    global _process_guard  # noqa: PLW0603 - limits apply per account, so all loops share it
     if _process_guard is None:
         _process_guard = guard
 
 
 @contextmanager
-def visiting(visit: Visit) -> Iterator[None]:
-    """What is asked in here uses the connections of `visit`."""
-    token = _visit.set(visit)
+def in_verdict_scope(scope: VerdictScope) -> Iterator[None]:
+    """Make requests inside the block use the connections of `scope`."""
+    token = _scope.set(scope)
     try:
         yield
     finally:
-        _visit.reset(token)
+        _scope.reset(token)
 
 
-def current_visit() -> Visit:
-    """The connections of the host that this runs in; those of the running event loop if there is no
-    host.
-    """
-    return _visit.get() or Visit(connections_here())
+def current_verdict_scope() -> VerdictScope:
+    """Return the current host's `VerdictScope`, or one that uses this event loop's connections."""
+    return _scope.get() or VerdictScope(loop_connections())
 
 
-def connections_here() -> ProviderConnections:
-    """The connections of the running event loop."""
+def loop_connections() -> ProviderConnections:
+    """Return the provider connections of the running event loop."""
     loop = asyncio.get_running_loop()
     found = _by_loop.get(id(loop))
     if found is None or found[0] is not loop:

@@ -18,13 +18,13 @@ from agentraft_ray.taxonomy import FaultKind, VerifierFault
 __all__ = ["filled_context", "truncation_of"]
 
 Probe = Callable[[str, str], Awaitable[Completion | VerifierFault]]
-"""Sends a system prompt and a user prompt with a minimal output limit."""
+"""A function that sends a system prompt and a user prompt with a minimal output limit."""
 
 _MIN_CONTEXT_TOKENS = 512  # the instructions of a verifier alone take about this many
 _OLLAMA_FINGERPRINT = "fp_ollama"
 _OLLAMA_PORT = 11434
 _CONTEXT_STEPS = (256, 500)  # common context sizes, and their halves, are multiples of these
-# A halved prompt is longer than half the context by half of Ollama's num_keep.
+# Ollama may cut a prompt to half the context, plus half of its num_keep tokens.
 _MAX_KEPT_TOKENS = 16
 _MAX_CHARS_PER_TOKEN = 6  # English has 4 to 5
 _TEMPLATE_TOKENS = 32
@@ -34,8 +34,9 @@ _MAX_FILLER_TOKENS = 4
 
 
 def filled_context(config: ProviderConfig, reply: Completion, output_limit: int) -> bool:
-    """Return True if a reply that was cut off ended at the end of the context instead of at
-    `output_limit`, as under llama.cpp.
+    """Return whether a truncated reply hit the context limit instead of `output_limit`.
+
+    llama.cpp reports both cases in the same way.
     """
     # Servers differ in whether they count the last token.
     is_short = 0 < reply.tokens_out < output_limit - 1
@@ -49,8 +50,9 @@ def filled_context(config: ProviderConfig, reply: Completion, output_limit: int)
 async def truncation_of(
     config: ProviderConfig, system: str, user: str, reply: Completion, probe: Probe
 ) -> VerifierFault | None:
-    """Return a TOO_LONG fault if the prompt and `reply` did not fit the server's context together,
-    or the fault of a failed probe.
+    """Return a TOO_LONG fault if the server silently truncated the prompt, or else None.
+
+    If a probe request fails, its fault is returned instead.
     """
     if not _is_suspicious(config, system + user, reply):
         return None
@@ -69,8 +71,9 @@ async def truncation_of(
 
 
 def _is_suspicious(config: ProviderConfig, prompt: str, reply: Completion) -> bool:
-    """Return True if the count needs a probe. Probes cost tokens, so this selects few replies of
-    servers that are not clearly Ollama.
+    """Return whether the reply's prompt token count should be checked with a probe.
+
+    Probes cost tokens, so few replies qualify unless the server is clearly Ollama.
     """
     count = reply.tokens_in
     if not config.is_third_party or not count:
@@ -95,18 +98,17 @@ def _generous_token_count(prompt: str) -> int:
 
 
 async def _is_capped(system: str, user: str, reply: Completion, probe: Probe) -> bool:
-    """Return True if the count stops growing before the prompt is extended by the length of the
-    reply.
+    """Return whether the token count stops growing when the prompt is extended.
 
-    The reply counts because Ollama also discards part of the prompt when the context fills up
-    during generation.
+    The prompt is extended by the length of the reply, because Ollama also discards part of the
+    prompt when the context fills up during generation.
     """
     words = max(1, reply.tokens_out)
     longer = await _count(probe, system, user + _FILLER * words)
     if words <= longer - reply.tokens_in <= _MAX_FILLER_TOKENS * words:
         return False
     # Unexpected growth proves nothing, because a server may omit cached tokens from its count. Only
-    # equal counts do.
+    # equal counts prove truncation.
     if (
         longer != reply.tokens_in
         and await _count(probe, system, user + _FILLER * (3 * words + _TEMPLATE_TOKENS)) != longer

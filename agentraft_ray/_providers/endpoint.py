@@ -1,4 +1,4 @@
-"""The path of a verifier's request to one model: a connection, the rate limits, and the breaker."""
+"""Sends a verifier's requests to one model under connection limits, rate limits and a breaker."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from agentraft_ray.taxonomy import FaultKind, VerifierFault
 
 __all__ = ["Endpoint", "EndpointGuard", "LocalGuard", "Outcome", "send_limited"]
 
-T = TypeVar("T")  # what a request is answered with, if not with a fault
+T = TypeVar("T")  # the type of a successful response
 Outcome = Literal["success", "failure", "released"]
 
 _FAILURES = frozenset(
@@ -28,11 +28,12 @@ _FAILURES = frozenset(
         FaultKind.AUTH,
     }
 )
-_SHUTS = frozenset({FaultKind.RATE_LIMITED, FaultKind.QUOTA, FaultKind.OVERLOADED})
+_PAUSING_FAULTS = frozenset({FaultKind.RATE_LIMITED, FaultKind.QUOTA, FaultKind.OVERLOADED})
 
 _GRACE_S = 2.0  # a request waits through a shorter pause; a longer one suspends the step
 _BUSY_RETRY_S = 5.0  # the retry delay of a request that found the queue full
-_RESPONSE_SHARE = 0.5  # the share of its time that a request must have left after its rate limits
+# The fraction of its time limit that a request must have left after waiting for rate limits.
+_RESPONSE_SHARE = 0.5
 _MAX_RETRY_AFTER_S = 24 * 3600.0  # the longest Retry-After that is honored
 # Pauses for responses without Retry-After. The pause for a rate limit doubles each time.
 RATE_LIMIT_PAUSE_S = 2.0
@@ -43,48 +44,49 @@ _SERIAL_S = 300.0
 
 
 class EndpointGuard(Protocol):
-    """Decides whether an endpoint may send requests: the breakers of this process, or those of its
-    cluster.
-    """
+    """The circuit breakers, of a process or a cluster, that admit an endpoint's requests."""
 
     async def enter(self, endpoint: str, limits: ProviderLimits) -> object | float:
-        """A permit for one request, to be returned; or a float: the seconds until it makes sense to
-        ask again.
+        """Return a permit for one request, or the number of seconds to wait before retrying.
+
+        The permit must be passed to `leave`.
         """
 
-    def leave(self, leave: object, outcome: Outcome) -> None:
-        """The outcome: "success" (the provider answered, whatever it said), "failure" or "released"
-        (unknown).
+    def leave(self, permit: object, outcome: Outcome, /) -> None:
+        """Return a permit and record the request's outcome.
+
+        The outcome is "success" if the provider responded, "failure" if it did not work, and
+        "released" if that is unknown.
         """
 
-    def shut(self, endpoint: str, limits: ProviderLimits, for_s: float) -> None:
-        """The provider asks for a pause of so long; after it, one request tries."""
+    def open_for(self, endpoint: str, limits: ProviderLimits, for_s: float) -> None:
+        """Open the breaker for `for_s` seconds. A single probe request follows the pause."""
 
 
 class LocalGuard:
-    """For a verifier outside of a run: it only remembers until when a model is paused."""
+    """A guard for verifiers outside a run, which only tracks pauses that providers request."""
 
     def __init__(self) -> None:
-        self._shut_until: dict[str, float] = {}
+        self._paused_until: dict[str, float] = {}
 
     async def enter(self, endpoint: str, limits: ProviderLimits) -> object | float:
-        """See `EndpointGuard`."""
-        left_s = self._shut_until.get(endpoint, 0.0) - asyncio.get_running_loop().time()
+        """Return a permit, or the remaining seconds of the endpoint's pause."""
+        left_s = self._paused_until.get(endpoint, 0.0) - asyncio.get_running_loop().time()
         return left_s if left_s > 0 else endpoint
 
-    def leave(self, leave: object, outcome: Outcome) -> None:
-        """See `EndpointGuard`."""
+    def leave(self, permit: object, outcome: Outcome) -> None:
+        """Do nothing, because this guard does not count failures."""
 
-    def shut(self, endpoint: str, limits: ProviderLimits, for_s: float) -> None:
-        """See `EndpointGuard`."""
-        self._shut_until[endpoint] = asyncio.get_running_loop().time() + for_s
+    def open_for(self, endpoint: str, limits: ProviderLimits, for_s: float) -> None:
+        """Pause the endpoint for `for_s` seconds."""
+        self._paused_until[endpoint] = asyncio.get_running_loop().time() + for_s
 
 
 class Endpoint:
-    """The requests of one event loop to one model, so that a slow model delays no other.
+    """One event loop's request queue for one model, so that a slow model delays no other.
 
     Args:
-        name: ``provider:model``, and its address if that is not the usual one.
+        name: ``provider:model``, followed by the address if it is not the default.
         limits: The connection settings.
     """
 
@@ -98,12 +100,12 @@ class Endpoint:
         )
         self._limited_in_a_row = 0
         self._serial_until = 0.0  # on the event loop's clock
-        self._why = ""  # what shut it last, as far as this process knows
+        self._last_error = ""  # the last error that opened the breaker, as seen by this process
         self.window = limits.max_connections
 
     @property
     def window(self) -> int:
-        """The number of usable connections. It is 1 after a pause, and doubles with each success."""
+        """The number of usable connections: 1 after a pause, doubling with each success."""
         return self._connections.overrides[self.name].max_concurrency or 1
 
     @window.setter
@@ -140,8 +142,8 @@ class Endpoint:
         loop = asyncio.get_running_loop()
         ends_at = loop.time() + left_s
         with ExitStack() as stack:
-            if (refused := await self._take_connection(stack, ends_at)) is not None:
-                return refused
+            if (rejection := await self._take_connection(stack, ends_at)) is not None:
+                return rejection
             return await send_limited(
                 lambda: self._send(guard, send, ends_at),
                 self.name,
@@ -157,25 +159,25 @@ class Endpoint:
         send: Callable[[float], Awaitable[T | VerifierFault]],
         ends_at: float,
     ) -> T | VerifierFault:
-        leave = await self._leave_of(guard, ends_at)
-        if isinstance(leave, VerifierFault):
-            return leave
+        permit = await self._acquire_permit(guard, ends_at)
+        if isinstance(permit, VerifierFault):
+            return permit
         outcome: Outcome = "released"
         try:
             timeout_s = min(self.limits.call_timeout_s, ends_at - asyncio.get_running_loop().time())
             if timeout_s <= 0:
-                return self._busy("there was no time left")
-            answer, outcome = self._learn(guard, await self._in_time(send, timeout_s))
+                return self._busy("the deadline had already passed")
+            answer, outcome = self._record_response(guard, await self._in_time(send, timeout_s))
             return answer
         finally:
-            guard.leave(leave, outcome)
+            guard.leave(permit, outcome)
 
     async def _take_connection(self, stack: ExitStack, ends_at: float) -> VerifierFault | None:
-        """Wait for a connection, which `stack` returns. Return a fault if there is none."""
+        """Wait for a connection that `stack` will release, or return a fault."""
         priority = priority_of(is_verdict=True)
         turns = self._waiting[priority]
         if len(turns) >= self.limits.max_waiting:
-            return self._busy(f"{len(turns)} requests wait already")
+            return self._busy(f"{len(turns)} requests are already waiting")
         turn: asyncio.Future[VerifierFault | None] = asyncio.get_running_loop().create_future()
         stack.callback(
             self._connections.release,
@@ -188,18 +190,21 @@ class Endpoint:
             async with asyncio.timeout_at(ends_at):
                 return await turn
         except TimeoutError:
-            return self._busy("there was no room in time")
+            return self._busy("no connection became available in time")
         finally:
             turns.discard(turn)
 
     def _busy(self, why: str) -> VerifierFault:
-        return VerifierFault(FaultKind.BUSY, f"nothing was sent: {why}", self.name, _BUSY_RETRY_S)
+        return VerifierFault(
+            FaultKind.BUSY, f"the request was not sent: {why}", self.name, _BUSY_RETRY_S
+        )
 
     # --- permits ---
 
-    async def _leave_of(self, guard: EndpointGuard, ends_at: float) -> object | VerifierFault:
-        """The permit to send; while one is about to be issued, wait for it. If it is refused, those
-        that wait behind get the same answer.
+    async def _acquire_permit(self, guard: EndpointGuard, ends_at: float) -> object | VerifierFault:
+        """Return a permit to send, waiting through a short pause if necessary.
+
+        If the pause is long, return a fault, and give the same fault to all queued requests.
         """
         loop = asyncio.get_running_loop()
         while True:
@@ -207,28 +212,31 @@ class Endpoint:
                 async with asyncio.timeout_at(ends_at):
                     answer = await guard.enter(self.name, self.limits)
             except TimeoutError:
-                return self._shut_fault(_BUSY_RETRY_S)
+                return self._paused_fault(_BUSY_RETRY_S)
             if not isinstance(answer, float):
                 return answer
             self.window = 1
             if answer > _GRACE_S or loop.time() + answer > ends_at:
-                shut = self._shut_fault(answer)
-                self._turn_away(shut)
-                return shut
+                paused = self._paused_fault(answer)
+                self._reject_waiting(paused)
+                return paused
             await asyncio.sleep(answer)
 
-    def _turn_away(self, fault: VerifierFault) -> None:
+    def _reject_waiting(self, fault: VerifierFault) -> None:
         for turns in self._waiting.values():
             for turn in turns:
                 _resolve(turn, fault)
 
-    def _shut_fault(self, retry_after_s: float) -> VerifierFault:
-        why = f" after: {self._why}" if self._why else ""
+    def _paused_fault(self, retry_after_s: float) -> VerifierFault:
+        why = f" after: {self._last_error}" if self._last_error else ""
         return VerifierFault(
-            FaultKind.CLOSED, f"nothing was sent: it is given a rest{why}", self.name, retry_after_s
+            FaultKind.CLOSED,
+            f"the request was not sent: the endpoint is paused{why}",
+            self.name,
+            retry_after_s,
         )
 
-    # --- what comes of it ---
+    # --- responses ---
 
     async def _in_time(
         self, send: Callable[[float], Awaitable[T | VerifierFault]], timeout_s: float
@@ -240,13 +248,17 @@ class Endpoint:
             if not timer.expired():
                 raise
             return VerifierFault(
-                FaultKind.TIMEOUT, f"no answer within {timeout_s:.3g} s", self.name
+                FaultKind.TIMEOUT,
+                f"the provider did not respond within {timeout_s:.3g} s",
+                self.name,
             )
 
-    def _learn(
+    def _record_response(
         self, guard: EndpointGuard, answer: T | VerifierFault
     ) -> tuple[T | VerifierFault, Outcome]:
-        """The answer, with the time to ask again if it pauses the provider, and its outcome for the
+        """Update the endpoint's state from a response.
+
+        Return the response, with a retry delay if it pauses the endpoint, and its outcome for the
         breaker.
         """
         now = asyncio.get_running_loop().time()
@@ -261,24 +273,24 @@ class Endpoint:
         pause_s = self._pause_s(answer)
         if pause_s is not None:
             self.window = 1
-            self._why = f"{answer.kind.value} ({answer.message})"
-            guard.shut(self.name, self.limits, pause_s)
+            self._last_error = f"{answer.kind.value} ({answer.message})"
+            guard.open_for(self.name, self.limits, pause_s)
             return VerifierFault(
                 answer.kind, answer.message, answer.source, pause_s, answer.status
             ), "released"
         if answer.kind in _FAILURES:
             self.window = max(1, self.window // 2)
-            self._why = f"{answer.kind.value} ({answer.message})"
+            self._last_error = f"{answer.kind.value} ({answer.message})"
             return answer, "failure"
         return answer, "released" if answer.kind is FaultKind.OTHER else "success"
 
     def _pause_s(self, fault: VerifierFault) -> float | None:
-        """For how long this answer pauses the whole provider; None if it does not."""
-        if fault.kind not in _SHUTS:
+        """Return the seconds for which a fault pauses the whole endpoint, or None."""
+        if fault.kind not in _PAUSING_FAULTS:
             return None
         if fault.retry_after_s is not None:
             return min(_MAX_RETRY_AFTER_S, fault.retry_after_s)
-        if fault.kind is FaultKind.OVERLOADED:  # one of many; the breaker counts them
+        if fault.kind is FaultKind.OVERLOADED:  # a single overload only counts toward the breaker
             return None
         if fault.kind is FaultKind.QUOTA:
             return QUOTA_PAUSE_S
@@ -295,22 +307,22 @@ async def send_limited(
     left_s: float,
     total_s: float,
 ) -> T | VerifierFault:
-    """Return the result of a verifier's request under its rate limits, or a fault if they do not
-    allow it in time.
+    """Send a verifier's request under its rate limits, or return a fault on timeout.
 
     Args:
         send: Sends the request.
         source: The model's name in faults.
         names: The names of the rate limits that the request matches.
-        max_tokens: An upper bound on its tokens. It stands if the result reports no usage.
-        left_s: The seconds that are left of `total_s`, the time limit of the request and its waits.
+        max_tokens: An upper bound on its tokens, which is charged if the result reports no usage.
+        left_s: The remaining time, in seconds.
+        total_s: The original time limit for the request and its waits, in seconds.
     """
     try:
         async with limited(
             names, is_verdict=True, tokens=max_tokens, timeout_s=left_s - _RESPONSE_SHARE * total_s
         ) as call:
             result = await send()
-            # Else nothing was sent.
+            # BUSY and CLOSED mean that no request was sent, so no tokens were used.
             if not isinstance(result, VerifierFault) or result.kind not in (
                 FaultKind.BUSY,
                 FaultKind.CLOSED,
@@ -322,7 +334,7 @@ async def send_limited(
     except PermitTimeout:
         return VerifierFault(
             FaultKind.BUSY,
-            "nothing was sent: it is waiting for a rate limit",
+            "the request was not sent: it timed out waiting for a rate limit",
             source,
             _BUSY_RETRY_S,
         )

@@ -1,4 +1,4 @@
-"""Google Gemini, through its own SDK (google-genai)."""
+"""The client for Google Gemini, built on the google-genai SDK."""
 
 from __future__ import annotations
 
@@ -39,12 +39,13 @@ _STOPS = {
 
 
 async def open_client(config: ProviderConfig) -> GeminiClient:
-    """A client of the place that `config` names."""
-    from google import genai  # noqa: PLC0415 - an extra
+    """Create a Gemini client for the server and key in `config`."""
+    from google import genai  # noqa: PLC0415 - optional dependency
     from google.genai import types  # noqa: PLC0415
 
-    # The SDK reports its own short time-outs as a server error, so ours comes first. It counts in
-    # milliseconds. Without `retry_options` it repeats a request whose connection broke.
+    # The SDK reports its own timeout as a server error, so ours must expire first. The SDK's
+    # timeout is in milliseconds. Without `retry_options`, it repeats a request whose connection
+    # broke.
     http = types.HttpOptions(
         base_url=config.base_url,
         timeout=int((config.limits.call_timeout_s + _SDK_SLACK_S) * 1000),
@@ -54,7 +55,7 @@ async def open_client(config: ProviderConfig) -> GeminiClient:
 
 
 class GeminiClient:
-    """One `genai.Client`."""
+    """A wrapper around one `genai.Client`."""
 
     def __init__(self, sdk: Any, types: Any) -> None:
         self._sdk = sdk
@@ -64,7 +65,7 @@ class GeminiClient:
     async def send(
         self, config: ProviderConfig, traits: ModelTraits, system: str, user: str, timeout_s: float
     ) -> Completion | VerifierFault:
-        """One request; the caller keeps the time."""
+        """Send one request. The caller enforces `timeout_s`."""
         from google.genai import errors  # noqa: PLC0415
 
         try:
@@ -73,17 +74,17 @@ class GeminiClient:
             )
         except errors.APIError as error:
             return _fault(error, config.endpoint)
-        except Exception as error:  # noqa: BLE001 - the boundary to the SDK
+        except Exception as error:  # noqa: BLE001 - any SDK error becomes a fault
             return fault_of_raise(error, config.endpoint)
         return read(_completion, response, config.endpoint)
 
     async def close(self) -> None:
-        """See `ProviderClient`."""
+        """Close the SDK's connections."""
         await self._sdk.aio.aclose()
         self._sdk.close()
 
     def _settings(self, config: ProviderConfig, traits: ModelTraits, system: str) -> Any:
-        """The SDK's settings for one traits; it takes longer to check them than to send a request."""
+        """Return cached SDK settings, because validating them is slower than a request."""
         key = (traits, system, config.temperature, config.output_token_limit(traits))
         found = self._configs.get(key)
         if found is None:
@@ -113,7 +114,7 @@ class GeminiClient:
 
 
 def _fault(error: Any, endpoint: str) -> VerifierFault:
-    """The body has the reason, the quota and the time to wait, each in a separate detail."""
+    """Convert an API error to a fault, using the reason, quota and delay in its details."""
     body = error.details.get("error", {}) if isinstance(error.details, dict) else {}
     details = [one for one in body.get("details") or () if isinstance(one, dict)]
     delays = [duration_s(str(one["retryDelay"])) for one in details if "retryDelay" in one]
@@ -148,7 +149,7 @@ def _completion(response: Any) -> Completion:
     else:
         reason = candidate.finish_reason
         stop = _STOPS.get(reason.value if reason is not None else "", StopReason.OTHER)
-    said = (
+    stop_message = (
         candidate.finish_message
         if candidate is not None
         else feedback.block_reason_message
@@ -165,5 +166,5 @@ def _completion(response: Any) -> Completion:
         tokens_cached=(usage.cached_content_token_count or 0) if usage else 0,
         tokens_reasoning=(usage.thoughts_token_count or 0) if usage else 0,
         model=response.model_version or "",
-        detail=said or (f"blocked: {blocked.value}" if blocked else ""),
+        detail=stop_message or (f"blocked: {blocked.value}" if blocked else ""),
     )

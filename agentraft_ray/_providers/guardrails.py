@@ -56,9 +56,7 @@ class GroundingRequest(NamedTuple):
 
 
 class FilterScore(NamedTuple):
-    """The score of one filter and the threshold configured in the guardrail, both from 0 to 1.
-    Higher scores are better.
-    """
+    """A filter's score and its configured threshold, both from 0 to 1. Higher is better."""
 
     score: float
     threshold: float
@@ -66,15 +64,16 @@ class FilterScore(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Assessment:
-    """A response of ApplyGuardrail. There are several scores of a kind if an account enforces
-    further guardrails.
+    """A response from ApplyGuardrail.
+
+    There are several scores of one kind if the account enforces additional guardrails.
 
     Attributes:
         grounding: The scores of the GROUNDING filters.
         relevance: The scores of the RELEVANCE filters.
         interventions: The names of other policies that blocked or masked the content.
         guarded_chars: The number of characters that were checked, or None if it was not reported.
-            Source and query need not count.
+            It may exclude the source and query.
         units: The billed text units, by their name in the response's ``usage``.
     """
 

@@ -25,7 +25,7 @@ _installed = threading.Event()
 
 
 class RequestCounter(Protocol):
-    """The call that the HTTP requests of the running code belong to."""
+    """The rate-limited call to which the current code's HTTP requests are charged."""
 
     def http_request(self, *, is_async: bool) -> AbstractContextManager[Awaitable[None] | None]:
         """Return a context manager around one request. Await its value, if any, before sending."""
@@ -37,7 +37,7 @@ request_counter: ContextVar[RequestCounter | None] = ContextVar(
 
 
 def install_hooks() -> None:
-    """Wrap the methods of the packages that are installed, once per process."""
+    """Wrap the request methods of the installed HTTP libraries, once per process."""
     if _installed.is_set():
         return
     with _installing:

@@ -37,7 +37,7 @@ __all__ = [
 ]
 
 _MAX_PERMIT_AGE_S = MAX_TRANSIT_S - 2.0  # a request that is sent later than this needs a new permit
-_PROVIDER_ALIASES = {  # the frameworks' names for the providers that verifiers have too
+_PROVIDER_ALIASES = {  # maps the frameworks' provider names to those that verifiers use
     "amazon_bedrock": "bedrock",
     "bedrock_converse": "bedrock",
     "google": "gemini",
@@ -50,7 +50,7 @@ _PROVIDER_ALIASES = {  # the frameworks' names for the providers that verifiers 
 _counting = threading.Lock()
 
 Wait = Callable[["concurrent.futures.Future[None]"], Awaitable[None] | None]
-"""Waits for a future. It returns an awaitable on an event loop, and blocks in a plain thread."""
+"""A function that waits for a future, by returning an awaitable or by blocking a thread."""
 
 
 def _wait(granted: concurrent.futures.Future[None]) -> Awaitable[None] | None:
@@ -75,7 +75,7 @@ class LimitScope:
 
 
 current_limits: ContextVar[LimitScope | None] = ContextVar("agentraft_limits", default=None)
-"""Set while a step or verifier runs, if its pipeline has rate limits or its run is in a batch."""
+"""The limits of the running step or verifier, if it has rate limits or is part of a batch."""
 
 
 class PermitTimeout(Exception):
@@ -97,21 +97,22 @@ class LimitedCall:
         self.outer = outer
         self.is_open = True
         self._scope = scope
-        self._granted_at: float | None = None  # of the permit, until a request uses it
+        # When the permit was granted; None once a request has used it.
+        self._granted_at: float | None = None
 
     def note_grant(self) -> None:
-        """Note that the call has received its permit."""
+        """Record that the call has received its permit."""
         self._granted_at = time.monotonic()
 
     def take_permit(self) -> bool:
-        """Return True, once, if the call's own permit covers a request that is sent now."""
+        """Consume the call's permit, and return whether it was unused and still valid."""
         with _counting:
             granted_at, self._granted_at = self._granted_at, None
         return granted_at is not None and time.monotonic() - granted_at <= _MAX_PERMIT_AGE_S
 
     @contextlib.contextmanager
     def http_request(self, *, is_async: bool) -> Iterator[Awaitable[None] | None]:
-        """See `RequestCounter`."""
+        """Count one HTTP request, acquiring an extra permit if the call's own is used up."""
         claims = tuple(
             LimitClaim(name, limit, needs_slot=False)
             for name, limit in self.limits.items()
@@ -137,8 +138,7 @@ async def limited(
     tokens: int | None = None,
     timeout_s: float | None = None,
 ) -> AsyncIterator[LimitedCall]:
-    """Wait until every limit with one of these names allows a call, and count the block as that
-    call.
+    """Wait until the named rate limits allow a call, and count the block as that call.
 
     In a thread without an event loop, this blocks and never suspends. A call inside another one
     shares the slots of the outer call, because waiting for them could deadlock.
@@ -192,7 +192,7 @@ async def _within(waiting: Awaitable[None], timeout_s: float | None) -> None:
 
 @contextlib.contextmanager
 def _released(ticket: Ticket, tokens: Callable[[], int]) -> Iterator[None]:
-    """Release a ticket on exit. After an error, its estimate stands unless tokens were reported."""
+    """Release a ticket on exit. After an error without usage, the token estimate is kept."""
     try:
         yield
     except BaseException:
@@ -254,7 +254,7 @@ def priority_of(*, is_verdict: bool) -> Priority:
 
 def model_names(provider: str, model: str, base_url: object = None) -> Iterator[str]:
     """Yield the names that match a model call: provider, model, ``provider:model`` and host."""
-    # As LiteLLM writes it.
+    # LiteLLM writes model names as "provider/model".
     if not provider and "/" in model and not model.startswith(("arn:", "models/")):
         provider = model.partition("/")[0]
     for name in (provider, _PROVIDER_ALIASES.get(provider, provider)):

@@ -1,8 +1,7 @@
-"""The one table of models: the default one of each provider, and how to ask each kind of model. No
-model is named anywhere else.
+"""The default model of each provider, and the request options that each model needs.
 
-A model that is not in the table is asked like its newest relatives; where its server answers 400
-and says what it does not know, that is left out from then on (`adapted`).
+No other module names a model. An unknown model gets the options of the newest related models. If
+its server rejects an option with status 400, `adapted` removes that option from later requests.
 """
 
 from __future__ import annotations
@@ -24,33 +23,32 @@ __all__ = [
     "traits_of",
 ]
 
-# Small, cheap models: a verdict is a short text. Named by what their providers list as current in
-# November 2026.
+# Small, cheap models are enough, because a verdict is short. These were current in November 2026.
 DEFAULT_MODELS: dict[str, str] = {
     "bedrock": "global.anthropic.claude-haiku-4-5-20251001-v1:0",
     "openai": "gpt-6-luna",
     "anthropic": "claude-haiku-5-5",
     "gemini": "gemini-3.5-flash-lite",
 }
-"""Provider name -> the model that is used when none is named."""
+"""The default model of each provider, by provider name."""
 
 
 class Mechanism(str, Enum):
-    """How a model is held to the form of a verdict, strictest first."""
+    """The ways to constrain a reply to the verdict format, strictest first."""
 
-    SCHEMA = "schema"  # the provider's own mode for a JSON schema
-    STRICT_TOOL = "strict_tool"  # a tool that must be called, whose arguments the provider checks
-    TOOL = "tool"  # a tool that must be called
-    JSON = "json"  # some JSON object
-    PROMPT = "prompt"  # asked for in words; the reply is parsed
+    SCHEMA = "schema"  # the provider's structured output mode
+    STRICT_TOOL = "strict_tool"  # a forced tool call whose arguments the provider validates
+    TOOL = "tool"  # a forced tool call
+    JSON = "json"  # JSON mode without a schema
+    PROMPT = "prompt"  # instructions in the prompt only
 
 
 class Thinking(str, Enum):
-    """What is done about a model's thinking, which would use up the tokens of a verdict."""
+    """The reasoning setting to send. Reasoning would use up a verdict's output tokens."""
 
-    AS_IS = "as_is"  # it has none, or does not take a setting
+    AS_IS = "as_is"  # the model does not reason, or accepts no setting
     OFF = "off"
-    LEAST = "least"  # it cannot be switched off
+    LEAST = "least"  # the minimum, for models whose reasoning cannot be turned off
 
 
 class ModelTraits(NamedTuple):
@@ -87,9 +85,9 @@ _STRICT_TOOL = ModelTraits(Mechanism.STRICT_TOOL)
 _TOOL = ModelTraits(Mechanism.TOOL)
 _PROMPT = ModelTraits(Mechanism.PROMPT)
 
-# Provider -> (what the id contains, traits); the first that matches counts, "" matches all. Newer
-# models answer 400 to a temperature, or ignore it.
-_MANNERS: dict[str, tuple[tuple[str, ModelTraits], ...]] = {
+# Maps each provider to (model ID pattern, traits) rows. The first match wins, and "" matches
+# everything. Newer models reject a temperature with status 400, or ignore it.
+_MODEL_TRAITS: dict[str, tuple[tuple[str, ModelTraits], ...]] = {
     "anthropic": (
         (r"claude-(?:2|instant|3|(?:opus|sonnet)-4(?:-0|-1)?(?:-\d{8})?$|4-)", _TOOL),
         (r"(?:haiku|sonnet|opus)-4-[56](?!\d)", _SCHEMA),
@@ -150,12 +148,12 @@ _MANNERS: dict[str, tuple[tuple[str, ModelTraits], ...]] = {
 
 # vLLM, Ollama and gateways. Only OpenAI's reasoning models require max_completion_tokens, which
 # Ollama ignores. Ollama's models are often aliased to the names of older OpenAI models.
-_MANNERS["compatible"] = (
-    *(row for row in _MANNERS["openai"] if not row[1].temperature),
+_MODEL_TRAITS["compatible"] = (
+    *(row for row in _MODEL_TRAITS["openai"] if not row[1].temperature),
     ("", _SCHEMA._replace(thinking=Thinking.OFF, template_options=True)),
 )
 
-# What a 400 speaks of -> what is left out.
+# Patterns that identify the rejected option in the message of a 400 response.
 _FORMAT_WORDS = re.compile(
     r"response_?format|json_?schema|output_?(?:config|format)|text_?format|structured.?output|"
     r"guided|response_?mime",
@@ -180,44 +178,48 @@ _LESS_STRICT: dict[str, dict[Mechanism, Mechanism]] = {
 
 
 def traits_of(provider: str, model: str, *, compatible: bool = False) -> ModelTraits:
-    """How a model is asked, by the table. `compatible`: another service serves it over the
-    provider's protocol.
+    """Return the request options for a model.
+
+    `compatible` means that a third-party server implements the provider's protocol.
     """
-    rows = _MANNERS["compatible" if compatible and provider == "openai" else provider]
+    rows = _MODEL_TRAITS["compatible" if compatible and provider == "openai" else provider]
     return next(traits for pattern, traits in rows if not pattern or re.search(pattern, model))
 
 
-def adapted(provider: str, traits: ModelTraits, said: str) -> ModelTraits | None:
-    """Other traits after a server has answered 400 with `said`: without what it does not know. None
-    where it speaks of none of it.
+def adapted(provider: str, traits: ModelTraits, message: str) -> ModelTraits | None:
+    """Return the traits without the option that a 400 response rejects.
+
+    Return None if the error message mentions no known option.
     """
-    if traits.temperature and "temperature" in said:
+    if traits.temperature and "temperature" in message:
         return traits._replace(temperature=False)
-    if "max_completion_tokens" in said or ("max_tokens" in said and "not supported" in said):
+    if "max_completion_tokens" in message or (
+        "max_tokens" in message and "not supported" in message
+    ):
         return traits._replace(new_limit=not traits.new_limit) if provider == "openai" else None
     if (
         traits.template_options
         and traits.ran_out_thinking
-        and ("chat_template_kwargs" in said or "enable_thinking" in said)
+        and ("chat_template_kwargs" in message or "enable_thinking" in message)
     ):
         return traits._replace(template_options=False)
-    if traits.thinking is not Thinking.AS_IS and _THINKING_WORDS.search(said):
+    if traits.thinking is not Thinking.AS_IS and _THINKING_WORDS.search(message):
         return traits._replace(
             thinking=Thinking.LEAST if traits.thinking is Thinking.OFF else Thinking.AS_IS
         )
-    is_about_form = _FORMAT_WORDS.search(said) or (
-        traits.mechanism in (Mechanism.STRICT_TOOL, Mechanism.TOOL) and _TOOL_WORDS.search(said)
+    is_about_form = _FORMAT_WORDS.search(message) or (
+        traits.mechanism in (Mechanism.STRICT_TOOL, Mechanism.TOOL) and _TOOL_WORDS.search(message)
     )
     weaker = _LESS_STRICT[provider].get(traits.mechanism)
     if is_about_form and weaker is not None:
         return traits._replace(mechanism=weaker)
-    if traits.system and "system" in said.lower():
+    if traits.system and "system" in message.lower():
         return traits._replace(system=False)
     return None
 
 
 def accepts_temperature(provider: str, model: str) -> bool:
-    """Whether the table has the model take a temperature."""
+    """Return whether a model is known to accept a temperature."""
     return traits_of(provider, model).temperature
 
 

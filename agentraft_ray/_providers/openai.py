@@ -1,7 +1,7 @@
-"""OpenAI, and every server that speaks its protocol, through the chat completions of its own SDK.
+"""The client for OpenAI and compatible servers, built on the official SDK.
 
-Chat completions rather than responses: vLLM, Ollama and gateways all have them, and they take the
-same strict schema.
+It uses Chat Completions instead of the Responses API, because vLLM, Ollama and gateways all support
+it, with the same strict schema.
 """
 
 from __future__ import annotations
@@ -41,10 +41,10 @@ _EFFORTS = {Thinking.OFF: "none", Thinking.LEAST: "minimal"}
 
 
 async def open_client(config: ProviderConfig) -> OpenAIClient:
-    """A client of the place that `config` names."""
-    import openai  # noqa: PLC0415 - an extra
+    """Create an OpenAI client for the server and key in `config`."""
+    import openai  # noqa: PLC0415 - optional dependency
 
-    # Servers of one's own need none.
+    # Self-hosted servers need no key, but the SDK requires one.
     key = config.api_key or (
         os.environ.get("OPENAI_API_KEY") or "none" if config.base_url else None
     )
@@ -52,12 +52,12 @@ async def open_client(config: ProviderConfig) -> OpenAIClient:
 
 
 class OpenAIClient(SdkClient):
-    """One `AsyncOpenAI`."""
+    """A wrapper around one `AsyncOpenAI` client."""
 
     async def send(
         self, config: ProviderConfig, traits: ModelTraits, system: str, user: str, timeout_s: float
     ) -> Completion | VerifierFault:
-        """One request."""
+        """Send one Chat Completions request, and return the reply or a fault."""
         import openai  # noqa: PLC0415
 
         options: dict[str, Any] = {
@@ -85,7 +85,7 @@ class OpenAIClient(SdkClient):
                 **options,
             )
         except openai.APIStatusError as error:
-            # Some servers repeat the status.
+            # Some servers repeat the HTTP status as the error code.
             code = next(
                 (one for one in (error.code, error.type) if one and not str(one).isdigit()), ""
             )
@@ -96,7 +96,7 @@ class OpenAIClient(SdkClient):
                 error.response.headers,
                 code=str(code),
             )
-        except Exception as error:  # noqa: BLE001 - the boundary to the SDK
+        except Exception as error:  # noqa: BLE001 - any SDK error becomes a fault
             return fault_of_raise(error, config.endpoint)
         return read(_completion, response, config.endpoint)
 
@@ -115,7 +115,7 @@ def _completion(response: Any) -> Completion:
         stop = StopReason.REFUSED
     cached = usage.prompt_tokens_details if usage else None
     reasoning = usage.completion_tokens_details if usage else None
-    # Ollama and vLLM; llama.cpp.
+    # Ollama and vLLM use `reasoning`, and llama.cpp uses `reasoning_content`.
     thinking = getattr(message, "reasoning", None) or getattr(message, "reasoning_content", None)
     return Completion(
         text=(message.content or "") if message is not None else "",

@@ -33,7 +33,7 @@ class Ticket:
             self.granted.set_result(None)
 
     def release(self, tokens: int | None) -> None:
-        """See `RateLimiter.release`."""
+        """End or withdraw the request. `tokens` is its usage, or None if unknown."""
         self._release(self, tokens)
 
 
@@ -56,7 +56,7 @@ class Permits(ABC):
         return ticket
 
     def _soon(self, callback: Callable[..., None], *args: Any) -> None:
-        if not self.loop.is_closed():  # an abandoned thread may outlive it
+        if not self.loop.is_closed():  # an abandoned thread may outlive the loop
             self.loop.call_soon_threadsafe(callback, *args, context=self._context.copy())
 
     @abstractmethod
@@ -65,4 +65,4 @@ class Permits(ABC):
 
     @abstractmethod
     def _release(self, ticket: Ticket, tokens: int | None) -> None:
-        """End or withdraw a ticket."""
+        """Release a granted ticket, or remove a waiting ticket from the queue."""

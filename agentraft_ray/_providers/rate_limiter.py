@@ -22,7 +22,7 @@ __all__ = ["MAX_TRANSIT_S", "LimitClaim", "LimitDemand", "Priority", "RateLimite
 
 WINDOW_S = 60.0
 MAX_TRANSIT_S = 5.0
-"""A server is assumed to have counted a request this long after its grant, or when it responds."""
+"""The longest assumed delay between granting a request and the server counting it."""
 
 _BURST_S = 1.0  # providers enforce a limit per minute over shorter periods too
 _ESTIMATE_SAMPLES = 32
@@ -40,7 +40,10 @@ class Priority(IntEnum):
 
 
 class LimitClaim(NamedTuple):
-    """One request under one limit. Without `needs_slot`, it counts only as a request per minute."""
+    """One request's claim on one limit.
+
+    Without `needs_slot`, it counts only toward requests per minute.
+    """
 
     name: str
     limit: RateLimit
@@ -48,7 +51,7 @@ class LimitClaim(NamedTuple):
 
 
 class LimitDemand(NamedTuple):
-    """The claims of one request, which are granted together.
+    """All rate limit claims of one request, which are granted together.
 
     Attributes:
         tokens: An upper bound on its tokens, or None to estimate them from earlier requests.
@@ -70,7 +73,7 @@ class _Entry:
 
 @dataclass(eq=False, slots=True)
 class Reservation:
-    """A demand that is waiting, or has been granted. Pass it to `RateLimiter.release` once."""
+    """A queued or granted request. Pass it to `RateLimiter.release` exactly once."""
 
     demand: LimitDemand
     on_grant: Callable[[], None]
@@ -85,7 +88,7 @@ class _Usage:
         self.in_flight = 0
         self._requests = 0
         self._tokens = 0
-        # A heap; an entry's earliest time counts.
+        # A heap by expiry time. An entry may appear twice, and expires at the earlier time.
         self._expiries: list[tuple[float, int, _Entry]] = []
         self._numbers = itertools.count()
         self._next_request_at = -math.inf
@@ -93,7 +96,7 @@ class _Usage:
         self._samples: deque[int] = deque(maxlen=_ESTIMATE_SAMPLES)
 
     def ready_at(self, claim: LimitClaim, demand: LimitDemand, now: float) -> float:
-        """Return the earliest time at which the claim may fit, or infinity until a release."""
+        """Return the earliest time the limit allows the claim, or infinity if a slot is needed."""
         self._expire(now)
         limit, times = claim.limit, [now]
         if limit.requests_per_minute is not None:
@@ -111,7 +114,7 @@ class _Usage:
                 return math.inf  # the first response supplies the estimate
             if self._tokens and self._tokens + self._estimate(demand) > limit.tokens_per_minute:
                 times.append(self._expiries[0][0])
-            # A burst would leave nothing for a minute.
+            # Pace batch requests, because a burst would use up the tokens of a whole minute.
             if demand.priority >= Priority.BATCH_VERDICT:
                 times.append(self._next_tokens_at)
         return max(times)
@@ -133,7 +136,7 @@ class _Usage:
     def finish(
         self, claim: LimitClaim, demand: LimitDemand, entry: _Entry, tokens: int | None, now: float
     ) -> None:
-        """Free the slot of a request and, if it has a response, replace its estimate."""
+        """Free a request's slot, and replace its token estimate with the actual usage."""
         self.in_flight -= claim.needs_slot
         if tokens is None:
             return
@@ -198,7 +201,7 @@ class RateLimiter:
         self._timer: asyncio.TimerHandle | None = None
 
     def request(self, demand: LimitDemand, on_grant: Callable[[], None]) -> Reservation:
-        """Queue a demand. `on_grant` is called when it may start, possibly before this returns."""
+        """Queue a request. `on_grant` is called when it may start, possibly before this returns."""
         reservation = Reservation(demand, on_grant, next(self._numbers))
         self._requested.update(claim.name for claim in demand.claims)
         self._queues.setdefault((demand.priority, demand.claims), OrderedDict())[reservation] = None
@@ -206,7 +209,7 @@ class RateLimiter:
         return reservation
 
     def release(self, reservation: Reservation, tokens: int | None = None) -> None:
-        """End or withdraw a demand. `tokens` is its usage, or None if it got no complete response."""
+        """Finish or cancel a request. `tokens` is its usage, or None if unknown."""
         demand, now = reservation.demand, asyncio.get_running_loop().time()
         if reservation.entries:
             for claim, entry in zip(demand.claims, reservation.entries, strict=True):
@@ -216,7 +219,7 @@ class RateLimiter:
         self._dispatch()
 
     def pause(self, seconds: float) -> None:
-        """Grant only immediate demands for this long."""
+        """Hold back all requests except those with IMMEDIATE priority for `seconds`."""
         self._paused_until = asyncio.get_running_loop().time() + seconds
 
     def in_flight(self, name: str) -> int:
@@ -224,7 +227,7 @@ class RateLimiter:
         return self._usage[name].in_flight
 
     def unused(self, names: list[str]) -> list[str]:
-        """Return the names that no demand has claimed so far."""
+        """Return the limit names that no request has matched so far."""
         return [name for name in names if name not in self._requested]
 
     def _dispatch(self) -> None:

@@ -1,5 +1,6 @@
-"""The list of model providers (`PROVIDERS`), and the choice of one from the environment. Add a new
-provider here.
+"""The list of model providers, and their selection from the environment.
+
+Add a new provider to `PROVIDERS`.
 """
 
 from __future__ import annotations
@@ -30,11 +31,14 @@ __all__ = [
 
 
 class Provider(NamedTuple):
-    """How a provider is reached: its module here, the package it needs, our extra that brings it,
-    and what shows credentials.
+    """The requirements for using a model provider.
 
-    `credentials` lists alternatives; each is the environment variables that must all be set.
-    `ambient`: they may also come from files, or from the machine itself.
+    Attributes:
+        module: The name of its client module in this package.
+        package: The SDK that it needs.
+        extra: The AgentRaft extra that installs the SDK.
+        credentials: Alternative sets of environment variables. One set must be complete.
+        ambient: Whether credentials may also come from files or from the machine's role.
     """
 
     module: str
@@ -44,17 +48,15 @@ class Provider(NamedTuple):
     ambient: bool = False
 
     def is_installed(self) -> bool:
-        """Whether the package can be imported; does not import it (a namespace package above it
-        aside).
-        """
+        """Return whether the SDK is installed, without importing it."""
         return not missing_modules(self.extra)
 
     def has_credentials(self, environ: Mapping[str, str]) -> bool:
-        """Whether the environment names credentials of this provider."""
+        """Return whether the environment contains credentials for this provider."""
         return any(all(environ.get(name) for name in names) for names in self.credentials)
 
     def missing(self, environ: Mapping[str, str], *, has_key: bool = False) -> str:
-        """What prevents requests, with what to install or set; "" if nothing is known."""
+        """Describe the missing package or credentials, or return "" if none are missing."""
         if not self.is_installed():
             return f"needs the package {self.package}: {self.install_hint()}"
         if not has_key and not self.ambient and not self.has_credentials(environ):
@@ -65,14 +67,14 @@ class Provider(NamedTuple):
         return ""
 
     def install_hint(self) -> str:
-        """The command that installs what is missing."""
+        """Return the command that installs the provider's SDK."""
         return install_command(self.extra)
 
 
-# Of the variables below; the others name things.
+# The suffixes of the credential variables whose values are secret.
 _SECRET = ("_API_KEY", "_SECRET_ACCESS_KEY", "_BEARER_TOKEN_BEDROCK")
 
-# In the order in which the environment is searched.
+# Providers are listed in the order in which the environment is searched.
 PROVIDERS: dict[str, Provider] = {
     "bedrock": Provider(
         "bedrock",
@@ -97,7 +99,7 @@ PROVIDERS: dict[str, Provider] = {
 
 
 def secrets_of(provider: str, environ: Mapping[str, str]) -> list[str]:
-    """The keys of a provider that `environ` holds."""
+    """Return the values of a provider's secret variables in `environ`."""
     known = PROVIDERS.get(provider)
     names = [name for names in known.credentials for name in names] if known is not None else []
     return [environ[name] for name in names if name.endswith(_SECRET) and environ.get(name)]
@@ -105,13 +107,10 @@ def secrets_of(provider: str, environ: Mapping[str, str]) -> list[str]:
 
 PROVIDER_VARIABLE = "AGENTRAFT_VERIFIER_PROVIDER"
 BEDROCK_SWITCH = "AGENTRAFT_USE_BEDROCK"
-"""Says that the machine itself has credentials for Bedrock, a role for instance, which no variable
-shows.
-"""
+"""The variable that enables Bedrock on a machine with implicit credentials, such as a role."""
 MODEL_VARIABLE = "AGENTRAFT_VERIFIER_MODEL"
 LOCAL = "local"
-"""The provider that is a model of one's own, served by vLLM; it is never chosen unless it is named.
-"""
+"""The provider name for a self-hosted model on vLLM. It is never selected automatically."""
 
 _RULES_ONLY = ("none", "rules")
 _OFF = ("", "0", "false", "no", "off")
@@ -128,8 +127,7 @@ _URL_VARIABLES = {
 
 
 def base_url_in(provider: str, environ: Mapping[str, str]) -> str | None:
-    """Return the URL of the server that replaces OpenAI or Anthropic according to `environ`, if
-    any.
+    """Return the OpenAI or Anthropic base URL that `environ` sets, or None.
 
     The endpoints of Bedrock and Gemini are left to their SDKs, which also consult profiles and
     other settings.
@@ -142,7 +140,7 @@ def _url_in(provider: str, environ: Mapping[str, str]) -> str | None:
 
 
 class FoundModel(NamedTuple):
-    """A provider, and the model and region where the environment names them."""
+    """A provider, with the model and region if the environment names them."""
 
     provider: str
     model: str | None = None
@@ -150,10 +148,12 @@ class FoundModel(NamedTuple):
 
 
 def find(environ: Mapping[str, str]) -> FoundModel | None:
-    """The provider that `environ` names or has credentials for and whose package is installed, or
-    None; see `verifier.detect`.
+    """Return the installed provider that `environ` names or has credentials for, or None.
 
-    Raises VerifierUnavailable for a forced provider that could not be asked.
+    See `verifier.detect` for the rules.
+
+    Raises:
+        VerifierUnavailable: The environment forces a provider that cannot be used.
     """
     forced = _forced_name(environ)
     if forced in _RULES_ONLY:
@@ -170,21 +170,23 @@ def find(environ: Mapping[str, str]) -> FoundModel | None:
         _warn_once(name)
         return None
     found = _found(name, environ)
-    _announce(found, environ)
+    _warn_about_destination(found, environ)
     return found
 
 
 def choose(environ: Mapping[str, str]) -> FoundModel:
-    """The provider that `environ` names, installed or not. Raises VerifierUnavailable where it
-    names none.
+    """Return the provider that `environ` selects, whether or not its SDK is installed.
+
+    Raises:
+        VerifierUnavailable: The environment selects no provider.
     """
     forced = _forced_name(environ)
     name = forced if forced in PROVIDERS else None if forced else _first_with_credentials(environ)
     if name is None:
         known = ", ".join(PROVIDERS)
         raise VerifierUnavailable(
-            f"which model is to judge? Pass provider= ({known}) or complete_fn=, or set "
-            f"{PROVIDER_VARIABLE}"
+            f"No model provider is configured. Pass provider= ({known}) or complete_fn=, or set "
+            f"{PROVIDER_VARIABLE}."
         )
     return _found(name, environ)
 
@@ -194,9 +196,7 @@ def _forced_name(environ: Mapping[str, str]) -> str:
 
 
 def _first_with_credentials(environ: Mapping[str, str]) -> str | None:
-    """The first provider with credentials and its package; where no package is there, the first
-    with credentials.
-    """
+    """Return the first provider with credentials, preferring one whose SDK is installed."""
     is_on = environ.get(BEDROCK_SWITCH, "").strip().casefold() not in _OFF
     named = [
         name
@@ -216,8 +216,8 @@ def _found(name: str, environ: Mapping[str, str]) -> FoundModel:
 
 
 def _check_forced(name: str, environ: Mapping[str, str]) -> None:
-    """Raises VerifierUnavailable where the forced provider could not be asked."""
-    asked = f"{PROVIDER_VARIABLE}={name}"
+    """Raise VerifierUnavailable if the forced provider cannot be used."""
+    setting = f"{PROVIDER_VARIABLE}={name}"
     provider = PROVIDERS.get(name)
     if provider is None:
         problem = (
@@ -228,11 +228,11 @@ def _check_forced(name: str, environ: Mapping[str, str]) -> None:
         problem = provider.missing(environ, has_key=base_url_in(name, environ) is not None)
     if not problem:
         return
-    raise VerifierUnavailable(f"{asked} {problem}", provider=name)
+    raise VerifierUnavailable(f"{setting} {problem}", provider=name)
 
 
-def _announce(found: FoundModel, environ: Mapping[str, str]) -> None:
-    """Warn once per destination that outputs will be sent to a provider that the user did not name."""
+def _warn_about_destination(found: FoundModel, environ: Mapping[str, str]) -> None:
+    """Warn once per destination that outputs go to an automatically selected provider."""
     model = found.model or DEFAULT_MODELS[found.provider]
     destination = f"{found.provider} (model {model}, {_location(found, model, environ)})"
     if destination in _warned:
@@ -272,9 +272,9 @@ def _warn_once(name: str) -> None:
     _warned.add(name)
     provider = PROVIDERS[name]
     warnings.warn(
-        f"credentials for {name} are set but the package {provider.package} is missing, so "
-        f"outputs are judged by rules only; {provider.install_hint()}, or set "
-        f"{PROVIDER_VARIABLE}=none to say that rules are enough",
+        f"Credentials for {name} are set but the package {provider.package} is missing, so "
+        f"outputs are verified by rules only. Run {provider.install_hint()}, or set "
+        f"{PROVIDER_VARIABLE}=none to hide this warning.",
         RuntimeWarning,
         stacklevel=5,
     )

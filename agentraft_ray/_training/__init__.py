@@ -1,3 +1,4 @@
-"""Trains, measures and exports a classifying verifier: ``agentraft verifier``. Heavy packages are
-imported on first use.
+"""The ``agentraft verifier`` commands, which label outputs and measure or train verifiers.
+
+Heavy packages are imported on first use.
 """

@@ -1,6 +1,4 @@
-"""``agentraft verifier``: find outputs that were judged wrongly, label them, and train a judge on
-the labels.
-"""
+"""The entry point and argument parser of ``agentraft verifier``."""
 
 from __future__ import annotations
 
@@ -18,27 +16,28 @@ from agentraft_ray.verifier._prompt import LABELS
 __all__ = ["main"]
 
 _ABOUT = """\
-Find outputs that were judged wrongly, label them, and make a judge of the labels.
+Label step outputs, and use the labels to measure, calibrate or train a verifier.
 
 Examples:
   agentraft verifier logs --out cases.jsonl
   agentraft verifier label cases.jsonl invoice-5 letter HALLUCINATION
-  agentraft verifier calibrate cases.jsonl --verifier app:verifier --max-false-alarm-rate 0.1 --out calibration.json
+  agentraft verifier calibrate cases.jsonl --verifier app:verifier \\
+      --max-false-alarm-rate 0.1 --out calibration.json
   agentraft verifier train cases.jsonl --out models/verifier
   agentraft verifier replay --chats chats.jsonl --guard app:guard
 """
 _SETTINGS = (
-    "Encrypted logs are read with the key of the settings (AGENTRAFT_ENCRYPTION_KEY); `agentraft "
-    "config` shows them."
+    "Encrypted logs are read with the configured key (AGENTRAFT_ENCRYPTION_KEY). Run `agentraft "
+    "config` to see the settings."
 )
 
 
-def main(words: list[str] | None = None) -> int:
-    """Run one command; the exit status."""
-    asked = _parser().parse_args(words)
-    run: Callable[[argparse.Namespace], int | None] = asked.run_command
+def main(argv: list[str] | None = None) -> int:
+    """Run one subcommand, and return the exit status."""
+    arguments = _parser().parse_args(argv)
+    run: Callable[[argparse.Namespace], int | None] = arguments.run_command
     try:
-        return run(asked) or 0
+        return run(arguments) or 0
     except (AgentRaftError, OSError) as problem:
         print(f"error: {problem}", file=sys.stderr)
         return 2 if isinstance(problem, InvalidConfig) else 1
@@ -53,102 +52,110 @@ def _parser() -> argparse.ArgumentParser:
         description=_ABOUT,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    verbs = top.add_subparsers(dest="command", required=True, metavar="COMMAND")
+    commands = top.add_subparsers(dest="command", required=True, metavar="COMMAND")
 
     stored = argparse.ArgumentParser(add_help=False)
     stored.add_argument(
         "--store",
         help=(
-            "the URL of the Redis or Valkey that holds the logs, or embedded (default: that of "
+            "URL of the Redis or Valkey server that holds the logs, or 'embedded' (default: from "
             "the settings)"
         ),
     )
     stored.add_argument(
         "--directory", type=Path, help="data directory of the embedded store (default .agentraft)"
     )
-    stored.add_argument("--prefix", help="how the store's keys begin (default agentraft)")
+    stored.add_argument("--prefix", help="prefix of the store's keys (default agentraft)")
     stored.add_argument(
         "--durability",
-        help="what the store must promise: fsync, replicated(n), memory or trust-server",
+        help="durability that the store must provide: fsync, replicated(n), memory or trust-server",
     )
     stored.add_argument(
-        "--runs", default="", help="ids of runs with commas (default: all finished ones)"
+        "--runs", default="", help="comma-separated run IDs (default: all finished runs)"
     )
 
-    verb = verbs.add_parser(
+    command = commands.add_parser(
         "logs",
-        help="make labelled cases of what the logs of your runs know",
+        help="export the outputs in run logs as labelled cases",
         parents=[stored],
         epilog=_SETTINGS,
     )
-    verb.add_argument("--out", type=Path, required=True, help="the file of cases (JSONL) to write")
-    verb.set_defaults(run_command=write_logged_cases)
+    command.add_argument(
+        "--out", type=Path, required=True, help="the file of cases (JSONL) to write"
+    )
+    command.set_defaults(run_command=write_logged_cases)
 
-    verb = verbs.add_parser(
+    command = commands.add_parser(
         "replay",
         help="try another verifier on old runs, or a guard on chat logs",
         parents=[stored],
         epilog=_SETTINGS,
     )
-    verb.add_argument(
+    command.add_argument(
         "--verifier", metavar="MODULE:NAME", help="the verifier, or a function that returns it"
     )
-    verb.add_argument(
+    command.add_argument(
         "--guard",
         metavar="MODULE:NAME",
         help="the guard, or a function that returns it; requires --chats",
     )
-    verb.add_argument(
+    command.add_argument(
         "--chats",
         type=Path,
         metavar="FILE",
         help="conversations in OpenAI's format, one per line (JSONL, or .gz)",
     )
-    verb.add_argument("--json", action="store_true", help="print the result for --guard as JSON")
-    verb.set_defaults(run_command=_replay)
+    command.add_argument("--json", action="store_true", help="print the result for --guard as JSON")
+    command.set_defaults(run_command=_replay)
 
-    verb = verbs.add_parser("review", help="review outputs with doubtful verdicts, and label them")
-    verb.add_argument("cases", type=Path, help="a file of cases (JSONL), as `logs` writes it")
-    verb.add_argument(
-        "--all", action="store_true", help="show all that no person has labelled, in doubt or not"
+    command = commands.add_parser(
+        "review", help="interactively label the outputs whose verdicts are doubtful"
     )
-    verb.set_defaults(run_command=review)
+    command.add_argument("cases", type=Path, help="a file of cases (JSONL) written by `logs`")
+    command.add_argument(
+        "--all",
+        action="store_true",
+        help="review every case without a human label, not only the doubtful ones",
+    )
+    command.set_defaults(run_command=review)
 
-    verb = verbs.add_parser(
-        "cases", help="list labelled cases, or those that a verifier sees otherwise"
+    command = commands.add_parser(
+        "cases", help="list labelled cases, or the cases on which a verifier disagrees"
     )
-    verb.add_argument("cases", type=Path, help="a file of cases (JSONL), as `logs` writes it")
-    verb.add_argument(
+    command.add_argument("cases", type=Path, help="a file of cases (JSONL) written by `logs`")
+    command.add_argument(
         "--verifier",
         metavar="MODULE:NAME",
-        help="show only the cases about which it says something else than their label",
+        help="show only the cases on which this verifier disagrees with the label",
     )
-    verb.set_defaults(run_command=show_cases)
+    command.set_defaults(run_command=show_cases)
 
-    verb = verbs.add_parser(
-        "label", help="label an output as right or wrong, whatever its log says"
+    command = commands.add_parser(
+        "label", help="label an output as correct or wrong, overriding the verdict in its log"
     )
-    verb.add_argument("cases", type=Path, help="the file of cases (JSONL) to change")
-    verb.add_argument("run", help="the id of the run")
-    verb.add_argument("step", help="the step that made the output")
-    verb.add_argument(
-        "label", help=f"NONE where the output is right, else what is wrong: {', '.join(LABELS[1:])}"
+    command.add_argument("cases", type=Path, help="the file of cases (JSONL) to change")
+    command.add_argument("run", help="the run ID")
+    command.add_argument("step", help="the step that produced the output")
+    command.add_argument(
+        "label", help=f"NONE for a correct output, or else the error type: {', '.join(LABELS[1:])}"
     )
-    verb.add_argument(
-        "--attempt", type=int, help="the attempt that made it (default: the last one)"
+    command.add_argument(
+        "--attempt",
+        type=int,
+        help="the attempt that produced the output (default: the last attempt)",
     )
-    verb.set_defaults(run_command=label_case)
+    command.set_defaults(run_command=label_case)
 
-    verb = verbs.add_parser(
+    command = commands.add_parser(
         "calibrate",
         help="measure a verifier, and set a threshold for each step",
         parents=[stored],
         epilog=_SETTINGS,
     )
-    calibrate.add_arguments(verb)
+    calibrate.add_arguments(command)
 
     train.add_arguments(
-        verbs.add_parser(
+        commands.add_parser(
             "train", help="fine-tune a model for FaithfulnessVerifier on labelled outputs"
         )
     )

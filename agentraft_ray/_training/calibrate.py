@@ -1,6 +1,4 @@
-"""``agentraft verifier calibrate``: measure a verifier on labelled outputs, and set a threshold for
-each step.
-"""
+"""``agentraft verifier calibrate``: measures a verifier, and sets a threshold per step."""
 
 from __future__ import annotations
 
@@ -42,7 +40,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--max-false-alarm-rate",
         type=float,
         metavar="RATE",
-        help="the share of right outputs that may be stopped (default: only measure)",
+        help="the fraction of correct outputs that may be stopped (default: only measure)",
     )
     add("--out", type=Path, metavar="FILE", help="write the calibration to this file")
     add("--pipeline", metavar="NAME", help="use only the cases of this pipeline")
@@ -51,7 +49,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         action="store_true",
         help="also use outputs that no human has labelled; this voids the guarantee",
     )
-    add("--concurrency", type=int, default=8, help="verdicts in flight (default 8)")
+    add("--concurrency", type=int, default=8, help="number of concurrent verdicts (default 8)")
     add(
         "--deadline-s",
         type=float,
@@ -62,10 +60,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def _calibrate(options: argparse.Namespace) -> None:
-    # Before any verdict is paid for.
+    # Check the path before paying for any verdict.
     if options.out and (options.out.is_dir() or not os.access(options.out.parent, os.W_OK)):
         raise InvalidConfig(f"--out must be a file in a writable directory, got {options.out}.")
-    sys.path.insert(0, str(Path.cwd()))  # a console script does not have it on its path
+    # Console scripts do not have the working directory on sys.path.
+    sys.path.insert(0, str(Path.cwd()))
     verifier = verifier_at(options.verifier)
     if isinstance(verifier, CalibratedVerifier) and options.max_false_alarm_rate is not None:
         verifier = verifier.verifier

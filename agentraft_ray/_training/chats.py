@@ -47,9 +47,9 @@ class BadLine:
 def read_chats(path: Path, effects: Collection[str] = ()) -> Iterator[Chat | BadLine]:
     """Yield the conversations of a JSONL file, which may be compressed with gzip.
 
-    A line is a list of messages, or an object with
-    ``messages``. An object may also have the system prompt in ``policy``, and ``tools`` whose entries are marked with ``"writes": true``. Calls of those tools, and of the tools in `effects`,
-    become effects.
+    A line is a list of messages, or an object with ``messages``. An object may also have the system
+    prompt in ``policy``, and ``tools`` whose entries are marked with ``"writes": true``. Calls of
+    those tools, and of the tools in `effects`, become effects.
 
     Raises:
         InvalidConfig: The compressed data is damaged.
@@ -171,7 +171,7 @@ def _requests(message: Mapping[str, Any], number: int) -> list[tuple[Any, Traced
         call = TracedCall(kind="tool", name=function["name"], status="unknown")
         if isinstance(arguments, dict):
             found.append((request.get("id"), replace(call, arguments=arguments)))
-        else:  # models do produce these, and no framework runs the tool then
+        else:  # models sometimes produce invalid arguments, and frameworks then skip the tool
             found.append(
                 (
                     request.get("id"),

@@ -1,6 +1,4 @@
-"""Reads labelled outputs, splits them by source document, and converts them to labelled (evidence,
-sentence) pairs.
-"""
+"""Reads labelled outputs, and converts them to (evidence, sentence) training pairs."""
 
 from __future__ import annotations
 
@@ -36,7 +34,7 @@ __all__ = [
 
 _SUPPORTED_PER_UNSUPPORTED = 2  # in each epoch
 _SYNTHETIC_PER_UNSUPPORTED = 0.2
-_MAX_CANDIDATES = 12  # sentences of a wrong output without spans
+_MAX_CANDIDATES = 12  # the sentences considered in a wrong output that has no spans
 _METADATA = ("id", "set", "model")
 _LABELS = {"supported": ErrorType.NONE, "unsupported": ErrorType.HALLUCINATION}
 
@@ -46,16 +44,14 @@ _AUXILIARY = re.compile(r"\b(?:is|are|was|were|will|must|should)\b(?! not\b)(?= 
 
 
 class LabelledOutput(NamedTuple):
-    """A labelled case with the character offsets (start, end) of its unsupported parts, if those
-    are known.
-    """
+    """A labelled case, with the character spans of its unsupported parts if known."""
 
     case: LabelledCase
     spans: tuple[tuple[int, int], ...] = ()
 
     @property
     def document(self) -> str:
-        """The source document: the case's group, or else a digest of its sources without the goals."""
+        """The source document's key: the case's group, or else a digest of its sources."""
         # The group of a logged case distinguishes questions about one document.
         if self.case.group and not self.case.pipeline:
             return self.case.group
@@ -67,21 +63,21 @@ class LabelledOutput(NamedTuple):
 
 
 class Pair(NamedTuple):
-    """The input of the classifier."""
+    """One classifier input: a sentence and the evidence selected for it."""
 
     evidence: str
     sentence: str
 
 
 class Example(NamedTuple):
-    """One supported pair, or one or more pairs of which at least one is unsupported."""
+    """A training example: one supported pair, or pairs of which at least one is unsupported."""
 
     pairs: tuple[Pair, ...]
     is_unsupported: bool
 
 
 class Schedule(NamedTuple):
-    """The examples of all epochs.
+    """The training examples for all epochs.
 
     Attributes:
         examples: The examples. Unsupported ones are more frequent here than in the data.
@@ -176,8 +172,10 @@ def _spans(spans: Any, case: LabelledCase) -> tuple[tuple[int, int], ...]:
 def split(
     outputs: Sequence[LabelledOutput], holdout: float
 ) -> tuple[list[LabelledOutput], list[LabelledOutput]]:
-    """Return the outputs to train on and those of the `holdout` share of the documents. The order
-    of the input has no influence.
+    """Split outputs by source document into a training set and a held-out set.
+
+    `holdout` is the fraction of documents to hold out. The order of the input does not affect the
+    split.
     """
     documents = [output.document for output in outputs]
     ordered = sorted(
@@ -210,11 +208,11 @@ def _count_new_words(pair: Pair) -> int:
 
 
 def schedule(examples: Iterable[Example], epochs: int, rng: random.Random) -> Schedule:
-    """Return, for each epoch, all unsupported examples, a new sample of the supported ones, and
-    corrupted copies of some of those.
+    """Return the training examples for all epochs.
 
-    Most sentences are supported and easy, so the sample saves most of the time. The copies add
-    changed numbers and negations, which are rare in real outputs.
+    Each epoch has all unsupported examples, a new sample of the supported ones, and corrupted
+    copies of some of that sample. Most sentences are supported and easy, so sampling saves most of
+    the time. The copies add changed numbers and negations, which are rare in real outputs.
     """
     supported: list[Example] = []
     unsupported: list[Example] = []
@@ -236,8 +234,9 @@ def schedule(examples: Iterable[Example], epochs: int, rng: random.Random) -> Sc
 
 
 def corrupted(pair: Pair, rng: random.Random) -> Pair | None:
-    """Return the pair with one number replaced or one English verb negated, or None if the evidence
-    would not reveal the change.
+    """Return the pair with one number replaced or one English verb negated.
+
+    Return None if the evidence would not reveal the change.
     """
     if pair.sentence.endswith(":") or _count_new_words(pair) > len(terms(pair.sentence)) / 3:
         return None

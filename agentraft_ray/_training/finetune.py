@@ -1,4 +1,4 @@
-"""Fine-tunes an encoder to classify (evidence, sentence) pairs, with the Trainer of transformers."""
+"""Fine-tunes an encoder to classify (evidence, sentence) pairs, using transformers."""
 
 from __future__ import annotations
 
@@ -22,9 +22,7 @@ _INITIAL_LOGIT_SCALE = 0.5  # NLI models are overconfident on real outputs
 
 
 class Settings(NamedTuple):
-    """Hyperparameters. `layers` is the number of encoder layers that are trained, counted from the
-    last.
-    """
+    """The hyperparameters. Only the last `layers` encoder layers are trained."""
 
     model: str = "cross-encoder/nli-MiniLM2-L6-H768"
     epochs: int = 2
@@ -35,13 +33,12 @@ class Settings(NamedTuple):
 
 
 def finetune(schedule: Schedule, out: Path, settings: Settings) -> None:
-    """Train on all GPUs of this machine, or else on its CPU, and write the model and its tokenizer
-    to `out`.
+    """Fine-tune on all local GPUs, or the CPU, and save the model and tokenizer to `out`.
 
     Raises:
         InvalidConfig: The base model cannot be loaded.
     """
-    import torch  # noqa: PLC0415 - an extra
+    import torch  # noqa: PLC0415 - optional dependency
 
     if (gpus := torch.cuda.device_count()) > 1:
         from agentraft_ray.cluster._gpus import run_on_gpus  # noqa: PLC0415 - imports Ray
@@ -55,7 +52,7 @@ def finetune(schedule: Schedule, out: Path, settings: Settings) -> None:
 
 
 def _train(schedule: Schedule, out: Path, settings: Settings) -> None:
-    import torch  # noqa: PLC0415 - an extra
+    import torch  # noqa: PLC0415 - optional dependency
     import transformers  # noqa: PLC0415
 
     transformers.set_seed(settings.seed)
@@ -103,7 +100,7 @@ def _train(schedule: Schedule, out: Path, settings: Settings) -> None:
 
 
 def _arguments(out: Path, settings: Settings) -> Any:
-    import torch  # noqa: PLC0415 - an extra
+    import torch  # noqa: PLC0415 - optional dependency
     import transformers  # noqa: PLC0415
 
     has_gpu = torch.cuda.is_available()
@@ -134,14 +131,14 @@ def _batches(examples: Sequence[Example], size: int, rng: random.Random) -> list
 
 
 def _loss(logits: torch.Tensor, labels: torch.Tensor, shift: float) -> torch.Tensor:
-    """Return the cross-entropy of a batch. Each row of `labels` holds an example's number of pairs
-    and its label.
+    """Return the cross-entropy of a batch.
 
-    The odds of an example are the sum of the odds of its pairs, so one unsupported sentence
-    explains a wrong output. Adding `shift` here makes the saved model predict probabilities for the
-    original data instead of the sample.
+    Each row of `labels` holds an example's number of pairs and its label. The odds of an example
+    are the sum of the odds of its pairs, so one unsupported sentence explains a wrong output.
+    Adding `shift` here makes the saved model predict probabilities for the original data instead of
+    the sample.
     """
-    import torch  # noqa: PLC0415 - an extra
+    import torch  # noqa: PLC0415 - optional dependency
 
     log_odds = (logits[:, 1] - logits[:, 0]).float()
     pooled = torch.stack([part.logsumexp(0) for part in log_odds.split(labels[:, 0].tolist())])
@@ -151,10 +148,11 @@ def _loss(logits: torch.Tensor, labels: torch.Tensor, shift: float) -> torch.Ten
 
 
 def _load(name: str) -> tuple[Any, Any]:
-    """Return the tokenizer and a classifier with our two labels. The head of an NLI model is
-    converted, and others are replaced.
+    """Load the tokenizer and a classifier with the labels supported and unsupported.
+
+    The head of an NLI model is converted, and any other head is replaced.
     """
-    import torch  # noqa: PLC0415 - an extra
+    import torch  # noqa: PLC0415 - optional dependency
     import transformers  # noqa: PLC0415
 
     classifier = transformers.AutoModelForSequenceClassification
@@ -196,7 +194,7 @@ def _load(name: str) -> tuple[Any, Any]:
 
 def _convert_head(model: Any, entailment: int) -> None:
     """Keep the entailment logit as "supported", and average the other logits as "unsupported"."""
-    import torch  # noqa: PLC0415 - an extra
+    import torch  # noqa: PLC0415 - optional dependency
 
     head = [module for module in model.modules() if isinstance(module, torch.nn.Linear)][-1]
     others = [at for at in range(head.out_features) if at != entailment]
@@ -208,7 +206,7 @@ def _convert_head(model: Any, entailment: int) -> None:
 
 def _freeze(model: Any, trained_layers: int) -> None:
     """Freeze the embeddings and all layers but the last `trained_layers`."""
-    import torch  # noqa: PLC0415 - an extra
+    import torch  # noqa: PLC0415 - optional dependency
 
     layers = max(
         (module for module in model.modules() if isinstance(module, torch.nn.ModuleList)), key=len

@@ -1,6 +1,4 @@
-"""``agentraft verifier replay --chats``: reports what the rules of a guard would have blocked in
-recorded conversations.
-"""
+"""``agentraft verifier replay --chats``: reports what a guard would block in chat logs."""
 
 from __future__ import annotations
 
@@ -71,8 +69,9 @@ class ReplayedCheck:
 
 @dataclass(slots=True)
 class Report:
-    """The result of a replay. `rules` counts the outcomes by tool and rule, and `findings` has the
-    checks that did not pass.
+    """The result of replaying a guard on conversations.
+
+    `rules` counts the outcomes by tool and rule, and `findings` lists the checks that did not pass.
     """
 
     conversations: int = 0
@@ -84,8 +83,9 @@ class Report:
 
 
 class _RecordedReads:
-    """Answers the reads of one rule from the calls before the proposed one. Later results already
-    show the effect of that call.
+    """A reader that serves a rule's reads from the calls recorded before the proposed one.
+
+    Later results are not used, because they already reflect the proposed call.
     """
 
     def __init__(self, calls: Sequence[TracedCall]) -> None:
@@ -101,7 +101,7 @@ class _RecordedReads:
             self.problem = str(error)
             raise
         if call.status == "failed":
-            # The type of its exception is unknown.
+            # The original exception cannot be raised, because its type was not recorded.
             self.problem = f"the recorded call of {read.name} failed: {call.error}"
             raise LookupError(self.problem)
         return value
@@ -122,9 +122,7 @@ class _RecordedReads:
 
 
 def _as_returned(result: Any, read: Read) -> Any:
-    """Convert a recorded result to the return type of the function. Raises ValueError if it does
-    not fit.
-    """
+    """Convert a recorded result to the function's return type, or raise ValueError."""
     import pydantic  # noqa: PLC0415 - slow to import
 
     try:
@@ -152,8 +150,9 @@ def _decoded(text: str) -> Any:
 
 
 async def checks_of(guard: Guard, chat: Chat) -> AsyncIterator[ReplayedCheck]:
-    """Yield the outcome of each rule on each call of a conversation. No tool is called, but
-    verifiers that are rules are.
+    """Yield the outcome of each rule on each call of a conversation.
+
+    No tool is called, but rules that are verifiers do run.
     """
     goal = next(
         (text for call in chat.calls for role, text in messages_of(call) if role == "user"), ""
@@ -189,7 +188,7 @@ async def checks_of(guard: Guard, chat: Chat) -> AsyncIterator[ReplayedCheck]:
 
 
 async def replay_guard(guard: Guard, path: Path) -> Report:
-    """Check all conversations of a file."""
+    """Check every conversation in a file against the guard's rules."""
     report = Report()
     counts: dict[tuple[str, str], Counter[str]] = {
         (tool, rule): Counter() for tool in sorted(guard.effects) for rule in guard.rule_names(tool)
@@ -224,7 +223,8 @@ def replay_chats(options: Namespace) -> int:
 
 
 def _guard_at(path: str) -> Guard:
-    sys.path.insert(0, str(Path.cwd()))  # a console script does not have it on its path
+    # Console scripts do not have the working directory on sys.path.
+    sys.path.insert(0, str(Path.cwd()))
     found = import_object(path)
     if not isinstance(found, Guard) and callable(found):
         try:

@@ -1,5 +1,6 @@
-"""``agentraft verifier train``: fine-tunes the model stage of `FaithfulnessVerifier` and measures
-it on held-out documents.
+"""``agentraft verifier train``: fine-tunes the model stage of `FaithfulnessVerifier`.
+
+The trained model is measured on held-out documents.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from agentraft_ray.extras import require_extra
 from agentraft_ray.taxonomy import VerdictKind
 from agentraft_ray.verifier.calibration._cases import LabelledCase, write_cases
 from agentraft_ray.verifier.calibration._conformal import score_of
-from agentraft_ray.verifier.calibration._measurement import Proportion, auroc, verdicts_about
+from agentraft_ray.verifier.calibration._measurement import Proportion, auroc, verify_cases
 from agentraft_ray.verifier.faithfulness import FaithfulnessVerifier
 
 __all__ = ["add_arguments", "training_documents"]
@@ -56,7 +57,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--holdout",
         type=float,
         default=0.2,
-        help="share of the documents to measure on (default %(default)s)",
+        help="fraction of the documents to hold out for measurement (default %(default)s)",
     )
     parser.add_argument(
         "--save-holdout",
@@ -80,7 +81,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--learning-rate",
         type=float,
         default=default.learning_rate,
-        help="peak value (default %(default)s)",
+        help="peak learning rate (default %(default)s)",
     )
     parser.add_argument(
         "--batch-size",
@@ -92,7 +93,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--seed",
         type=int,
         default=default.seed,
-        help="for sampling and initialization (default %(default)s)",
+        help="random seed for sampling and initialization (default %(default)s)",
     )
     parser.add_argument(
         "--trust-verifiers",
@@ -103,9 +104,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def training_documents(model: Path) -> set[str]:
-    """Return the documents that a model was trained on. The set is empty if this command did not
-    create the model.
-    """
+    """Return the documents that a model was trained on, if this command created it."""
     record = model / _RECORD
     return (
         set(json.loads(record.read_text(encoding="utf-8"))["trained_on"])
@@ -152,7 +151,7 @@ def _train(options: argparse.Namespace) -> None:
 
 def _measure(title: str, verifier: FaithfulnessVerifier, cases: Sequence[LabelledCase]) -> float:
     """Print the quality of a verifier at its default threshold, and return its AUROC."""
-    verdicts = asyncio.run(verdicts_about(verifier, cases, max_concurrency=1))
+    verdicts = asyncio.run(verify_cases(verifier, cases, max_concurrency=1))
     if faults := [verdict for verdict in verdicts if verdict.kind is VerdictKind.FAULT]:
         raise VerifierUnavailable(
             f"The verifier failed on {len(faults)} held-out outputs. First failure: "
@@ -168,9 +167,9 @@ def _measure(title: str, verifier: FaithfulnessVerifier, cases: Sequence[Labelle
     print(f"{title}: AUROC {area:.2f}")
     for label, judged in (("recall", wrong), ("false alarms", right)):
         stopped = sum(not verdict.passed for _, verdict in judged)
+        groups = len({case.group for case, _ in judged})
         print(
-            "  "
-            f"{label:14}{Proportion(stopped, len(judged), len({case.group for case, _ in judged}))}",
+            f"  {label:14}{Proportion(stopped, len(judged), groups)}",
             flush=True,
         )
     return area
@@ -209,7 +208,7 @@ def _usable(outputs: Sequence[LabelledOutput], trust_verifiers: bool) -> list[La
             f"Skipped {skipped} outputs that only a verifier has labelled. --trust-verifiers "
             "includes them."
         )
-    # A denial has no class of error.
+    # A reviewer's denial has no error type, so it is kept too.
     relevant = [
         output
         for output in trusted
@@ -223,12 +222,12 @@ def _usable(outputs: Sequence[LabelledOutput], trust_verifiers: bool) -> list[La
 def _check_labels(part: str, outputs: Sequence[LabelledOutput], minimum: int) -> None:
     right = sum(output.case.is_right for output in outputs)
     counts = (
-        f"{right} right and {len(outputs) - right} wrong outputs of "
+        f"{right} correct and {len(outputs) - right} wrong outputs from "
         f"{len({output.document for output in outputs})} documents"
     )
     if min(right, len(outputs) - right) < minimum:
         raise InvalidConfig(
-            f"{part} data must have at least {minimum} right and {minimum} wrong outputs, got "
-            f"{counts}. Label outputs of more documents."
+            f"{part} data must have at least {minimum} correct and {minimum} wrong outputs, got "
+            f"{counts}. Label outputs from more documents."
         )
     print(f"{part} data: {counts}.")

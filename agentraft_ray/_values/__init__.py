@@ -1,3 +1,1 @@
-"""Values of users' types: how instances are taken apart, what annotations mean, and whether a value
-fits one. Nothing is stored here.
-"""
+"""Introspection and validation of user-defined types. This package stores nothing."""

@@ -1,4 +1,4 @@
-"""The types that annotations name, also those that a module imports for type checkers only."""
+"""Resolves type annotations, including names imported only under ``TYPE_CHECKING``."""
 
 from __future__ import annotations
 
@@ -36,36 +36,38 @@ _PARSE_TRIES = 10
 
 
 def namespace_of(fn: Any) -> dict[str, Any]:
-    """What names mean in a function: those of its module, and those around it."""
+    """Return the names visible in a function: its module's globals and its closure."""
     names = dict(getattr(fn, "__globals__", {}))
     code, cells = getattr(fn, "__code__", None), getattr(fn, "__closure__", None)
     for name, cell in zip(code.co_freevars if code else (), cells or (), strict=False):
         try:
             names[name] = cell.cell_contents
-        except ValueError:  # not set yet
+        except ValueError:  # the closure cell is still empty
             continue
     return names
 
 
 def return_type(fn: Any) -> tuple[Any, str]:
-    """What a function declares that it returns, Any where it says nothing; and why that cannot be
-    read, "" where it can.
+    """Return a function's declared return type, and an error message or "".
+
+    The type is Any if the annotation is missing or cannot be resolved.
     """
     try:
         raw = getattr(fn, "__annotations__", {}).get("return", Any)
-    except NameError as error:  # from Python 3.14 on annotations are read when they are asked for
+    except NameError as error:  # since Python 3.14, annotations are evaluated on access
         return _UNKNOWN, str(error)
     found, flaw = _resolved(raw, namespace_of(fn), getattr(fn, "__module__", None))
     origin = typing.get_origin(found)
-    # It is awaited before it is returned.
+    # An awaitable result is awaited, so use the type that it produces.
     if isinstance(origin, type) and issubclass(origin, abc.Awaitable):
         found = (Any, *typing.get_args(found))[-1]
     return found, flaw
 
 
 def field_types(kind: Any, namespace: Mapping[str, Any]) -> tuple[dict[str, Any], list[str]]:
-    """The types of the fields of a class by name, and which of them cannot be read (Any takes their
-    place). `namespace` = further names.
+    """Return a class's field types by name, and a message for each unresolvable one.
+
+    An unresolvable type becomes Any. `namespace` supplies additional names.
     """
     if hasattr(kind, "__pydantic_fields__"):
         return {name: field.annotation for name, field in kind.__pydantic_fields__.items()}, []
@@ -90,7 +92,7 @@ def field_types(kind: Any, namespace: Mapping[str, Any]) -> tuple[dict[str, Any]
 
 
 def _resolved(raw: Any, namespace: dict[str, Any], module: str | None) -> tuple[Any, str]:
-    """(type, why it cannot be read) of an annotation that may be a text, or have texts inside."""
+    """Resolve an annotation with forward references. Return its type and an error or ""."""
     holder = types.SimpleNamespace(__annotations__={"it": raw})
     names = namespace
     while True:
@@ -99,9 +101,12 @@ def _resolved(raw: Any, namespace: dict[str, Any], module: str | None) -> tuple[
         except NameError as error:
             missing = error.name or ""
             found = None if missing in names else _imported_for_checkers(module).get(missing)
-            flaw = f"{raw!r} names {missing!r}, which this program does not have"
-        except Exception as error:  # noqa: BLE001 - the boundary to the user's code, which an annotation is
-            return _UNKNOWN, f"{raw!r} cannot be read ({type(error).__name__}: {error})"
+            flaw = f"the annotation {raw!r} refers to the undefined name {missing!r}"
+        except Exception as error:  # noqa: BLE001 - evaluating an annotation runs user code
+            return (
+                _UNKNOWN,
+                f"the annotation {raw!r} cannot be resolved ({type(error).__name__}: {error})",
+            )
         if found is None:
             return _UNKNOWN, flaw
         try:
@@ -112,13 +117,11 @@ def _resolved(raw: Any, namespace: dict[str, Any], module: str | None) -> tuple[
 
 @functools.lru_cache(maxsize=256)
 def _imported_for_checkers(module: str | None) -> dict[str, Callable[[], Any]]:
-    """Name -> what imports it, of the imports under ``if TYPE_CHECKING:`` in the source of a
-    module.
-    """
+    """Map each name that a module imports under ``TYPE_CHECKING`` to its importer."""
     source = sys.modules.get(module or "")
     try:
         tree = _parsed(inspect.getsource(source)) if source is not None else ast.Module([], [])
-    except (OSError, TypeError, SyntaxError):  # it has no source
+    except (OSError, TypeError, SyntaxError):  # the module's source is unavailable
         return {}
     package = getattr(source, "__package__", None)
     found: dict[str, Callable[[], Any]] = {}
@@ -145,8 +148,9 @@ def _imported_for_checkers(module: str | None) -> dict[str, Callable[[], Any]]:
 
 
 def _parsed(source: str) -> ast.Module:
-    """Threads that parse at the same time disturb each other in Python 3.11.7: a SystemError, and
-    the same text is right the next time.
+    """Parse source code, retrying on SystemError.
+
+    In Python 3.11.7, concurrent `ast.parse` calls can raise a spurious SystemError.
     """
     for _ in range(_PARSE_TRIES - 1):
         with contextlib.suppress(SystemError):
@@ -169,7 +173,7 @@ def _import(module: str, known_as: str | None) -> Any:
 
 
 def parts_of(annotation: Any) -> Iterator[Any]:
-    """Everything that a type is made of, itself included."""
+    """Yield a type and, recursively, all of its type arguments."""
     annotation = bare(annotation)
     origin = typing.get_origin(annotation)
     if origin not in UNIONS:
@@ -180,7 +184,7 @@ def parts_of(annotation: Any) -> Iterator[Any]:
 
 
 def bare(annotation: Any) -> Any:
-    """A type without what is only said about it."""
+    """Unwrap `Annotated`, `Final`, `Required`, `NotRequired`, `NewType` and type aliases."""
     while True:
         if typing.get_origin(annotation) in _TRANSPARENT:
             annotation = typing.get_args(annotation)[0]
@@ -193,23 +197,26 @@ def bare(annotation: Any) -> Any:
 
 
 def is_typed_dict(kind: Any) -> bool:
-    """Whether a class is a `TypedDict`, of `typing` or of `typing_extensions`, which pydantic asks
-    for.
-    """
+    """Return whether a class is a `TypedDict` from `typing` or `typing_extensions`."""
     return isinstance(kind, type) and issubclass(kind, dict) and hasattr(kind, "__required_keys__")
 
 
 def required_keys(kind: Any, types_of: Mapping[str, Any]) -> frozenset[str]:
-    """The keys that a `TypedDict` must have. Its own list is wrong if annotations are texts: every
-    key with ``NotRequired`` is in it.
+    """Return the required keys of a `TypedDict`.
+
+    With string annotations, ``__required_keys__`` wrongly includes ``NotRequired`` keys.
     """
-    said = {name: _qualifier(annotation) for name, annotation in types_of.items()}
-    required = {name for name in kind.__required_keys__ if said.get(name) is not typing.NotRequired}
-    return frozenset(required | {name for name, one in said.items() if one is typing.Required})
+    qualifiers = {name: _qualifier(annotation) for name, annotation in types_of.items()}
+    required = {
+        name for name in kind.__required_keys__ if qualifiers.get(name) is not typing.NotRequired
+    }
+    return frozenset(
+        required | {name for name, one in qualifiers.items() if one is typing.Required}
+    )
 
 
 def _qualifier(annotation: Any) -> Any:
-    """`Required` or `NotRequired`, if an annotation has it."""
+    """Return the annotation's outermost qualifier, such as `Required`, ignoring `Annotated`."""
     while (origin := typing.get_origin(annotation)) is typing.Annotated:
         annotation = typing.get_args(annotation)[0]
     return origin
@@ -218,9 +225,7 @@ def _qualifier(annotation: Any) -> Any:
 def classes_within(
     annotation: Any, namespace: Mapping[str, Any]
 ) -> tuple[dict[type, dict[str, Any]], list[str]]:
-    """The types of the fields of all data classes that a type leads to, and what of them cannot be
-    read.
-    """
+    """Return the field types of all data classes reachable from a type, and any errors."""
     found: dict[type, dict[str, Any]] = {}
     flaws: list[str] = []
     left = [annotation]
@@ -231,16 +236,14 @@ def classes_within(
                 and part not in found
                 and (is_data_class(part) or is_typed_dict(part))
             ):
-                found[part], unread = field_types(part, namespace)
-                flaws += [f"{part.__qualname__}.{one}" for one in unread]
+                found[part], unresolved = field_types(part, namespace)
+                flaws += [f"{part.__qualname__}.{one}" for one in unresolved]
                 left += found[part].values()
     return found, flaws
 
 
 def with_types(owner: Any) -> dict[str, Any]:
-    """The annotations of a class or a function with its types in place of their names, as far as
-    these can be read here.
-    """
+    """Return a class's or function's annotations, resolving strings where possible."""
     module = sys.modules.get(owner.__module__)
     names = {**(vars(module) if module is not None else {}), **namespace_of(owner)}
     found = {}

@@ -1,10 +1,11 @@
-"""Instances of data classes: taken apart into their fields and rebuilt without running any code of
-the class. Also the plain equivalents of other values: Python's for the scalars of numpy, and JSON's
-for dates, amounts and sets.
+"""Splits data class instances into fields, and rebuilds them without running class code.
 
-One `Family` for each way to write such a class: dataclasses and attrs, msgspec Structs, pydantic
-models, named tuples. A family inspects each class once, and returns the two functions that split
-and build its instances.
+There is one `Family` for each kind of data class: dataclasses and attrs, msgspec Structs, pydantic
+models, and named tuples. A family inspects each class once, and returns the two functions that
+split and build its instances.
+
+This module also converts NumPy scalars to Python values, and dates, decimals and sets to their JSON
+forms.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ __all__ = [
     "MISSING",
     "OF_TEXT",
     "Family",
-    "Misfit",
+    "TypeMismatch",
     "builder_of",
     "builtin_of",
     "builtin_value",
@@ -48,33 +49,31 @@ __all__ = [
     "family_of",
     "is_data_class",
     "is_left_to_pydantic",
-    "is_schema_of_others",
+    "is_pydantic_directive",
     "is_url",
     "json_like",
     "json_value",
-    "kept_as",
     "python_scalar",
     "splitter_of",
+    "stored_type_of",
 ]
 
 _SCALARS = {bool, int, float, dt.datetime, dt.date, dt.timedelta}
 
 
 def python_scalar(value: Any) -> Any:
-    """``3`` for ``numpy.int64(3)``, and so on. A value comes back as it is where Python has nothing
-    that is exactly the same.
-    """
+    """Convert a NumPy scalar to an exactly equal Python value, or return it unchanged."""
     numpy = sys.modules.get("numpy")
     if numpy is None or not isinstance(value, numpy.generic):
         return value
     found = value.item()
     is_time = isinstance(value, (numpy.datetime64, numpy.timedelta64))
-    # Nanoseconds are a number there.
+    # `item` returns a plain int for a time with nanosecond precision.
     return value if type(found) not in _SCALARS or (is_time and type(found) is int) else found
 
 
 def python_scalar_type(kind: Any) -> Any:
-    """``int`` for ``numpy.int64``, and so on; any other class as it is."""
+    """Return the Python type for a NumPy scalar type, or any other class unchanged."""
     numpy = sys.modules.get("numpy")
     if (
         numpy is None
@@ -90,12 +89,12 @@ T = TypeVar("T")
 
 MISSING: Any = dataclasses.MISSING
 IS_MISSING = "is missing"
-_FLAWS_MAX = 20
+_MAX_FLAWS = 20
 _HASH_CACHE = "_attrs_cached_hash"  # differs from process to process
 _set_class = object.__dict__["__class__"].__set__
 
 Flaw = tuple[str, str]
-"""(place such as ``.items[1].total``, what is wrong there)"""
+"""A validation problem: a path such as ``.items[1].total``, and a description."""
 
 Splitter = Callable[[Any], tuple[dict[str, Any], list[Any]]]
 """Returns a new dict with the fields of an instance, and a list with the rest of its state.
@@ -106,45 +105,49 @@ That list holds lists of field names, flags, and at most one dict of further val
 Builder = Callable[[dict[str, Any], Sequence[Any]], Any]
 """Rebuilds an instance from the result of a `Splitter`, and may keep the dict.
 
-No constructor, hook or validator runs. Raises Misfit if the class has changed incompatibly.
+No constructor, hook or validator runs. Raises TypeMismatch if the class has changed incompatibly.
 """
 
 
-def _remembered(about: Callable[[Any], T]) -> Callable[[Any], T]:
-    """What is asked about the same few classes again and again."""
+def _cached_by_class(about: Callable[[Any], T]) -> Callable[[Any], T]:
+    """Cache a function of a class, because it is called often for the same few classes."""
     return functools.lru_cache(maxsize=4096)(about)
 
 
-class Misfit(Exception):
-    """A value that does not fit its type: what is wrong with it, and where."""
+class TypeMismatch(Exception):
+    """A value does not match its type. `flaws` lists the path and description of each problem."""
 
     def __init__(self, *flaws: Flaw) -> None:
-        super().__init__("; ".join(f"{place}: {what}" if place else what for place, what in flaws))
-        self.flaws = flaws[:_FLAWS_MAX]
+        super().__init__("; ".join(f"{path}: {what}" if path else what for path, what in flaws))
+        self.flaws = flaws[:_MAX_FLAWS]
 
-    def under(self, place: str) -> list[Flaw]:
-        """Its flaws as they are seen from one level further out."""
-        return [(place + inner, what) for inner, what in self.flaws]
+    def under(self, path: str) -> list[Flaw]:
+        """Return the problems with a parent's path prepended."""
+        return [(path + inner, what) for inner, what in self.flaws]
 
 
 class Family:
-    """How the classes of one library keep their fields. This one: dataclasses and attrs classes,
-    with and without slots.
+    """An adapter for the data classes of one library.
+
+    This base class handles dataclasses and attrs classes, with or without slots.
     """
 
     def names(self, kind: type) -> tuple[str, ...]:
-        """The fields that the class declares."""
+        """Return the names of the class's declared fields."""
         return _names_of(kind)
 
     def constant(self, kind: type, name: str) -> Any:
-        """The default value of a field; MISSING if it has none, or creates a new one each time."""
+        """Return a field's constant default, or MISSING if it has none or uses a factory."""
         if dataclasses.is_dataclass(kind):
             return kind.__dataclass_fields__[name].default
         default = getattr(kind.__attrs_attrs__, name).default  # type: ignore[attr-defined]
         return MISSING if repr(default) == "NOTHING" or hasattr(default, "factory") else default
 
     def default(self, kind: type, name: str, others: Mapping[str, Any]) -> Any:
-        """The value of an omitted field if these are the `others`; MISSING if it is required."""
+        """Return the value for an omitted field, or MISSING if the field is required.
+
+        `others` holds the other fields, which a default factory may use.
+        """
         if dataclasses.is_dataclass(kind):
             make: Any = kind.__dataclass_fields__[name].default_factory
         else:
@@ -154,7 +157,7 @@ class Family:
 
     def splitter(self, kind: type) -> Splitter:
         """Create the splitter of a class. Use `splitter_of`, which caches it."""
-        names, slots, remembered = self.names(kind), _slots(kind), _remembered_by(kind)
+        names, slots, cached = self.names(kind), _slots(kind), _cached_attributes(kind)
         declared = frozenset(names)
 
         def split(value: Any) -> tuple[dict[str, Any], list[Any]]:
@@ -165,11 +168,11 @@ class Family:
                     for name in slots
                     if (item := getattr(value, name, MISSING)) is not MISSING
                 }
-            for name in remembered:
+            for name in cached:
                 fields.pop(name, None)
             if fields.keys() >= declared:
                 return fields, []
-            # Class defaults.
+            # Fall back to defaults that are class attributes.
             fields |= {
                 name: getattr(value, name)
                 for name in names
@@ -186,44 +189,44 @@ class Family:
         caches_hash, has_only_dict = _HASH_CACHE in slots, not slots and bool(kind.__dictoffset__)
 
         def build(fields: dict[str, Any], rest: Sequence[Any]) -> Any:
-            made: Any = object.__new__(kind)
+            instance: Any = object.__new__(kind)
             if not fields.keys() >= declared:
                 fields = self._completed(kind, fields, rest[0] if rest else ())
             if has_only_dict:
-                made.__dict__.update(fields)
-                return made
-            _set_fields(made, fields, object.__setattr__)
+                instance.__dict__.update(fields)
+                return instance
+            _set_fields(instance, fields, object.__setattr__)
             if caches_hash:
-                object.__setattr__(made, _HASH_CACHE, None)
-            return made
+                object.__setattr__(instance, _HASH_CACHE, None)
+            return instance
 
         return build
 
     def _completed(
         self, kind: type, fields: dict[str, Any], unset: Iterable[str] = ()
     ) -> dict[str, Any]:
-        """The fields with the defaults of those that the class has got since it was written."""
+        """Add the defaults of fields that the class gained after the value was stored."""
         added = [name for name in self.names(kind) if name not in fields and name not in unset]
         defaults = {name: self.default(kind, name, fields) for name in added}
-        why = f"{kind.__name__} has this field now, and what was written has not"
+        why = f"{kind.__name__} now requires this field, but the stored value does not have it"
         flaws = [(f".{name}", why) for name in added if defaults[name] is MISSING]
         if flaws:
-            raise Misfit(*flaws)
+            raise TypeMismatch(*flaws)
         return fields | defaults
 
     def keys(self, kind: type) -> dict[str, str]:
-        """The keys of the constructor's arguments in a dict: key -> argument."""
+        """Map each accepted dict key to the name of its constructor argument."""
         if dataclasses.is_dataclass(kind):
             return {name: name for name in inspect.signature(kind).parameters}
         aliases = {field.name: field.alias for field in kind.__attrs_attrs__ if field.init}  # type: ignore[attr-defined]
         return aliases | {alias: alias for alias in aliases.values()}
 
     def json_keys(self, kind: type) -> dict[str, str]:
-        """The same for JSON, which knows a field by one name alone."""
+        """Like `keys`, but with only the JSON name of each field."""
         return self.keys(kind)
 
     def required(self, kind: type) -> tuple[str, ...]:
-        """The arguments without which the constructor does not work."""
+        """Return the names of the constructor's required arguments."""
         parameters = inspect.signature(kind).parameters.values()
         return tuple(
             [
@@ -235,19 +238,19 @@ class Family:
         )
 
     def make(self, kind: type, arguments: dict[str, Any]) -> Any:
-        """A new instance, by the constructor."""
+        """Create an instance by calling the constructor."""
         return kind(**arguments)
 
 
 def _set_fields(
-    made: Any, fields: dict[str, Any], set_field: Callable[[Any, str, Any], None]
+    instance: Any, fields: dict[str, Any], set_field: Callable[[Any, str, Any], None]
 ) -> None:
     for name, value in fields.items():
         try:
-            set_field(made, name, value)
+            set_field(instance, name, value)
         except AttributeError:
-            raise Misfit(
-                (f".{name}", f"{type(made).__name__} has no such field any more")
+            raise TypeMismatch(
+                (f".{name}", f"{type(instance).__name__} no longer has this field")
             ) from None
 
 
@@ -268,10 +271,10 @@ class _Structs(Family):
         return self.constant(kind, name) if make is msgspec.NODEFAULT else make()
 
     def splitter(self, kind: type) -> Splitter:
-        names, has_dict, remembered = (
+        names, has_dict, cached = (
             self.names(kind),
             bool(kind.__dictoffset__),
-            _remembered_by(kind),
+            _cached_attributes(kind),
         )
 
         def split(value: Any) -> tuple[dict[str, Any], list[Any]]:
@@ -284,9 +287,7 @@ class _Structs(Family):
                 else [[name for name in names if name not in fields]]
             )
             if has_dict:
-                fields |= {
-                    name: item for name, item in vars(value).items() if name not in remembered
-                }
+                fields |= {name: item for name, item in vars(value).items() if name not in cached}
             return fields, rest
 
         return split
@@ -302,13 +303,13 @@ class _Structs(Family):
             if rest or not fields.keys() >= declared:
                 unset = rest[0] if rest else []
                 fields = self._completed(kind, fields, unset) | dict.fromkeys(unset, msgspec.UNSET)
-            made = copy.copy(blank)
+            instance = copy.copy(blank)
             if has_dict:
-                vars(made).update(
+                vars(instance).update(
                     {name: fields.pop(name) for name in list(fields) if name not in declared}
                 )
-            _set_fields(made, fields, msgspec.structs.force_setattr)
-            return made
+            _set_fields(instance, fields, msgspec.structs.force_setattr)
+            return instance
 
         return build
 
@@ -320,8 +321,10 @@ class _Structs(Family):
 
 
 def _blank(kind: Any) -> Any:
-    """An instance to copy: msgspec makes none without running `__post_init__`, so it is made of a
-    subclass without that.
+    """Create an empty Struct instance to copy from.
+
+    msgspec always runs `__post_init__`, so the instance is created from a subclass that disables
+    it.
     """
     plain = type(kind)(
         f"<blank {kind.__name__}>",
@@ -378,7 +381,7 @@ class _Pydantic(Family):
                     )
                 fields |= extra
             if private:
-                private = get_state(value)["__pydantic_private__"]  # without the undefined ones
+                private = get_state(value)["__pydantic_private__"]  # omits undefined attributes
             return fields, [unset, sorted(given), extra is not None, private]
 
         return split
@@ -394,15 +397,17 @@ class _Pydantic(Family):
                 whole = self._completed(kind, fields, unset)
                 fields = {name: value for name, value in whole.items() if name in declared}
                 extra = {name: value for name, value in whole.items() if name not in declared}
-            made = new(kind)
-            set_attribute(made, "__pydantic_fields_set__", set(given))
-            set_attribute(made, "__pydantic_extra__", extra if has_extra else None)
+            instance = new(kind)
+            set_attribute(instance, "__pydantic_fields_set__", set(given))
+            set_attribute(instance, "__pydantic_extra__", extra if has_extra else None)
             set_attribute(
-                made, "__pydantic_private__", _private_of(kind, private) if has_private else None
+                instance,
+                "__pydantic_private__",
+                _private_of(kind, private) if has_private else None,
             )
-            # Last, because a root model stores the two above in its dict.
-            set_attribute(made, "__dict__", fields)
-            return made
+            # Set this last, because a root model stores the attributes above in its dict.
+            set_attribute(instance, "__dict__", fields)
+            return instance
 
         return build
 
@@ -413,22 +418,20 @@ class _Pydantic(Family):
         }
 
     def make(self, kind: Any, arguments: dict[str, Any]) -> Any:
-        from pydantic import ValidationError  # noqa: PLC0415 - there is a model, so it has been imported
+        from pydantic import ValidationError  # noqa: PLC0415 - already loaded, because a model exists
 
         try:
-            made = kind.model_validate(arguments, by_alias=True, by_name=True)
+            instance = kind.model_validate(arguments, by_alias=True, by_name=True)
         except ValidationError as error:
-            raise Misfit(
+            raise TypeMismatch(
                 *map(_flaw, error.errors(include_url=False, include_context=False))
             ) from None
-        _refuse_misread(made, arguments)
-        return made
+        _reject_misread(instance, arguments)
+        return instance
 
 
 def _private_of(kind: Any, known: Mapping[str, Any] | None) -> dict[str, Any]:
-    """The private attributes of an instance, with the defaults of those that the model has got
-    since it was written.
-    """
+    """Return the private attributes, with defaults for any that the model has gained."""
     added = {
         name: one.get_default()
         for name, one in kind.__private_attributes__.items()
@@ -441,13 +444,17 @@ def _private_of(kind: Any, known: Mapping[str, Any] | None) -> dict[str, Any]:
 
 
 def check_model(kind: Any, data: Any) -> Any:
-    """JSON data as it is, if it is that of a pydantic model, without any conversion. Raises Misfit."""
+    """Validate JSON data strictly against a pydantic model, and return it unchanged.
+
+    Raises:
+        TypeMismatch: The data is invalid.
+    """
     from pydantic import ValidationError  # noqa: PLC0415
 
     try:
-        _refuse_misread(kind.model_validate_json(json.dumps(data), strict=True), data)
+        _reject_misread(kind.model_validate_json(json.dumps(data), strict=True), data)
     except TypeError as error:
-        raise Misfit(("", str(error))) from None
+        raise TypeMismatch(("", str(error))) from None
     except ValidationError as error:
         flaws = [
             _flaw(one)
@@ -455,45 +462,43 @@ def check_model(kind: Any, data: Any) -> Any:
             if not _is_day(one)
         ]
         if flaws:
-            raise Misfit(*flaws) from None
+            raise TypeMismatch(*flaws) from None
     return data
 
 
 def _flaw(error: Mapping[str, Any]) -> Flaw:
-    place = "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in error["loc"])
-    return place, IS_MISSING if error["type"] == "missing" else str(error["msg"])
+    path = "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in error["loc"])
+    return path, IS_MISSING if error["type"] == "missing" else str(error["msg"])
 
 
 def _is_day(error: Mapping[str, Any]) -> bool:
-    """Whether pydantic refuses a day for a date and time, which it takes where it is not strict."""
+    """Return whether an error is about a date given for a datetime, which lax mode accepts."""
     try:
         return error["type"].startswith("datetime") and bool(dt.date.fromisoformat(error["input"]))
     except (TypeError, ValueError):
         return False
 
 
-def _refuse_misread(made: Any, data: Any) -> None:
-    """Pydantic takes a text of digits for seconds since 1970: "2026" for half past midnight on the
-    first day of all.
-    """
-    flaws = _misread(made, data)
+def _reject_misread(instance: Any, data: Any) -> None:
+    """Raise TypeMismatch if pydantic parsed a string such as "2026" as a Unix timestamp."""
+    flaws = _misread(instance, data)
     if flaws:
-        raise Misfit(*flaws)
+        raise TypeMismatch(*flaws)
 
 
 def _misread(value: Any, raw: Any) -> list[Flaw]:
-    """Return the dates in `value` that pydantic has made of a bare number in a string."""
+    """Return a problem for each date that pydantic parsed from a string of digits."""
     parts: Iterable[tuple[Any, Any, Any]]
     if isinstance(value, dt.date):
         is_misread = isinstance(raw, str) and not re.search(r"\d\D+\d", raw)
-        return [("", f"expected a {type(value).__name__} as RFC 3339 has it")] if is_misread else []
+        return [("", f"expected a {type(value).__name__} in RFC 3339 format")] if is_misread else []
     if isinstance(raw, (list, tuple)) and isinstance(value, (list, tuple)):
-        place, parts = "[{}]", zip(itertools.count(), value, raw, strict=False)
+        path, parts = "[{}]", zip(itertools.count(), value, raw, strict=False)
     elif isinstance(raw, dict) and isinstance(value, dict):
-        place, parts = ".{}", [(key, value[key], raw[key]) for key in value if key in raw]
+        path, parts = ".{}", [(key, value[key], raw[key]) for key in value if key in raw]
     elif isinstance(raw, dict) and family_of(type(value)) is _PYDANTIC:
         names = _model_keys(type(value))
-        place, parts = (
+        path, parts = (
             ".{}",
             [
                 (key, getattr(value, names[key], None), item)
@@ -504,21 +509,21 @@ def _misread(value: Any, raw: Any) -> list[Flaw]:
     else:
         return []
     return [
-        (place.format(key) + inner, what)
+        (path.format(key) + inner, what)
         for key, item, was in parts
         if item is not was
         for inner, what in _misread(item, was)
     ]
 
 
-@_remembered
+@_cached_by_class
 def _model_keys(kind: Any) -> dict[str, str]:
     return _PYDANTIC.keys(kind)
 
 
-@_remembered
+@_cached_by_class
 def _with_validators(kind: Any) -> frozenset[str]:
-    """The fields of a pydantic model or dataclass that functions check in place of pydantic."""
+    """Return the fields whose custom validators replace pydantic's own validation."""
     validators = [one.info for one in kind.__pydantic_decorators__.field_validators.values()]
     return frozenset(
         name for one in validators if one.mode in {"plain", "wrap"} for name in one.fields
@@ -526,27 +531,28 @@ def _with_validators(kind: Any) -> frozenset[str]:
 
 
 def is_left_to_pydantic(kind: Any, name: str, hint: Any) -> bool:
-    """Whether the annotation of a field does not define its value: an `EmailStr` is a text, a
-    `PlainValidator` returns anything.
+    """Return whether a pydantic field's value may differ from its annotated type.
 
-    pydantic has checked that value when the instance was made.
+    For example, an `EmailStr` field holds a str, and a `PlainValidator` may return anything.
+    Pydantic has already validated such a value when the instance was created.
     """
     if not hasattr(kind, "__pydantic_validator__"):
         return False
     field, validated = kind.__pydantic_fields__.get(name), _with_validators(kind)
     config = getattr(kind, "model_config", None) or getattr(kind, "__pydantic_config__", None) or {}
-    said = (hint, *(field.metadata if field is not None else ()))
+    annotations_of_field = (hint, *(field.metadata if field is not None else ()))
     return (
         name in validated
         or "*" in validated
-        or any(_has_hook(one, enums=config.get("use_enum_values", False)) for one in said)
+        or any(
+            _has_hook(one, enums=config.get("use_enum_values", False))
+            for one in annotations_of_field
+        )
     )
 
 
-def is_schema_of_others(part: Any) -> bool:
-    """Whether a part of an annotation is an instruction to pydantic, and not the class of the
-    value.
-    """
+def is_pydantic_directive(part: Any) -> bool:
+    """Return whether part of an annotation is a pydantic directive instead of a value type."""
     if not hasattr(part, "__get_pydantic_core_schema__") or type(part).__name__ in {
         "BeforeValidator",
         "AfterValidator",
@@ -556,7 +562,7 @@ def is_schema_of_others(part: Any) -> bool:
 
 
 def is_url(kind: Any) -> bool:
-    """Whether a class is one of pydantic's URLs, which are their text."""
+    """Return whether a class is one of pydantic's URL types, which serialize as strings."""
     networks: Any = sys.modules.get("pydantic.networks")
     if networks is None or not issubclass(kind, (networks._BaseUrl, networks._BaseMultiHostUrl)):
         return False
@@ -564,7 +570,7 @@ def is_url(kind: Any) -> bool:
 
 
 def _has_hook(hint: Any, *, enums: bool) -> bool:
-    if is_schema_of_others(hint) or (
+    if is_pydantic_directive(hint) or (
         enums and isinstance(hint, type) and issubclass(hint, enum.Enum)
     ):
         return True
@@ -596,12 +602,12 @@ class _NamedTuples(Family):
             if fields.keys() != declared:
                 fields = self._completed(kind, fields)
                 gone = [
-                    (f".{name}", f"{kind.__name__} has no such field any more")
+                    (f".{name}", f"{kind.__name__} no longer has this field")
                     for name in fields
                     if name not in declared
                 ]
                 if gone:
-                    raise Misfit(*gone)
+                    raise TypeMismatch(*gone)
             return tuple.__new__(kind, [fields[name] for name in names])
 
         return build
@@ -610,16 +616,16 @@ class _NamedTuples(Family):
 _ATTRIBUTES, _STRUCTS, _PYDANTIC, _NAMED_TUPLES = Family(), _Structs(), _Pydantic(), _NamedTuples()
 
 
-@_remembered
+@_cached_by_class
 def family_of(kind: Any) -> Family | None:
-    """The family of a data class; None for all other classes."""
+    """Return the family of a data class, or None for any other class."""
     if issubclass(kind, msgspec.Struct):
         return _STRUCTS
     if issubclass(kind, tuple):
         return _NAMED_TUPLES if hasattr(kind, "_fields") else None
     if "pydantic" in sys.modules and issubclass(kind, _base_model()):
         return _PYDANTIC
-    # Else it is more than its fields.
+    # A subclass of a built-in type or of an exception has state outside its fields.
     is_plain = builtin_of(kind) is None and not issubclass(kind, BaseException)
     return (
         _ATTRIBUTES
@@ -628,7 +634,7 @@ def family_of(kind: Any) -> Family | None:
     )
 
 
-@_remembered
+@_cached_by_class
 def splitter_of(kind: Any) -> Splitter:
     """Return the splitter of a class that has a family."""
     family = family_of(kind)
@@ -636,12 +642,12 @@ def splitter_of(kind: Any) -> Splitter:
     return family.splitter(kind)
 
 
-@_remembered
+@_cached_by_class
 def builder_of(kind: Any) -> Builder:
-    """Return the builder of a class. Raises Misfit if the class has no family."""
+    """Return the builder of a class. Raises TypeMismatch if the class has no family."""
     family = family_of(kind)
     if family is None:
-        raise Misfit(("", f"{kind.__name__} is no data class any more"))
+        raise TypeMismatch(("", f"{kind.__name__} is no longer a data class"))
     return family.builder(kind)
 
 
@@ -649,7 +655,7 @@ def _base_model() -> Any:
     return sys.modules["pydantic"].BaseModel
 
 
-# --- classes that extend a type of Python's own ---
+# --- subclasses of built-in types ---
 
 
 _BUILTIN = (str, int, float, bytes, dict, list, tuple, set, frozenset)
@@ -667,19 +673,17 @@ OF_TEXT: tuple[type, ...] = (
     ipaddress.IPv4Interface,
     ipaddress.IPv6Interface,
 )
-"""Classes whose values are their text: ``kind(str(value)) == value``."""
+"""Classes that round-trip through a string: ``kind(str(value)) == value``."""
 
 
-@_remembered
+@_cached_by_class
 def builtin_of(kind: Any) -> Any:
-    """What a class extends of texts, numbers and containers; None for all others."""
+    """Return the built-in string, number or container type that a class extends, or None."""
     return next((base for base in _BUILTIN if issubclass(kind, base)), None)
 
 
 def builtin_value(value: Any) -> Any:
-    """The text, number or container inside an instance of such a class, without calling its
-    methods.
-    """
+    """Return the plain built-in value of a subclass instance, bypassing its overrides."""
     match builtin_of(type(value)):
         case kind if kind is str:
             return str.__str__(value)
@@ -694,26 +698,28 @@ def builtin_value(value: Any) -> Any:
 
 
 def extended(kind: Any, content: Any, attributes: Mapping[str, Any] | None = None) -> Any:
-    """An instance of such a class again. No constructor of it runs."""
+    """Rebuild an instance of a subclass of a built-in type without calling its constructor."""
     base = builtin_of(kind)
-    if issubclass(kind, collections.OrderedDict):  # it keeps its order apart from the dict
-        made = base.__new__(kind)
+    # OrderedDict stores its order separately from the dict.
+    if issubclass(kind, collections.OrderedDict):
+        instance = base.__new__(kind)
         for key, item in content.items():
-            collections.OrderedDict.__setitem__(made, key, item)
+            collections.OrderedDict.__setitem__(instance, key, item)
     elif base in {dict, list, set}:
-        made = base.__new__(kind)
-        base.__init__(made, content)
+        instance = base.__new__(kind)
+        base.__init__(instance, content)
     else:
-        made = base.__new__(kind, content)
+        instance = base.__new__(kind, content)
     if attributes:
-        vars(made).update(attributes)
-    return made
+        vars(instance).update(attributes)
+    return instance
 
 
-@_remembered
+@_cached_by_class
 def _can_be_extended(kind: Any) -> bool:
-    """Whether `extended` works for a class: not for those that are written in C, such as numpy's
-    numbers, or have more in slots.
+    """Return whether `extended` can rebuild instances of a class.
+
+    It cannot for classes that have slots or are written in C, such as NumPy's numbers.
     """
     base = builtin_of(kind)
     if base is None or _slots(kind) or kind.__module__.partition(".")[0] in sys.stdlib_module_names:
@@ -725,16 +731,18 @@ def _can_be_extended(kind: Any) -> bool:
 
 
 def is_data_class(kind: Any) -> bool:
-    """Whether instances of a class can be kept as such: a data class, an enum, or one that extends
-    a text, a number or a container.
+    """Return whether instances of a class keep their class when stored.
+
+    That holds for data classes, enums, and subclasses of built-in strings, numbers and containers.
     """
     return family_of(kind) is not None or issubclass(kind, enum.Enum) or _can_be_extended(kind)
 
 
-@_remembered
-def kept_as(kind: Any) -> Any:
-    """The class that instances of a class have when they come back: for a time stamp of a library
-    for tables, say, `datetime`.
+@_cached_by_class
+def stored_type_of(kind: Any) -> Any:
+    """Return the class that instances of `kind` have after they are stored and loaded.
+
+    For example, a pandas `Timestamp` is loaded as a `datetime`.
     """
     if is_data_class(kind) or kind.__module__ in {"builtins", "collections"}:
         return kind
@@ -744,16 +752,16 @@ def kept_as(kind: Any) -> Any:
     return next((base for base in standard if issubclass(kind, base)), python_scalar_type(kind))
 
 
-@_remembered
+@_cached_by_class
 def _names_of(kind: Any) -> tuple[str, ...]:
     if dataclasses.is_dataclass(kind):
         return tuple([field.name for field in dataclasses.fields(kind)])
     return tuple([field.name for field in kind.__attrs_attrs__])
 
 
-@_remembered
-def _remembered_by(kind: Any) -> tuple[str, ...]:
-    """The attributes that are no part of the value: they are worked out again when they are needed."""
+@_cached_by_class
+def _cached_attributes(kind: Any) -> tuple[str, ...]:
+    """Return the names of cached attributes, which are recomputed instead of stored."""
     found = [
         name
         for base in kind.__mro__
@@ -763,7 +771,7 @@ def _remembered_by(kind: Any) -> tuple[str, ...]:
     return (*found, _HASH_CACHE)
 
 
-@_remembered
+@_cached_by_class
 def _slots(kind: Any) -> tuple[str, ...]:
     found: list[str] = []
     for base in kind.__mro__:
@@ -781,9 +789,13 @@ _TEXTS = (pathlib.PurePath, ipaddress._IPAddressBase, Fraction)
 
 
 def json_like(value: Any) -> Any:
-    """A value of the standard library as JSON has it: a date as RFC 3339 says, an amount with its
-    digits, an enum's member by its value, a set as a list, always in the same order. Raises
-    TypeError for others; containers are not converted.
+    """Convert a standard library value to its JSON form, without converting its items.
+
+    A date becomes an RFC 3339 string, a decimal a string of digits, an enum member its value, and a
+    set a sorted list.
+
+    Raises:
+        TypeError: The value has no JSON form.
     """
     if isinstance(value, (Set, collections.deque)):
         return list(value) if isinstance(value, collections.deque) else sorted(value, key=repr)
@@ -792,11 +804,10 @@ def json_like(value: Any) -> Any:
 
 
 def json_value(value: Any) -> Any:
-    """A value as JSON can hold it: bytes become ``{"base64": ...}``, keys and times text, numbers
-    that are not finite their names.
+    """Convert a value to JSON-compatible data, recursively.
 
-    Where two keys would be the same text, as 1 and "1" are, a list of pairs takes the place of the
-    dict.
+    Bytes become ``{"base64": ...}``. Keys, times and non-finite numbers become strings. If two keys
+    would become the same string, such as 1 and "1", the dict becomes a list of pairs.
     """
     match value:
         case dict():

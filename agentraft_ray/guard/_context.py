@@ -22,7 +22,7 @@ T = TypeVar("T")
 
 
 class Read(NamedTuple):
-    """A request of `GuardTrace.read`.
+    """A function call requested through `GuardTrace.read`.
 
     Attributes:
         name: The name of the function or tool.
@@ -48,7 +48,7 @@ class Read(NamedTuple):
 
 @dataclass(slots=True)
 class ReadLog:
-    """The state of the reads of one rule.
+    """A record of the pending and failed `GuardTrace.read` calls of one rule.
 
     Attributes:
         is_async: Whether the rule awaits its reads.
@@ -100,14 +100,13 @@ class _BaseTrace:
         ]
 
     def user_said(self, pattern: str) -> bool:
-        """Return True if a regular expression matches part of any of `user_messages`, ignoring
-        case.
-        """
+        """Return whether any user message matches a regular expression, ignoring case."""
         return any(map(re.compile(pattern, re.IGNORECASE).search, self.user_messages))
 
     def results(self, tool: object, /, **arguments: object) -> list[Any]:
-        """Return the results of the successful calls of a tool, oldest first. Repeats of an effect
-        that did not run are left out.
+        """Return the results of the successful calls of a tool, oldest first.
+
+        Repeated effects that were not run again are omitted.
 
         Args:
             tool: The tool, or its name.
@@ -126,8 +125,9 @@ class _BaseTrace:
         ]
 
     def latest(self, tool: object, /, **arguments: object) -> Any:
-        """Return the last of `results`, or None. This is what the agent saw; use `read` for the
-        current state.
+        """Return the last of `results`, or None.
+
+        This is the value that the agent saw. Use `read` for the current state.
         """
         return next(reversed(self.results(tool, **arguments)), None)
 
@@ -154,11 +154,11 @@ class GuardTrace(_BaseTrace):
         self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
     ) -> Coroutine[Any, Any, T]: ...
     def read(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        """Call a function that changes nothing, and return its result. Await this in an async rule;
-        in a `def` rule it blocks.
+        """Call a read-only function, and return its result.
 
-        In a run the call is recorded, but never replayed: each check reads the current state. If
-        the service is unavailable, the guarded call waits and is then checked again.
+        Await this in an async rule. In a `def` rule it blocks. In a run, the call is recorded but
+        never replayed, so each check reads the current state. If the service is unavailable, the
+        guarded call waits and is then checked again.
 
         Args:
             fn: A sync or async function, or a framework's tool that wraps one.
@@ -191,7 +191,7 @@ class GuardTrace(_BaseTrace):
             result = self.reader(request)
             if not inspect.isawaitable(result):
                 return result
-            # This thread may have an event loop of its own.
+            # Use another thread, because this one may already be running an event loop.
             return user_threads.submit(asyncio.run, _resolved(result)).result()
         except Exception as error:
             self._reads.note_error(error)
@@ -206,8 +206,9 @@ if TYPE_CHECKING:
 
     @dataclass(slots=True)
     class SyncGuardTrace(_BaseTrace):
-        """The annotation for the `trace` of a `def` rule, in which `read` returns its value. At run
-        time this is `GuardTrace`.
+        """The type of `trace` in a `def` rule, where `read` returns its value directly.
+
+        At run time, this is an alias of `GuardTrace`.
         """
 
         @overload

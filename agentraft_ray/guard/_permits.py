@@ -41,9 +41,7 @@ def permitted(guard: object, tool: str, arguments: Mapping[str, Any]) -> Iterato
 
 
 def requiring_permit(function: Callable[..., Any], guard: object, tool: str) -> Callable[..., Any]:
-    """Return a wrapper of `function` that raises NonRetryableError unless it is called inside
-    `permitted`.
-    """
+    """Wrap `function` so that it raises NonRetryableError outside a `permitted` block."""
     if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
         raise InvalidConfig(
             "guard.effect expects a function that returns its result, got the generator "

@@ -114,7 +114,7 @@ class _Precondition:
                 else self._function(**keywords)
             )
             answer = await answer if answer is not True and inspect.isawaitable(answer) else answer
-        except Exception as error:  # noqa: BLE001 - the boundary to the user's function
+        except Exception as error:  # noqa: BLE001 - a user's rule may raise anything
             return self._failed(reads.outage or error)
         if reads.outage is not None:
             return self._failed(reads.outage)
@@ -177,8 +177,9 @@ class _VerifierRule:
 
 
 def _copied(call: TracedCall) -> TracedCall:
-    """Return a copy that one rule may change. A validator can produce objects that cannot be
-    copied, and these are shared.
+    """Return a copy of a call that one rule may modify.
+
+    Arguments that cannot be copied, as a validator can produce, are shared.
     """
     copies = dict(call.arguments)
     for name, value in call.arguments.items():
@@ -189,7 +190,7 @@ def _copied(call: TracedCall) -> TracedCall:
 
 
 def _proposed_call(_: object) -> Any:
-    raise AssertionError("this step only describes a call")
+    raise AssertionError("This step is a placeholder for a proposed call and must not be run.")
 
 
 def _from_result(rule: str, result: VerificationResult) -> RuleVerdict:
@@ -208,7 +209,7 @@ def _from_result(rule: str, result: VerificationResult) -> RuleVerdict:
             outcome="unavailable",
             outage=Outage(failure.kind, True, retry_after_s=failure.retry_after_s),
         )
-    # With a failure, a model has responded without a verdict.
+    # A fault with a `failure` means that a model responded without a verdict, so a human decides.
     is_error = result.kind is VerdictKind.FAULT and failure is None
     return replace(verdict, outcome="error" if is_error else "abstain", hint=hint)
 
@@ -276,15 +277,11 @@ class Guard:
         return self._unguarded
 
     def has_function(self, name: str) -> bool:
-        """Return True if an effect was declared with its function or tool object, as opposed to its
-        name only.
-        """
+        """Return whether an effect was declared with a function or tool, not only a name."""
         return self._tools[name].function is not None
 
     def rule_names(self, tool: object) -> tuple[str, ...]:
-        """Return the names of the rules for a tool or tool name, in the order in which they are
-        checked.
-        """
+        """Return the names of a tool's rules, in the order in which they are checked."""
         name = describe_tool(tool).name
         return tuple(
             rule.name
@@ -293,11 +290,10 @@ class Guard:
         )
 
     def effect(self, function: F) -> F:
-        """Declare a function as an effect, and return a wrapper that cannot run without a verdict.
-        Use this as a decorator.
+        """Decorate a function as an effect that cannot run without a passing verdict.
 
         The wrapper raises `NonRetryableError` if it is called directly, by an agent that has no
-        guard, or with other arguments than the rules have checked. In shadow mode the function is
+        guard, or with different arguments than the rules checked. In shadow mode the function is
         returned unchanged. Apply a framework's tool decorator on top of this one.
 
         Raises:
@@ -368,8 +364,14 @@ class Guard:
         return rule
 
     def check_tools(self, tools: Mapping[str, object]) -> None:
-        """Raise InvalidConfig if the rules do not fit an agent's tools, which are given by the
-        names under which its model calls them.
+        """Check that the guard's effects and rules match an agent's tools.
+
+        Args:
+            tools: The tools, by the names under which the model calls them.
+
+        Raises:
+            InvalidConfig: A tool is declared under a different name, or lacks a parameter of one of
+                its rules.
         """
         for name, tool in tools.items():
             function = function_of(tool)
@@ -386,7 +388,12 @@ class Guard:
     def effect_name(
         self, name: str, function: Callable[..., Any], arguments: Mapping[str, Any]
     ) -> str:
-        """Return the effect that ``ctx.once(name, function)`` performs with these arguments.
+        """Return the name of the effect that ``ctx.once(name, function)`` performs.
+
+        Args:
+            name: The name passed to `StepContext.once`.
+            function: The function passed to `StepContext.once`.
+            arguments: The function's arguments, by parameter name.
 
         Raises:
             InvalidConfig: Not exactly one effect matches, or the function hides an argument from
@@ -411,8 +418,9 @@ class Guard:
         return tool
 
     def _checked_parameters(self, tool: ToolInfo, function: Callable[..., Any]) -> set[str]:
-        """Return the parameters that a function which stands in for a tool must have, or else its
-        rules would check default values.
+        """Return the parameters that a substitute for a tool's function must have.
+
+        Without them, the rules would check default values instead of the real arguments.
         """
         if _is_same(tool.function, getattr(function, "__func__", function)):
             return set()
@@ -434,8 +442,20 @@ class Guard:
         kwargs: Mapping[str, Any],
         task: Task,
     ) -> Any:
-        """Check and perform an effect for a step that a test calls directly. Raises ActionBlocked
-        unless every rule passes.
+        """Check and perform an effect outside a run, for a step that a test calls directly.
+
+        Args:
+            name: The name passed to `StepContext.once`.
+            function: The function that performs the effect.
+            args: Its positional arguments.
+            kwargs: Its keyword arguments.
+            task: The task that the rules receive.
+
+        Returns:
+            The function's result.
+
+        Raises:
+            ActionBlocked: A rule did not pass.
         """
         arguments = bind_arguments(function, args, kwargs)
         tool = self.effect_name(name, function, arguments)
@@ -451,8 +471,9 @@ class Guard:
             return await result if inspect.isawaitable(result) else result
 
     def check_parameters(self, tools: Mapping[str, Iterable[str] | None]) -> None:
-        """Raise InvalidConfig if a rule has a parameter that its tool lacks. `tools` has the
-        parameter names by tool, if they are known.
+        """Raise InvalidConfig if a rule has a parameter that its tool lacks.
+
+        `tools` maps each tool's name to its parameter names, or to None if they are unknown.
         """
         for name, rules in self._preconditions.items():
             if (parameters := tools.get(name)) is not None:
@@ -467,13 +488,13 @@ class Guard:
         verifier_timeout_s: float = _DEFAULT_LIMITS.verifier_timeout_s,
         only: str | None = None,
     ) -> list[RuleVerdict]:
-        """Return the verdict of each rule on `trace.call`. This needs no run and records nothing,
-        so tests and replays of logs can use it.
+        """Return the verdict of each rule on `trace.call`.
 
-        Verifiers are checked first, so that the reads of the other rules are as fresh as possible.
+        This needs no run and records nothing, so tests and log replays can use it. Verifiers are
+        checked first, so that the reads of the other rules are as fresh as possible.
 
         Args:
-            trace: The proposed call, the earlier calls and the way to read.
+            trace: The proposed call, the earlier calls and the reader.
             use_threads: Whether to run sync rules in a thread, so that they cannot block the event
                 loop.
             verifier_timeout_s: The time limit for each verifier, in seconds.

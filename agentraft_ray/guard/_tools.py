@@ -1,6 +1,4 @@
-"""Describes a function, a tool name, or a tool object of an agent framework, without importing that
-framework.
-"""
+"""Describes functions and framework tools uniformly, without importing any framework."""
 
 from __future__ import annotations
 
@@ -21,14 +19,14 @@ __all__ = [
     "takes_any_keyword",
 ]
 
-# OpenAI Agents, Strands, LangChain and PydanticAI, functions.
+# The attributes used by OpenAI Agents, Strands, LangChain or PydanticAI, and plain functions.
 _NAME_ATTRIBUTES = ("qualified_name", "tool_name", "name", "__name__")
 _FUNCTION_ATTRIBUTES = ("coroutine", "func", "function", "__wrapped__")
 
 
 @dataclass(frozen=True, slots=True)
 class ToolInfo:
-    """A tool as a guard knows it.
+    """A guard's description of a tool.
 
     Attributes:
         name: The name under which a model calls the tool.
@@ -86,7 +84,8 @@ def describe_tool(tool: object) -> ToolInfo:
     is_open = any(one.kind is one.VAR_KEYWORD for one in parameters)
     defaults = {one.name: one.default for one in parameters if one.default is not one.empty}
     for key, default in list(defaults.items()):
-        if type(default).__name__ == "FieldInfo":  # `amount: int = Field(...)`
+        # A pydantic default, as in `amount: int = Field(...)`.
+        if type(default).__name__ == "FieldInfo":
             del defaults[key]
             if not default.is_required() and default.default_factory is None:
                 defaults[key] = default.default
@@ -111,8 +110,10 @@ def describe_schema(name: str, schema: Mapping[str, Any]) -> ToolInfo:
 def bind_arguments(
     function: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]
 ) -> dict[str, Any]:
-    """Return the arguments of a call by parameter name, including defaults. Raises TypeError if the
-    function does not accept them.
+    """Return a call's arguments by parameter name, including defaults.
+
+    Raises:
+        TypeError: The function does not accept the arguments.
     """
     signature = _signature(function)
     if signature is None:

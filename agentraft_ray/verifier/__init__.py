@@ -1,5 +1,6 @@
-"""Verifiers: each judges one output and answers with a `VerificationResult`. No I/O but a model's
-call, and calibrations as files.
+"""Verifiers, which check one output and return a `VerificationResult`.
+
+Verifiers perform no I/O, except to call a model or to read and write calibration files.
 """
 
 from __future__ import annotations

@@ -41,27 +41,27 @@ from agentraft_ray.verifier._vocabulary import CURRENCIES, PERCENT, POINTS, conv
 __all__ = ["Arithmetic", "Claim"]
 
 _MAX_GUESSES = 64
-_MAX_CALCULATIONS = 200  # in one text
+_MAX_CALCULATIONS = 200  # per text
 _MAX_DERIVED = 500  # the most recent computed values, which a claim may repeat
-_MAX_UNSUPPORTED = 256  # with more, no further claim is explained
+_MAX_UNSUPPORTED = 256  # with more unsupported claims than this, none is explained
 _MAX_SHOWN = 40  # operands from the output, the nearest ones
 _NEAREST = (3, 8)  # tried first, because a guess with fewer operands is more specific
 _MAX_GIVEN = 2_000  # operands from the sources
-_MAX_TERMS = 12  # of which any three may be added
-_MAX_ROWS = 80  # of which any two may be combined
+_MAX_TERMS = 12  # any three of this many terms may be added
+_MAX_ROWS = 80  # any two of this many rows may be combined
 _MAX_COLUMNS = 3
 _MAX_TABLE_GUESSES = 12
 _MAX_COUNT = 366
 # Too many results round to a number with a single digit, so that must be exact.
 _MIN_ROUNDED_STEPS = 10
 _NEIGHBOURS = 20  # on each side
-# The share of the neighbours that may be explained too.
+# The largest fraction of neighbouring values that the same guess may also explain.
 _MAX_SHOWN_COINCIDENCE, _MAX_GIVEN_COINCIDENCE = 0.25, 0.1
 _QUOTIENT_ERROR = Decimal("0.0001")  # models divide correctly to about four digits
 _ONE = Decimal(1)
 _SHARES = frozenset((PERCENT, POINTS))
 _RESCALING = frozenset(map(Decimal, (1_000, 1_000_000, 1_000_000_000)))
-# Which need no source.
+# Well-known factors, which need no source.
 _FACTORS = _RESCALING | frozenset(map(Decimal, (12, 24, 52, 60, 100, 360, 365, 365.25)))
 _OPERATOR_BEFORE = re.compile(
     r"(?:[^\s*] \*|[\d)%]\*|[\u00d7/÷·]|\bx|\btimes|\b(?:multipl|divid)\w+[^.\n\d]{0,60} by) "
@@ -69,7 +69,7 @@ _OPERATOR_BEFORE = re.compile(
     re.IGNORECASE,
 )
 _DIVISION_BEFORE = re.compile(r"(?:[/÷]|\u2215\{|divid\w+[^.\n\d]{0,40} by) ?\Z")
-# Not Markdown, and not the rate of "100/day".
+# Excludes Markdown emphasis and rates such as "100/day".
 _OPERATOR_AFTER = re.compile(r" [*/](?!\*)|[*/](?=[\d($])| ?(?:[\u00d7÷·]|x )")
 _CHOICES: list[Callable[[frozenset[Decimal]], Decimal]] = [
     max,
@@ -82,13 +82,13 @@ _AVERAGE = re.compile(r"average|\bavg|\bmean\b|durchschnitt|moyen|promedio|media
 
 @dataclass(eq=False)
 class Claim:
-    """A value of an output.
+    """A value that an output states, with its support in the sources.
 
     Attributes:
-        is_label: The number labels a part of the output, and is not an operand.
-        is_miscalculated: The output gives it as the result of a calculation that has another
-            result.
-        unrounded: The value of which the written number is a rounded form, if it was computed.
+        is_label: Whether the number labels a part of the output, and so is not an operand.
+        is_miscalculated: Whether the output gives it as the result of a calculation that has a
+            different result.
+        unrounded: The exact value before rounding, if the number was computed.
     """
 
     mention: Mention
@@ -99,9 +99,7 @@ class Claim:
 
 
 class _Amount(NamedTuple):
-    """One reading of a claim: its absolute value, its units, and the value of its last written
-    digit.
-    """
+    """One interpretation of a number: its absolute value, units and precision (`step`)."""
 
     value: Decimal
     units: frozenset[str]
@@ -111,10 +109,11 @@ class _Amount(NamedTuple):
 
 
 class Arithmetic:
-    """Updates the support of an output's claims with what follows from its grounded claims.
+    """A checker that marks claims as supported if they follow from grounded claims.
 
     Args:
-        scales: The scales that the output or its sources declare for numbers without a size word.
+        scales: The scales that the output or its sources declare for numbers without a size word
+            such as "million".
     """
 
     def __init__(self, claims: Sequence[Claim], sources: Sources, scales: Set[Decimal]) -> None:
@@ -129,9 +128,7 @@ class Arithmetic:
         self._guesses = 0
 
     def check_written(self, text: str, claims: Sequence[Claim]) -> None:
-        """Evaluate the calculations that one text of the output writes out. `claims` are the values
-        of that text.
-        """
+        """Evaluate the calculations written out in `text`, whose values are `claims`."""
         at = {claim.mention.start: claim for claim in claims if not claim.mention.in_words}
         has_equation, has_average = (
             "=" in text,
@@ -149,9 +146,7 @@ class Arithmetic:
                 self._check(calculation, at)
 
     def check_others(self) -> None:
-        """Support the claims that repeat a computed value, or for which a specific calculation can
-        be guessed.
-        """
+        """Support claims that repeat a computed value or match a guessed calculation."""
         self._explain_all()
         shows_work = sum(_is_operand(claim) for claim in self._claims) > 1
         pending = [
@@ -170,8 +165,10 @@ class Arithmetic:
             self._explain_all()
 
     def _may_follow_from_table(self, claim: Claim, max_coincidence: float) -> bool:
-        """Return whether two cells give a number. The rows that its sentence names are tried first,
-        because that is more specific.
+        """Return whether a calculation on two table cells gives the claim.
+
+        Rows that the claim's sentence names are tried first, because a match there is more
+        specific.
         """
         rows = [row for index in self._sources.indexes for row in index.rows]
         subject = subject_of(claim.mention)
@@ -184,8 +181,9 @@ class Arithmetic:
         )
 
     def _may_follow_from_few(self, claim: Claim) -> bool:
-        """Return whether the sources have only a few numbers, and one calculation on them gives the
-        claim.
+        """Return whether one calculation on the sources' numbers gives the claim.
+
+        This applies only if the sources contain few numbers.
         """
         numbers = (
             one
@@ -241,9 +239,7 @@ class Arithmetic:
                 ] = None
 
     def _operand_support(self, number: Mention, claim: Claim, expression: Operation) -> Support:
-        """Return the support for an operand, which may drop the sign or the size word that it has
-        elsewhere.
-        """
+        """Return the support for an operand, which may omit its sign or size word."""
         if claim.is_miscalculated:
             return claim.support
         if claim.support is Support.FULL:
@@ -272,7 +268,7 @@ class Arithmetic:
     def _result_support(
         self, expression: Operation, result: Mention, at: dict[int, Claim]
     ) -> tuple[Support, Decimal | None]:
-        """Return how well the expression gives the result, and the result before rounding."""
+        """Return the support for a stated result, and its exact value before rounding."""
         best: tuple[Support, Decimal | None] = (Support.NONE, None)
         operators = {part.operator for part in parts_of(expression) if isinstance(part, Operation)}
         is_rounded = any(
@@ -295,7 +291,7 @@ class Arithmetic:
     def _values_as(
         self, result: Mention, expression: Operation, at: dict[int, Claim]
     ) -> Iterator[tuple[Decimal, Support]]:
-        """Yield the values that the digits of the result may have, given its unit and size word."""
+        """Yield the expression's possible values in the result's unit and scale."""
         numbers = operands_of(expression)
         sizes = {number.size for number in numbers} - {_ONE}
         units = {unit for number in numbers for unit in number.units - ANY_UNIT}
@@ -336,8 +332,9 @@ class Arithmetic:
                 self._derived[value, frozenset()] = None
 
     def _repeats(self, claim: Claim) -> bool:
-        """Return whether a claim is a computed value, perhaps rounded or in another scale, and
-        record that value.
+        """Return whether a claim repeats a computed value, and record that value.
+
+        The claim may be rounded or use a different scale.
         """
         number = claim.mention
         own = number.units - ANY_UNIT
@@ -433,7 +430,7 @@ def _amounts(number: Mention, position: int, *, has_sizes: bool) -> Iterator[_Am
 
 @dataclass(frozen=True, slots=True)
 class _Reading:
-    """One way to read the numbers of an expression.
+    """One interpretation of the ambiguous numbers in an expression.
 
     Attributes:
         has_sizes: Size words count. Writers often drop them in the middle of a calculation.
@@ -474,8 +471,9 @@ def _readings(expression: Operation, at: dict[int, Claim]) -> list[_Reading]:
 
 
 def _steps(expression: Operation) -> Iterator[Node]:
-    """Yield the subexpressions whose values a later line may show, including the
-    ``b / c`` of ``a * b / c``.
+    """Yield the subexpressions whose values a later line may show.
+
+    These include the ``b / c`` of ``a * b / c``.
     """
     for part in parts_of(expression):
         if isinstance(part, Operation):
@@ -490,8 +488,9 @@ def _steps(expression: Operation) -> Iterator[Node]:
 
 
 def _rounds_to(value: Decimal, written: Decimal, number: Mention, *, is_exact: bool) -> bool:
-    """Return whether `value` may be written as `written`. A quotient may also be truncated, or
-    wrong after its fourth digit.
+    """Return whether `value` may be written as `written` after rounding.
+
+    A quotient may also be truncated, or be wrong after its fourth digit.
     """
     step = last_digit(written)
     low, high = rounded_from(number, written)
@@ -504,9 +503,7 @@ def _rounds_to(value: Decimal, written: Decimal, number: Mention, *, is_exact: b
 
 
 def _is_constant(number: Mention, *, has_equation: bool, has_average: bool) -> bool:
-    """Return whether a number is a well-known factor of a formula, such as the 100 of a percentage
-    or the 2 of an average.
-    """
+    """Return whether a number is a well-known constant, such as the 100 of a percentage."""
     if number.size > 1 or not all(
         unit in (PERCENT, *ANY_UNIT) or unit.startswith("duration") for unit in number.units
     ):
@@ -524,9 +521,7 @@ def _is_constant(number: Mention, *, has_equation: bool, has_average: bool) -> b
 
 
 def _is_structural(number: Mention, expression: Operation) -> bool:
-    """Return whether a number follows from the form of its expression: the count of an average, or
-    a small exponent.
-    """
+    """Return whether a number is a small exponent or the term count of an average."""
     if "/" in number.text and number.written & _FACTORS:
         return True
     for part in parts_of(expression):
@@ -547,8 +542,9 @@ def _is_structural(number: Mention, expression: Operation) -> bool:
 
 
 def _has_unit_of(result: Mention, expression: Operation) -> bool:
-    """Return whether the result is not in another currency than all operands, or in another unit
-    than all terms of a sum.
+    """Return whether the result's unit is compatible with the operands' units.
+
+    Only sums and differences are checked.
     """
     own = result.units - ANY_UNIT
     units = {unit for number in operands_of(expression) for unit in number.units - ANY_UNIT}
@@ -610,8 +606,9 @@ def _is_among(claim: _Amount, results: Iterator[Decimal], max_coincidence: float
 
 
 def _changes(claim: _Amount, shown: list[_Amount], sources: Sources) -> Iterator[Decimal]:
-    """Yield the changes between a shown amount and the numbers next to it in a source, such as last
-    year's in a table.
+    """Yield the differences between each shown amount and its neighbours in a source.
+
+    In a table, a neighbour is typically the previous year's value.
     """
     for one, index in product(shown, sources.indexes):
         for scale in (_ONE, *index.scales):
@@ -634,8 +631,9 @@ def _is_operand(claim: Claim) -> bool:
 
 
 def _may_be_result(number: Mention) -> bool:
-    """Return whether a number is a share, an amount of money or a ratio, and not a count, a year or
-    an id.
+    """Return whether a number looks like a percentage, an amount of money or a ratio.
+
+    Counts, years and IDs do not qualify.
     """
     units = number.units - ANY_UNIT
     if units or number.size > 1:
@@ -648,7 +646,7 @@ def _may_be_result(number: Mention) -> bool:
 def _table_results(
     claim: _Amount, some: list[Row], rows: list[Row], scales: Set[Decimal]
 ) -> Iterator[Decimal]:
-    """Yield the changes within some rows of a table, and the results of two cells in one column."""
+    """Yield differences and ratios between cells in the same table row or column."""
     changes = [pair for row in some for pair in pairwise(row.cells[:_MAX_COLUMNS])]
     totals = nlargest(2, rows, key=lambda row: row.cells[0])  # such as revenue and total assets
     pairs = product(some, totals[:1] if some is rows else [*some, *totals])
@@ -675,9 +673,7 @@ def _columns(pairs: Iterable[tuple[Row, Row]]) -> Iterator[tuple[Decimal, Decima
 
 
 def _results(claim: _Amount, shown: list[_Amount], *, is_average: bool) -> Iterator[Decimal]:
-    """Yield the results, in the unit of `claim`, of one calculation on the amounts that the output
-    shows.
-    """
+    """Yield each result, in the claim's unit, of one calculation on the shown amounts."""
     terms = [
         one.value
         for one in shown
@@ -685,7 +681,7 @@ def _results(claim: _Amount, shown: list[_Amount], *, is_average: bool) -> Itera
     ]
     if "concentr-basis-point" in claim.units:
         terms += [100 * one.value for one in shown if PERCENT in one.units]
-    # "600 + 450 = $1,050".
+    # Terms may omit the currency, as in "600 + 450 = $1,050".
     if not terms and (not claim.units or not claim.units.isdisjoint(CURRENCIES)):
         terms = [one.value for one in shown if _is_alike(one.units, claim.units)]
     yield from _sums(terms)

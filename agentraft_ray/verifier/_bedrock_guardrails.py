@@ -1,6 +1,4 @@
-"""`BedrockGuardrailsVerifier`: the contextual grounding check of Amazon Bedrock Guardrails as a
-verifier.
-"""
+"""A verifier that uses the contextual grounding check of Amazon Bedrock Guardrails."""
 
 from __future__ import annotations
 
@@ -72,12 +70,12 @@ _GUARDRAIL_ID = re.compile(
 _VERSION = re.compile(r"[1-9]\d{0,7}|DRAFT")
 _WINDOW_OVERLAP_CHARS = 300
 _MAX_WINDOWS = 16
-_TIME_SHARE = 0.98  # of the verdict's deadline, so that a fault can name its cause
+# Time out just before the verdict's deadline, so that the fault can name its cause.
+_TIME_SHARE = 0.98
 
 
 class BedrockGuardrailsVerifier(Verifier):
-    """A verifier that scores an output against its sources with the contextual grounding check of
-    Amazon Bedrock Guardrails.
+    """A verifier that checks grounding with Amazon Bedrock Guardrails.
 
     A low grounding score is a HALLUCINATION. If the guardrail has a relevance filter, a low
     relevance score is a GOAL_DRIFT. The confidence of a pass is the grounding score, and that of a
@@ -91,12 +89,12 @@ class BedrockGuardrailsVerifier(Verifier):
     Args:
         guardrail_id: The guardrail's ID or ARN.
         version: The guardrail's version number, or "DRAFT".
-        region: The AWS region. Defaults to that of the ARN, and then to boto3's configuration.
+        region: The AWS region. Defaults to the ARN's region, and then to boto3's configuration.
         pass_threshold: The lowest grounding score that passes. Defaults to the threshold configured
             in the guardrail.
-        sources: A function that returns the sources of a request. Defaults to those of
-            `GroundingVerifier`: goals, inputs, earlier outputs and tool results.
-        query: A function that returns the question which the output answers. Defaults to the goals
+        sources: A function that returns the sources of a request. Defaults to the goals, inputs,
+            earlier outputs and tool results, as in `GroundingVerifier`.
+        query: A function that returns the question that the output answers. Defaults to the goals
             of the task and the step.
         api_key: A Bedrock API key. Defaults to boto3's credentials.
         base_url: The URL of a private endpoint.
@@ -176,7 +174,7 @@ class BedrockGuardrailsVerifier(Verifier):
 
     @nonblocking
     async def verify(self, request: VerifyInput) -> VerificationResult:
-        if request.says_nothing:
+        if request.is_unexpectedly_empty:
             return VerificationResult.fail(
                 ErrorType.INCOMPLETE,
                 reasoning="the output is empty",
@@ -243,9 +241,9 @@ class BedrockGuardrailsVerifier(Verifier):
     ) -> Assessment | VerifierFault:
         # The guardrail's other policies are unknown before the call, so the reservation assumes all
         # of them.
-        most = dict.fromkeys(self._prices, math.ceil(len(check.content) / UNIT_CHARS))
-        most[GROUNDING_UNITS] = sum(math.ceil(len(text) / UNIT_CHARS) for text in check)
-        with spending.call(self._cost(most)) as call:
+        max_units = dict.fromkeys(self._prices, math.ceil(len(check.content) / UNIT_CHARS))
+        max_units[GROUNDING_UNITS] = sum(math.ceil(len(text) / UNIT_CHARS) for text in check)
+        with spending.call(self._cost(max_units)) as call:
             result = await apply_guardrail(
                 self._config, *self._guardrail, check, max(0.001, deadline - time.monotonic())
             )
@@ -316,8 +314,9 @@ def _checked_prices(prices: Mapping[str, float]) -> dict[str, float]:
 
 
 def _oversized(checks: Sequence[GroundingRequest]) -> VerificationResult | None:
-    """Return an abstention if Bedrock cannot check these texts. Nothing is shortened, because a
-    score would then not cover it.
+    """Return an abstention if the texts are empty or exceed Bedrock's size limits.
+
+    Texts are never truncated, because the score would not cover the removed part.
     """
     source, query, _ = checks[0]
     for name, text, limit in (

@@ -1,6 +1,4 @@
-"""The contents of an output of any type: its leaves with their places, its text, and long text in
-pieces. Pure functions.
-"""
+"""Pure functions that traverse, render, parse and split outputs of any type."""
 
 from __future__ import annotations
 
@@ -54,36 +52,36 @@ _FieldReader = Callable[[Any], Mapping[Any, Any]]
 
 
 def leaves(value: Any, *, keys: bool = False) -> Iterator[tuple[str, Any]]:
-    """(place, leaf) of everything in `value`, in order; places read ``a.b[0]``, "" is the value
-    itself.
+    """Yield ``(path, leaf)`` for each leaf of `value`, in order.
 
-    With `keys` the keys of mappings come too, at the place of what they name. Any depth; what
-    contains itself is entered once.
+    A path looks like ``a.b[0]``, and is "" for `value` itself. With `keys`, mapping keys are
+    yielded too, each with the path of its value. Any depth is supported, and reference cycles are
+    not followed.
     """
     open_ids: set[int] = set()
     stack: list[tuple[str, Any, bool]] = [("", value, False)]
     while stack:
-        place, item, leaving = stack.pop()
+        path, item, leaving = stack.pop()
         if leaving:
             open_ids.discard(item)
             continue
-        children = _children(place, item)
+        children = _children(path, item)
         if children is None:
-            yield place, item
+            yield path, item
             continue
         if id(item) in open_ids:
             continue
         open_ids.add(id(item))
         if keys:
-            yield from ((child_place, key) for child_place, key, _ in children if key is not None)
+            yield from ((child_path, key) for child_path, key, _ in children if key is not None)
         stack.append(("", id(item), True))
-        stack.extend((child_place, child, False) for child_place, _, child in reversed(children))
+        stack.extend((child_path, child, False) for child_path, _, child in reversed(children))
 
 
 def texts_in(value: Any) -> set[str]:
-    """Return the distinct strings among the `leaves` of `value`, without computing their places."""
+    """Return the distinct strings among the `leaves` of `value`, without their paths."""
     texts: set[str] = set()
-    seen: dict[int, Any] = {}  # holds the containers, so that no id is reused
+    seen: dict[int, Any] = {}  # keeps the containers alive, so that no id is reused
     waiting: list[Iterable[Any]] = [(value,)]
     while waiting:
         for item in waiting.pop():
@@ -109,25 +107,23 @@ def _item_reader(kind: Any) -> Callable[[Any], Iterable[Any]]:
     return iter if issubclass(kind, (list, tuple, Set)) else lambda _: ()
 
 
-def _children(place: str, item: Any) -> list[tuple[str, Any, Any]] | None:
-    """(place, key or None, child) of a container, None for a leaf."""
+def _children(path: str, item: Any) -> list[tuple[str, Any, Any]] | None:
+    """Return ``(path, key or None, child)`` for each child, or None for a leaf."""
     if isinstance(item, _ATOMS):
         return None
     fields = fields_of(item)
     if fields is not None:
         return [
-            (f"{place}.{key}" if place else str(key), key, child) for key, child in fields.items()
+            (f"{path}.{key}" if path else str(key), key, child) for key, child in fields.items()
         ]
     if isinstance(item, (list, tuple, Set)):
         items = json_like(item) if isinstance(item, Set) else item
-        return [(f"{place}[{position}]", None, child) for position, child in enumerate(items)]
+        return [(f"{path}[{position}]", None, child) for position, child in enumerate(items)]
     return None
 
 
 def fields_of(item: Any) -> Mapping[Any, Any] | None:
-    """The contents of a mapping, or the fields of a model of any kind by name; None for anything
-    else.
-    """
+    """Return the fields of a mapping or record by name, or None for any other value."""
     kind: Any = type(item)
     read = _field_reader(kind) or _record_reader(kind)
     return None if read is None else read(item)
@@ -135,8 +131,10 @@ def fields_of(item: Any) -> Mapping[Any, Any] | None:
 
 @functools.lru_cache(maxsize=4096)
 def _record_reader(kind: Any) -> _FieldReader | None:
-    """Named tuples and attrs classes. Not in `_fields`, as certificates of classifying models are
-    bound to what `render` prints.
+    """Return a field reader for a named tuple or attrs class, or None for other classes.
+
+    `_fields` does not use this reader, because that would change the text from `render`, on which
+    the certificates of classifiers depend.
     """
     names = (
         getattr(kind, "_fields", ())
@@ -164,7 +162,7 @@ def _field_reader(kind: Any) -> _FieldReader | None:
         return msgspec.structs.asdict
     if dataclasses.is_dataclass(kind):
         return _attribute_reader([field.name for field in dataclasses.fields(kind)])
-    # Pydantic models, without importing pydantic.
+    # Detect Pydantic models without importing pydantic.
     if hasattr(kind, "model_fields") and kind.__dictoffset__ and not issubclass(kind, type):
         return _model_fields
     return None
@@ -176,16 +174,18 @@ def _model_fields(item: Any) -> Mapping[Any, Any]:
 
 
 def plain(value: Any) -> Any:
-    """`value` as JSON-like data: dataclasses, structs and models become dicts, tuples and sets
-    become lists.
+    """Convert `value` to JSON-compatible data.
 
-    Raises TypeError for what is not data, ValueError for a number that is not finite or a value
-    that contains itself or is nested too deeply.
+    Dataclasses, structs and models become dicts. Tuples and sets become lists.
+
+    Raises:
+        TypeError: The value cannot be represented as JSON.
+        ValueError: A number is not finite, or the value is cyclic or nested too deeply.
     """
     try:
         return json.loads(json.dumps(value, default=_plain_node, allow_nan=False))
     except RecursionError:
-        raise ValueError("it is nested too deeply") from None
+        raise ValueError("the value is nested too deeply") from None
 
 
 def _plain_node(item: Any) -> Any:
@@ -196,9 +196,7 @@ def _plain_node(item: Any) -> Any:
 
 
 def render(value: Any) -> str:
-    """The whole of `value` as text for a reader; nothing is left out. Text stays as it is, data
-    becomes indented JSON.
-    """
+    """Return `value` as complete, readable text: strings unchanged, data as indented JSON."""
     if isinstance(value, str):
         text = value
     elif isinstance(value, (bytes, bytearray)):
@@ -213,7 +211,7 @@ def _render_data(value: Any) -> str:
     try:
         return json.dumps(value, default=_render_node, ensure_ascii=False, indent=1)
     except (TypeError, ValueError, RecursionError):
-        return "\n".join(f"{place or 'value'}: {_text_of(leaf)}" for place, leaf in leaves(value))
+        return "\n".join(f"{path or 'value'}: {_text_of(leaf)}" for path, leaf in leaves(value))
 
 
 def _render_node(item: Any) -> Any:
@@ -233,38 +231,41 @@ def _text_of(leaf: Any) -> str:
 
 
 def normalised(text: str) -> str:
-    """`text` as it is compared: NFKC, one kind of quote and hyphen, single spaces, case folded."""
+    """Normalize text for comparison: NFKC, quotes, hyphens, whitespace and case."""
     if not text.isascii():
         text = unicodedata.normalize("NFKC", text.translate(_QUOTES)).translate(_QUOTES)
     return " ".join(text.split()).casefold()
 
 
 def composed(text: str) -> str:
-    """`text` with one character for each accented letter, and one kind of hyphen; line by line the
-    same.
-    """
+    """Return `text` in Unicode NFC with plain hyphens. Line breaks are preserved."""
     return text if text.isascii() else unicodedata.normalize("NFC", text).translate(_HYPHENS)
 
 
 def strict_json(text: str, *, control_characters: bool = False) -> Any:
-    """The value of a JSON text. Raises ValueError for anything else, also for NaN, infinities, a
-    key twice, or absurd depth.
+    """Parse JSON strictly.
+
+    Raises:
+        ValueError: The text is invalid JSON, is nested too deeply, or contains NaN, an infinity or
+            a duplicate key.
     """
     try:
         return json.loads(
             text,
             strict=not control_characters,
-            parse_constant=_refuse_constant,
+            parse_constant=_reject_constant,
             parse_float=_finite,
             object_pairs_hook=_unique_keys,
         )
     except RecursionError:
-        raise ValueError("it is nested too deeply") from None
+        raise ValueError("the JSON is nested too deeply") from None
 
 
 def data_of(text: str) -> Any:
-    """The value of a text that is JSON but for what changes nothing: a code fence, line breaks in
-    its texts. Raises ValueError.
+    """Parse JSON, allowing a surrounding code fence and raw line breaks in strings.
+
+    Raises:
+        ValueError: The text is not valid JSON.
     """
     text = text.removeprefix("\N{BYTE ORDER MARK}").strip()
     if text.startswith("```") and text.endswith("```"):
@@ -273,7 +274,7 @@ def data_of(text: str) -> Any:
 
 
 def structured(output: Any) -> Any:
-    """`output`, or the object or list that it spells out where it is the JSON text of one."""
+    """Parse `output` if it is a JSON object or array in text form, else return it as is."""
     if isinstance(output, str) and output.lstrip()[:1] in ("{", "[", "`"):
         try:
             data = data_of(output)
@@ -283,35 +284,34 @@ def structured(output: Any) -> Any:
     return output
 
 
-def _refuse_constant(name: str) -> Any:
-    raise ValueError(f"{name} is not JSON")
+def _reject_constant(name: str) -> Any:
+    raise ValueError(f"{name} is not a valid JSON value")
 
 
 def _finite(digits: str) -> float:
     value = float(digits)
     if not math.isfinite(value):
-        raise ValueError(f"{digits} is too large for a number")
+        raise ValueError(f"the number {digits} is too large for a float")
     return value
 
 
 def _unique_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     found = dict(pairs)
     if len(found) < len(pairs):
-        raise ValueError("an object has the same key twice")
+        raise ValueError("a JSON object has a duplicate key")
     return found
 
 
 _BREAKS = ("\n\n", "\n", " ")
-# A regular expression reads so much in milliseconds, and lets no other thread run meanwhile.
+# A regular expression holds the GIL while it runs, and scans this much text in milliseconds.
 _PIECE_CHARS = 20_000
 
 
 def windows(text: str, size: int, overlap: int) -> Iterator[str]:
-    """Pieces of at most `size` characters that cover `text`; each repeats up to `overlap`
-    characters of the one before.
+    """Split `text` into windows of at most `size` characters that overlap by `overlap`.
 
-    Cut at a paragraph, line or word if there is one in the last quarter. Requires
-    ``0 <= overlap < size // 2``.
+    A window ends at a paragraph, line or word boundary if there is one in its last quarter.
+    Requires ``0 <= overlap < size // 2``.
     """
     start = 0
     while len(text) - start > size:
@@ -322,7 +322,10 @@ def windows(text: str, size: int, overlap: int) -> Iterator[str]:
 
 
 def pieces(text: str) -> Iterator[tuple[int, str]]:
-    """(where it starts, piece) of all of `text`, for a search in a thread beside an event loop."""
+    """Yield ``(offset, piece)`` for pieces of `text` that can each be searched quickly.
+
+    Searching piece by piece in a thread keeps the event loop responsive.
+    """
     start = 0
     for piece in windows(text, _PIECE_CHARS, 0):
         yield start, piece

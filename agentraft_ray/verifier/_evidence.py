@@ -1,8 +1,7 @@
-"""Splits an output into sentences, and selects the lines of the sources that each sentence should
-be compared with.
+"""Splits an output into sentences, and selects the source lines relevant to each.
 
-A sentence-pair classifier is trained on, and later reads,
-``(Evidence.of(request).select(sentence.text), sentence.text)``.
+A sentence-pair classifier receives ``(Evidence.of(request).select(sentence.text), sentence.text)``
+both in training and at run time.
 """
 
 from __future__ import annotations
@@ -39,7 +38,7 @@ _MAX_LABEL_KEYS = 3
 _MAX_FIELD_CHARS = 40
 _MIN_RECORD_FIELDS = 3
 _STEM_CHARS = 5
-_COVERED_WEIGHT = 0.25  # of a word that an already selected line contains
+_COVERED_WEIGHT = 0.25  # the weight of a word that an already selected line contains
 _MAX_CANDIDATES = 40
 _CACHED_INDEXES = 8
 _CACHED_TEXTS = 32
@@ -47,7 +46,7 @@ _FLAGS = {"yes": True, "true": True, "no": False, "false": False}
 
 # Python's \w excludes combining marks, which are the vowels of Indic scripts.
 _MARKS = "\u0300-\u036f\u0610-\u061a\u064b-\u065f\u0900-\u0963\u0970-\u0dff"
-# Each character counts as a word.
+# In scripts without spaces, each character counts as a word.
 _UNSPACED = "\u0e00-\u0eff\u1000-\u109f\u1780-\u17ff\u3040-\u30ff\u3400-\u9fff"
 _WORD = re.compile(rf"\d+(?:[.,]\d+)*|[{_UNSPACED}]|(?:[^\W\d_{_UNSPACED}]|[{_MARKS}])+")
 _CAMEL_CASE = re.compile(r"(?<=[a-z])(?=[A-Z])")
@@ -69,20 +68,21 @@ class Sentence(NamedTuple):
         text: The sentence. For an output that is a record, ``key: value``.
         start: Offset of the first character in the output. 0 for a record.
         end: Offset after the last character. 0 for a record.
-        place: The path of the value in a record.
+        path: The path of the value in a record.
     """
 
     text: str
     start: int = 0
     end: int = 0
-    place: str = ""
+    path: str = ""
 
 
 def sentences(output: Any) -> list[Sentence]:
-    """Return the sentences of a text, or one sentence for each value of a record. List markers and
-    lines without words are omitted.
+    """Return the sentences of a text, or one sentence for each value of a record.
 
-    >>> [(sentence.text, sentence.start, sentence.end) for sentence in sentences("Dr. Lee paid. Thanks!")]
+    List markers and lines without words are omitted.
+
+    >>> [sentence[:3] for sentence in sentences("Dr. Lee paid. Thanks!")]
     [('Dr. Lee paid.', 0, 13), ('Thanks!', 14, 21)]
     >>> [sentence.text for sentence in sentences({"city": "Oslo", "isPaid": False})]
     ['city: Oslo', 'is paid: no']
@@ -91,10 +91,10 @@ def sentences(output: Any) -> list[Sentence]:
     if isinstance(data, str):
         return list(_split(data))
     return [
-        Sentence(line, place=place)
-        for place, leaf in leaves(data)
+        Sentence(line, path=path)
+        for path, leaf in leaves(data)
         if leaf is not None
-        for line in _lines(_label(place), _text(leaf))
+        for line in _lines(_label(path), _text(leaf))
     ]
 
 
@@ -107,9 +107,7 @@ def words(text: str) -> list[str]:
 
 @functools.lru_cache(maxsize=50_000)
 def stem(word: str) -> str:
-    """Return a form of `word` that most of its inflections share, without a dictionary of the
-    language.
-    """
+    """Return a rough stem of `word`, using suffix rules instead of a dictionary."""
     if word[0].isdecimal():
         return _NUMBER_PADDING.sub("", word).replace(",", ".")
     unaccented = re.sub("[\u0300-\u036f]", "", unicodedata.normalize("NFD", word.casefold()))
@@ -127,8 +125,7 @@ def content_terms(text: str) -> list[str]:
 
 
 class Evidence:
-    """An index of sources, with one line for each sentence of a text and for each value of a
-    record.
+    """A search index of the sources, with one line per sentence or record field.
 
     Attributes:
         lines: The lines, in the order of the sources.
@@ -144,16 +141,16 @@ class Evidence:
         self.flags: list[tuple[str, bool | None]] = []
         postings: dict[str, list[int]] = defaultdict(list)
         fields = 0
-        for place, value in dict.fromkeys(values):
+        for path, value in dict.fromkeys(values):
             label, flag = (
-                _label(place),
+                _label(path),
                 _FLAGS.get(value.lower(), value) if isinstance(value, str) else value,
             )
             if label and not isinstance(flag, str):
-                self.flags.append((place.rstrip(".").rpartition(".")[2].partition("[")[0], flag))
+                self.flags.append((path.rstrip(".").rpartition(".")[2].partition("[")[0], flag))
             text = _text(value)
             fields += bool(label) and len(text) <= _MAX_FIELD_CHARS
-            # TakeOut is written "takeout".
+            # Prose may write the key TakeOut as "takeout".
             compounds = [stem(first + second) for first, second in itertools.pairwise(words(label))]
             for line, stems in (_cached_lines if len(text) > _MAX_LINE_CHARS else _stemmed_lines)(
                 label, text
@@ -168,9 +165,7 @@ class Evidence:
 
     @staticmethod
     def of(request: VerifyInput) -> Evidence:
-        """Return the index of the default sources: goals, inputs, earlier outputs, and the tool
-        results in the trace.
-        """
+        """Index the request's goals, inputs, earlier outputs and tool results."""
         return Evidence.of_sources(given_to(request))
 
     @staticmethod
@@ -185,8 +180,9 @@ class Evidence:
         return math.log(1 + len(self.lines) / (1 + len(self.postings.get(term, ()))))
 
     def ranked(self, wanted: Iterable[str]) -> Iterator[int]:
-        """Yield the positions of lines that share stems with `wanted`. Each line is the one that
-        adds most to those before it.
+        """Yield the positions of the lines that share stems with `wanted`, best first.
+
+        Each line is the one that adds the most to the lines already yielded.
         """
         weights = {term: self.weight(term) for term in wanted if term in self.postings}
         shared: dict[int, list[str]] = defaultdict(list)
@@ -208,8 +204,9 @@ class Evidence:
                 weights[term] *= _COVERED_WEIGHT
 
     def select(self, sentence: str, max_chars: int = MAX_EVIDENCE_CHARS) -> str:
-        """Return the lines that are most relevant to `sentence`, in their original order and within
-        `max_chars` characters.
+        """Return up to `max_chars` characters of the lines most relevant to `sentence`.
+
+        The lines keep their original order.
         """
         ranked = list(self.ranked(content_terms(sentence)))
         neighbours = [
@@ -219,13 +216,13 @@ class Evidence:
             if 0 <= near < len(self.lines)
         ]
         chosen: list[int] = []
-        room = max_chars + 1
+        chars_left = max_chars + 1
         for at in dict.fromkeys(
             [*ranked, *neighbours, *range(min(len(self.lines), _MAX_CANDIDATES))]
         ):
-            if len(self.lines[at]) < room or not chosen:
+            if len(self.lines[at]) < chars_left or not chosen:
                 chosen.append(at)
-                room -= len(self.lines[at]) + 1
+                chars_left -= len(self.lines[at]) + 1
         return "\n".join(self.lines[at] for at in sorted(chosen))[:max_chars]
 
 
@@ -233,27 +230,28 @@ def _stemmed_lines(label: str, text: str) -> list[tuple[str, list[str]]]:
     return [(line, terms(line)) for line in _lines(label, text)]
 
 
-# A document recurs with other goals and tool results.
+# Lines are cached separately, because a document recurs with different goals and tool results.
 _cached_lines = functools.lru_cache(maxsize=_CACHED_TEXTS)(_stemmed_lines)
 _cached_index = functools.lru_cache(maxsize=_CACHED_INDEXES)(Evidence)
 
 
 def _values(source: Any) -> Iterator[tuple[str, str | bool | None]]:
     """Yield the path and value of each leaf, including the leaves of JSON text within a record."""
-    for place, outer in leaves(source):
+    for path, outer in leaves(source):
         for inner, leaf in leaves(structured(outer)):
             yield (
-                f"{place}.{inner}",
+                f"{path}.{inner}",
                 leaf if leaf is None or isinstance(leaf, bool) else _text(leaf),
             )
 
 
 @functools.lru_cache(maxsize=4_096)
-def _label(place: str) -> str:
-    """Return a path such as
-    ``order.lineItems[0].unit_price`` as words: ``order line items #1 unit price``.
+def _label(path: str) -> str:
+    """Convert a field path to words.
+
+    For example, ``order.lineItems[0].unit_price`` becomes ``order line items #1 unit price``.
     """
-    keys = " ".join([key for key in place.split(".") if key][-_MAX_LABEL_KEYS:])
+    keys = " ".join([key for key in path.split(".") if key][-_MAX_LABEL_KEYS:])
     numbered = re.sub(r"\[(\d+)\]", lambda index: f" #{int(index[1]) + 1}", keys)
     return " ".join(_CAMEL_CASE.sub(" ", numbered).replace("_", " ").lower().split())
 

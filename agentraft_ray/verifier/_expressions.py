@@ -1,4 +1,4 @@
-"""Parses the calculations that a text writes out, such as "(5,363 - 4,869) / 4,869 x 100 = 10.1%"."""
+"""Parses calculations written in text, such as "(5,363 - 4,869) / 4,869 x 100 = 10.1%"."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ _TOKEN = re.compile(
     r"min)(?= ?[({\d]))|(?P<open>[(\[{])|(?P<close>[)\]}])|(?P<word>\w+(?:[-/&']\w+)*)",
     re.MULTILINE,
 )
-# Saves tokenizing.
+# A quick test that avoids tokenizing texts without any calculation.
 _MAY_CALCULATE = re.compile(
     r"[=≈+*\u00d7·\u2215(]| (?:[-\u2212/x]|plus|minus|times|by|of|equals?|ergibt) "
 )
@@ -63,7 +63,7 @@ class Operation(NamedTuple):
 
 
 class Calculation(NamedTuple):
-    """A written expression.
+    """An arithmetic expression found in a text, with its stated results.
 
     Attributes:
         results: The numbers that the text says it equals.
@@ -86,8 +86,9 @@ class _Token(NamedTuple):
 
 
 class _Run(NamedTuple):
-    """Adjacent operands, operators and parentheses. `node` is None if they do not form an
-    expression.
+    """A sequence of adjacent operands, operators and parentheses.
+
+    `node` is None if they do not form an expression.
     """
 
     node: Node | None
@@ -127,10 +128,10 @@ def evaluate(node: Node | None, value_of: Callable[[Mention], Decimal]) -> Decim
 
 
 def calculations(text: str, numbers: Iterable[Mention]) -> list[Calculation]:
-    """Return the calculations in a text, in order. `numbers` are the values that the text has in
-    digits.
+    """Return the calculations in a text, in order.
 
-    A calculation continues on a later line that starts with "=" or with the same label.
+    `numbers` are the values that the text writes in digits. A calculation continues on a later line
+    that starts with "=" or with the same label.
     """
     found: list[Calculation] = []
     if not _MAY_CALCULATE.search(text):
@@ -159,8 +160,9 @@ def calculations(text: str, numbers: Iterable[Mention]) -> list[Calculation]:
 
 
 def _is_spelled_out(expression: Operation) -> bool:
-    """Return whether an expression without an equals sign is clearly a calculation, and not a date,
-    a score or a range.
+    """Return whether an expression without an equals sign is clearly a calculation.
+
+    It could otherwise be a date, a score or a range.
     """
     operators = [
         part.operator
@@ -177,8 +179,9 @@ def _is_spelled_out(expression: Operation) -> bool:
 
 
 def _with_result_before(calculation: Calculation, tokens: list[_Token]) -> Calculation:
-    """Take the 75 of "75 (120 - 45)" as the result, unless the parentheses hold a range or measure
-    something else.
+    """Use the number before the parentheses as the result, as in "75 (120 - 45)".
+
+    This does not apply if the parentheses hold a range or use a different unit.
     """
     numbers = operands_of(calculation.expression)
     first, last = numbers[0], numbers[-1]
@@ -214,7 +217,7 @@ def _with_result_before(calculation: Calculation, tokens: list[_Token]) -> Calcu
 def _add_leading_result(
     left: list[_Token], right: list[_Token], calculation: Calculation | None
 ) -> None:
-    """Take the 75 of "75 = 120 - 45" as the result."""
+    """Use the number before the equals sign as the result, as in "75 = 120 - 45"."""
     number = left[0].number if len(left) == 1 else None
     if (
         number
@@ -243,8 +246,9 @@ def _read_side(
     *,
     follows_equals: bool,
 ) -> Calculation | None:
-    """Add the calculations on one side of an equals sign to `found`, and return the one that the
-    next side is equal to.
+    """Add the calculations on one side of an equals sign to `found`.
+
+    Return the calculation that the next side is equal to, if any.
     """
     runs = _runs(side)
     if not follows_equals and not any(isinstance(run.node, Operation) for run in runs):
@@ -300,7 +304,7 @@ def _tokens(text: str, numbers: Iterable[Mention]) -> Iterator[_Token]:
 
 
 def _tokens_between(text: str, start: int, end: int) -> Iterator[_Token]:
-    # One more character, which lookaheads need.
+    # Scan one extra character, which the lookaheads need.
     for found in _TOKEN.finditer(text, start, min(end + 1, len(text))):
         if found.start() < end and found.lastgroup != "skip":
             word = text[found.start() : min(found.end(), end)].lower()
@@ -343,7 +347,7 @@ def _last_group(tokens: list[_Token]) -> list[_Token]:
 
 
 def _runs(side: list[_Token]) -> list[_Run]:
-    """Split tokens where two operands follow each other, or where words stand for an operand."""
+    """Split tokens into separate expressions at adjacent operands or long runs of words."""
     runs: list[_Run] = []
     run: list[_Token] = []
     words, is_certain = 0, True
@@ -353,13 +357,13 @@ def _runs(side: list[_Token]) -> list[_Run]:
             continue
         follows_operand = bool(run) and run[-1].kind in ("number", "close")
         is_operand = token.kind in ("number", "open")
-        # "120 -45".
+        # Read "120 -45" as a subtraction.
         if follows_operand and not words and token.number and token.number.text[0] in "-\u2212":
             run.append(_Token("operator", "+"))
         elif run and ((follows_operand and is_operand) or words > _MAX_LABEL_WORDS):
             runs.append(_run(run, is_certain=is_certain))
             last = run[-1].number
-            # "3 tickets at $50 + $20".
+            # The next expression may be incomplete, as in "3 tickets at $50 + $20".
             run, is_certain = [], words > 2 or bool(last and last.is_year)
         is_label = token.number is not None and token.number.is_year and bool(run)
         if words and (is_label or not (is_operand or follows_operand)):
@@ -425,9 +429,7 @@ def _is_range(node: Operation) -> bool:
 
 
 def _mixes_units(node: Node) -> bool:
-    """Return whether the node adds amounts in different units, as "2 hours + 30 minutes" and "$250
-    + 20%" do.
-    """
+    """Return whether the node adds different units, as in "2 hours + 30 minutes"."""
     if (
         not isinstance(node, Operation)
         or node.operator not in "+-"

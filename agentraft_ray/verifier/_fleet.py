@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Protocol, runtime_checkable
 
-from agentraft_ray._providers.connections import current_visit
+from agentraft_ray._providers.connections import current_verdict_scope
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.taxonomy import FaultKind, VerificationResult, VerifierFault
 from agentraft_ray.verifier.base import Verifier, VerifyInput, ask, nonblocking, settable
@@ -17,15 +17,16 @@ _IN_IDENTITY = re.compile(r"(?:^|[(\[= ]|step:)fleet:")
 
 
 def uses_fleet(verifier: Verifier) -> bool:
-    """Return True if `verifier` is or contains a `FleetVerifier`, whose verdicts can change while
-    its identity does not.
+    """Return whether `verifier` is or contains a `FleetVerifier`.
+
+    The verdicts of such a verifier can change while its identity stays the same.
     """
     return bool(_IN_IDENTITY.search(verifier.identity))
 
 
 @runtime_checkable
 class DeployedVerifiers(Protocol):
-    """The deployed verifiers, as a verifier actor knows them."""
+    """A verifier actor's view of the deployed verifiers."""
 
     async def live_version(self, name: str) -> tuple[str, Verifier] | VerifierFault:
         """Return the id of the live version, and its verifier."""
@@ -33,9 +34,7 @@ class DeployedVerifiers(Protocol):
     def shadow(
         self, name: str, live: str, request: VerifyInput, verdict: VerificationResult
     ) -> None:
-        """Start comparing the shadow version, if any, with a verdict of the version `live`. Returns
-        immediately.
-        """
+        """Compare the shadow version, if any, with a live verdict in the background."""
 
 
 class FleetVerifier(Verifier):
@@ -78,7 +77,9 @@ class FleetVerifier(Verifier):
             return VerificationResult.fault(found.message, failure=found, verifier=self.name)
         version, verifier = found
         verdict = await ask(verifier, request)
-        current_visit().connections.engines.shadow(self._deployed_name, version, request, verdict)
+        current_verdict_scope().connections.engines.shadow(
+            self._deployed_name, version, request, verdict
+        )
         return verdict.by(f"{self.name}:{version}:{verdict.verifier}")
 
     async def second_opinion(
@@ -94,7 +95,7 @@ class FleetVerifier(Verifier):
         return verdict and verdict.by(f"{self.name}:{version}:{verdict.verifier or verifier.name}")
 
     async def _live_version(self) -> tuple[str, Verifier] | VerifierFault:
-        fleet = current_visit().connections.engines
+        fleet = current_verdict_scope().connections.engines
         if not isinstance(fleet, DeployedVerifiers):
             message = (
                 f"{self.name} must verify a step on a cluster. Pass cluster= to wrap(), or use "

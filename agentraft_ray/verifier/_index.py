@@ -1,6 +1,4 @@
-"""Indexes a source once, and keeps the most recently used indexes of the process by the digest of
-their content.
-"""
+"""Indexes the values and words of a source, with an LRU cache keyed by content digest."""
 
 from __future__ import annotations
 
@@ -24,7 +22,7 @@ from agentraft_ray.verifier._mentions import (
     decimal_mark_of,
     declared_scales,
     exact,
-    is_halved,
+    has_am_or_pm,
     mentions,
     readable,
 )
@@ -34,7 +32,7 @@ from agentraft_ray.verifier._vocabulary import PERCENT, vocabulary
 __all__ = ["SHARE", "Index", "Row", "indexes_of", "is_number", "number_in_data", "words_of"]
 
 SHARE = frozenset(("share",))
-"""The unit of a fraction of one."""
+"""The unit of a fraction between 0 and 1."""
 
 _MAX_CACHED_CHARS = 2_000_000
 _ENTRY_CHARS = 500  # the fixed cost of an index
@@ -63,7 +61,7 @@ _IMPLIED = {
     }.items()
     for word in words.split()
 }
-# "a year".
+# Matches phrases that imply the number one, such as "a year".
 _ONE_OF = re.compile(
     r"\b(?:an?|une?|una|eine?[nms]?|last|next|past|fiscal|(?=years? end))\b ?([^\W\d_]{3,8})\b"
 )
@@ -72,7 +70,7 @@ _KEY_UNIT_KINDS = ("mass", "volume", "length", "energy")  # other suffixes are o
 _TRANSLITERATED = str.maketrans("łŁøØđĐı", "lLoOdDi")  # letters that Unicode does not decompose
 _WORD = re.compile(r"[^\W_]+")
 _ACCENTS = re.compile("[\u0300-\u036f]")
-# Where text from a PDF file has lost a space: "December31,2018", "increasedby12millionin2022".
+# Matches positions where text extracted from a PDF lost a space, as in "December31,2018".
 _GLUED = re.compile(
     r"(?=\d)(?:(?<=[A-Za-z][a-z]{2})(?=\d{1,4}\b)|(?<=[a-z]{8})|(?<=[a-z]\d\d,)(?=(?:19|20)\d\d\b))"
     r"|(?<=illion)(?=[a-z]{2})(?!e[ns]\b|air)|(?<=\d)(?=[a-z]{8})"
@@ -107,11 +105,12 @@ def is_number(leaf: Any) -> bool:
     )
 
 
-def number_in_data(place: str, leaf: int | float | Decimal) -> Mention:
-    """Return a number in data as a mention without text. Its context is its key, which may end in a
-    unit: ``dose_mg``.
+def number_in_data(path: str, leaf: int | float | Decimal) -> Mention:
+    """Return a `Mention` for a number in structured data.
+
+    Its context is the field's key, which may end in a unit, as in ``dose_mg``.
     """
-    suffix = _KEY_UNIT.search(place)
+    suffix = _KEY_UNIT.search(path)
     known = vocabulary().units
     units = (
         known.get(suffix[1]) or known.get(suffix[1].upper(), frozenset()) if suffix else frozenset()
@@ -121,7 +120,7 @@ def number_in_data(place: str, leaf: int | float | Decimal) -> Mention:
         or ANY_UNIT
     )
     return Mention(
-        "", 0, frozenset((exact(leaf),)), units=units, context=place, span=(len(place), len(place))
+        "", 0, frozenset((exact(leaf),)), units=units, context=path, span=(len(path), len(path))
     )
 
 
@@ -133,8 +132,7 @@ class Row(NamedTuple):
 
 
 class Index:
-    """The values and words of one source. Each table is built when it is first needed, and never
-    changes.
+    """An immutable index of one source's values and words, built lazily.
 
     Attributes:
         chars: The size of the source. A number counts as one character.
@@ -164,9 +162,9 @@ class Index:
     def lengths(self) -> frozenset[int]:
         """The lengths of the lists in the source."""
         lengths = {
-            place[: item.start()]: int(item[1]) + 1
-            for place, _ in self._leaves
-            for item in re.finditer(r"\[(\d+)\]", place)
+            path[: item.start()]: int(item[1]) + 1
+            for path, _ in self._leaves
+            for item in re.finditer(r"\[(\d+)\]", path)
         }
         return frozenset(
             (
@@ -179,16 +177,18 @@ class Index:
     def totals(self) -> frozenset[Decimal]:
         """The absolute sum of each numeric column of a list."""
         columns: dict[str, Decimal] = {}
-        for place, leaf in self._leaves:
-            if "[" in place and is_number(leaf):
-                column = re.sub(r"\[\d+\](?=[^\[]*\Z)", "[]", place)
+        for path, leaf in self._leaves:
+            if "[" in path and is_number(leaf):
+                column = re.sub(r"\[\d+\](?=[^\[]*\Z)", "[]", path)
                 columns[column] = columns.get(column, Decimal(0)) + exact(leaf)
         return frozenset(map(abs, columns.values()))
 
     @cached_property
     def mentions(self) -> list[Mention]:
-        """The values in the source. Each text is read in its own language: an English task may come
-        with a German invoice.
+        """The values in the source.
+
+        Each text is parsed in its own language, because an English task may come with a German
+        invoice.
         """
         found = [
             one
@@ -196,12 +196,12 @@ class Index:
             for one in mentions(_GLUED.sub(" ", text), decimal_mark=decimal_mark_of(text))
         ]
         return found + [
-            number_in_data(place, leaf) for place, leaf in self._leaves if is_number(leaf)
+            number_in_data(path, leaf) for path, leaf in self._leaves if is_number(leaf)
         ]
 
     @cached_property
     def amounts(self) -> dict[Decimal, list[Mention]]:
-        """The mentions of each number."""
+        """The occurrences of each number in the source, by value."""
         found: dict[Decimal, dict[Any, Mention]] = {}
         implied = [_IMPLIED[word] for word in _IMPLIED.keys() & set(_WORD.findall(self.folded))]
         units = {
@@ -240,7 +240,7 @@ class Index:
 
     @cached_property
     def by_unit(self) -> dict[frozenset[str], frozenset[Decimal]]:
-        """The absolute values of the numbers with each unit."""
+        """The absolute values of the source's numbers, grouped by unit."""
         found: dict[frozenset[str], set[Decimal]] = {}
         for value, stated in self.amounts.items():
             for one in stated:
@@ -249,9 +249,7 @@ class Index:
 
     @cached_property
     def neighbours(self) -> dict[Decimal, set[Decimal]]:
-        """For the absolute value of each number, the numbers right before and after it, such as
-        last year's in a table.
-        """
+        """The adjacent numbers of each number, by absolute value."""
         found: dict[Decimal, set[Decimal]] = {}
         values = (
             abs(max(one.values))
@@ -272,9 +270,7 @@ class Index:
 
     @cached_property
     def rows(self) -> list[Row]:
-        """The runs of two or more amounts without words between them, which are the rows of a table
-        however it was flattened.
-        """
+        """The table rows, detected as two or more amounts with no words between them."""
         rows: list[Row] = []
         context, end = "", 0
         for one in (one for one in self.mentions if one.text and not one.in_words):
@@ -290,7 +286,7 @@ class Index:
 
     @cached_property
     def written(self) -> frozenset[Decimal]:
-        """The numbers that have a size word, without that word."""
+        """The numbers that have a size word, without the multiplier: 5 for "5 million"."""
         return frozenset(value for one in self.mentions if one.size > 1 for value in one.written)
 
     @cached_property
@@ -314,7 +310,7 @@ class Index:
 
     @cached_property
     def days(self) -> frozenset[Day]:
-        """The dates, also without their year, without their day of the month, and as a month alone."""
+        """The dates and their partial forms: month with day, and year with month."""
         parts = (((None, month, day), (year, month, None)) for year, month, day in self.stated_days)
         return self.stated_days.union(*parts)
 
@@ -322,7 +318,7 @@ class Index:
     def minutes(self) -> frozenset[int]:
         """The times of day, in minutes."""
         found = {one.minute: one.text for one in self.mentions if one.minute is not None}
-        if any(is_halved(text) for text in found.values()):  # "from 6:30 pm, dinner 7:15"
+        if any(has_am_or_pm(text) for text in found.values()):  # "from 6:30 pm, dinner 7:15"
             found.update(
                 {
                     minute + 720: ""
@@ -331,13 +327,13 @@ class Index:
                 }
             )
         minutes = vocabulary().minutes
-        return frozenset((*found, *(minutes[word] for word in minutes.keys() & self.places.keys())))
+        return frozenset(
+            (*found, *(minutes[word] for word in minutes.keys() & self.positions.keys()))
+        )
 
     @cached_property
     def codes(self) -> frozenset[str]:
-        """The codes and their parts, and the codes that people make of words before a number: "R12"
-        of "room 12".
-        """
+        """The codes, their parts, and abbreviations such as "R12" for "room 12"."""
         codes: set[str] = set()
         for one in self.mentions:
             if one.code:
@@ -383,21 +379,19 @@ class Index:
         return words_of(self.text)
 
     @cached_property
-    def places(self) -> dict[str, list[int]]:
+    def positions(self) -> dict[str, list[int]]:
         """The positions of each word in `words`."""
-        places: dict[str, list[int]] = {}
+        positions: dict[str, list[int]] = {}
         for position, word in enumerate(self.words):
-            places.setdefault(word, []).append(position)
-        return places
+            positions.setdefault(word, []).append(position)
+        return positions
 
     @cached_property
     def _joined(self) -> tuple[str, list[int]]:
         return "".join(self.words), [0, *accumulate(map(len, self.words))]
 
     def find(self, letters: str, first_word: int = 0) -> Iterator[tuple[int, int]]:
-        """Yield the ranges of `words` that spell `letters`, however spaces and punctuation divide
-        them.
-        """
+        """Yield the ranges of `words` that spell `letters`, ignoring word boundaries."""
         text, starts = self._joined
         at = text.find(letters, starts[first_word]) if letters else -1
         while at >= 0:
@@ -410,9 +404,7 @@ class Index:
 
     @cached_property
     def capitalised(self) -> dict[str, set[bool]]:
-        """For each capitalised word, whether another capitalised word follows it, at each of its
-        occurrences.
-        """
+        """For each capitalised word, whether its occurrences precede another such word."""
         found: dict[str, set[bool]] = {}
         for word, follower in (
             pair
@@ -439,21 +431,22 @@ class Index:
 
 
 def _is_unspaced(char: str) -> bool:
-    """Return whether a letter has no capital: such scripts put no spaces between words, or join
-    particles to them.
+    """Return whether a letter belongs to a script without upper and lower case.
+
+    Such scripts put no spaces between words, or attach particles to them.
     """
     return not char.isdigit() and char.upper() == char
 
 
 def _expanded(items: Sequence[tuple[str, Any]]) -> Iterator[tuple[str, Any]]:
     """Yield the leaves, with JSON text replaced by the leaves of its data."""
-    for place, leaf in items:
+    for path, leaf in items:
         data = structured(leaf)
         if data is leaf:
-            yield place, leaf
+            yield path, leaf
         else:
             yield from _expanded(
-                [(f"{place}/{inner}", value) for inner, value in leaves(data, keys=True)]
+                [(f"{path}/{inner}", value) for inner, value in leaves(data, keys=True)]
             )
 
 
@@ -468,7 +461,7 @@ def _numbers_of(one: Mention) -> Iterator[tuple[Decimal, Mention]]:
         yield Decimal(one.minute // 60), Mention("", 0, units=frozenset(("duration-hour",)))
         yield Decimal(one.minute % 60), Mention("", 0, units=frozenset(("duration-minute",)))
     parts = [str(year) for year, *_ in one.days if year is not None]
-    if one.code:  # "order 1187" of RE-2025-1187, "ends in 1332" of an account
+    if one.code:  # Index parts too: "1187" of RE-2025-1187, or an account's last four digits.
         parts += [
             *re.findall(r"(?<![^\W_])\d{4,8}(?![^\W_])", one.text),
             *([one.code[-4:]] if len(one.code.lstrip("0")) > 4 else []),
@@ -476,7 +469,7 @@ def _numbers_of(one: Mention) -> Iterator[tuple[Decimal, Mention]]:
     yield from ((Decimal(part), _PART) for part in parts if part.isdecimal() and part[0] != "0")
 
 
-_PART = Mention("", 0, in_words=True)  # of a date or a code
+_PART = Mention("", 0, in_words=True)  # stands for a number that is part of a date or a code
 
 
 class _Cache:
@@ -490,10 +483,8 @@ class _Cache:
 
     def index(self, items: Sequence[tuple[str, Any]]) -> Index:
         parts = (
-            f"{place}\0{len(leaf)}\0{leaf}"
-            if isinstance(leaf, str)
-            else f"{place}\0\0{exact(leaf)}"
-            for place, leaf in items
+            f"{path}\0{len(leaf)}\0{leaf}" if isinstance(leaf, str) else f"{path}\0\0{exact(leaf)}"
+            for path, leaf in items
         )
         key = digest("\0".join(parts).encode("utf-8", "surrogatepass"))
         with self._lock:
@@ -513,14 +504,14 @@ _CACHE = _Cache(_MAX_CACHED_CHARS)
 
 
 def indexes_of(source: Any) -> Iterator[Index]:
-    """Yield the indexes of a text or of data: one for each long text, and one for everything else."""
+    """Yield one index for each long text in a source, and one for everything else."""
     rest: list[tuple[str, Any]] = []
-    for place, leaf in leaves(source, keys=True):
+    for path, leaf in leaves(source, keys=True):
         value = leaf if isinstance(leaf, str) or is_number(leaf) else _text_of(leaf)
         if isinstance(value, str) and len(value) > _OWN_INDEX_CHARS:
             yield _CACHE.index([("", value)])
             value = ""  # it still counts as an item of its list
-        rest.append((place, value))
+        rest.append((path, value))
     if rest:
         yield _CACHE.index(rest)
 

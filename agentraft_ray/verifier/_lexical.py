@@ -1,6 +1,4 @@
-"""The first stage of `FaithfulnessVerifier`: a logistic regression over the words that a sentence
-shares with its sources.
-"""
+"""The first stage of `FaithfulnessVerifier`: a logistic regression on word overlap."""
 
 from __future__ import annotations
 
@@ -37,7 +35,7 @@ __all__ = [
 ]
 
 _COUNTED_SENTENCES = 5  # a sum over all sentences would reject every long output
-# The total risk that gives a score of 0.5; about a tenth of right outputs exceed it.
+# The total risk that gives a score of 0.5. About a tenth of correct outputs exceed it.
 _RISK_AT_HALF = 1.2
 _SMOOTHING = 2  # added to the denominator of a share, so that a very short sentence is not extreme
 _MIN_LANGUAGE_MARKERS = 3
@@ -109,14 +107,15 @@ class ScoredSentence(NamedTuple):
 
 
 def sentence_risk(log_odds: float, has_unknown_value: float) -> float:
-    """Return ``-log(P(supported))``. A value that grounding rejects is enough to put the output's
-    score above 0.5.
+    """Return a sentence's risk, ``-log(P(supported))``.
+
+    A value that the grounding check rejects is enough to put the output's score above 0.5.
     """
     return max(math.log1p(math.exp(log_odds)), 1.05 * _RISK_AT_HALF * has_unknown_value)
 
 
 def output_score(risks: Iterable[float]) -> float:
-    """Return how suspect an output is, from 0 to 1 (exclusive), given the risks of its sentences."""
+    """Combine sentence risks into an output score in [0, 1). Higher is more suspect."""
     total = sum(heapq.nlargest(_COUNTED_SENTENCES, risks))
     return total / (total + _RISK_AT_HALF)
 
@@ -124,8 +123,9 @@ def output_score(risks: Iterable[float]) -> float:
 def score_sentences(
     sentences: Sequence[str], evidence: Evidence, grounding: VerificationResult
 ) -> list[ScoredSentence]:
-    """Score the sentences of an output, given its grounding verdict. The words of translated
-    sentences are ignored.
+    """Score the sentences of an output, given its grounding verdict.
+
+    Word overlap is ignored for translated sentences.
     """
     index, is_translated = _index_of(evidence), is_translation(sentences, evidence)
     scored = [
@@ -144,7 +144,7 @@ def score_sentences(
     ]
     with_doubt = _containing(sentences, doubts)
     with_value = _containing(sentences, [line for line in grounding.evidence if line not in doubts])
-    # The value is masked as a credential.
+    # The rejected value was masked as a credential, so blame the most suspect sentence.
     if grounding.kind is VerdictKind.REJECT and not with_value:
         with_value = {max(range(len(scored)), key=lambda at: scored[at].log_odds)}
     return [
@@ -177,9 +177,7 @@ def _languages(lines: Iterable[str]) -> Counter[str]:
 
 
 def _containing(sentences: Sequence[str], findings: Sequence[str]) -> set[int]:
-    """Return the positions of the sentences that contain a value named in these lines of a
-    verdict's evidence.
-    """
+    """Return the positions of the sentences that contain a value named in `findings`."""
     patterns = [
         re.compile(rf"(?<!\d)(?<!\d[.,]){re.escape(value)}(?![.,]?\d)")
         for value in offending_values(findings)
@@ -190,7 +188,7 @@ def _containing(sentences: Sequence[str], findings: Sequence[str]) -> set[int]:
 
 
 class _Field(NamedTuple):
-    """A true, false or null field, with the words of its key that no other such key has."""
+    """A boolean or null field, identified by the distinctive words of its key."""
 
     key: tuple[str, ...]
     value: bool | None
@@ -215,8 +213,9 @@ class _Field(NamedTuple):
 
 
 def _fields(flags: Iterable[tuple[str, bool | None]]) -> list[_Field]:
-    """Return the fields that have one value. A key with several values belongs to different
-    records, which are not told apart.
+    """Return the boolean and null fields that have exactly one value.
+
+    A key with several values belongs to different records, which cannot be told apart.
     """
     values: dict[tuple[str, ...], set[bool | None]] = defaultdict(set)
     for key, value in flags:
@@ -294,8 +293,9 @@ def _share(flags: Sequence[bool]) -> float:
 
 
 def edit_risk(text: str, evidence: Evidence) -> float:
-    """Return how much a sentence looks like a line of the sources with a small change of meaning,
-    which the regression misses.
+    """Return how much a sentence resembles a source line with a small change of meaning.
+
+    The regression misses such changes.
     """
     content = content_terms(text)
     line = next((evidence.lines[at] for at in evidence.ranked(content)), "")

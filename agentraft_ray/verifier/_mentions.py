@@ -1,7 +1,7 @@
-"""Reads the values in a text: numbers, dates, times and codes. Linear in the length of the text.
+"""Extracts numbers, dates, times and codes from text, in linear time.
 
-A value has all readings that its spelling allows: ``1.190`` is 1190 or 1.19, ``03/04/2025`` a day
-in March or in April.
+A value keeps every interpretation that its spelling allows. For example,
+``1.190`` is 1190 or 1.19, and ``03/04/2025`` is a date in March or in April.
 """
 
 from __future__ import annotations
@@ -25,23 +25,23 @@ __all__ = [
     "decimal_mark_of",
     "declared_scales",
     "exact",
-    "for_any_size",
-    "is_halved",
+    "has_am_or_pm",
+    "ignoring_decimal_errors",
     "language_of",
     "mentions",
     "readable",
 ]
 
 Day = tuple[int | None, int | None, int | None]
-"""Year, month and day of the month; None for what is not said."""
+"""A date as (year, month, day). Parts that the text omits are None."""
 
 ANY_UNIT = frozenset(("any",))
-"""The unit of a number in data, whose key may say it."""
+"""The wildcard unit of a number in structured data, whose key may name the real unit."""
 
 _NONE: frozenset[Decimal] = frozenset()
-_DIGITS_MAX = 64  # longer ones are codes: a decimal has a largest exponent
-_PHONE_DIGITS_MIN = 7
-_SHARE_MAX = 16
+_MAX_DIGITS = 64  # longer numbers are treated as codes, because a Decimal's exponent is limited
+_MIN_PHONE_DIGITS = 7
+_MAX_DENOMINATOR = 16
 _NOON = 12 * 60
 # The text before the first digit of a value, apart from the letters of a code: "USD ".
 _LEAD_CHARS = 4
@@ -51,8 +51,11 @@ _MIN_PADDED_DIGITS = 3  # "05" is a number, "007" a code
 
 _VALUES = {
     "account": r"[A-Z]{2}\d\d(?: ?[A-Z\d]{4}){2,7}(?: ?\d{1,3})?(?!\w)",
-    # \x01: 年, 月 or 日.
-    "ymd": r"(?:19|20)\d\d(?P<sep>[-/.])\d{1,2}(?P=sep)\d{1,2}(?!\d)|(?:\d{4}\x01)?\d{1,2}\x01\d{1,2}\x01",
+    # \x01 stands for 年, 月 or 日.
+    "ymd": (
+        r"(?:19|20)\d\d(?P<sep>[-/.])\d{1,2}(?P=sep)\d{1,2}(?!\d)"
+        r"|(?:\d{4}\x01)?\d{1,2}\x01\d{1,2}\x01"
+    ),
     "dmy": (
         r"\d{1,2}(?P<mark>[./-]) ?\d{1,2}(?P=mark) ?(?:(?:19|20)\d\d|\d\d)(?![\d%]|\.\d)"
         r"|(?:0?[1-9]|[12]\d|3[01])\. (?:0?[1-9]|1[0-2])\.(?!\d)"
@@ -67,78 +70,92 @@ _VALUES = {
         r"|(?:\.\d\d)?(?= ?(?:(?i:[ap]\.? ?m)\b|Uhr\b)))"
     ),
     "pair": r"\d{1,6}/\d{1,6}(?![\w/]|[.,]\d)",  # 1/2, 24/7
-    # 3Q25, FY2024.
-    "period": r"(?:(?:[QH][1-4]|[1-4][QH])(?:['\u2019]|[FC]Y)?|[FC]Y['\u2019]?)(?:(?:19|20)?\d\d)(?!\w)|[1-4][QH](?!\w)",
+    # Fiscal periods, such as 3Q25 or FY2024.
+    "period": (
+        r"(?:(?:[QH][1-4]|[1-4][QH])(?:['\u2019]|[FC]Y)?|[FC]Y['\u2019]?)(?:(?:19|20)?\d\d)(?!\w)"
+        r"|[1-4][QH](?!\w)"
+    ),
     "code": (
         # "under-16s" and `weight_16` are words and a number.
         r"(?![^\W\d_][a-z]{2,12}-\d|[a-z\d]*_)"
-        r"[^\W\d_\0](?=[^\W\d]{0,12}(?:[-/.][^\W\d]{0,12}){0,2}[-/.]?\d)\w*(?:[-/.]\w+)*|\d{1,2}-[A-Z](?![\w-])"
+        r"[^\W\d_\0](?=[^\W\d]{0,12}(?:[-/.][^\W\d]{0,12}){0,2}[-/.]?\d)\w*(?:[-/.]\w+)*"
+        r"|\d{1,2}-[A-Z](?![\w-])"
     ),
 }
 _NUMBER = (
-    rf"(?P<sign>(?<!\d\.)[-\u2212](?=[^ ]))?(?P<money>(?:{'|'.join(CURRENCIES)}|[$€£¥₹]) ?)?(?P<minus>(?<!\d\.)[-\u2212](?=[\d.,]))?"
+    rf"(?P<sign>(?<!\d\.)[-\u2212](?=[^ ]))?(?P<money>(?:{'|'.join(CURRENCIES)}"
+    r"|[$€£¥₹]) ?)?(?P<minus>(?<!\d\.)[-\u2212](?=[\d.,]))?"
     r"(?P<digits>\d{1,3}(?:[ '\u2019_]\d{3})+(?!\d)(?:[.,]\d+)?|\d+(?:[.,]\d+){0,12}|[.,]\d+)?"
     r"(?P<part> ?[¼½¾⅓⅔⅛]|(?<=\d) [1-7]/[2-8](?![\d/]))?(?<=[\d¼½¾⅓⅔⅛])"
 )
 _VALUE = re.compile(
-    rf"(?:(?<![^\W_])|(?<=\d[x×]))(?:{'|'.join(f'(?P<{kind}>{pattern})' for kind, pattern in _VALUES.items())}|{_NUMBER})"
+    r"(?:(?<![^\W_])|(?<=\d[x×]))"
+    rf"(?:{'|'.join(f'(?P<{kind}>{pattern})' for kind, pattern in _VALUES.items())}|{_NUMBER})"
 )
-# Letters of scripts without capitals, which touch numbers.
+# Letters of scripts without case, which are written directly next to numbers.
 UNCASED = re.compile(r"[^\W\d_\0-\u058f\u1e00-\u1fff\uff21-\uff5a]")
 _DATE_LETTERS = re.compile("[年月日년월일号]")
 _DIGIT = re.compile(r"[\d¼½¾⅓⅔⅛]")
-# Spaces, and the Arabic marks in numbers.
+# Maps special spaces and Arabic number separators to ASCII.
 _MARKS = str.maketrans("\u00a0\u202f\u2009\u066c\u066b\u066a", "   '.%")
-# What joins a day and a time, and the time's offset.
+# Matches the "T" and the UTC offset of an ISO 8601 timestamp.
 _STAMP = re.compile(r"(?<=\d-\d\d)T(?=\d\d:\d\d)|(?<=:\d\d:\d\d)[+-]\d\d:\d\d(?!\d)")
 _SQUARES = re.compile(r"(\d ?[kcdm]?m)([23])(?!\w|[.,]\d)")  # 60 m2
-# Of a change to code: where it begins.
+# Matches the hunk header of a unified diff, and captures its starting line numbers.
 _HUNK = re.compile(r"^@@ -(\d+)(?:,\d+)? \+(\d+)(?:,\d+)?(?= @@)", re.MULTILINE)
 _PARTS = {"¼": "0.25", "½": "0.5", "¾": "0.75", "⅓": "0.333333", "⅔": "0.666667", "⅛": "0.125"}
 
-_MONTH_BEHIND = re.compile(
-    r"(?:st|nd|rd|th|er|\.|º|°|ª)?[ -]{1,2}(?:of |de |di |d')?(?P<month>[^\W\d_]{3,12})\.?,?(?: (?:de |del |of )?(?P<year>\d{4})(?!\d))?"
+_MONTH_AFTER = re.compile(
+    r"(?:st|nd|rd|th|er|\.|º|°|ª)?[ -]{1,2}(?:of |de |di "
+    r"|d')?(?P<month>[^\W\d_]{3,12})\.?,?(?: (?:de |del |of )?(?P<year>\d{4})(?!\d))?"
 )
 _MONTH_BEFORE = re.compile(r"(?<![^\W\d_])([^\W\d_]{3,12})\.?\s(?:the |de |del )?\Z")
 _VERBS = ("may", "march")  # in lower case, these are months only next to a year
-_YEAR_BEHIND = re.compile(r"(?:st|nd|rd|th)?,? ((?:19|20)\d\d)(?!\d)")
+_YEAR_AFTER = re.compile(r"(?:st|nd|rd|th)?,? ((?:19|20)\d\d)(?!\d)")
 _RANGE = re.compile(
     r"(?:st|nd|rd|th|er|\.|º|°)?"
-    r"(?: ?(?:[-=]>|[-\u2010-\u2015\u2212/→]) ?| (?:bis(?: zum)?|to|or|and|und|until|till|through|au|et|à|al|a|y|e)(?: the)? )\+?"
+    r"(?: ?(?:[-=]>|[-\u2010-\u2015\u2212/→]) ?| (?:bis(?: zum)?|to|or|and|und|until|till|through"
+    r"|au|et|à|al|a|y|e)(?: the)? )\+?"
 )
-_CODE_BEHIND = re.compile(r"[A-Z]\w*|[a-wyz]{1,3}\d\w*")
-_QUARTER_BEHIND = re.compile(r"(?:[^\W\d_]{1,3}|[º°ª.])? ([^\W\d_]{5,12})")
-_SIZE_BEHIND = re.compile(r"(\)? |-|)(T€|[\u0900-\u0963]{2,12}|[^\W\d_]{1,20})\.?")
+_CODE_AFTER = re.compile(r"[A-Z]\w*|[a-wyz]{1,3}\d\w*")
+_QUARTER_AFTER = re.compile(r"(?:[^\W\d_]{1,3}|[º°ª.])? ([^\W\d_]{5,12})")
+_SIZE_AFTER = re.compile(r"(\)? |-|)(T€|[\u0900-\u0963]{2,12}|[^\W\d_]{1,20})\.?")
 _CURRENCY_BEFORE = re.compile(r"(?<![^\W_])([A-Z]{3}|[A-Z]{1,2}\$|Rs\.?|[^\w\s(]) ?\(?\Z")
 _TABLE_BEFORE = re.compile(
-    r"(?:[\d):|$€£\t\n] *|  |\A|(?i:result|income|profit|loss|earnings|flow|balance|total|ebit(?:da)?) )\(\Z"
+    r"(?:[\d):|$€£\t\n] *|  |\A|(?i:result|income|profit|loss|earnings|flow|balance|total"
+    r"|ebit(?:da)?) )\(\Z"
 )
-_MINUS_BEHIND = re.compile(r"(?<=[.,]\d\d)-(?!\S)")
+_MINUS_AFTER = re.compile(r"(?<=[.,]\d\d)-(?!\S)")
 _LIST_WORD = re.compile(r" (?:and|or|und|et|y|e) ")
 _BETWEEN = r"\b(?:between|zwischen|entre|tra|fra|tussen)"
-_UNIT_BEHIND = re.compile(
+_UNIT_AFTER = re.compile(
     r"(?:\)| \([^()\n]{1,30}\))?[ -]?(?:de |d')?"
     r"(?!(?:st|nd|rd|th|in(?= (?:[^\W\d_]{2}|\d)))(?![^\W\d_]))"  # "2nd", "5 in the evening"
-    r"((?:° (?=[CF]\b)|[^\W\d_]|[^\s\w.,;:!?()\[\]|<>\"'\u2019“”„«»*_。，、；：！？]){1,20})((?: [^\W\d_]{1,20}){0,3})"
+    r"((?:° (?=[CF]\b)|[^\W\d_]|[^\s\w.,;:!?()\[\]|<>\"'\u2019“”„«»*_。，、；：！？]){1,20})("
+    r"(?: [^\W\d_]{1,20}){0,3})"
 )
 _MINUS = re.compile(
-    r"(?P<sign>(?:\A|[:(]|\b(?:[^\W\d]{1,3}|were|about|around)) ?)?\b(?:minus|moins|menos|meno|минус) \Z",
+    r"(?P<sign>(?:\A|[:(]|\b(?:[^\W\d]{1,3}|were|about|around)) ?)?\b(?:minus|moins|menos|meno"
+    r"|минус) \Z",
     re.IGNORECASE,
 )
 _LABELLED = re.compile(r"[^\W\d][ ]?(?:[:=<>|]|[<>]=) {0,3}\Z")  # "timeout_s: 30"
 _ROUGHLY = re.compile(
-    r"(?:\b(?:about|around|roughly|approximately|approx|some|nearly|almost|over|(?:more|less|fewer) than|under|up to|close to|at least"
-    r"|estimated|ca|circa|rund|etwa|fast|knapp|gut|über|(?:mehr|weniger) als|unter|ungefähr|environ|près de|presque|(?:plus|moins) d[e']"
-    r"|un[oa]s|cerca de|casi|(?:más|menos) de|alrededor de|aproximadamente|quasi|oltre|(?:più|meno) di|около|почти|более)[.:]?"
+    r"(?:\b(?:about|around|roughly|approximately|approx|some|nearly|almost|over|(?:more|less"
+    r"|fewer) than|under|up to|close to|at least"
+    r"|estimated|ca|circa|rund|etwa|fast|knapp|gut|über|(?:mehr|weniger) als|unter|ungefähr"
+    r"|environ|près de|presque|(?:plus|moins) d[e']"
+    r"|un[oa]s|cerca de|casi|(?:más|menos) de|alrededor de|aproximadamente|quasi|oltre|(?:più"
+    r"|meno) di|около|почти|более)[.:]?"
     r"(?: (?:an?|the|una?|l[aeo]s?|il|i|den|die|das))? ?|[~≈约] ?|(?:लगभग|करीब) )\Z",
     re.IGNORECASE,
 )
-# So that those at that place were words.
+# Hides the original digits, so that any digits left after conversion came from number words.
 _HIDDEN_DIGITS = {ord(digit): 0xE000 + int(digit) for digit in "0123456789"}
 # A word with this prefix is not converted to digits.
 _HIDDEN_WORD = "\N{LATIN LETTER ALVEOLAR CLICK}"
 _LARGE = r"(?:[mb]ill?|trill?)(?:i[oó]n|i?ard|[oó]n|jo|jard|h[ãõ])\w{0,3}\b"
-# Rewrites that make text2num read number words as people do. Large size words stay words, so
+# Rewrites that make text2num read number words correctly. Large size words are not converted, so
 # "millions of" has no value.
 _REWRITES = [
     (re.compile(pattern, re.IGNORECASE), replacement)
@@ -150,29 +167,43 @@ _REWRITES = [
         rf"\b(?:a )?quarter of a (?={_LARGE})": "0.25 ",
         rf"\b(?:a|eine[rn]?) (?={_LARGE})": "1 ",
         r"\b(?:por ciento|pour cent|p[eo]r cento)\b": "%",
-        r"(?<=[^\W\d_])-(?=(?:year|month|week|day|hour|minute|mile|kilo|met|foot|inch|pound|ton|acre|star|point|percent))": " ",
-        rf"({_BETWEEN} (?:\S+ ){{1,4}}?)(?=(?:and|y|et|e) (?!(?:\S+ ){{1,2}}(?:and|y|et|e) ))": rf"\1{_HIDDEN_WORD}",
+        r"(?<=[^\W\d_])-(?=(?:year|month|week|day|hour|minute|mile|kilo|met|foot|inch|pound|ton"
+        r"|acre|star|point|percent))": " ",
+        rf"({_BETWEEN} (?:\S+ ){{1,4}}?)"
+        rf"(?=(?:and|y|et|e) (?!(?:\S+ ){{1,2}}(?:and|y|et|e) ))": rf"\1{_HIDDEN_WORD}",
         r"\b(hundred|thousand) (?=and \S+ \1)": rf"\1 {_HIDDEN_WORD}",
-        r"\b(several|few|many|couple|per|mehrere|einige|paar|varios|quelques|plusieurs) (?=hund|thous|taus|cent|mil)": (
-            rf"\1 {_HIDDEN_WORD}"
-        ),
-        rf"\b(?={_LARGE}|(?:hundreds|thousands|tens|cientos|miles|hunderte|tausende)\b)": _HIDDEN_WORD,
+        r"\b(several|few|many|couple|per|mehrere|einige|paar|varios|quelques|plusieurs) (?=hund"
+        r"|thous|taus|cent|mil)": (rf"\1 {_HIDDEN_WORD}"),
+        rf"\b(?={_LARGE}"
+        r"|(?:hundreds|thousands|tens|cientos|miles|hunderte|tausende)\b)": _HIDDEN_WORD,
     }.items()
 ]
-# Of "2.5 million", whose size word is read with the number.
+# Matches the converted size word of an amount such as "2.5 million", which was already parsed with
+# its number.
 _LEFT_OVER = re.compile("(?<=[\ue000-\ue009] )1(?:00|(?:000)+)(?!\\d)")
 
-# The commonest words of the languages whose number words are read. No word has two of these
-# meanings.
+# The most common words of the languages whose number words are supported. Each word belongs to only
+# one of these languages.
 COMMON_WORDS = {
     word: language
     for language, words in {
-        "en": "three four five seven nine ten the of and is was to by with for from that this are has will you we our it",
+        "en": (
+            "three four five seven nine ten the of and is was to by with for from that this are "
+            "has will you we our it"
+        ),
         "de": "zwei drei vier fünf sechs sieben acht neun zehn "
         "der die und das ist den von mit für dem des nicht wird auf ein im zum bis sie wir ab pro",
-        "fr": "deux trois quatre cinq huit neuf dix les est et du une pour dans au avec sur par vous nous dès pas jours",
-        "es": "tres cuatro cinco siete ocho nueve diez el los y las por para es días mes desde hasta",
-        "it": "tre quattro cinque sette otto nove dieci il di che è gli della dal sono alle ore più giorni",
+        "fr": (
+            "deux trois quatre cinq huit neuf dix les est et du une pour dans au avec sur par "
+            "vous nous dès pas jours"
+        ),
+        "es": (
+            "tres cuatro cinco siete ocho nueve diez el los y las por para es días mes desde hasta"
+        ),
+        "it": (
+            "tre quattro cinque sette otto nove dieci il di che è gli della dal sono alle ore più "
+            "giorni"
+        ),
         "pt": "dois três sete oito dez o os em uma não com do da ao dias",
         "nl": "twee drie vijf negen tien het een van op te met voor dagen",
     }.items()
@@ -186,26 +217,24 @@ T = TypeVar("T")
 
 
 class Mention(NamedTuple):
-    """A value as a text states it: a number, a day, a time, or a code. One spelling may have
-    readings of several kinds.
-    """
+    """A number, date, time or code in a text, with all of its possible interpretations."""
 
     text: str
     start: int
-    written: frozenset[Decimal] = _NONE  # as a number without its size word: 5 of "5 million"
-    size: Decimal = Decimal(1)  # the value of its size word: a million
-    # Measures and currencies that it may be in; empty where none is said.
+    written: frozenset[Decimal] = _NONE  # the number without its size word: 5 for "5 million"
+    size: Decimal = Decimal(1)  # the multiplier of its size word, such as 1000000
+    # The possible units and currencies. Empty if the text gives none.
     units: frozenset[str] = frozenset()
-    is_rough: bool = False  # it is said to be rounded
-    # What it is in a row of a table whose fields are parted by commas.
+    is_rough: bool = False  # the text marks it as approximate
+    # The separate cells, if the text is part of a comma-separated row.
     fields: frozenset[Decimal] = _NONE
     days: frozenset[Day] = frozenset()
-    minute: int | None = None  # of the day
+    minute: int | None = None  # minutes since midnight
     code: str = ""  # its letters and digits
     in_words: bool = False
     is_accounting: bool = False  # in parentheses in a table, so probably negative
     context: str = ""  # the surrounding text, or the key of a number in data
-    span: tuple[int, int] = (0, 0)  # of the value in `context`
+    span: tuple[int, int] = (0, 0)  # the value's position in `context`
 
     @property
     def before(self) -> str:
@@ -229,7 +258,7 @@ class Mention(NamedTuple):
 
     @property
     def values(self) -> frozenset[Decimal]:
-        """What it may be as a number: 5000000 for "5 million"."""
+        """The possible numeric values, including the size word: 5000000 for "5 million"."""
         return (
             self.written
             if self.size == 1
@@ -237,14 +266,15 @@ class Mention(NamedTuple):
         )
 
 
-def is_halved(time: str) -> bool:
-    """Whether a time has am or pm behind it."""
+def has_am_or_pm(time: str) -> bool:
+    """Return whether a time ends in "am" or "pm"."""
     return time.rstrip(".").lower().endswith("m")
 
 
-def for_any_size(function: Callable[P, T]) -> Callable[P, T]:
-    """A function in which a number beyond all bounds is equal to none, where decimals would raise:
-    an output must not stop its verdict.
+def ignoring_decimal_errors(function: Callable[P, T]) -> Callable[P, T]:
+    """Decorate a function so that decimal errors, such as overflow, do not raise.
+
+    An extreme number in an output then matches nothing, instead of crashing the verifier.
     """
 
     @wraps(function)
@@ -256,18 +286,16 @@ def for_any_size(function: Callable[P, T]) -> Callable[P, T]:
 
 
 def exact(value: int | float | Decimal) -> Decimal:
-    """The decimal that `value` is printed as."""
+    """Convert a number to the `Decimal` with the same printed digits."""
     return Decimal(repr(value)) if isinstance(value, float) else Decimal(value)
 
 
 def language_of(text: str) -> str:
-    """The most likely language of a text, of those whose number words are read; "" where nothing
-    shows.
-    """
+    """Return the most likely supported language of a text, or "" if it is unclear."""
     return _language_of(text[:_SAMPLE_CHARS])
 
 
-@lru_cache(maxsize=256)  # of the same text it is asked several times for one verdict
+@lru_cache(maxsize=256)  # called several times per verdict for the same text
 def _language_of(text: str) -> str:
     counts: dict[str, int] = {}
     for word in _LETTERS.findall(text.lower()):
@@ -277,17 +305,17 @@ def _language_of(text: str) -> str:
 
 
 def decimal_mark_of(text: str) -> str:
-    """The decimal mark in the language of a text; "" if unknown."""
+    """Return the decimal separator of the text's language, or "" if it is unknown."""
     return {"": "", "en": "."}.get(language_of(text), ",")
 
 
 _ERAS = {"令和": 2018, "平成": 1988, "昭和": 1925}
 _ERA_YEAR = re.compile(rf"({'|'.join(_ERAS)})(\d\d?|元)(?=年)")
-# Not the dash of a range.
+# Matches an en dash that is a minus sign, but not one in a range.
 _DASH_AS_MINUS = re.compile(
     r"(?:(?<=[^\W\d]{2} )|(?<=[:=(] )|(?<=\())(?<![ap]m )\u2013(?=[$€£]?\d)"
 )
-# The size word after them multiplies both.
+# Matches thousands and hundreds that a following size word multiplies together.
 _THOUSANDS_AND_HUNDREDS = re.compile(r"(?<![\d,.])(\d)千(\d)百(?=[万億亿兆])")
 _ENTITY = re.compile(r"&(?:[a-z]{2,8}|#\d{3,5}|#39);")
 _LATEX = re.compile(r"\\(?:[dt]?frac|times|text|approx|div|cdot|left|[$%(\[])")
@@ -295,7 +323,8 @@ _LATEX_REWRITES = [
     (re.compile(pattern), replacement)
     for pattern, replacement in {
         r"\{,\}": ",",
-        r"\\[,;:! ]|\\q?quad|\\[()\[\]]|\$\$|\\\\|&(?= ?(?:=|\\approx))|\\(?:begin|end)\{\w{1,20}\*?\}": " ",
+        r"\\[,;:! ]|\\q?quad|\\[()\[\]]|\$\$|\\\\|&(?= ?(?:=|\\approx))|\\(?:begin"
+        r"|end)\{\w{1,20}\*?\}": " ",
         r" ?\\(?:text\w{0,2}|math\w\w|boxed)\{ ?([^{}]{0,200})\}": r" \1",
         r"\\([$%&])": r"\1",
         r"\\(?:times|cdot)": "\N{MULTIPLICATION SIGN}",
@@ -309,8 +338,9 @@ _LATEX_REWRITES = [
 
 
 def readable(text: str) -> str:
-    """Return `text` with the same lines, but with LaTeX, HTML entities, minus signs and Japanese
-    years and amounts in plain notation.
+    """Convert special notation in `text` to plain notation, preserving its lines.
+
+    This covers LaTeX, HTML entities, minus signs, and Japanese years and amounts.
     """
     text = composed(_ENTITY.sub(lambda found: html.unescape(found[0]), text))
     if not text.isascii():
@@ -325,10 +355,10 @@ def readable(text: str) -> str:
 
 
 def mentions(text: str, *, decimal_mark: str = "") -> Iterator[Mention]:
-    """The values of `text`: those in digits, then those in words ("sixty days", "im dritten
-    Quartal").
+    """Yield the values in `text`: first those in digits, then those in words.
 
-    `decimal_mark` decides what ``1.190`` is; without it, it is both.
+    `decimal_mark` resolves ambiguous numbers such as ``1.190``. Without it, both interpretations
+    are kept.
     """
     if " " not in text and not _DIGIT.search(text):
         return
@@ -358,8 +388,9 @@ def _mentions(text: str, language: str, decimal_mark: str) -> Iterator[Mention]:
 
 
 def _words_as_digits(line: str, language: str) -> str:
-    """Return the line with its number words as digits and its original digits hidden, or "" if it
-    has no number words.
+    """Convert a line's number words to digits, and hide its original digits.
+
+    Return "" if the line has no number words.
     """
     from text_to_num import alpha2digit  # noqa: PLC0415
 
@@ -380,10 +411,10 @@ def _in_digits(
     cased = text if text.isascii() else UNCASED.sub("\0", _DATE_LETTERS.sub("\x01", text))
     previous: Mention | None = None
     position = 0
-    # Most of a text is no value, and looking for one in it takes time.
+    # Skip to the next digit first, because the full pattern is slow.
     while digit := _DIGIT.search(cased, position):
-        begin = cased.rfind(" ", position, max(position, digit.start() - _LEAD_CHARS)) + 1
-        found = _VALUE.search(cased, max(position, begin))
+        search_from = cased.rfind(" ", position, max(position, digit.start() - _LEAD_CHARS)) + 1
+        found = _VALUE.search(cased, max(position, search_from))
         if found is None:
             break
         mention = _read(found, text, language, decimal_mark)
@@ -405,9 +436,7 @@ def _in_digits(
 
 
 def _compound(first: Mention, last: Mention, *, in_words: bool) -> Mention | None:
-    """Return the amount of which the two are parts, as in "2 lakh 50 thousand" and 1億2000万, or
-    None.
-    """
+    """Join two parts of one amount, as in "2 lakh 50 thousand", or return None."""
     if (
         first.size == 1
         or len(first.written) != 1
@@ -437,11 +466,11 @@ def _compound(first: Mention, last: Mention, *, in_words: bool) -> Mention | Non
 
 
 def _first_of_range(first: Mention, last: Mention) -> Mention:
-    """The first of two values, completed by the second one: its month, its unit, its size word."""
+    """Complete the start of a range with the month, unit and size word of its end."""
     if last.days and first.text.isdecimal() and len(first.text) <= 2:  # 3 to 10 October
         days = frozenset((year, month, int(first.text)) for year, month, _ in last.days)
         return first._replace(days=days, written=first.written if last.written else _NONE)
-    # 3-4 pm.
+    # A time range, such as "3-4 pm".
     if (
         last.minute is not None
         and first.text.isdecimal()
@@ -451,7 +480,7 @@ def _first_of_range(first: Mention, last: Mention) -> Mention:
         minute = 60 * int(first.text)
         return first._replace(
             minute=minute + _NOON
-            if is_halved(last.text) and minute + _NOON < last.minute
+            if has_am_or_pm(last.text) and minute + _NOON < last.minute
             else minute
         )
     is_alike = (
@@ -469,7 +498,7 @@ def _first_of_range(first: Mention, last: Mention) -> Mention:
     shares_size = max(first.written) < 10 * abs(max(last.written)) and not (
         is_list and first.units != last.units
     )
-    # "from 500 to 2 million".
+    # The size word does not apply to the start of "from 500 to 2 million".
     if (last.size > 1 and not shares_size) or (
         is_list and 10 * max(first.written) < max(last.written)
     ):
@@ -484,15 +513,16 @@ def _first_of_range(first: Mention, last: Mention) -> Mention:
 
 
 def _last_of_range(first: Mention, last: Mention) -> Mention:
-    """The second of two values, completed by the first one: the month of "April 18-26", the century
-    of "2019-20".
+    """Complete the end of a range with the month or century of its start.
+
+    Examples are "April 18-26" and "2019-20".
     """
     if not (last.text.isdecimal() and len(last.text) <= 2):
         return last
     number = int(last.text)
     if first.is_year and len(last.text) == 2:
         return last._replace(written=last.written | {Decimal(first.text[:2] + last.text)})
-    stated = _YEAR_BEHIND.match(last.after)
+    stated = _YEAR_AFTER.match(last.after)
     days = (
         (int(stated[1]) if stated else year, month, number)
         for year, month, day in first.days
@@ -516,7 +546,7 @@ def _read(found: re.Match[str], text: str, language: str, decimal_mark: str) -> 
         whole, part = (int(one) for one in stated.split("/"))
         days = _days(stated, year_first=False)
         _, units, end = _counted(text, found.end(), frozenset(), language)
-        if 0 < whole < part <= _SHARE_MAX:
+        if 0 < whole < part <= _MAX_DENOMINATOR:
             return Mention(
                 text[start:end],
                 start,
@@ -525,7 +555,7 @@ def _read(found: re.Match[str], text: str, language: str, decimal_mark: str) -> 
                 days=days,
                 code=stated,
             )
-        # A blood pressure.
+        # Two separate numbers, such as a blood pressure.
         return Mention(
             stated, start, fields=frozenset((Decimal(whole), Decimal(part))), days=days, code=stated
         )
@@ -535,9 +565,7 @@ def _read(found: re.Match[str], text: str, language: str, decimal_mark: str) -> 
 
 
 def _period(stated: str, start: int) -> Mention:
-    """Read a fiscal period. Its code is the quarter or half and the year, such as "Q3 2025"; either
-    may be missing.
-    """
+    """Parse a fiscal period into a code such as "Q3 2025". Either part may be missing."""
     part = re.match(r"([QH])(\d)|(\d)([QH])", stated)
     digits = re.sub(r"\D", "", stated[2:])
     year = f"{19 if digits > '69' else 20}{digits}" if len(digits) == 2 else digits
@@ -547,8 +575,9 @@ def _period(stated: str, start: int) -> Mention:
 
 
 def _compact(stated: str) -> str:
-    """The letters and digits of a code; a phone number with its country keeps the plus, and loses
-    the zero that is for others.
+    """Return the letters and digits of a code, in upper case.
+
+    An international phone number keeps its plus sign and loses the optional "(0)".
     """
     compact = re.sub(r"[\W_]+", "", stated.replace("(0)", "")).upper()
     return f"+{compact}" if stated.startswith("+") else compact
@@ -573,12 +602,12 @@ def _days(stated: str, *, year_first: bool) -> frozenset[Day]:
 def _clock(found: re.Match[str], text: str) -> Mention:
     start, end = found.span()
     hour, minute = (*(int(part) for part in re.findall(r"\d+", found["clock"])[:2]), 0)[:2]
-    behind = text[end : end + 20].lstrip().lower()
+    following = text[end : end + 20].lstrip().lower()
     half = next(
         (
             word
             for word in ("a.m.", "am", "a. m.", "uhr", *vocabulary().afternoon)
-            if behind.startswith(word)
+            if following.startswith(word)
         ),
         "",
     )
@@ -586,7 +615,7 @@ def _clock(found: re.Match[str], text: str) -> Mention:
         end = text.find(text[end : end + 20].lstrip()[:1], end) + len(half)
     if hour < 12 and half in vocabulary().afternoon:
         hour += 12
-    if hour == 12 and half.startswith("a") and is_halved(half):
+    if hour == 12 and half.startswith("a") and has_am_or_pm(half):
         hour = 0
     if hour > 24 or minute > 59:
         return Mention(text[start:end], start, code=found["clock"])
@@ -595,8 +624,8 @@ def _clock(found: re.Match[str], text: str) -> Mention:
 
 def _number(found: re.Match[str], text: str, language: str, decimal_mark: str) -> Mention:
     start, end, digits = found.start(), found.end(), found["digits"] or "0"
-    values = _decimals(digits, decimal_mark) if len(digits) <= _DIGITS_MAX else _NONE
-    # An address of the internet, a version, a number beyond all bounds.
+    values = _decimals(digits, decimal_mark) if len(digits) <= _MAX_DIGITS else _NONE
+    # An IP address, a version or an extremely long number is treated as a code.
     if not values and "," not in digits:
         return Mention(text[start:end], start, code=_compact(digits))
     if not values:  # fields of a row, such as 249.00,12
@@ -612,7 +641,7 @@ def _number(found: re.Match[str], text: str, language: str, decimal_mark: str) -
     if dated:
         return dated
     if (
-        (quarter := _QUARTER_BEHIND.match(text, end))
+        (quarter := _QUARTER_AFTER.match(text, end))
         and digits in "1234"
         and quarter[1].lower() in vocabulary().quarters
     ):
@@ -633,25 +662,26 @@ def _quantity(
     """Read the sign, size word and unit around a number."""
     start, end, digits = found.start(), found.end(), found["digits"] or "0"
     lead = text[max(0, start - 32) : start]
-    size, units, behind = _counted(text, end, _currency_before(found, text), language)
-    if behind == end and (rest := _CODE_BEHIND.match(text, end)):  # 14C
+    size, units, following = _counted(text, end, _currency_before(found, text), language)
+    if following == end and (rest := _CODE_AFTER.match(text, end)):  # 14C
         return Mention(text[start : rest.end()], start, code=_compact(text[start : rest.end()]))
     if not units and _LABELLED.search(lead):
         units = ANY_UNIT
     is_accounting = False
-    # A sign after a short word ("at minus 5"), and otherwise perhaps a subtraction.
+    # The word "minus" is a sign after a short word ("at minus 5"). Elsewhere it may be a
+    # subtraction.
     minus = _MINUS.search(lead)
     if found["sign"] or found["minus"] or (minus and minus["sign"] is not None):
         values = frozenset(-value for value in values)
-    elif lead.endswith("(") and ")" in (text[end : end + 1], text[behind : behind + 1]):
-        # A loss, as accountants write it.
+    elif lead.endswith("(") and ")" in (text[end : end + 1], text[following : following + 1]):
+        # In accounting notation, parentheses mark a negative amount.
         values |= frozenset(-value for value in values)
         is_accounting = (
             text.startswith(")", end)
             and bool(_TABLE_BEFORE.search(lead))
             and not re.fullmatch(r"(?:19|20)\d\d", digits)
         )
-    elif minus or _MINUS_BEHIND.match(text, end):  # "1.250,00-", as banks write it
+    elif minus or _MINUS_AFTER.match(text, end):  # "1.250,00-", as banks write it
         values |= frozenset(-value for value in values)
     is_time = re.fullmatch(r"(\d\d?)\.([0-5]\d)", digits)
     is_day = (
@@ -661,7 +691,7 @@ def _quantity(
         " " in digits and decimal_mark != ","
     )
     return Mention(
-        text[start:behind],
+        text[start:following],
         start,
         values,
         size,
@@ -671,7 +701,7 @@ def _quantity(
         days=_days(digits, year_first=False) if is_day else frozenset(),
         minute=60 * int(is_time[1]) + int(is_time[2]) if is_time and not units else None,
         code=whole
-        if len(whole := digits.replace(" ", "")) >= _PHONE_DIGITS_MIN and whole.isdecimal()
+        if len(whole := digits.replace(" ", "")) >= _MIN_PHONE_DIGITS and whole.isdecimal()
         else "",
         is_accounting=is_accounting,
     )
@@ -687,8 +717,9 @@ def _currency_before(found: re.Match[str], text: str) -> frozenset[str]:
 
 
 def _decimals(digits: str, decimal_mark: str = "") -> frozenset[Decimal]:
-    """The values of a number with marks for thousands and decimals of any country; none where no
-    country writes so.
+    """Return the values of a number under each thousands and decimal convention.
+
+    The result is empty if no convention matches.
     """
     digits = re.sub(r"[ '\u2019_]", "", digits)
     *groups, last = re.split(r"[.,]", digits)
@@ -708,7 +739,7 @@ def _decimals(digits: str, decimal_mark: str = "") -> frozenset[Decimal]:
 
 
 def _fields(digits: str) -> frozenset[Decimal]:
-    """The cells of `70,248` or `636 412` in a row of a table."""
+    """Split text such as `70,248` or `636 412` into the cells of a table row."""
     if " " in digits:
         return frozenset(value for cell in digits.split() for value in _decimals(cell, "."))
     return (
@@ -719,7 +750,7 @@ def _fields(digits: str) -> frozenset[Decimal]:
 
 
 def _are_thousands(groups: list[str]) -> bool:
-    """Whether they are the groups of one number: 1,250,000 or, in India, 12,50,000."""
+    """Return whether digit groups form one number, as in 1,250,000 or 12,50,000 (India)."""
     return (
         1 <= len(groups[0]) <= 3
         and groups[0] != "0"
@@ -729,20 +760,20 @@ def _are_thousands(groups: list[str]) -> bool:
 
 
 def _day_in_words(digits: str, start: int, end: int, text: str) -> Mention | None:
-    """The day of which the number is a part: "3 April 2024", "April 3rd", "April 2024"."""
+    """Parse the date around a number, such as "3 April 2024" or "April 3rd", if any."""
     months, number = vocabulary().months, int(digits)
-    behind = _MONTH_BEHIND.match(text, end) if 1 <= number <= 31 else None
+    following = _MONTH_AFTER.match(text, end) if 1 <= number <= 31 else None
     if (
-        behind
-        and behind["month"].lower() in months
-        and (behind["year"] or behind["month"] not in _VERBS)
+        following
+        and following["month"].lower() in months
+        and (following["year"] or following["month"] not in _VERBS)
     ):
         day = (
-            int(behind["year"]) if behind["year"] else None,
-            months[behind["month"].lower()],
+            int(following["year"]) if following["year"] else None,
+            months[following["month"].lower()],
             number,
         )
-        return Mention(text[start : behind.end()], start, days=frozenset((day,)))
+        return Mention(text[start : following.end()], start, days=frozenset((day,)))
     before = _MONTH_BEFORE.search(text, max(0, start - 20), start)
     month = months.get(before[1].lower()) if before else None
     if before is None or month is None:
@@ -750,7 +781,7 @@ def _day_in_words(digits: str, start: int, end: int, text: str) -> Mention | Non
     start = before.start(1)
     if 1900 <= number <= 2100:
         return Mention(text[start:end], start, days=frozenset(((number, month, None),)))
-    year = _YEAR_BEHIND.match(text, end)
+    year = _YEAR_AFTER.match(text, end)
     if 1 <= number <= 31 and (year or before[1] not in _VERBS):
         return Mention(
             text[start : year.end() if year else end],
@@ -763,32 +794,33 @@ def _day_in_words(digits: str, start: int, end: int, text: str) -> Mention | Non
 def _counted(
     text: str, end: int, units: frozenset[str], language: str
 ) -> tuple[Decimal, frozenset[str], int]:
-    """What the size words behind a number multiply it by, the units that it is in, and where they
-    end.
-    """
+    """Return the multiplier, the units and the end offset of the words after a number."""
     size = Decimal(1)
-    while found := _SIZE_BEHIND.match(text, end):
+    while found := _SIZE_AFTER.match(text, end):
         word = "MM" if found[2] == "mm" and units else _known(found[2], vocabulary().sizes)
         if not word:
             break
-        behind = found.start(2) + len(word)
+        following = found.start(2) + len(word)
         is_sign = (len(word) == 1 and word.isascii()) or word == "MM"
-        is_money = bool(units) or any(code.isupper() for code in _unit_at(text, behind)[0])
-        if is_sign and not is_money and (found[1] or word == "m"):  # 15 m are metres
+        is_money = bool(units) or any(code.isupper() for code in _unit_at(text, following)[0])
+        # "15 m" means metres, not millions.
+        if is_sign and not is_money and (found[1] or word == "m"):
             break
         is_slang = word == "mil" and "$" in text[max(0, end - 12) : end] and not language
         size *= size_of(word, "en" if is_slang else language) or 1
-        end = behind + (len(word) <= 3 and found.end() > behind and text.startswith(".", behind))
-    own, behind = _unit_at(text, end)
+        end = following + (
+            len(word) <= 3 and found.end() > following and text.startswith(".", following)
+        )
+    own, following = _unit_at(text, end)
     return (
-        (size, own & units or own, behind)
+        (size, own & units or own, following)
         if own and (own & units or not units)
         else (size, units, end)
     )
 
 
 def _unit_at(text: str, end: int) -> tuple[frozenset[str], int]:
-    found, units = _UNIT_BEHIND.match(text, end), vocabulary().units
+    found, units = _UNIT_AFTER.match(text, end), vocabulary().units
     if not found:
         return frozenset(), end
     more = found[2].split()
@@ -805,7 +837,10 @@ def _unit_at(text: str, end: int) -> tuple[frozenset[str], int]:
 
 
 def _known(word: str, words: Mapping[str, Any]) -> str:
-    """`word` where it is known; of a script that does not part words, its longest known beginning."""
+    """Return `word` if it is in `words`, or else "".
+
+    In a script without spaces, return the longest known prefix.
+    """
     if folded(word) in words or word.lower() in words:
         return word
     if word and UNCASED.match(word):
@@ -817,11 +852,16 @@ def _known(word: str, words: Mapping[str, Any]) -> str:
 
 
 _MONEY = r"(?:[$€£¥₹]|\b(?:[A-Z]{3}|Rs\.?))"
-_SCALE_WORD = r"(?i:thousands?|tausend|tsd|milliers|miles|migliaia|[mb]ill?i?[oó]n(?:s|es|en|i)?|milliard\w{0,2}|mio|mrd|lakhs?|crores?)"
+_SCALE_WORD = (
+    r"(?i:thousands?|tausend|tsd|milliers|miles|migliaia|[mb]ill?i?[oó]n(?:s|es|en|i)?"
+    r"|milliard\w{0,2}|mio|mrd|lakhs?|crores?)"
+)
 _SCALE = re.compile(
     rf"(?:(?i:[ie]n)[\s_]?(?:{_MONEY} ?)?|{_MONEY} ?|[(\[_|] ?|^ ?|, )(?P<word>{_SCALE_WORD})"
-    rf"(?:(?![^\W\d_]| (?:of|de|di|von) )|(?= ?(?i:of|de|di) ?(?:{_MONEY}|(?i:u\.?s|dol|dól|euro|pound|share|canad|swiss)))|(?=except))"
-    rf"|{_MONEY} ?(?P<sign>[kKmMB]|mn|bn|MM)\b|(?<![^\W_])(?<!\d )(?P<prefix>[TkKM]|Md|m)(?:[€$£]|EUR\b|USD\b|CHF\b|eur\b|usd\b)"
+    rf"(?:(?![^\W\d_]| (?:of|de|di|von) )|(?= ?(?i:of|de|di) ?(?:{_MONEY}|(?i:u\.?s|dol|dól|euro"
+    r"|pound|share|canad|swiss)))|(?=except))"
+    rf"|{_MONEY} ?(?P<sign>[kKmMB]|mn|bn|MM)\b|(?<![^\W_])(?<!\d )(?P<prefix>[TkKM]|Md|m)(?:[€$£]"
+    r"|EUR\b|USD\b|CHF\b|eur\b|usd\b)"
     r"|(?P<zeros>(?:[$€£(]|[^\d]['\u2019])000s?(?![\d,.]))|(?P<unit>百万|千|万|億|亿)[円元]",
     re.MULTILINE,
 )
@@ -829,8 +869,7 @@ _NUMBER_BEFORE = re.compile(r"\d ?\Z")
 
 
 def declared_scales(text: str) -> frozenset[Decimal]:
-    """Return the scales that a text declares for the numbers of a table, as in "(in millions)" or
-    "EUR thousand".
+    """Return the scales that a text declares for a table, as in "(in millions)".
 
     A size word that belongs to a number, or to a vague amount such as "millions of people",
     declares nothing.

@@ -47,14 +47,14 @@ _ELISION = re.compile(
 )
 _CONTRACTION = re.compile(r"['\u2019](?:ve|ll|re|d|m)\Z")
 _SENTENCE_ENDS = frozenset(".!?\n|\u2022:")
-_PROSE_WORDS_MIN = 6
-_NAME_WORDS_MAX = 8
+_MIN_PROSE_WORDS = 6
+_MAX_NAME_WORDS = 8
 _LINE_CHARS = 60
 _MAX_GAP_WORDS = 2  # "Jane Smith" matches "Jane Mary Smith"
 _MIN_STEM_CHARS = 4
 _POSSESSIVE = re.compile(r"['\u2019]s\Z")
 _UMLAUTS = str.maketrans({"ä": "ae", "ö": "oe", "ü": "ue", "Ä": "Ae", "Ö": "Oe", "Ü": "Ue"})
-# Mexico, Mexican.
+# Suffixes that derive one name from another, as in "Mexico" and "Mexican".
 _ENDINGS = (
     "",
     *"s es a e o y ia n ns an ans ian ians i is ese ish ic ity ism ist ists er ers".split(),
@@ -62,11 +62,12 @@ _ENDINGS = (
 
 
 class _Name(NamedTuple):
-    """Capitalised words in a row.
+    """A sequence of capitalised words.
 
     Attributes:
-        has_title: The words follow a title such as Mr, Frau or Señora.
-        may_be_words: Capitals prove nothing here, as in German or in a heading.
+        has_title: Whether the words follow a title such as Mr, Frau or Señora.
+        may_be_words: Whether ordinary words are also capitalised here, as in German or in a
+            heading.
     """
 
     words: list[str]
@@ -77,8 +78,9 @@ class _Name(NamedTuple):
 
 
 def has_person(name: str, sources: Sources) -> bool:
-    """Return whether the sources name a person by title and surname, as "Ms Keller" for "Anna
-    Keller".
+    """Return whether the sources name a person by title and surname.
+
+    For example, "Ms Keller" matches "Anna Keller".
     """
     *first, last = normalised(name).split() or [""]
     pattern = rf"\b(?:{'|'.join(_TITLES)})\.? {re.escape(last)}\b"
@@ -101,8 +103,10 @@ def unknown_names(text: str, sources: Sources) -> Iterator[tuple[str, int]]:
 
 
 def _is_known(name: _Name, sources: Sources) -> bool:
-    """Return whether the sources have each word of a name that is not an ordinary word, and do not
-    give it another surname.
+    """Return whether the sources support a name.
+
+    They must contain each of its words, except ordinary words, and must not pair the first name
+    with a different surname.
     """
     words = [_POSSESSIVE.sub("", word) for word in name.words]
     whole = " ".join(words)
@@ -129,9 +133,7 @@ def _has_umlauts(sources: Sources) -> bool:
 
 
 def _is_alias(words: list[str], sources: Sources) -> bool:
-    """Return whether the sources have the initials of a name ("NY"), or another name of the same
-    place.
-    """
+    """Return whether the sources have a name's initials ("NY") or a place's other name."""
     others = {
         *names_of_place(" ".join(words)),
         *(["".join(word[0] for word in words)] if len(words) > 1 else []),
@@ -164,7 +166,7 @@ def _has_word(word: str, sources: Sources, *, exactly: bool) -> bool:
 
 
 def _is_recombined(first: str, second: str, sources: Sources) -> bool:
-    """Return whether the sources continue the name `first` with another word than `second`."""
+    """Return whether the sources pair the name `first` with a word other than `second`."""
     head, tail = words_of(first)[-1:], words_of(second)[:1]
     if not head or not tail or any(_are_near(head[0], tail[0], index) for index in sources.indexes):
         return False
@@ -190,12 +192,12 @@ def _is_bound(word: str, sources: Sources) -> bool:
 
 
 def _are_near(first: str, second: str, index: Index) -> bool:
-    """Return whether `second` closely follows `first`, or directly precedes it as in "Smith, Jane"."""
-    others = index.places.get(second, [])
-    places = index.places.get(first, []) if others else []
+    """Return whether two words occur close together, or reversed as in "Smith, Jane"."""
+    others = index.positions.get(second, [])
+    positions = index.positions.get(first, []) if others else []
     return any(
-        bisect_left(others, place - 1) < bisect_left(others, place + _MAX_GAP_WORDS + 2)
-        for place in places
+        bisect_left(others, at_word - 1) < bisect_left(others, at_word + _MAX_GAP_WORDS + 2)
+        for at_word in positions
     )
 
 
@@ -205,7 +207,7 @@ def _names(text: str) -> Iterator[_Name]:
         _LABEL.sub(lambda found: " " * (len(found[0]) - 1) + ":", text),
     )
     text = _ELISION.sub(lambda found: " " * len(found[0]), text)
-    is_prose = len(text.split(None, _PROSE_WORDS_MIN)) > _PROSE_WORDS_MIN or text.rstrip().endswith(
+    is_prose = len(text.split(None, _MIN_PROSE_WORDS)) > _MIN_PROSE_WORDS or text.rstrip().endswith(
         (".", "!", "?")
     )
     is_german = is_prose and language_of(text) == "de"
@@ -223,7 +225,7 @@ def _names(text: str) -> Iterator[_Name]:
                 )
             )
         )
-        if not (is_next and word[0][0].isupper() and len(run) < _NAME_WORDS_MAX):
+        if not (is_next and word[0][0].isupper() and len(run) < _MAX_NAME_WORDS):
             if run:
                 yield from _name(text, run, opens=opens and is_prose, is_german=is_german)
             run, opens = [], word.start() == len(between) or not _SENTENCE_ENDS.isdisjoint(between)
@@ -234,7 +236,7 @@ def _names(text: str) -> Iterator[_Name]:
 
 def _name(text: str, run: list[re.Match[str]], *, opens: bool, is_german: bool) -> Iterator[_Name]:
     has_title = False
-    # "Neue Maschinen".
+    # The first word of a German sentence may be an adjective, as in "Neue Maschinen".
     if is_german and opens and len(run) > 1 and run[0][0].lower() not in _TITLES:
         run = run[1:]
     while run and _is_no_name(run[-1][0]):
@@ -259,7 +261,7 @@ def _name(text: str, run: list[re.Match[str]], *, opens: bool, is_german: bool) 
 
 
 def _is_ordinary(word: str) -> bool:
-    import simplemma  # noqa: PLC0415 - its dictionary takes a while
+    import simplemma  # noqa: PLC0415 - slow to import
 
     parts = [part for part in word.split("-") if part[:1].isupper()]
     return all(
@@ -285,8 +287,9 @@ _IDENTIFIER = re.compile(r"`([^`\n]{1,200})`")
 
 
 def unknown_identifiers(text: str, sources: Sources) -> Iterator[tuple[str, int]]:
-    """Yield each identifier in `code` that is in no source but resembles one that is, as
-    `parse_total` resembles `parse_amount`.
+    """Yield each identifier in backticks that looks like a wrong copy of a known one.
+
+    For example, `parse_total` is reported if the sources have only `parse_amount`.
     """
     for found in _IDENTIFIER.finditer(text):
         for word in re.findall(r"[^\W\d]\w*", found[1]):
@@ -334,15 +337,14 @@ _NEGATIONS = frozenset(
     ).split()  # "t" is the end of "don't"
 )
 _MIN_QUOTED_WORDS = 2  # a single quoted word is a term, not a quotation
-# The same where no spaces tell words apart: Thai, Lao, Burmese, Khmer, Japanese, Chinese.
+# The minimum for scripts without spaces: Thai, Lao, Burmese, Khmer, Japanese and Chinese.
 _MIN_QUOTED_CHARS = 8
 
 
 def unsupported_quotations(text: str, sources: Sources) -> Iterator[tuple[str, int, Support]]:
-    """Yield each quotation that is not in the sources letter for letter, with its position and
-    support.
+    """Yield ``(quotation, position, support)`` for each quotation not found verbatim.
 
-    A title or the label of a row is a name, so it is doubtful and not wrong.
+    A quoted title or row label is treated as a name, so it is doubtful instead of wrong.
     """
     for quoted, start in _quotations(text):
         is_phrase = (
@@ -374,17 +376,15 @@ def unsupported_quotations(text: str, sources: Sources) -> Iterator[tuple[str, i
 
 
 def _is_quoted(parts: list[list[str]], index: Index) -> bool:
-    """Return whether the parts are in a source in order, and the first one does not follow a
-    negation that it leaves out.
-    """
+    """Return whether a source has the parts in order, with no negation just before them."""
     at = 0
     for number, words in enumerate(parts):
-        places = (
+        positions = (
             end
             for first, end in index.find("".join(words), at)
             if number or not _is_negated(index, first, words[0])
         )
-        if (found := next(places, None)) is None:
+        if (found := next(positions, None)) is None:
             return False
         at = found
     return True
@@ -405,9 +405,7 @@ def _is_negated(index: Index, position: int, word: str) -> bool:
 
 
 def _quotations(text: str) -> Iterator[tuple[str, int]]:
-    """(quoted text, where it starts) for double quotes of any kind within a paragraph, and for
-    ``>`` blocks.
-    """
+    """Yield ``(text, offset)`` for each double-quoted phrase and Markdown block quote."""
     for found in _QUOTED.finditer(text if text.isascii() else UNCASED.sub("\0", text)):
         quoted = text[slice(*found.span(found.lastindex or 0))]
         if "\n\n" not in quoted:

@@ -1,6 +1,4 @@
-"""Sequence classifiers for (evidence, sentence) pairs: the interface, and a classifier that runs in
-this process.
-"""
+"""The interface and in-process implementation of (evidence, sentence) classifiers."""
 
 from __future__ import annotations
 
@@ -34,15 +32,13 @@ class PairClassifier(Protocol):
 
     @property
     def labels(self) -> tuple[str, ...]:
-        """The label of each probability. Available at the latest after the first successful
-        `classify`.
-        """
+        """The label of each probability. May be unknown until `classify` succeeds."""
 
     def missing(self) -> tuple[str, ...]:
-        """See `Verifier.missing`."""
+        """Return one message for each missing package or credential."""
 
     def engines(self) -> tuple[EngineSettings, ...]:
-        """See `Verifier.engines`."""
+        """Return the settings of the vLLM servers that the classifier needs."""
 
     async def classify(
         self, pairs: Sequence[tuple[str, str]], timeout_s: float
@@ -51,11 +47,12 @@ class PairClassifier(Protocol):
 
 
 class LocalPairClassifier:
-    """A Hugging Face model that runs on this process's GPU or CPU. It is loaded at the first call,
-    once for all verifiers.
+    """A Hugging Face model that runs on this process's GPU or CPU.
+
+    The model is loaded at the first call and shared by all verifiers.
 
     Args:
-        model: A directory, or the id of a model on the hub with an optional ``@revision``.
+        model: A directory, or a Hugging Face model ID with an optional ``@revision``.
 
     Raises:
         InvalidConfig: `model` is a path that does not exist.
@@ -81,19 +78,20 @@ class LocalPairClassifier:
         return self._load().labels
 
     def missing(self) -> tuple[str, ...]:
-        """See `Verifier.missing`."""
+        """Return a message if the extra ``judge`` is not installed."""
         message = describe_missing("FaithfulnessVerifier(model=...)", "judge")
         return (message,) if message else ()
 
     def engines(self) -> tuple[EngineSettings, ...]:
-        """See `Verifier.engines`."""
+        """Return an empty tuple, because the model needs no server."""
         return ()
 
     async def classify(
         self, pairs: Sequence[tuple[str, str]], timeout_s: float
     ) -> Scores | VerifierFault:
-        """Return the probabilities for each pair. After a timeout, a download continues in its
-        thread.
+        """Return the probabilities for each pair.
+
+        After a timeout, a model download continues in its thread.
 
         Raises:
             VerifierUnavailable: The model cannot be loaded.
@@ -105,7 +103,9 @@ class LocalPairClassifier:
                 )
         except TimeoutError:
             return VerifierFault(
-                FaultKind.TIMEOUT, f"no result within {timeout_s:.3g} s", self.identity
+                FaultKind.TIMEOUT,
+                f"the classifier returned no result within {timeout_s:.3g} s",
+                self.identity,
             )
 
     def _load(self) -> _LoadedModel:
@@ -121,7 +121,7 @@ class LocalPairClassifier:
 
 class _LoadedModel:
     def __init__(self, location: str, revision: str) -> None:
-        import torch  # noqa: PLC0415 - an extra, and the import takes seconds
+        import torch  # noqa: PLC0415 - optional dependency, and slow to import
         import transformers  # noqa: PLC0415
 
         options: dict[str, Any] = {"revision": revision}

@@ -1,7 +1,6 @@
-"""Parses a model's reply into a verdict. A rejection is read as a person reads it; a pass only
-where nothing in the reply speaks against it.
+"""Parses a model's reply into a verdict, in linear time.
 
-Linear in the length of the reply.
+Rejections are parsed leniently. A pass is accepted only if nothing in the reply contradicts it.
 """
 
 from __future__ import annotations
@@ -14,14 +13,14 @@ from typing import Any, NamedTuple
 from agentraft_ray.errors import ErrorType
 from agentraft_ray.verifier._content import strict_json
 
-__all__ = ["REPLY_CHARS_MAX", "Judgement", "ParseFailure", "parse_reply"]
+__all__ = ["MAX_REPLY_CHARS", "Judgement", "ParseFailure", "parse_reply"]
 
-REPLY_CHARS_MAX = 200_000
-_REPAIRED_CHARS_MAX = 10_000  # of an object that is no JSON: repairing takes longer than reading
-_SAID_CHARS_MAX = 80
-_REASONING_CHARS_MAX = 2_000
-_CLASSES_NAMED_MAX = 2  # a text that names more of them speaks about classes
-_UNSURE = 0.5  # the confidence of a rejection that names none
+MAX_REPLY_CHARS = 200_000
+_MAX_REPAIRED_CHARS = 10_000  # applies to malformed JSON, because repairing is slower than parsing
+_MAX_QUOTED_CHARS = 80
+_MAX_REASONING_CHARS = 2_000
+_MAX_NAMED_CLASSES = 2  # text that names more error types only discusses them
+_UNSURE = 0.5  # the confidence of a rejection that does not give one
 
 _CLASSES = {kind.value: kind for kind in ErrorType if kind is not ErrorType.NONE}
 _VERDICTS = {
@@ -31,8 +30,8 @@ _VERDICTS = {
     **dict.fromkeys(("FAIL", "FAILED", "REJECT", "REJECTED"), ErrorType.GOAL_DRIFT),
 }
 
-# How models mark what they think before they answer: <think>, [THINK], ◁think▷, <seed:think>,
-# <|begin_of_thought|>, or in a channel.
+# Tags that open a model's reasoning, such as <think>, [THINK], ◁think▷, <seed:think> and
+# <|begin_of_thought|>. Some models use channels instead.
 _THINKING = re.compile(
     r"\s*([<\[◁]\|?(?:\w{1,12}:|begin_of_)?(?:think|thought|reason|analysis|reflection|"
     r"scratchpad)\w{0,8}\|?[>\]▷])",
@@ -54,8 +53,8 @@ _REJECTING_WORD = re.compile(
     r"goal[-_ ]?drift|contradict|hallucinat|incomplete|scope[-_ ]?creep|fail|reject", re.IGNORECASE
 )
 
-# What may follow a pass: sentences that affirm it, or that are polite. Any further text of a judge
-# may take it back, in any language.
+# Only confirming or polite sentences may follow a pass. Any other text could retract it, in any
+# language.
 _SENTENCE = re.compile(r"[^.!?\n]*[.!?\n]?")
 _AFFIRMS = re.compile(
     r"\b(?:pass(?:es|ed)?|correct|right|fine|good|valid|accurate|consistent|complete|match(?:es)?|"
@@ -67,8 +66,7 @@ _IS_POLITE = re.compile(
     r"ask)[\w {}]*[.!]?\s*",
     re.IGNORECASE,
 )
-# What a judge says of an output that it finds wrong; in a reason to pass it, it speaks against
-# that.
+# Phrases that describe a wrong output. In the reasoning for a pass, they contradict the verdict.
 _FINDS_FAULT = re.compile(
     r"\b(?:must|should|has to) be rejected|\b(?:is|are) (?:wrong|incorrect|invented|missing|"
     r"unsupported)\b|\bdiffers? from\b|\bdo(?:es)? not (?:match|agree)\b|\bnot in the (?:inputs?|"
@@ -87,8 +85,8 @@ _DENIES = re.compile(
     r")?[A-Z_]{4}|\bNo[,:.]"
 )
 
-# The tokens in which objects of models differ from JSON: strings, comments, words of Python, commas
-# before the end.
+# The tokens that models often get wrong in JSON: strings, comments, Python literals and trailing
+# commas.
 _TOKEN = re.compile(
     r"""(?P<double>"(?:[^"\\]++|\\.)*+")|(?P<single>'(?:[^'\\]++|\\.)*+')|(?P<comment>//[^\n]*+)"""
     r"""|\b(?P<word>None|True|False)\b|,(?=\s*+[}\]])""",
@@ -99,7 +97,7 @@ _IN_STRING = re.compile(r'\\(.)|["\x00-\x1f]', re.DOTALL)
 
 
 class Judgement(NamedTuple):
-    """What the model said; `error_type` is NONE for a pass."""
+    """The verdict parsed from a model's reply. `error_type` is NONE for a pass."""
 
     error_type: ErrorType
     confidence: float
@@ -109,8 +107,9 @@ class Judgement(NamedTuple):
 
 
 class ParseFailure(NamedTuple):
-    """Why the reply is no verdict. `malformed`: there is a verdict object, but a wrong one, or more
-    than one.
+    """The reason why a reply has no usable verdict.
+
+    `malformed` is True if the reply has a verdict object that is invalid or ambiguous.
     """
 
     reason: str
@@ -118,8 +117,9 @@ class ParseFailure(NamedTuple):
 
 
 class _Found(NamedTuple):
-    """An object with a verdict, from `start` to `end`. `is_strict`: it is the JSON that was asked
-    for, in no other object.
+    """An object with a verdict, and its position in the reply.
+
+    `is_strict` is True if the object is valid, top-level JSON with the requested keys.
     """
 
     fields: dict[str, Any]
@@ -129,35 +129,41 @@ class _Found(NamedTuple):
 
 
 def parse_reply(reply: object) -> Judgement | ParseFailure:
-    """The judgement in a reply, which may be inside prose, in a code fence or behind the model's
-    thinking. Never raises.
+    """Extract the verdict from a model's reply. Never raises.
 
-    Unusable: no verdict, a pass among several, a key twice, an unknown class. A rejection may name
-    its class in any case, lack its confidence, be in an object that is almost JSON or cut off, or
-    in plain words if nothing in them contradicts it. A PASS must have a confidence, be the only
-    part of the reply that looks like a verdict, and have no text behind it that could take it back;
-    one that is almost JSON must be the whole reply.
+    The verdict may be inside prose, in a code fence or after the model's reasoning. Parsing fails
+    if there is no verdict, a pass among several verdicts, a duplicate key or an unknown error type.
+
+    A rejection may use any letter case, omit its confidence, be malformed or truncated JSON, or be
+    plain prose that does not contradict itself. A PASS must have a confidence, be the only part of
+    the reply that looks like a verdict, and not be followed by text that could retract it. A PASS
+    in malformed JSON must be the whole reply.
     """
     if not isinstance(reply, str):
-        return ParseFailure(f"the reply is {type(reply).__name__}, not text", malformed=False)
-    if len(reply) > REPLY_CHARS_MAX:
         return ParseFailure(
-            f"the reply has {len(reply)} characters, more than {REPLY_CHARS_MAX}", malformed=False
+            f"the reply must be a string, got {type(reply).__name__}", malformed=False
+        )
+    if len(reply) > MAX_REPLY_CHARS:
+        return ParseFailure(
+            f"the reply must have at most {MAX_REPLY_CHARS} characters, got {len(reply)}",
+            malformed=False,
         )
     answer = _answer(reply)
     if answer is None:
         return ParseFailure(
-            "the reply ends before the model has ended its thinking", malformed=False
+            "the reply ends before the model finished its reasoning", malformed=False
         )
     found: list[_Found] = []
-    judgement = _judged(answer, found, has_thought=answer != reply)
+    judgement = _parse_objects(answer, found, has_thought=answer != reply)
     if isinstance(judgement, ParseFailure):
         return _rejection_in_words(answer[found[-1].end if found else 0 :]) or judgement
     return judgement
 
 
-def _judged(answer: str, found: list[_Found], *, has_thought: bool) -> Judgement | ParseFailure:
-    """The judgement of the objects with a verdict in `answer`, which are added to `found`."""
+def _parse_objects(
+    answer: str, found: list[_Found], *, has_thought: bool
+) -> Judgement | ParseFailure:
+    """Parse the verdict objects in `answer`, and append them to `found`."""
     for start, end in _objects(answer):
         text = answer[start:end]
         try:
@@ -183,58 +189,61 @@ def _judged(answer: str, found: list[_Found], *, has_thought: bool) -> Judgement
     if isinstance(judgement, ParseFailure):
         return judgement
     if judgement.error_type is ErrorType.NONE:
-        return _against(answer, found[0], judgement, has_thought=has_thought) or judgement
+        return (
+            _contradiction_of_pass(answer, found[0], judgement, has_thought=has_thought)
+            or judgement
+        )
     if _PASSING_WORD.search(answer, found[-1].end):
-        return ParseFailure("the reply rejects it and then speaks of a pass", malformed=True)
+        return ParseFailure("the reply rejects the output and then mentions a pass", malformed=True)
     return judgement
 
 
 def _answer(reply: str) -> str | None:
-    """The reply without the thinking that it begins with; None where that does not end. What a
-    judge weighs is no verdict yet.
+    """Return the reply without its leading reasoning, or None if the reasoning never ends.
+
+    Verdicts that the model only considers while reasoning do not count.
     """
     if _CHANNEL.match(reply):
         _, is_there, answer = reply.rpartition(_ANSWER_CHANNEL)
         return _CONTROL.sub("", answer) if is_there else None
-    begin = _THINKING.match(reply)
-    if begin is None:
-        # The server has put the begin of the thinking into the prompt. An end that the judge quotes
-        # from an output is none.
+    opening = _THINKING.match(reply)
+    if opening is None:
+        # The server may have put the opening tag into the prompt. A closing tag after a verdict
+        # does not count, because the model may be quoting the output.
         end = _THINKING_ENDS.search(reply)
         return (
             reply
             if end is None or _VERDICT_KEY.search(_unescaped(reply[: end.start()]))
             else reply[end.end() :]
         )
-    tag = begin[1]
+    tag = opening[1]
     closing = tag.replace("begin", "end") if "begin" in tag else f"{tag[0]}/{tag[1:]}"
-    end = re.compile(re.escape(closing), re.IGNORECASE).search(reply, begin.end())
+    end = re.compile(re.escape(closing), re.IGNORECASE).search(reply, opening.end())
     return reply[end.end() :] if end else None
 
 
 def _rejection_in_words(text: str) -> Judgement | None:
-    """The rejection that a text without a usable verdict states plainly: it names its class, and no
-    sentence of it has a doubt.
-    """
+    """Return a rejection stated in prose, if it names an error type without hedging."""
     text = _unescaped(text)
     named = [
         found[1] for pattern in (_REJECTING_PROSE, _NAMED_CLASS) for found in pattern.finditer(text)
     ]
     kinds = dict.fromkeys(_CLASSES.get(name.upper(), ErrorType.GOAL_DRIFT) for name in named)
     if (
-        not 1 <= len(kinds) <= _CLASSES_NAMED_MAX
+        not 1 <= len(kinds) <= _MAX_NAMED_CLASSES
         or _PASSING_WORD.search(text)
         or _DENIES.search(text)
     ):
         return None
-    # "FAIL: FORMAT" is a matter of form.
+    # Prefer a specific error type, so that "FAIL: FORMAT" means FORMAT.
     kind = next((one for one in kinds if one is not ErrorType.GOAL_DRIFT), ErrorType.GOAL_DRIFT)
-    return Judgement(kind, _UNSURE, None, " ".join(text.split())[:_REASONING_CHARS_MAX], None)
+    return Judgement(kind, _UNSURE, None, " ".join(text.split())[:_MAX_REASONING_CHARS], None)
 
 
 def _objects(reply: str) -> Iterator[tuple[int, int]]:
-    """Begin and end of the outermost balanced ``{...}`` of the reply, in one pass; quotes count
-    only inside braces.
+    """Yield the start and end of each outermost balanced ``{...}``, in one pass.
+
+    Quotation marks count only inside braces.
     """
     depth, start, quoted, skip = 0, 0, False, -1
     for mark in _BRACES_AND_QUOTES.finditer(reply):
@@ -255,19 +264,21 @@ def _objects(reply: str) -> Iterator[tuple[int, int]]:
 
 
 def _read(text: str) -> tuple[Any, bool]:
-    """The value of an object, and whether it is JSON; else it is read as what it is almost. Raises
-    ValueError for anything else.
+    """Parse an object, repairing it if necessary. Return it and whether it was valid JSON.
+
+    Raises:
+        ValueError: The text cannot be repaired.
     """
     try:
         return strict_json(text), True
     except ValueError:
-        if len(text) > _REPAIRED_CHARS_MAX or not _VERDICT_WORD.search(text):
+        if len(text) > _MAX_REPAIRED_CHARS or not _VERDICT_WORD.search(text):
             raise
         return strict_json(_TOKEN.sub(_repaired, text)), False
 
 
 def _repaired(token: re.Match[str]) -> str:
-    """A token as JSON has it: comments and commas before an end are nothing there."""
+    """Return the JSON form of a token. Comments and trailing commas are removed."""
     if token["word"]:
         return _WORDS[token["word"]]
     quoted = token["double"] or token["single"]
@@ -276,7 +287,7 @@ def _repaired(token: re.Match[str]) -> str:
 
 def _escaped(found: re.Match[str]) -> str:
     char = found[1]
-    if char is None:  # a line break, a tab, a quotation mark between single ones
+    if char is None:  # a line break, a tab, or a double quote in a single-quoted string
         return json.dumps(found[0])[1:-1]
     if char in '"\\/bfnrtu':
         return found[0]
@@ -284,8 +295,9 @@ def _escaped(found: re.Match[str]) -> str:
 
 
 def _with_verdict(value: Any, depth: int = 3) -> Iterator[dict[str, Any]]:
-    """The outermost objects in `value` that have a verdict: the very one where its keys are those
-    that were asked for.
+    """Yield the outermost objects in `value` that have a "verdict" key.
+
+    An object is yielded unchanged if the key matches exactly, or else copied with normalized keys.
     """
     if isinstance(value, list):
         for one in value if depth else ():
@@ -305,20 +317,21 @@ def _with_verdict(value: Any, depth: int = 3) -> Iterator[dict[str, Any]]:
 def _judgement(fields: dict[str, Any]) -> Judgement | ParseFailure:
     verdict = fields["verdict"]
     error_type = (
-        _VERDICTS.get(re.sub(r"[\s_-]+", "_", verdict[:_SAID_CHARS_MAX].strip().upper()))
+        _VERDICTS.get(re.sub(r"[\s_-]+", "_", verdict[:_MAX_QUOTED_CHARS].strip().upper()))
         if isinstance(verdict, str)
         else None
     )
     if error_type is None:
         return ParseFailure(
-            f"the verdict is {_short(verdict)}, not PASS or a class", malformed=True
+            f"the verdict must be PASS or an error type, got {_short(verdict)}", malformed=True
         )
     confidence = _confidence(fields.get("confidence"))
     texts = {key: _text(fields.get(key)) for key in ("hint", "reasoning", "blame")}
     if error_type is ErrorType.NONE:
         if confidence is None:
             return ParseFailure(
-                f"the confidence is {_short(fields.get('confidence'))}, not a number from 0 to 1",
+                "the confidence must be a number from 0 to 1, got "
+                f"{_short(fields.get('confidence'))}",
                 malformed=True,
             )
         wrong = [key for key, text in texts.items() if text is None and fields.get(key) is not None]
@@ -334,45 +347,48 @@ def _judgement(fields: dict[str, Any]) -> Judgement | ParseFailure:
 
 
 def _confidence(value: object) -> float | None:
-    """A share of 1, also as text or in per cent; None where it is neither. A number from 1 to 10
-    could be out of 5, 10 or 100.
+    """Parse a confidence given as a fraction or percentage, or return None.
+
+    A number between 1 and 10 is ambiguous, because the scale could be 5, 10 or 100.
     """
     if isinstance(value, str) and re.fullmatch(
         r"\s*\d{1,3}(?:\.\d{1,6})?\s*%?\s*", value, re.ASCII
     ):
         number = float(value.strip().rstrip("% "))
         value = number / 100 if "%" in value else number
-    # A bool is an int in Python; NaN and infinities were refused by the reader.
+    # A bool is an int in Python. The JSON parser has already rejected NaN and infinities.
     if isinstance(value, bool) or not isinstance(value, (int, float)):
         return None
     return float(value) if 0 <= value <= 1 else value / 100 if 10 < value <= 100 else None
 
 
 def _text(value: object) -> str | None:
-    """Text, or a list of texts as one; None for anything else."""
+    """Return a string as is, a list of strings joined, or None for anything else."""
     if isinstance(value, list) and all(isinstance(one, str) for one in value):
         return "; ".join(value)
     return value if isinstance(value, str) else None
 
 
-def _against(
+def _contradiction_of_pass(
     answer: str, found: _Found, judgement: Judgement, *, has_thought: bool
 ) -> ParseFailure | None:
-    """The part of the reply that contradicts its pass, however it is escaped; None for nothing.
+    """Return a failure if any part of the reply contradicts its pass, or else None.
 
-    What the judge quotes from an output may have ended its thinking here, and not in truth: then
-    more of it follows.
+    Escaped text counts too. If the model quotes a closing reasoning tag from the output, the
+    apparent answer is still reasoning. More text then follows the verdict, which is why such text
+    is not accepted.
     """
     before, after = _prose(answer[: found.start]), _prose(answer[found.end :])
     text = _unescaped(answer)
     if sum(1 for _ in _VERDICT_KEY.finditer(text)) != 1 or _REJECTING_PROSE.search(text):
         return ParseFailure(
-            "the reply passes it but has more that looks like a verdict", malformed=True
+            "the reply passes the output but appears to contain a second verdict", malformed=True
         )
     for sentence in _SENTENCE.findall(f"{judgement.reasoning}\n{judgement.hint or ''}"):
         if _FINDS_FAULT.search(sentence) and not _FINDS_NONE.search(sentence):
             return ParseFailure(
-                f"the reply passes it and says: {_short(sentence.strip())}", malformed=True
+                f"the reply passes the output but also says: {_short(sentence.strip())}",
+                malformed=True,
             )
     is_exact = (
         found.is_strict
@@ -381,7 +397,7 @@ def _against(
     )
     if not is_exact and (before or after or _REJECTING_WORD.search(text)):
         return ParseFailure(
-            "the reply passes it, but not in the JSON that was asked for", malformed=True
+            "the reply passes the output, but not in the requested JSON format", malformed=True
         )
     for sentence in _SENTENCE.findall(after):
         if (
@@ -390,14 +406,14 @@ def _against(
             and (has_thought or _DOUBTS.search(sentence) or not _AFFIRMS.search(sentence))
         ):
             return ParseFailure(
-                f"the reply passes it and then says more: {_short(sentence.strip())}",
+                f"the reply passes the output and then adds: {_short(sentence.strip())}",
                 malformed=True,
             )
     return None
 
 
 def _prose(text: str) -> str:
-    """The text beside an object, without the marks of a code fence or a list."""
+    """Strip code fences and list markers from the text around an object."""
     return re.sub(r"```(?:\w{1,10}\b)?", "", text).strip(" \t\r\n[]*`.,")
 
 
@@ -406,4 +422,4 @@ def _unescaped(text: str) -> str:
 
 
 def _short(value: object) -> str:
-    return "missing" if value is None else repr(value)[:_SAID_CHARS_MAX]
+    return "missing" if value is None else repr(value)[:_MAX_QUOTED_CHARS]

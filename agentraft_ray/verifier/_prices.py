@@ -1,5 +1,7 @@
-"""The cost of model calls. A price comes from the user's table, else from genai-prices (extra
-``prices``), or it is unknown.
+"""Computes the cost of model calls.
+
+A price comes from the user's table or else from genai-prices (extra ``prices``). Otherwise it is
+unknown.
 """
 
 from __future__ import annotations
@@ -159,8 +161,9 @@ def _seller(usage: ModelUsage, model: str) -> dict[str, str]:
 
 
 def _has_tier(found: Any, tier: str) -> bool:
-    """Return True if the catalogue has a price for this tier. Otherwise it silently returns the
-    standard price.
+    """Return whether the catalogue has a price for this service tier.
+
+    For other tiers, the catalogue silently returns the standard price.
     """
     # A reseller's fallback ignores the tier.
     is_own = any(found.model is model for model in found.provider.models)
@@ -170,9 +173,7 @@ def _has_tier(found: Any, tier: str) -> bool:
 
 
 async def load_catalogue() -> None:
-    """Load the list prices, if their package is there, in a thread: it takes a good part of a
-    second.
-    """
+    """Load the list prices in a thread, because that takes most of a second."""
     if not _catalogue.cache_info().currsize:
         await runtime_threads.run(_catalogue)
 
@@ -181,24 +182,26 @@ async def load_catalogue() -> None:
 def _catalogue() -> Any:
     if missing_modules("prices"):
         return None
-    import genai_prices  # noqa: PLC0415 - an extra
+    import genai_prices  # noqa: PLC0415 - optional dependency
 
     with contextlib.suppress(LookupError):
-        # Which reads the tables.
+        # The first lookup loads the price tables.
         genai_prices.calc_price(genai_prices.Usage(input_tokens=1), "any", provider_id="openai")
     return genai_prices
 
 
 OWN_CALL = "custom"
-"""The provider of a call that is the user's own; it has no list price."""
+"""The provider name of a user-supplied completion function, which has no list price."""
 
-_CHARS_PER_TOKEN = 4  # an estimate, where the call does not say how many tokens it took
-_BYTES_PER_TOKEN_MIN = 3  # of UTF-8, before a call: English has 4 to 5, Chinese about 3
+_CHARS_PER_TOKEN = 4  # an estimate for calls that do not report their token usage
+# UTF-8 bytes, for estimates before a call: 4 to 5 in English, about 3 in Chinese.
+_MIN_BYTES_PER_TOKEN = 3
 
 
 class Billing:
-    """The price list for one model, with the user's own prices first. `max_tokens` is the usual
-    output limit.
+    """The cost calculator for one model. The user's prices override list prices.
+
+    `max_tokens` is the default limit on output tokens.
     """
 
     def __init__(
@@ -215,29 +218,30 @@ class Billing:
         self._prices = checked_prices(prices)
         self._base_url = base_url
 
-    async def most(self, prompt: str, max_tokens: int | None = None) -> Cost:
-        """Return the highest expected cost of a call. `max_tokens` replaces the usual output limit."""
+    async def max_cost(self, prompt: str, max_tokens: int | None = None) -> Cost:
+        """Return the highest expected cost of a call with this prompt and output limit."""
         tokens_out = self._max_tokens if max_tokens is None else max_tokens
         if self._provider != OWN_CALL:
             await load_catalogue()
-        tokens_in = len(prompt.encode("utf-8", "replace")) // _BYTES_PER_TOKEN_MIN + 1
+        tokens_in = len(prompt.encode("utf-8", "replace")) // _MIN_BYTES_PER_TOKEN + 1
         return Cost(tokens_in + tokens_out, self._usd(Completion("", tokens_in, tokens_out)))
 
     def cost(self, answer: object, prompt: str) -> Cost | None:
-        """The cost of a call that ended with `answer` (a completion, a text, a fault); None if
-        unknown.
+        """Return the cost of a call that returned `answer`, or None if it is unknown.
+
+        `answer` is a `Completion`, a string or a `VerifierFault`.
         """
         if isinstance(answer, VerifierFault):
             return None if answer.kind in MAY_BE_BILLED else FREE
         if not isinstance(answer, Completion) or not answer.tokens_in + answer.tokens_out:
-            said = (
+            reply_text = (
                 answer.text
                 if isinstance(answer, Completion)
                 else answer
                 if isinstance(answer, str)
                 else ""
             )
-            return Cost((len(prompt) + len(said)) // _CHARS_PER_TOKEN, None)
+            return Cost((len(prompt) + len(reply_text)) // _CHARS_PER_TOKEN, None)
         return Cost(answer.tokens_in + answer.tokens_out, self._usd(answer))
 
     def _usd(self, answer: Completion) -> float | None:

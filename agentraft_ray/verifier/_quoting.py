@@ -1,9 +1,9 @@
-"""Quotes the offending value of a rejection for hints, errors and evidence: bounded, escaped, and
-never a credential.
+"""Quotes offending values for hints, errors and evidence.
 
-An evidence line that names a value ends with that value as JSON, for example
-``number at line 2: "9,876"``. A shortened value is followed by ``...``, so the string is always a
-literal part of the output. `offending_values` reads the values back.
+Quoted values are truncated and escaped, and credentials are masked. An evidence line that names a
+value ends with that value as JSON, for example
+``number at line 2: "9,876"``. A truncated value is followed by ``...``, so the string is always a
+literal part of the output. `offending_values` parses the values back.
 """
 
 from __future__ import annotations
@@ -34,7 +34,10 @@ MASK = "[secret]"
 _MAX_LISTED = 5
 _CONTEXT_CHARS = 300
 _EVIDENCE = re.compile(r': (?:("(?:[^"\\\n]|\\.)*+")(?:\.\.\.)?|(-?\d[\d.e+-]*|true|false))\Z')
-_SECRET_NAME = r"(?:pass(?:word|wd|phrase|code)|secret|(?:api|access|private|secret)[ _-]?key|token|credentials?|\bpin|\bcvv)"
+_SECRET_NAME = (
+    r"(?:pass(?:word|wd|phrase|code)|secret|(?:api|access|private|secret)[ _-]?key|token"
+    r"|credentials?|\bpin|\bcvv)"
+)
 _SECRET_FIELD = re.compile(rf"{_SECRET_NAME}(?:\[\d+\])*\Z", re.IGNORECASE)
 _SECRET = re.compile(
     # Well-known prefixes.
@@ -43,34 +46,37 @@ _SECRET = re.compile(
     r"|(?<![\w+/])(?=[\w+/]*[a-z])(?=[\w+/]*[A-Z])(?=[\w+/]*\d)[A-Za-z\d+/]{24,}"
     r"|\b[\da-f]{32,}\b"
     r"|(?<=://)[^\s/@]+(?=@)"
-    rf"|(?i:\b(?:Bearer|Basic) +(?=[\w.~+/=-]*\d)|{_SECRET_NAME}[\"'*]{{0,2}}(?: ?[:=]| is:?) *[\"'*`]{{0,2}} ?)(?P<value>[^\s\"']+)"
+    rf"|(?i:\b(?:Bearer|Basic) +(?=[\w.~+/=-]*\d)|{_SECRET_NAME}[\"'*]{{0,2}}(?: ?[:=]"
+    rf"| is:?) *[\"'*`]{{0,2}} ?)(?P<value>[^\s\"']+)"
 )
 
 
 def quoted(
     value: Any,
     *,
-    place: str = "",
+    path: str = "",
     text: str = "",
     start: int = 0,
     max_chars: int = MAX_QUOTED_CHARS,
 ) -> str:
-    """Return `value` as a bounded JSON string, or `MASK` if it looks like a credential.
+    r"""Return `value` as a truncated JSON string, or `MASK` if it looks like a credential.
 
     Args:
         value: The offending value. A number or boolean gets no quotation marks, and other data is
             quoted as its JSON.
-        place: The field that holds the value. Values of fields such as ``password`` are masked.
+        path: The field that holds the value. Values of fields such as ``password`` are masked.
         text: The text that contains the value, which shows whether the value is part of a
             credential.
         start: The position of the value in `text`.
         max_chars: The number of characters to keep.
 
-    >>> print(quoted('a "b"'), quoted("abcdef", max_chars=3), quoted("hunter2", place="user.password"))
-    "a \\"b\\"" "abc"... [secret]
+    >>> print(quoted('a "b"'), quoted("abcdef", max_chars=3))
+    "a \"b\"" "abc"...
+    >>> print(quoted("hunter2", path="user.password"))
+    [secret]
     """
     whole = value if isinstance(value, str) else " ".join(render(value).split())
-    if _SECRET_FIELD.search(place) or _is_within_secret(text or whole, start):
+    if _SECRET_FIELD.search(path) or _is_within_secret(text or whole, start):
         return MASK
     if isinstance(value, (int, float)) and len(whole) <= max_chars:
         return whole
@@ -78,20 +84,21 @@ def quoted(
     return f'"{_escaped(shown[:max_chars])}"' + "..." * (len(shown) > max_chars)
 
 
-def quoted_leaves(value: Any, places: Container[str]) -> dict[str, str]:
-    """Return the quoted scalar at each of these places in `value`. A place that holds None or a
-    container is left out.
+def quoted_leaves(value: Any, paths: Container[str]) -> dict[str, str]:
+    """Return the quoted scalar at each of the given paths in `value`.
+
+    Paths that hold None or a container are omitted.
     """
     return {
-        place: quoted(leaf, place=place)
-        for place, leaf in leaves(value)
-        if place in places and leaf is not None
+        path: quoted(leaf, path=path)
+        for path, leaf in leaves(value)
+        if path in paths and leaf is not None
     }
 
 
-def escaped(place: str) -> str:
-    """Return the path of a field bounded and escaped, because its keys come from the output."""
-    return _escaped(_SECRET.sub(_masked, place[: 2 * MAX_QUOTED_CHARS])[:MAX_QUOTED_CHARS])
+def escaped(path: str) -> str:
+    """Truncate and escape a field path, because its keys come from the untrusted output."""
+    return _escaped(_SECRET.sub(_masked, path[: 2 * MAX_QUOTED_CHARS])[:MAX_QUOTED_CHARS])
 
 
 def evidence_line(what: str, quoted_value: str) -> str:
@@ -100,8 +107,7 @@ def evidence_line(what: str, quoted_value: str) -> str:
 
 
 def offending_values(evidence: Iterable[str]) -> list[str]:
-    """Return the parts of the output that the evidence of a verdict names, for example to highlight
-    them.
+    """Return the parts of the output that a verdict's evidence names, for highlighting.
 
     >>> offending_values(['number at line 2: "9,876"', "window 1 of 2"])
     ['9,876']
@@ -126,8 +132,8 @@ def listing(items: Iterable[str]) -> str:
 def _is_within_secret(text: str, start: int) -> bool:
     first = max(0, start - _CONTEXT_CHARS)
     for found in _SECRET.finditer(text[first : start + 2 * _CONTEXT_CHARS]):
-        begin, end = found.span("value") if found["value"] else found.span()
-        if begin <= start - first < end:
+        secret_start, end = found.span("value") if found["value"] else found.span()
+        if secret_start <= start - first < end:
             return True
     return False
 

@@ -19,17 +19,17 @@ from agentraft_ray.verifier._vocabulary import CURRENCIES, PERCENT, conversions,
 __all__ = ["Sources", "last_digit", "rounded_from"]
 
 _MAX_MOMENTS = 8
-# Pairs of a date and a duration; with more, too many dates would be explained by chance.
+# The limit on (date, duration) pairs. With more, too many dates would be explained by chance.
 _MAX_OFFSETS = 24
-_CALENDAR = frozenset(("duration-month", "duration-year"))  # which are no whole number of days
+_CALENDAR = frozenset(("duration-month", "duration-year"))  # units without a fixed number of days
 _DAYS = {"duration-day": 1, "duration-week": 7}
 _MONTHS = {"duration-month": 1, "duration-year": 12}
 _MINUTES = {"duration-minute": 1, "duration-hour": 60}
 _CELSIUS, _FAHRENHEIT = "temperature-celsius", "temperature-fahrenheit"
-_ROUGH_SHARE = Decimal("0.1")  # of a value that is said to be rounded, and no more
-_BOUND_SHARE = Decimal("0.25")  # the same above "more than"
+_ROUGH_SHARE = Decimal("0.1")  # the largest relative error of a value marked as approximate
+_BOUND_SHARE = Decimal("0.25")  # the largest relative excess over a bound such as "more than"
 _CONVERTED_SHARE = Decimal("0.02")
-# Of a converted value, where only a key or a label says what is measured.
+# The relative tolerance of a converted value if only a key or label gives the unit.
 _LABELLED_SHARE = Decimal("0.01")
 _HALF, _ONE = Decimal("0.5"), Decimal(1)
 _USUAL_SCALES = (1_000, 1_000_000)
@@ -58,7 +58,7 @@ def last_digit(written: Decimal) -> Decimal:
 
 
 class Sources:
-    """Texts and data that an output may repeat. JSON text is read as the data that it spells out.
+    """The texts and data that an output may draw on. JSON text is parsed as data.
 
     Attributes:
         indexes: The indexes of the sources, which are shared between verdicts.
@@ -80,8 +80,9 @@ class Sources:
         return frozenset(scale for index in self.indexes for scale in index.scales)
 
     def support(self, claim: Mention, scales: Iterable[Decimal] = ()) -> Support:
-        """Return the best support for any reading of a value. `scales` are those that the value's
-        own text declares.
+        """Return the best support for any interpretation of a value.
+
+        `scales` are the scales declared in the text that contains the value.
         """
         best = Support.NONE
         for support in self._supports(claim, frozenset(scales)):
@@ -158,8 +159,9 @@ class Sources:
             yield min(unit_support(claim, one), sign_support(claim, one, is_negative=high < 0))
 
     def _between(self, low: Decimal, high: Decimal) -> Iterator[Mention]:
-        """Yield the numbers in a range. A declared scale applies to its own source, and to the
-        tables of sources that declare none.
+        """Yield the numbers in a range, taking declared scales into account.
+
+        A scale applies to its own source, and to the tables of sources that declare none.
         """
         for index in self.indexes:
             yield from (one for _, one in index.between(low, high))
@@ -190,8 +192,9 @@ class Sources:
         return any(value in index.amounts for index in self.indexes)
 
     def quantities(self, units: frozenset[str]) -> frozenset[Decimal]:
-        """Return the absolute values of the numbers that may be in one of `units`: those with such
-        a unit, and those in data.
+        """Return the absolute values of the numbers that may be in one of `units`.
+
+        Numbers in structured data may be in any unit.
         """
         tables = (
             values
@@ -202,15 +205,13 @@ class Sources:
         return frozenset[Decimal]().union(*tables)
 
     def has_unsized(self, number: Mention) -> bool:
-        """Return whether a number without a size word has one in the sources."""
+        """Return whether the sources have this number with a multiplier, as in "5 million"."""
         return number.size == 1 and any(
             abs(value) in index.written for index in self.indexes for value in number.written
         )
 
     def has_unit(self, word: str) -> bool:
-        """Return whether an amount is in the unit or currency `word`, or no amount is in another
-        one of its kind.
-        """
+        """Return whether the sources use the unit `word`, or no other unit of its kind."""
         units = vocabulary().units.get(folded(word), frozenset())
         stated = {unit for index in self.indexes for some in index.by_unit for unit in some}
         kinds = {_kind(unit) for unit in units}
@@ -219,9 +220,7 @@ class Sources:
         )
 
     def counts_differently(self, number: Mention) -> bool:
-        """Return whether the sources count the same things as a number does, but do not have that
-        number.
-        """
+        """Return whether the sources count the same things, but never with this number."""
         noun = counted_by(number)
         return (
             bool(noun)
@@ -234,25 +233,22 @@ class Sources:
         return any(number in index.lengths for index in self.indexes)
 
     def has_whole(self, value: int | float | Decimal) -> bool:
-        """Return whether the number is in the sources by value and sign, and is not part of a date
-        or a code.
-        """
+        """Return whether the sources have this signed number outside any date or code."""
         return any(exact(value) in index.wholes for index in self.indexes)
 
     def has_phrase(self, text: str) -> bool:
-        """Return whether `text` is in the sources as whole words, apart from case, spaces and the
-        kind of quotes.
-        """
+        """Return whether the sources have a phrase, ignoring case, spaces and quote style."""
         phrase = normalised(text)
         return bool(phrase) and any(_has_words(phrase, index.folded) for index in self.indexes)
 
     def has_word(self, word: str) -> bool:
         """Return whether a word, as `words_of` returns it, is in the sources."""
-        return any(word in index.places for index in self.indexes)
+        return any(word in index.positions for index in self.indexes)
 
     def has_letters(self, text: str) -> bool:
-        """Return whether consecutive words spell `text`, apart from case, accents, spaces and
-        punctuation.
+        """Return whether consecutive words in the sources spell `text`.
+
+        Case, accents, spaces and punctuation are ignored.
         """
         letters = "".join(words_of(text))
         return any(next(index.find(letters), None) for index in self.indexes)
@@ -267,7 +263,7 @@ class Sources:
         if year is not None and (month, number) in self._yearless_days:
             return Support.FULL if self._has_value(Decimal(year)) else Support.DOUBTFUL
         if year is None and month in self._months:
-            # "on the 14th", in notes of October.
+            # A source may give only the day, as in "on the 14th", and name the month elsewhere.
             ordinals = (f"{number}{ending}" for ending in ("st", "nd", "rd", "th"))
             if any(map(self.has_word, ordinals)):
                 return Support.FULL
@@ -279,7 +275,7 @@ class Sources:
 
     @cached_property
     def _yearless_days(self) -> set[tuple[int | None, int | None]]:
-        """The month and day, and the month alone, of each date that is stated without a year."""
+        """The (month, day) and (month, None) pairs of the dates that have no year."""
         days = (day for index in self.indexes for day in index.stated_days)
         return {
             (month, number) for year, month, day in days if year is None for number in (day, None)
@@ -290,7 +286,7 @@ class Sources:
         return {month for index in self.indexes for _, month, _ in index.stated_days}
 
     def _has_era(self, claim: Mention) -> bool:
-        """Return whether the claim is a decade or a century in which a stated year lies."""
+        """Return whether the claim is a decade or century that contains a source's year."""
         if decade := re.fullmatch(r"(1[89]|20)?(\d0)s", claim.text):
             first, length = int((decade[1] or "19") + decade[2]), 10
         elif (
@@ -307,9 +303,7 @@ class Sources:
         )
 
     def _has_successive_years(self, count: Decimal) -> bool:
-        """Return whether a table may have a column for each of `count` years, as for a "3-year
-        average".
-        """
+        """Return whether a table has columns for `count` consecutive years."""
         return count in range(2, _MAX_TABLE_YEARS + 1) and any(
             self._years.issuperset(range(one, one + int(count))) for one in self._years
         )
@@ -337,7 +331,7 @@ class Sources:
 
     @cached_property
     def _dates(self) -> set[dt.date]:
-        """The complete dates. Those without a year are in year 5, which no claim states."""
+        """The valid dates in the sources. A missing year is replaced by the placeholder 5."""
         days = (
             (year or 5, month, day)
             for index in self.indexes
@@ -352,7 +346,7 @@ class Sources:
 
     @cached_property
     def _offset_days(self) -> set[dt.date]:
-        """The dates that are a stated duration before or after a stated date."""
+        """The dates obtained by adding or subtracting a stated duration from a stated date."""
         days, months = self._durations(_DAYS), self._durations(_MONTHS)
         if len(self._dates) * (len(days) + len(months)) > _MAX_OFFSETS:
             return set()
@@ -381,7 +375,7 @@ class Sources:
 
     @cached_property
     def _offset_minutes(self) -> set[int]:
-        """The times that are a stated duration before or after a stated time."""
+        """The times obtained by adding or subtracting a stated duration from a stated time."""
         offsets = self._durations(_MINUTES)
         if len(self._minutes) * len(offsets) > _MAX_MOMENTS:
             return set()
@@ -396,8 +390,9 @@ class Sources:
         return (pair for index in self.indexes for pair in index.between(value, value))
 
     def _has_duration(self, claim: Mention, value: Decimal) -> bool:
-        """Return whether a duration lies between two stated times or dates, or counts stated
-        weekdays ("six days a week").
+        """Return whether a duration is the gap between two stated times or dates.
+
+        A count of stated weekdays, as in "six days a week", also qualifies.
         """
         if "duration-day" in claim.units and re.match(r" (?:a|per|of the) week", claim.after):
             named = {day for word, day in vocabulary().weekdays.items() if self.has_word(word)}
@@ -416,8 +411,9 @@ class Sources:
 
     @cached_property
     def _spans(self) -> frozenset[int]:
-        """The minutes between any two times, and between any two dates; none if there are so many
-        that any value would be one.
+        """The gaps between any two times or any two dates, in minutes.
+
+        Large groups are skipped, because almost any value would match one of their gaps.
         """
         groups = [
             self._minutes,
@@ -464,7 +460,7 @@ class Sources:
         is_form = claim.text[0].isdecimal() and "-" in claim.text
         if not label or (not is_form and any(shape in index.code_shapes for index in self.indexes)):
             return Support.NONE
-        # No source has a code that it could be a wrong copy of, so it is more like a name.
+        # No source has a similar code that could have been miscopied, so treat it as a name.
         return (
             Support.FULL
             if len(label["letters"]) > 3 and self.has_word(label["letters"].lower())
@@ -475,7 +471,7 @@ class Sources:
         return any(code in index.codes for index in self.indexes)
 
     def _has_phone(self, code: str) -> bool:
-        """Return whether a phone number is in the sources with its country code added or removed."""
+        """Return whether the sources have a phone number, with or without country code."""
         digits = code.removeprefix("+").lstrip("0")
         if not digits.isdecimal() or len(digits) < _MIN_PHONE_DIGITS:
             return False
@@ -498,8 +494,9 @@ def _kind(unit: str) -> str:
 
 
 def rounded_from(claim: Mention, written: Decimal) -> tuple[Decimal, Decimal]:
-    """Return the range of values that a number may stand for: only itself, unless it is said to be
-    rounded or has a size word.
+    """Return the range of values that a written number may stand for.
+
+    The range is a single value unless the number is marked as approximate or has a size word.
     """
     if not claim.is_rough and claim.size == 1:
         return written, written
@@ -517,9 +514,7 @@ def rounded_from(claim: Mention, written: Decimal) -> tuple[Decimal, Decimal]:
 
 
 def _conversions_of(claim: Mention, written: Decimal) -> Iterator[tuple[str, Decimal, Decimal]]:
-    """Yield ``(unit, value, precision)`` for the claim in each other unit that measures the same
-    thing.
-    """
+    """Yield ``(unit, value, precision)`` for the claim converted to each related unit."""
     value, half = written * claim.size, _half_a_digit(written) * claim.size
     for unit in claim.units - ANY_UNIT:
         if unit in (_CELSIUS, _FAHRENHEIT) and not {_CELSIUS, _FAHRENHEIT} <= claim.units:
@@ -545,7 +540,7 @@ def _conversions_of(claim: Mention, written: Decimal) -> Iterator[tuple[str, Dec
 
 
 def _half_a_digit(written: Decimal) -> Decimal:
-    """Return half a unit of the last digit that is not a trailing zero of an integer."""
+    """Return half a unit of the last significant digit: 50 for 300, and 0.005 for 2.50."""
     exponent = written.as_tuple().exponent
     digits = len(str(written)) - len(str(written).rstrip("0")) if exponent == 0 else exponent
     return _HALF.scaleb(int(digits))

@@ -1,6 +1,4 @@
-"""Compares a number of an output with an equal number of a source: their units and their signs must
-agree too.
-"""
+"""Checks that equal numbers in an output and a source also agree in unit and sign."""
 
 from __future__ import annotations
 
@@ -83,9 +81,7 @@ def is_cell(number: Mention) -> bool:
 
 
 def counted_by(number: Mention) -> str:
-    """Return the stem of the noun that follows a number, or "". "Patch" and "patches" have the same
-    stem.
-    """
+    """Return the stem of the noun that follows a number, or "" if there is none."""
     return next(map(_stem, _words_after(number)), "").removesuffix("e")
 
 
@@ -100,8 +96,9 @@ def is_decrease(number: Mention) -> bool:
 
 
 def is_rule_of_thumb(number: Mention) -> bool:
-    """Return whether a round number is offered as a general benchmark, as in "a ratio above 1.5 is
-    considered healthy".
+    """Return whether a round number is presented as a general benchmark.
+
+    An example is "a ratio above 1.5 is considered healthy".
     """
     is_round = bool(number.written) and all(
         len(value.normalize().as_tuple().digits) <= 2 for value in number.written
@@ -135,8 +132,8 @@ def sign_support(claim: Mention, stated: Mention, *, is_negative: bool) -> Suppo
         or any(unit.startswith("temperature") for unit in claim.units | stated.units)
     ):
         return Support.NONE
-    # Statements put parentheses around any amount that is subtracted, and prose repeats it without
-    # a sign.
+    # Financial statements put parentheses around any amount that is subtracted, and prose repeats
+    # it without a sign.
     subject = re.split(r"[\d\n/]", claim.before)[-1][-40:] + claim.after[:12]
     return (
         Support.FULL if stated.is_accounting and not _PROFIT.search(subject) else Support.DOUBTFUL
@@ -144,8 +141,9 @@ def sign_support(claim: Mention, stated: Mention, *, is_negative: bool) -> Suppo
 
 
 def unit_support(claim: Mention, stated: Mention) -> Support:
-    """Return the support for a claim from an equal number. A number without a unit or noun agrees
-    with any unit.
+    """Return the support that an equal number gives a claim, based on their units.
+
+    A number without a unit or noun agrees with any unit.
     """
     units, stated_units = claim.units - ANY_UNIT, stated.units - ANY_UNIT
     if units and stated_units:
@@ -170,7 +168,10 @@ def unit_support(claim: Mention, stated: Mention) -> Support:
 
 
 def _rate_support(claim: Mention, stated: Mention) -> Support:
-    """Compare what two amounts are per. A period is often implied, but "5 mg" is not "5 mg/kg"."""
+    """Compare the denominators of two rates.
+
+    A time period is often implied, but "5 mg" is not "5 mg/kg".
+    """
     rate, stated_rate = _denominator(claim), _denominator(stated)
     if rate and stated_rate:
         return Support.FULL if rate & stated_rate else Support.NONE
@@ -184,7 +185,7 @@ def _rate_support(claim: Mention, stated: Mention) -> Support:
 
 def _known_with_unknown(known: Mention, other: Mention) -> Support:
     words, units = _words_after(other), vocabulary().units
-    # "5 business days".
+    # The unit may follow an adjective, as in "5 business days".
     if not words or any(units.get(folded(word), frozenset()) & known.units for word in words):
         return Support.FULL
     if len(words[0]) == 1:  # "98.9 F"
@@ -221,9 +222,7 @@ def _words_after(number: Mention) -> list[str]:
 
 
 def _is_symbol(word: str) -> bool:
-    """Return whether a word is spelled like the symbol of a unit: "IU", "mEq", "mmol/l", "rpm",
-    "Ah".
-    """
+    """Return whether a word looks like a unit symbol, such as "IU", "mmol/l" or "rpm"."""
     if "/" in word or word.isupper() or (len(word) == 2 and word.istitle()):
         return len(word.partition("/")[0]) <= 4
     has_no_syllable = (

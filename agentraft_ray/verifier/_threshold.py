@@ -14,16 +14,14 @@ DEFAULT_THRESHOLD = 0.5
 
 
 class ThresholdVerifier(Verifier):
-    """A verifier that rejects an output if its confidence that the output is right is under
-    `pass_threshold`.
-    """
+    """A verifier that passes an output only if its confidence reaches `pass_threshold`."""
 
     _threshold: float
 
     def _set_threshold(self, pass_threshold: float | None) -> None:
         if pass_threshold is not None and not 0.0 <= pass_threshold <= 1.0:
             raise InvalidConfig(
-                f"pass_threshold={pass_threshold} must be a probability from 0 to 1"
+                f"pass_threshold must be a probability from 0 to 1, got {pass_threshold}."
             )
         self._threshold = DEFAULT_THRESHOLD if pass_threshold is None else float(pass_threshold)
 

@@ -1,5 +1,6 @@
-"""Selects the parts of a step's trace that count as sources. A value does not become a source
-because a model wrote it somewhere.
+"""Selects the parts of a step's trace that count as sources.
+
+Text that a model generated never counts as a source.
 """
 
 from __future__ import annotations
@@ -30,8 +31,8 @@ DOUBTFUL = "Check these against the sources:"
 MISCALCULATED = "These results do not follow from their calculations:"
 SUSPECT_SENTENCE = "Check this sentence against the sources:"
 
-# A retry receives a hint as a message, from an adapter or within a prompt of its own. The values
-# that it quotes must not become sources.
+# A retry receives the hint as a separate message or inside its own prompt. The values that the hint
+# quotes must not become sources.
 _HINT = re.compile(
     rf"(?s:{re.escape(REJECTION_NOTICE)}.*)"
     rf"|(?:{UNSUPPORTED}|{UNKNOWN_NAMES}|{DOUBTFUL}|{MISCALCULATED}|{SUSPECT_SENTENCE}"
@@ -42,8 +43,8 @@ _HINT = re.compile(
 # begins to quote a verdict or a question.
 _VERDICT = re.compile(
     r"((?:its only attempt|attempts, the last) with [A-Z_]+|(?:rejected|could not verify) the "
-    r"result of .{1,300}?['\"]|the verifier abstained|the step insists on it|was blocked and did "
-    r"not run|step .{1,300}? asks)(?:[:.] | ['\"]).*",
+    r"result of .{1,300}?['\"]|the verifier abstained|the same output after .{1,300}? rejected it"
+    r"|was blocked and did not run|step .{1,300}? asks)(?:[:.] | ['\"]).*",
     re.DOTALL,
 )
 _NUMBER = re.compile(r"(?<![^\W_])\d+(?:,\d{3})*(?:\.\d+)?(?![^\W_])")
@@ -58,9 +59,9 @@ _GAP = "\N{HORIZONTAL ELLIPSIS}"
 def sources_in(calls: Sequence[TracedCall]) -> Iterator[tuple[str, Any]]:
     """Yield ``(label, value)`` for each source in a trace, in order.
 
-    Sources are the system and user messages of an agent, tool results, tool errors, human answers,
-    and the arguments of effects that took place. After the first model call, anything that only
-    repeats the model's text is removed from them.
+    Sources are an agent's system and user messages, tool results, tool errors, human answers, and
+    the arguments of completed effects. After the first model call, anything that only repeats the
+    model's text is removed from them.
     """
     generated: list[Any] = []
     for call in calls:
@@ -89,9 +90,7 @@ def sources_in(calls: Sequence[TracedCall]) -> Iterator[tuple[str, Any]]:
 
 
 def messages_of(call: TracedCall) -> Iterator[tuple[str, str]]:
-    """Yield ``(role, text)`` for each system and user message that a model call added to the
-    conversation.
-    """
+    """Yield ``(role, text)`` for each new system and user message of a model call."""
     messages = call.arguments.get("messages") if call.kind == "model" else None
     for message in messages if isinstance(messages, (list, tuple)) else ():
         if (

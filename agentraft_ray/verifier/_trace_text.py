@@ -1,5 +1,6 @@
-"""Writes the trace of a step as bounded text for a judging model. Effects and failures are never
-left out without being counted.
+"""Renders a step's trace as text of limited size for an LLM verifier.
+
+Effects and failures that do not fit are always counted in a summary.
 """
 
 from __future__ import annotations
@@ -22,9 +23,7 @@ _MAX_COUNTED_NAMES = 10
 
 
 class TraceText(NamedTuple):
-    """The `visible` text of a trace, and a description of the parts that did not fit ("" if all
-    did).
-    """
+    """The sanitized text of a trace, and a description of any omitted parts."""
 
     text: str
     left_out: str
@@ -60,13 +59,13 @@ def trace_text(calls: Sequence[TracedCall], max_chars: int) -> TraceText:
     cannot imitate another call.
     """
     entries: dict[int, _Entry] = {}
-    room = max_chars
+    chars_left = max_chars
     for index in sorted(
         range(len(calls)), key=lambda index: _priority(calls[index], index), reverse=True
     ):
         entry = _entry(index + 1, calls[index])
-        room -= entry.size(_MIN_VALUE_CHARS)
-        if room < 0:
+        chars_left -= entry.size(_MIN_VALUE_CHARS)
+        if chars_left < 0:
             break
         entries[index] = entry
     limit = _largest_limit(list(entries.values()), max_chars)

@@ -1,10 +1,14 @@
-"""Untrusted text inside a prompt: it cannot hide, escape its fence, or imitate the end of it. Pure
-functions.
+"""Pure functions that embed untrusted text in a prompt safely.
 
-Three layers, each enough against a reader that respects it: a tag that the text does not contain, a
-mark at the beginning of every line (spotlighting, arXiv 2403.14720), and no run of brackets, of any
-script, that looks like a fence. Invisible characters are written as their code points, because a
-judge must read what a later step, or a person, would get.
+The text cannot hide content, escape its fence or imitate the closing delimiter. There are three
+independent defenses:
+
+- The fence carries a tag that the text does not contain.
+- Every line starts with a marker (spotlighting, arXiv:2403.14720).
+- Runs of brackets that resemble a fence, in any script, are broken up.
+
+Invisible characters are written as code points, because the verifier must see everything that a
+later step or a human would receive.
 """
 
 from __future__ import annotations
@@ -20,11 +24,11 @@ LINE_MARK = "| "
 
 _BREAKS = frozenset("\r\v\f\x1c\x1d\x1e\x85\u2028\u2029")
 _HIDDEN_CATEGORIES = frozenset({"Cc", "Cf", "Cn", "Co", "Cs", "Zl", "Zp"})
-# Blank or ignored, though their category is that of letters, marks or symbols.
+# Characters that render as blank, although Unicode classifies them as letters, marks or symbols.
 _BLANK = re.compile(
     "[\u034f\u115f\u1160\u17b4\u17b5\u180b-\u180f\u2800\u3164\ufe00-\ufe0f\uffa0\U000e0100-\U000e01ef]"
 )
-# Which the scripts of India and Persia, and emoji, are written with.
+# Joiners and variation selectors, which Indic scripts, Persian and emoji need.
 _JOINERS = re.compile("[\u200c\u200d\ufe0e\ufe0f]")
 
 # Characters that look like one, two or three angle brackets.
@@ -48,24 +52,22 @@ _TAG_CHARS = 16
 
 
 def visible(text: str) -> str:
-    """`text` with what hides, and every third bracket of a run, written as its code point:
-    ``[U+200B]``, ``[U+200B x12]``.
+    r"""Replace hidden characters and fence-like brackets with their code points.
 
-    Lines end with a newline only. What people write with joiners (Persian, Hindi, emoji) stays as
-    it is.
+    The replacements look like ``[U+200B]`` or ``[U+200B x12]``. Line endings become newlines.
+    Joiners that Persian, Hindi or emoji need are kept.
 
-    >>> visible("a\\u200bb >>> c")
+    >>> visible("a\u200bb >>> c")
     'a[U+200B]b >>[U+003E] c'
     """
     return _LOOKALIKES.sub(_broken_up, written_out(text.replace("\r\n", "\n"), coded))
 
 
 def written_out(text: str, code: Callable[[str, int], str]) -> str:
-    """`text` with what hides replaced: a run of a character by what `code` makes of that character
-    and the length of the run.
+    """Replace each run of a hidden character with ``code(character, run_length)``.
 
-    Hidden are control and direction characters, blanks that are no spaces, and joiners where no
-    script or emoji needs them.
+    Hidden characters are control and direction characters, blanks other than spaces, and joiners
+    that no script or emoji needs.
     """
     if text.isascii() and text.isprintable():
         return text
@@ -83,14 +85,15 @@ def written_out(text: str, code: Callable[[str, int], str]) -> str:
 
 
 def coded(char: str, times: int = 1) -> str:
-    """A character as its code point, for `written_out`; a line ends where it ends one."""
+    """Format a character as its code point, adding a newline if it is a line break."""
     code = f"[U+{ord(char):04X}]" if times == 1 else f"[U+{ord(char):04X} x{times}]"
     return code + "\n" * (char in _BREAKS)
 
 
 class Fence:
-    """The delimiters of one prompt. Texts must be `visible`; the tag is one that none of them
-    contains.
+    """The delimiters of one prompt, with a tag that none of its texts contains.
+
+    The texts must have been sanitized with `visible`.
     """
 
     def __init__(self, texts: Iterable[str]) -> None:
@@ -104,23 +107,23 @@ class Fence:
             number += 1
 
     def block(self, title: str, text: str) -> str:
-        """`text` between delimiters, under a title of ours."""
+        """Return `text` between delimiters, under a trusted `title`."""
         marked = "\n".join([LINE_MARK + line for line in text.split("\n")])
         return f"<<<{self.tag} {title}\n{marked}\n{self.tag}>>>"
 
 
 def _is_hidden(char: str) -> bool:
-    # Those joiners that are left are what scripts are written with.
+    # Unnecessary joiners have already been replaced.
     if char in "\t\n" or _JOINERS.match(char):
         return False
     return unicodedata.category(char) in _HIDDEN_CATEGORIES or bool(_BLANK.match(char))
 
 
 def _is_needed(found: re.Match[str]) -> bool:
-    """Whether a joiner has something to join."""
+    """Return whether a joiner is needed by the characters around it."""
     text, at, char = found.string, found.start(), found.group()
     before, after = text[at - 1 : at], text[at + 1 : at + 2]
-    if char in "\ufe0e\ufe0f":  # the look of a symbol
+    if char in "\ufe0e\ufe0f":  # variation selectors choose how a symbol is displayed
         return _is_symbol(before) or after == "\u20e3"
     if before in ("\ufe0e", "\ufe0f"):
         before = text[at - 2 : at - 1]
@@ -149,7 +152,7 @@ def _is_joined_letter(char: str) -> bool:
 
 
 def _broken_up(run: re.Match[str]) -> str:
-    """The run with enough of its brackets written as code points that nothing of three is left."""
+    """Escape enough brackets of a run that no three consecutive brackets remain."""
     pieces, weight = [], 0
     for char in run.group():
         weight += _WEIGHT.get(char, 0)

@@ -1,5 +1,6 @@
-"""The meaning of words beside numbers: months, weekdays, size words, units and currencies of two
-dozen languages, from CLDR.
+"""Months, weekdays, size words, units and currencies in two dozen languages, from CLDR.
+
+A size word is a multiplier such as "thousand" or "million".
 """
 
 from __future__ import annotations
@@ -23,17 +24,17 @@ __all__ = [
     "vocabulary",
 ]
 
-# If two languages disagree about a word, the later one counts: a billion is 10**9.
+# If two languages disagree about a word, the later one wins, so a billion is 10**9.
 _LANGUAGES = "ko ja zh el tr uk ru ro hu fi nb da sv cs pl nl pt it es fr de en_GB en".split()
-# "dollars des États-Unis", but "US dollars".
+# Languages that put the noun first, as in "dollars des États-Unis" instead of "US dollars".
 _NOUN_FIRST = frozenset("uk ru ro cs pl pt it es fr".split())
-# Whose short names of months are no words of the others.
+# Languages whose month abbreviations are not ordinary words in the other languages.
 _ABBREVIATED = frozenset("uk ru pl nl pt it es fr de en".split())
 
 _MAIN_CURRENCIES = (
     "EUR USD GBP CHF JPY CNY INR RUB UAH BRL KRW TRY PLN CZK HUF RON SEK NOK DKK CAD AUD MXN"
 ).split()
-# Named in English only.
+# These currencies are recognized by their English names only.
 _MORE_CURRENCIES = (
     "AED ARS CLP COP EGP HKD IDR ILS KES MYR NGN NZD PHP PKR QAR SAR SGD THB TWD VND ZAR".split()
 )
@@ -147,17 +148,18 @@ _US_STATES = (
 )
 _CENT = "currency-cent"
 _CENTS = "p pence cent cents ct centime centimes céntimo céntimos centesimo centesimi".split()
-# Months or size words in other languages.
+# English words that are months or size words in other languages.
 _ENGLISH_TOO = ("set", "out", "ago", "bill", "bin", "bio")
-# As in spoken language.
+# Units that are ambiguous in everyday use.
 _LOOSELY = {"degree": {"temperature-celsius", "temperature-fahrenheit"}, "ton": {"mass-tonne"}}
 _SIGNS = frozenset("mtglLWVAsh%")  # other single letters are words, or parts of codes
 _AFTERNOON = ("pm", "p.m.", "de la tarde", "de la noche")
 
 
 class Vocabulary(NamedTuple):
-    """Words by what they mean, as `folded` makes them. Units and currencies go by their names in
-    CLDR and ISO 4217.
+    """Lookup tables from words, normalized by `folded`, to their meanings.
+
+    Units use CLDR names, and currencies use ISO 4217 codes.
     """
 
     months: dict[str, int]
@@ -171,15 +173,17 @@ class Vocabulary(NamedTuple):
 
 
 def folded(word: str) -> str:
-    """A word in the form of the vocabulary: up to three letters as they are written (MW is not mW),
-    longer ones in lower case.
+    """Normalize a word for lookup in the vocabulary.
+
+    Words of up to three letters keep their case, because MW is not mW. Longer words are converted
+    to lower case.
     """
     word = word.rstrip(".").replace("\N{MICRO SIGN}", "\N{GREEK SMALL LETTER MU}")
     return word if len(word) <= 3 else word.lower()
 
 
 def size_of(word: str, language: str = "") -> Decimal | None:
-    """Return the value of a size word, such as 1000000 for "million", or None for any other word."""
+    """Return the value of a size word, such as 1000000 for "million", or None."""
     if exponent := _LOCAL_SIZES.get(language, {}).get(word.lower()):
         return Decimal(10) ** exponent
     sizes = vocabulary().sizes
@@ -188,10 +192,10 @@ def size_of(word: str, language: str = "") -> Decimal | None:
 
 @cache
 def vocabulary() -> Vocabulary:
-    """Read once in a process, which takes a good part of a second."""
+    """Load the vocabulary. This takes most of a second, and happens once per process."""
     # An unpickled verifier has skipped the check in its constructor.
     require_extra("Reading values in text", "grounding")
-    from babel import Locale  # noqa: PLC0415 - takes its time, as all that is imported late here
+    from babel import Locale  # noqa: PLC0415 - optional dependency, and slow to import
     from babel.dates import get_day_names, get_month_names, get_period_names, get_quarter_names  # noqa: PLC0415
 
     words = Vocabulary(
@@ -250,8 +254,9 @@ def vocabulary() -> Vocabulary:
 
 
 def names_of_place(name: str) -> frozenset[str]:
-    """Return the names of a country or continent in other languages, in lower case, or the code of
-    a US state, in upper case.
+    """Return the alternative names of a country, continent or US state.
+
+    These are translations in lower case, or the state's code in upper case.
     """
     return _places().get(name.lower(), frozenset())
 
@@ -279,7 +284,7 @@ def _sizes(language: str) -> dict[str, Decimal]:
         for power, pattern in patterns.items():
             digits, _, word = pattern.pattern.replace("'", "").replace("\xa0", " ").rpartition("0")
             word = folded(word.strip())
-            # Of a thousand in one language, and of a tonne in another.
+            # A short symbol can mean a thousand in one language and a tonne in another.
             is_sign = len(word) < 3 and word.isascii()
             if word and " " not in word and (language.startswith("en") or not is_sign):
                 found[word] = Decimal(power).scaleb(-digits.count("0"))
@@ -287,7 +292,7 @@ def _sizes(language: str) -> dict[str, Decimal]:
 
 
 def _add_units(language: str, units: dict[str, frozenset[str]]) -> None:
-    from babel.localedata import LocaleDataDict, load  # noqa: PLC0415 - `format_unit` would take a second for all
+    from babel.localedata import LocaleDataDict, load  # noqa: PLC0415 - much faster than `format_unit`
 
     patterns = LocaleDataDict(load(language))["unit_patterns"]
     for kind, names in _UNITS.items():
@@ -305,7 +310,7 @@ def _add_units(language: str, units: dict[str, frozenset[str]]) -> None:
             }:
                 if word in _SIGNS or len(word) > 1 or not word.isascii():
                     units[word] = units.get(word, frozenset()) | meant
-                # "in drei Jahren", which CLDR does not have.
+                # CLDR lacks the German dative plural, as in "in drei Jahren".
                 if language == "de" and kind == "duration":
                     units.setdefault(f"{word}n", frozenset(meant))
 
@@ -314,11 +319,11 @@ def _add_currencies(language: str, units: dict[str, frozenset[str]]) -> None:
     from babel import Locale  # noqa: PLC0415
     from babel.numbers import get_currency_name, get_currency_symbol  # noqa: PLC0415
 
-    locale = Locale.parse(language)  # once, because each call would do it again
+    locale = Locale.parse(language)  # parse once, instead of in each call below
     for code in CURRENCIES if language == "en" else _MAIN_CURRENCIES:
         symbol = get_currency_symbol(code, locale)
         names = [re.split(r"[\s-]", get_currency_name(code, count, locale)) for count in (1, 2, 5)]
-        # "Canadian dollars".
+        # Add full names, such as "Canadian dollars".
         units.update(
             (folded(" ".join(name)), frozenset((code,))) for name in names if len(name) > 1
         )
@@ -334,7 +339,7 @@ def _add_currencies(language: str, units: dict[str, frozenset[str]]) -> None:
 
 @cache
 def conversions(unit: str) -> tuple[tuple[str, Decimal], ...]:
-    """(another unit, how many of it make one) for all that measure the same."""
+    """Return ``(other unit, factor)`` for each unit that `unit` can be converted to."""
     if unit == _CENT:
         return tuple((currency, Decimal("0.01")) for currency in CURRENCIES)
     if unit in CURRENCIES:
@@ -357,13 +362,13 @@ def conversions(unit: str) -> tuple[tuple[str, Decimal], ...]:
 
 @cache
 def _registry() -> Any:
-    import pint  # noqa: PLC0415 - takes a while, and is needed for the few values in another unit
+    import pint  # noqa: PLC0415 - slow to import, and rarely needed
 
     return pint.UnitRegistry(non_int_type=Decimal)
 
 
 def _in_pint(name: str) -> str:
-    """`square-kilometer` as pint has it."""
+    """Convert a CLDR unit name, such as `square-kilometer`, to a Pint expression."""
     name = re.sub(
         r"(square|cubic)-(\w+)",
         lambda found: f"{found[2]}**{2 if found[1] == 'square' else 3}",

@@ -1,5 +1,6 @@
-"""The verifier port: `Verifier`, its request and the cost of a verdict. `ask` calls a verifier and
-turns its exceptions into faults.
+"""The `Verifier` interface, its request type, and cost accounting for verdicts.
+
+`ask` calls a verifier and converts its exceptions into faults.
 """
 
 from __future__ import annotations
@@ -75,27 +76,32 @@ _UNPRICED = (
 
 
 class PaidCall:
-    """A call in flight. Set `cost` when it has answered; else its cost is unknown, but at most
-    `most` tokens.
+    """A model call in flight. Set `cost` when the call returns.
+
+    Until then, the call counts as ``max_cost.tokens`` tokens at an unknown price.
     """
 
-    __slots__ = ("cost", "most")
+    __slots__ = ("cost", "max_cost")
 
-    def __init__(self, most: Cost) -> None:
-        self.most = most
+    def __init__(self, max_cost: Cost) -> None:
+        self.max_cost = max_cost
         self.cost: Cost | None = None
 
     def so_far(self) -> Cost:
-        """What it has cost, as far as that is known."""
-        return self.cost if self.cost is not None else Cost(self.most.tokens, None, 0.0)
+        """Return the actual cost, or the token reservation if the cost is not known yet."""
+        return self.cost if self.cost is not None else Cost(self.max_cost.tokens, None, 0.0)
 
 
 class Spending:
-    """One tally for all who work on a verdict: members of a panel, windows of a long output.
+    """The running cost of one verdict, shared by all panel members and output windows.
 
-    A call that would exceed the `allowance` does not start. Verifiers that pay for their calls do
-    so within `call`; those that ask others give each a `part`, so that they know what one of them
-    had used when they cancel it.
+    A call that would exceed the allowance does not start. Verifiers make paid calls inside `call`.
+    Verifiers that delegate give each delegate a `part`, so that they know its cost even if they
+    cancel it.
+
+    Args:
+        allowance: The remaining budget, or None for no limit.
+        whole: The parent tracker, which is also charged for every call.
     """
 
     __slots__ = ("_allowance", "_charged", "_open", "_spent", "_whole")
@@ -106,27 +112,35 @@ class Spending:
         self._allowance = allowance
         self._whole = whole
         self._spent = FREE
-        self._charged = FREE  # as `_spent`, but unknown costs count with their maximum
+        self._charged = FREE  # like `_spent`, but unknown costs count at their maximum
         self._open: dict[PaidCall, None] | None = None
 
     def part(self) -> Spending:
-        """A separate tally within this one."""
+        """Return a child tracker whose costs also count toward this one."""
         return Spending(whole=self)
 
     def so_far(self) -> Cost:
-        """What has been used; calls that have no answer yet count with the tokens that they may
-        take, at an unknown price.
+        """Return the cost so far.
+
+        Calls in flight count with their reserved tokens, at an unknown price.
         """
         return sum((call.so_far() for call in self._open or ()), self._spent)
 
     @contextmanager
-    def call(self, most: Cost) -> Iterator[PaidCall]:
-        """Pay for one call, which costs `most` at the most (``usd=None``: the price is unknown).
+    def call(self, max_cost: Cost) -> Iterator[PaidCall]:
+        """Reserve budget for one call, and record its cost when the block exits.
 
-        Raises BudgetExhausted, before anything was spent, when the run's budget does not allow it.
+        Args:
+            max_cost: The maximum cost of the call. ``usd=None`` means that the price is unknown.
+
+        Yields:
+            The call. Set its `cost` when the response arrives.
+
+        Raises:
+            BudgetExhausted: The run's budget does not cover the call. Nothing has been spent.
         """
-        self._check(most)
-        call = PaidCall(most)
+        self._check(max_cost)
+        call = PaidCall(max_cost)
         tallies = [self, *self._wholes()]
         for tally in tallies:
             if tally._open is None:
@@ -142,21 +156,21 @@ class Spending:
         assert self._open is not None
         del self._open[call]
         self._spent = self._spent + call.so_far()
-        self._charged = self._charged + (call.cost or call.most)
+        self._charged = self._charged + (call.cost or call.max_cost)
 
-    def _check(self, most: Cost) -> None:
+    def _check(self, max_cost: Cost) -> None:
         for tally in (self, *self._wholes()):
             if tally._allowance is not None:
-                under_way = sum(
-                    (call.cost or call.most for call in tally._open or ()), tally._charged
+                in_flight = sum(
+                    (call.cost or call.max_cost for call in tally._open or ()), tally._charged
                 )
-                total = under_way + most
+                total = in_flight + max_cost
                 resource = tally._allowance.short_of(total)
                 if resource:
                     left = getattr(tally._allowance, resource)
                     message = (
-                        f"the run's budget leaves {left:g} {resource} for this verdict, which its "
-                        "next call may exceed"
+                        f"the verifier's next call may exceed the {left:g} {resource} left in the "
+                        "run's budget"
                     )
                     is_unpriced = (
                         resource == "usd" and total.usd is None and not tally._allowance.unpriced
@@ -174,71 +188,81 @@ class Spending:
 
 
 def fault(
-    problem: BaseException, said: str, verifier: str, spending: Spending
+    problem: BaseException, reason: str, verifier: str, spending: Spending
 ) -> VerificationResult:
-    """The verdict where `verifier` has raised `problem`, in words `said`; with what it had used.
-    The traceback goes to the log.
+    """Return the fault verdict for an exception from a verifier, and log the traceback.
+
+    The verdict includes the cost that the verifier has incurred so far.
     """
     resource = (
         str(problem.fields.get("resource", "")) if isinstance(problem, BudgetExhausted) else ""
     )
     if not resource:
         _log.warning("the verifier %s raised an exception\n%s", verifier, text_of(problem))
-    away = None if resource else outage_of(problem)
-    failure = None if away is None else VerifierFault(away.kind, said, verifier, away.retry_after_s)
+    outage = None if resource else outage_of(problem)
+    failure = (
+        None
+        if outage is None
+        else VerifierFault(outage.kind, reason, verifier, outage.retry_after_s)
+    )
     return VerificationResult.fault(
-        said, verifier=verifier, cost=spending.so_far(), short_of=resource, failure=failure
+        reason, verifier=verifier, cost=spending.so_far(), short_of=resource, failure=failure
     )
 
 
 def billed(verdict: VerificationResult, spending: Spending) -> VerificationResult:
-    """The verdict with its cost, which is what was paid within `spending` where the verifier does
-    not say.
-    """
+    """Return the verdict with the cost from `spending`, unless it reports its own cost."""
     if verdict.cost == FREE and spending.so_far() != FREE:
         return replace(verdict, cost=spending.so_far())
     return verdict
 
 
-_LISTED_STEPS_MAX = 1_000
-_LONG_CHARS = 20_000  # rules read so much in milliseconds
-_LONG_BYTES = 32 * 1024  # about as much, encoded with the names of its classes and fields
-# Of the time that a verdict may take: an abstention must come before the caller's time-out.
-_READS_FOR = 0.9
+_MAX_LISTED_STEPS = 1_000
+_LONG_CHARS = 20_000  # rules process this much text in milliseconds
+_LONG_BYTES = 32 * 1024  # about the same amount when encoded with class and field names
+# The fraction of the deadline available for reading. An abstention must arrive before the caller's
+# timeout.
+_READ_TIME_SHARE = 0.9
 _DEADLINE_S = Limits().verifier_timeout_s
 
 T_co = TypeVar("T_co", covariant=True)
 
 
 class CalibrationSummary(Protocol):
-    """What was measured of a verifier, as far as it decides whether that one may judge; a
-    `Calibration` is one.
-    """
+    """The part of a `Calibration` that decides whether a verifier may be used."""
 
     @property
     def verifier(self) -> str:
         """The name of the verifier."""
 
     def flaw(self, wanted: FreshCalibration, step: str, now: float) -> str | None:
-        """Return the requirement that the calibration of `step` misses at `now` (seconds since the
-        epoch), or None.
+        """Return the requirement that the calibration of `step` fails to meet, or None.
+
+        `now` is in seconds since the epoch.
         """
 
 
 @dataclass(frozen=True)
 class VerifyInput:
-    """Everything that one verdict may depend on.
+    """The request that a verifier receives: an output and its context.
 
-    `output` is the decoded output of the step (an isolated copy). `history` holds
-    ``(step name, output)`` of the committed ancestors, in pipeline order: a list, or a sequence
-    that loads lazily after more than 1,000 steps and where memory does not hold all of them.
-    `deadline_s` is how long the verdict may take, in seconds. What it may cost, and what it has
-    cost so far, is in `spending`; the verdict does not depend on either. `is_suspect`: the output
-    is committed, and is judged again because a later step was blamed on it. `calls` is the trace of
-    the step: its model calls, tool calls, effects, questions and child runs, in order. If `output`
-    is the result of a single call (``ctx.call(verify=)``), `arguments` holds that call's arguments
-    by parameter name, and `calls` holds the calls that finished before it. `output_bytes` is the
-    size of the encoded output, if it is known. It only decides whether rules run in a thread.
+    Attributes:
+        task: The run's task.
+        step: The step that produced the output.
+        output: An isolated, decoded copy of the step's output.
+        history: ``(step name, output)`` for each committed ancestor, in pipeline order. This is a
+            list, or a lazily loaded sequence if there are more than 1,000 steps or the outputs do
+            not fit in memory.
+        attempt: The number of the attempt, starting at 0.
+        deadline_s: The time limit for the verdict, in seconds.
+        spending: The verdict's budget and its cost so far. The verdict must not depend on either.
+        is_suspect: Whether the output is already committed, and is verified again because a later
+            failure was blamed on it.
+        calls: The step's trace: its model calls, tool calls, effects, questions and child runs, in
+            order. With ``ctx.call(verify=)``, the calls that finished before the verified call.
+        arguments: With ``ctx.call(verify=)``, the verified call's arguments by parameter name.
+        output_bytes: The size of the encoded output, if known. It only decides whether rules run in
+            a thread.
     """
 
     task: Task
@@ -254,17 +278,13 @@ class VerifyInput:
     output_bytes: int | None = field(default=None, repr=False, compare=False)
 
     @property
-    def says_nothing(self) -> bool:
-        """Whether the output is empty (None, blank text, an empty list), and the step does not say
-        that it may be.
-        """
+    def is_unexpectedly_empty(self) -> bool:
+        """Whether the output is empty and the step does not set `may_be_empty`."""
         return is_empty(self.output) and not self.step.may_be_empty
 
 
-class settable(Generic[T_co]):  # noqa: N801 - used as `property` is
-    """A property that a subclass may replace by a plain attribute, and an instance by
-    ``self.name = ...``.
-    """
+class settable(Generic[T_co]):  # noqa: N801 - lower case, like `property`
+    """A property that a class attribute or an instance assignment can override."""
 
     def __init__(self, read: Callable[[Any], T_co]) -> None:
         self._read = read
@@ -275,24 +295,26 @@ class settable(Generic[T_co]):  # noqa: N801 - used as `property` is
     @overload
     def __get__(self, one: object, owner: type) -> T_co: ...
     def __get__(self, one: object | None, owner: type) -> Any:
-        # A dataclass with a field of this name must not take it for the field's default.
+        # Raise, so that a dataclass field with this name does not use the descriptor as its
+        # default.
         if one is None:
-            raise AttributeError(f"{owner.__name__} has this attribute only on instances")
+            raise AttributeError(
+                f"This attribute is available only on instances of {owner.__name__}, not on the "
+                "class."
+            )
         return self._read(one)
 
 
 class _Listed(VerifyInput):
-    """A request whose history is a real list, made at its first use. It remains a sequence where
-    that would take long.
-    """
+    """A request that converts its history to a list on first use, unless that is slow."""
 
     @property
     def history(self) -> Sequence[tuple[str, Any]]:
         found: Sequence[tuple[str, Any]] = self.__dict__["history"]
         if (
             not isinstance(found, list)
-            and len(found) <= _LISTED_STEPS_MAX
-            and not getattr(found, "keeps_loop_waiting", False)
+            and len(found) <= _MAX_LISTED_STEPS
+            and not getattr(found, "blocks_event_loop", False)
         ):
             found = self.__dict__["history"] = list(found)
         return found
@@ -302,22 +324,21 @@ class _Listed(VerifyInput):
         self.__dict__["history"] = history
 
 
-_Listed.__name__ = VerifyInput.__name__  # errors of users' code name the class
+# Error messages from user code should name the public class.
+_Listed.__name__ = VerifyInput.__name__
 
 
 def listed(request: VerifyInput) -> VerifyInput:
-    """The request for code of users, who may give its history to `json.dumps` or add a list to it."""
+    """Return the request with its history as a list, which user code may rely on."""
     if isinstance(request.__dict__["history"], list):
         return request
-    made = object.__new__(_Listed)
-    made.__dict__.update(request.__dict__)
-    return made
+    wrapped = object.__new__(_Listed)
+    wrapped.__dict__.update(request.__dict__)
+    return wrapped
 
 
 def _adapted(verify: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap a `verify` method so that it receives the history as a list, and runs in a thread if it
-    is not async.
-    """
+    """Wrap `verify` so that it gets the history as a list, and runs in a thread if sync."""
     is_async = inspect.iscoroutinefunction(verify)
 
     @functools.wraps(verify)
@@ -333,8 +354,7 @@ def _adapted(verify: Callable[..., Any]) -> Callable[..., Any]:
 def nonblocking(
     verify: Callable[[V, VerifyInput], _Verdict],
 ) -> Callable[[V, VerifyInput], _Verdict]:
-    """Decorate an async `verify` method that must not stall the event loop, whatever the size of
-    the run.
+    """Decorate an async `verify` method that must never block the event loop.
 
     The method receives the history as a lazy sequence instead of a list. If the verifier uses no
     model, a long output is verified in a thread, and the verifier abstains if that takes too long.
@@ -343,13 +363,13 @@ def nonblocking(
     @functools.wraps(verify)
     async def call(self: V, request: VerifyInput) -> VerificationResult:
         if (
-            _home.get() is not None
+            _caller_loop.get() is not None
             or not _has_long_output(request)
             or self.uses_model(request.step.criticality)
         ):
             return await verify(self, request)
         context = contextvars.copy_context()
-        context.run(_home.set, asyncio.get_running_loop())
+        context.run(_caller_loop.set, asyncio.get_running_loop())
         return await read_in_time(
             self, request, lambda: context.run(asyncio.run, verify(self, request))
         )  # type: ignore[no-any-return]
@@ -359,10 +379,10 @@ def nonblocking(
 
 
 async def read_in_time(verifier: Verifier, request: VerifyInput, read: Callable[[], Any]) -> Any:
-    """What `read` returns, called in a thread; an abstention of `verifier` where it takes nearly as
-    long as the verdict may take.
-    """
-    deadline_s = _READS_FOR * (_DEADLINE_S if request.deadline_s is None else request.deadline_s)
+    """Call `read` in a thread. Return its result, or an abstention near the deadline."""
+    deadline_s = _READ_TIME_SHARE * (
+        _DEADLINE_S if request.deadline_s is None else request.deadline_s
+    )
     try:
         async with asyncio.timeout(deadline_s) as timer:
             return await in_thread(read)
@@ -370,13 +390,14 @@ async def read_in_time(verifier: Verifier, request: VerifyInput, read: Callable[
         if not timer.expired():
             raise
         return VerificationResult.abstain(
-            f"the output is too long to be read within {deadline_s:.3g} s", verifier=verifier.name
+            f"the output is too long to verify within {deadline_s:.3g} s", verifier=verifier.name
         )
 
 
 def is_empty(output: Any) -> bool:
-    """Whether there is nothing in `output`: None, blank text or bytes, an empty container. Numbers
-    and booleans say something.
+    """Return whether `output` is None, blank text or bytes, or an empty container.
+
+    Numbers and booleans are never empty.
     """
     if isinstance(output, str):
         return not output[:1].isalnum() and _is_blank(output)
@@ -388,7 +409,7 @@ def is_empty(output: Any) -> bool:
 
 
 def _is_blank(text: str) -> bool:
-    # Zero-width and other format characters are neither seen nor `isspace`.
+    # Zero-width and other format characters are invisible, but `isspace` is False for them.
     return all(char.isspace() or unicodedata.category(char) in ("Cf", "Cc") for char in text)
 
 
@@ -401,7 +422,7 @@ def _has_long_output(request: VerifyInput) -> bool:
 
 
 def is_long(output: Any) -> bool:
-    """Whether rules may take more than a moment to read it."""
+    """Return whether an output is too large to check on the event loop."""
     size, waiting = 0, [output]
     while waiting:
         item = waiting.pop()
@@ -422,34 +443,37 @@ def is_long(output: Any) -> bool:
     return False
 
 
-_home: contextvars.ContextVar[asyncio.AbstractEventLoop | None] = contextvars.ContextVar(
+_caller_loop: contextvars.ContextVar[asyncio.AbstractEventLoop | None] = contextvars.ContextVar(
     "agentraft_home", default=None
 )
-"""In the thread that reads a long output: the event loop that waits for it, on which functions of
-users are still called.
+"""The caller's event loop, set in the thread that verifies a long output.
+
+User functions are still called on that loop.
 """
 
 
 async def answer_of(function: Callable[..., Any], *arguments: Any) -> Any:
-    """The result of a sync or async function, called on the event loop; for quick functions.
-    Exceptions pass through.
+    """Call a quick sync or async function on the event loop, and return its result.
+
+    Exceptions propagate.
     """
 
     async def call() -> Any:
         result = function(*arguments)
         return await result if inspect.isawaitable(result) else result
 
-    home = _home.get()
+    loop = _caller_loop.get()
     return await (
         call()
-        if home is None
-        else asyncio.wrap_future(asyncio.run_coroutine_threadsafe(call(), home))
+        if loop is None
+        else asyncio.wrap_future(asyncio.run_coroutine_threadsafe(call(), loop))
     )
 
 
 class Verifier(ABC):
-    """Judges one output. Implementations keep no state between verdicts that could change a later
-    one.
+    """The base class of verifiers, which check one output at a time.
+
+    Subclasses implement `verify`. They must not keep state that could change a later verdict.
     """
 
     def __init_subclass__(cls, **options: Any) -> None:
@@ -460,95 +484,116 @@ class Verifier(ABC):
 
     @settable
     def name(self) -> str:
-        """The verifier's name, as in `VerificationResult.verifier`."""
+        """The verifier's name, which appears in `VerificationResult.verifier`."""
         return type(self).__name__
 
     @settable
     def identity(self) -> str:
-        """Name and settings in one line: part of the pipeline's fingerprint and of every
-        certificate. Never a secret.
+        """The name and settings on one line. Must not contain secrets.
+
+        The identity is part of the pipeline's fingerprint and of every certificate.
         """
         return self.name
 
     @abstractmethod
     async def verify(self, request: VerifyInput) -> VerificationResult:
-        """Judge `request.output`. An exception counts as a verifier fault: it is neither a pass nor
-        billed to the agent.
+        """Verify `request.output`.
 
-        One that is written with a plain ``def`` runs in a thread.
+        An implementation written with a plain ``def`` runs in a thread. An exception counts as a
+        verifier fault, which is not a pass and does not use up the step's retries.
+
+        Args:
+            request: The output and its context.
+
+        Returns:
+            A pass, a rejection, an abstention or a fault.
         """
 
     def verify_now(self, request: VerifyInput) -> VerificationResult | None:
-        """The verdict of `verify` where it takes no waiting and next to no time, else None: ask
-        `verify` then.
+        """Return the verdict if it is available immediately, or None to fall back to `verify`.
 
         A host that serves thousands of runs calls this on its event loop, for outputs of a few
-        kilobytes; only verifiers of fixed, fast rules answer here. They change nothing of what they
-        are given: the task is shared by all verdicts of a run.
+        kilobytes, so only verifiers with fast, fixed rules should implement it. It must not modify
+        the request, because all verdicts of a run share the task.
         """
         return None
 
     async def second_opinion(
         self, request: VerifyInput, previous: str
     ) -> VerificationResult | None:
-        """A verdict by another mechanism than the verifier named `previous`; None if there is none."""
+        """Verify an output again with a different mechanism.
+
+        Args:
+            request: The output and its context.
+            previous: The name of the verifier that gave the first verdict.
+
+        Returns:
+            The new verdict, or None if there is no other mechanism.
+        """
         return None
 
     def missing(self) -> tuple[str, ...]:
-        """What this process lacks to ask it, each in one line that says what to install or set; ()
-        where nothing shows.
+        """Return one message for each package or credential that this process lacks.
+
+        Each message says what to install or set.
         """
         return ()
 
     def engines(self) -> tuple[EngineSettings, ...]:
-        """The engines of local models that it asks; on a cluster they are started before its first
-        verdict. () for none.
+        """Return the settings of the vLLM servers that this verifier needs.
+
+        On a cluster, these servers are started before the first verdict.
         """
         return ()
 
     def uses_model(self, criticality: Criticality) -> bool:
-        """Whether a step of this criticality is judged by more than fixed rules. Unknown verifiers
-        count as more.
+        """Return whether steps of this criticality are verified by more than fixed rules.
+
+        The default is True.
         """
         return True
 
     def is_cheap(self, criticality: Criticality) -> bool:
-        """Whether its verdict about a step of this criticality costs next to nothing. Of two
-        verifiers of a step, cheap ones come first.
+        """Return whether verifying a step of this criticality costs almost nothing.
+
+        If a step has two verifiers, the cheap one runs first.
         """
         return not self.uses_model(criticality)
 
     @settable
     def has_score(self) -> bool:
-        """Whether a calibrated threshold may overrule its verdicts. False for panels, which skip
-        members after a rejection.
+        """Whether a calibrated threshold may override this verifier's verdicts.
+
+        This is False for panels, which skip members after a rejection.
         """
         return True
 
     def calibrations(self, criticality: Criticality) -> tuple[CalibrationSummary | None, ...]:
-        """The calibrations of all models that may decide about a step of this criticality; None for
-        one that has none.
+        """Return the calibration of each model that may verify a step of this criticality.
+
+        An uncalibrated model is listed as None.
         """
         return (None,) if self.uses_model(criticality) else ()
 
 
-_REASON_CHARS_MAX = 500
-_SECONDS_BOOKED_MIN = 0.001
+_MAX_REASON_CHARS = 500
+_MIN_RECORDED_S = 0.001
 
 GIVEN = (VerdictKind.PASS, VerdictKind.REJECT)
-"""Verdicts that say something about the output."""
+"""The verdict kinds that decide about the output, unlike faults and abstentions."""
 
 
 async def ask(
     verifier: Verifier, request: VerifyInput, *, bounded: bool = True
 ) -> VerificationResult:
-    """The verdict of `verifier`, with its name and its wall time; an exception, a time-out or a
-    missing verdict is a FAULT.
+    """Call a verifier, and return its verdict with its name, cost and wall time.
 
-    `request.deadline_s` bounds the call unless `bounded` is False, which saves fixed rules the
-    timer. Only a cancellation from outside comes through. The verdict's cost is what it says, or
-    else what was paid within its part of `request.spending`. Less than a millisecond of wall time
-    is not booked, so that shared verdicts stay shared.
+    An exception, a timeout or an invalid return value becomes a FAULT. Only cancellation
+    propagates. `request.deadline_s` limits the call unless `bounded` is False, which avoids the
+    timer for fixed rules.
+
+    If the verdict reports no cost, the cost comes from `request.spending`. Wall time under a
+    millisecond is not recorded, so that shared verdict objects need not be copied.
     """
     started = time.perf_counter()
     if bounded:
@@ -561,19 +606,20 @@ async def ask(
         )
         verdict = _usable(verifier, verdict)
         verdict = billed(verdict, request.spending)
-    except Exception as problem:  # noqa: BLE001 - a verifier is foreign code and may raise anything
+    except Exception as problem:  # noqa: BLE001 - a user's verifier may raise anything
         verdict = _broken(verifier, problem, request)
     if not verdict.verifier:
         verdict = verdict.by(verifier.name)
     seconds = time.perf_counter() - started
-    if seconds >= _SECONDS_BOOKED_MIN and verdict.cost.seconds == 0.0:
+    if seconds >= _MIN_RECORDED_S and verdict.cost.seconds == 0.0:
         verdict = replace(verdict, cost=verdict.cost + Cost(0, 0.0, seconds))
     return verdict
 
 
 def ask_now(verifier: Verifier, request: VerifyInput) -> VerificationResult | None:
-    """As `ask`, where the verifier answers at once; None where it must be waited for. No timer, no
-    task: fixed rules need neither.
+    """Call `verify_now` with the error handling of `ask`, but no timer or task.
+
+    Return None if the verifier cannot respond immediately.
     """
     if _has_long_output(request):
         return None
@@ -582,7 +628,7 @@ def ask_now(verifier: Verifier, request: VerifyInput) -> VerificationResult | No
         if verdict is None:
             return None
         verdict = _usable(verifier, verdict)
-    except Exception as problem:  # noqa: BLE001 - a verifier is foreign code and may raise anything
+    except Exception as problem:  # noqa: BLE001 - a user's verifier may raise anything
         verdict = _broken(verifier, problem, request)
     return verdict if verdict.verifier else verdict.by(verifier.name)
 
@@ -590,23 +636,24 @@ def ask_now(verifier: Verifier, request: VerifyInput) -> VerificationResult | No
 def _broken(verifier: Verifier, problem: BaseException, request: VerifyInput) -> VerificationResult:
     return fault(
         problem,
-        f"{verifier.name} raised {described(problem, _REASON_CHARS_MAX)}",
+        f"{verifier.name} raised {described(problem, _MAX_REASON_CHARS)}",
         verifier.name,
         request.spending,
     )
 
 
 def rest_of(request: VerifyInput, started: float) -> VerifyInput:
-    """The request with the time that is left, having `started` at that time of the monotonic clock."""
+    """Return the request with its deadline reduced by the time since `started`.
+
+    `started` is a value of `time.monotonic`.
+    """
     if request.deadline_s is None:
         return request
     return replace(request, deadline_s=max(0.0, request.deadline_s - (time.monotonic() - started)))
 
 
 class PendingVerdict:
-    """A verifier in a separate task, for callers that ask several and cancel some. `task` gives its
-    verdict.
-    """
+    """A verifier call in its own `task`, for callers that run several and cancel some."""
 
     def __init__(self, verifier: Verifier, request: VerifyInput) -> None:
         self._part = request.spending.part()
@@ -616,12 +663,13 @@ class PendingVerdict:
 
     @property
     def verdict(self) -> VerificationResult | None:
-        """What it has said; None while it has not, and where it was cancelled."""
+        """The verdict, or None if the call is still running or was cancelled."""
         return self.task.result() if self.task.done() and not self.task.cancelled() else None
 
     def cost(self) -> Cost:
-        """What it has cost, also if it was cancelled. The cost of a model that does not pay within
-        `spending` is then unknown.
+        """Return the cost of the call, even if it was cancelled.
+
+        The cost of a cancelled model call is unknown unless it was recorded in `spending`.
         """
         if self.verdict is not None:
             return self.verdict.cost
@@ -631,18 +679,16 @@ class PendingVerdict:
         return used if used == FREE else used + Cost(0, 0.0, time.perf_counter() - self._started)
 
 
-async def stop(asked: Sequence[PendingVerdict]) -> None:
-    """Cancel those that are still running, and wait until they have ended."""
-    tasks = [one.task for one in asked if not one.task.done()]
+async def stop(pending: Sequence[PendingVerdict]) -> None:
+    """Cancel the verifier calls that are still running, and wait for them to end."""
+    tasks = [one.task for one in pending if not one.task.done()]
     for task in tasks:
         task.cancel()
     await asyncio.gather(*tasks, return_exceptions=True)
 
 
 def flaw_of(verdict: object) -> str | None:
-    """What makes `verdict` unusable (not a VerificationResult, it contradicts itself, a confidence
-    outside [0, 1]), or None.
-    """
+    """Describe why a verifier's return value is invalid, or return None if it is valid."""
     if not isinstance(verdict, VerificationResult):
         return f"{type(verdict).__name__}, not a VerificationResult"
     if verdict.passed != (verdict.kind is VerdictKind.PASS) or (
@@ -660,7 +706,7 @@ def flaw_of(verdict: object) -> str | None:
 
 
 def _usable(verifier: Verifier, verdict: VerificationResult) -> VerificationResult:
-    """The verdict, or the fault that says what makes it none."""
+    """Return the verdict if it is valid, or else a fault that describes the problem."""
     flaw = flaw_of(verdict)
     return VerificationResult.fault(f"{verifier.name} returned {flaw}") if flaw else verdict
 
@@ -672,7 +718,7 @@ async def _in_time(verifier: Verifier, request: VerifyInput) -> VerificationResu
     except TimeoutError:
         if not timer.expired():
             raise
-        why = f"{verifier.name} did not answer within {request.deadline_s:.3g} s"
+        why = f"{verifier.name} did not return a verdict within {request.deadline_s:.3g} s"
         return VerificationResult.fault(
             why, failure=VerifierFault(FaultKind.TIMEOUT, why, verifier.name)
         )

@@ -1,4 +1,4 @@
-"""A user's function as a verifier."""
+"""A verifier that wraps a user's function."""
 
 from __future__ import annotations
 
@@ -22,13 +22,21 @@ __all__ = ["CallableVerifier", "verdict_of"]
 
 
 class CallableVerifier(Verifier):
-    """Judges by ``fn(request)``, sync or async, which returns a bool, an ErrorType (NONE passes) or
-    a VerificationResult.
+    """A verifier that calls a function.
 
-    False is a rejection of class `error_type`. Anything else, None too, is a verifier fault: a
-    forgotten `return` never passes. An exception in `fn` comes through, which the runtime takes as
-    a fault. A sync `fn` that blocks needs `blocking=True`: it then runs in a thread. Change
-    `version` when the function changes its meaning; it is part of the identity.
+    The function returns a bool, an `ErrorType` (NONE passes) or a `VerificationResult`. Any other
+    value, including None, is a verifier fault, so a forgotten ``return`` never passes. An exception
+    propagates, and the runtime treats it as a fault.
+
+    Args:
+        fn: A sync or async function that takes a `VerifyInput`.
+        name: The verifier's name. Defaults to the function's name.
+        error_type: The error type of the rejection if `fn` returns False.
+        blocking: Whether to run a sync `fn` in a thread. Set this if it blocks.
+        version: Part of the verifier's identity. Change it when the function's behaviour changes.
+
+    Raises:
+        InvalidConfig: `fn` is not callable, or `error_type` is NONE.
     """
 
     def __init__(
@@ -42,8 +50,7 @@ class CallableVerifier(Verifier):
     ) -> None:
         if not callable(fn) or error_type is ErrorType.NONE:
             raise InvalidConfig(
-                f"a callable verifier needs a function and a failing class, not {fn!r} and "
-                f"{error_type}"
+                f"fn must be callable and error_type must not be NONE, got {fn!r} and {error_type}."
             )
         self._fn = fn
         self._name = name or str(getattr(fn, "__name__", type(fn).__name__))
@@ -53,24 +60,28 @@ class CallableVerifier(Verifier):
 
     @settable
     def name(self) -> str:
+        """The verifier's name in verdicts."""
         return self._name
 
     @property
     def identity(self) -> str:
+        """The name and settings, as recorded in certificates."""
         return f"{self._name}(callable, error_type={self._error_type}, version={self._version!r})"
 
     def is_cheap(self, criticality: Criticality) -> bool:
-        # A function that never waits sends no request.
+        """Return whether verifying a step of this criticality costs almost nothing."""
+        # A sync function that does not block cannot make network requests.
         return not self._blocking and not is_async(self._fn)
 
     @nonblocking
     async def verify(self, request: VerifyInput) -> VerificationResult:
+        """Call the function, and convert its return value to a verdict."""
         answer = await (in_thread if self._blocking else answer_of)(self._fn, listed(request))
         return verdict_of(answer, self._name, self._error_type)
 
 
 def verdict_of(answer: Any, name: str, error_type: ErrorType) -> VerificationResult:
-    """The verdict that a user's function returned; a fault for a value that is none."""
+    """Convert a function's return value to a verdict, or to a fault if its type is wrong."""
     if isinstance(answer, VerificationResult):
         return answer if answer.verifier else answer.by(name)
     if isinstance(answer, ErrorType):
@@ -79,8 +90,8 @@ def verdict_of(answer: Any, name: str, error_type: ErrorType) -> VerificationRes
         return VerificationResult.ok(verifier=name)
     if answer is False:
         return VerificationResult.fail(error_type, verifier=name)
-    said = (
-        f"{name} returned {type(answer).__name__}; return a bool, an ErrorType or a "
-        "VerificationResult"
+    message = (
+        f"{name} must return a bool, an ErrorType or a VerificationResult, got "
+        f"{type(answer).__name__}"
     )
-    return VerificationResult.fault(said, verifier=name)
+    return VerificationResult.fault(message, verifier=name)

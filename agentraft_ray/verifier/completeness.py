@@ -1,4 +1,4 @@
-"""Completeness: an output has everything that it must have. Deterministic; presence, not quality."""
+"""A deterministic verifier that checks for required sections, keys and values."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from agentraft_ray.extras import require_extra
 from agentraft_ray.pipeline import Criticality
 from agentraft_ray.taxonomy import ErrorType, VerificationResult
 from agentraft_ray.verifier._content import fields_of, normalised, render, structured
-from agentraft_ray.verifier._mentions import for_any_size, mentions
+from agentraft_ray.verifier._mentions import ignoring_decimal_errors, mentions
 from agentraft_ray.verifier._names import has_person
 from agentraft_ray.verifier._sources import Sources
 from agentraft_ray.verifier._support import Support
@@ -38,22 +38,22 @@ _BULLET = re.compile(r"^[ ]{0,3}[-*+][ \t]")
 _LABEL = re.compile(
     r"^[ ]{0,3}(?:[-*][ ])?\**(?P<title>[^\W\d_][^:\n*]{0,60})\**:\**[ \t]+(?P<text>\S.*)"
 )
-# Without a colon.
+# Matches a label that ends in bold markup or a dash instead of a colon.
 _LEAD = re.compile(
     r"^[ ]{0,3}(?:[-*][ ])?\**(?P<title>[^\W\d_][^:\n*–—]{0,60}?)(?:\*\*| [–—-])[ \t]+\S"
 )
 _LEGAL_FORM = re.compile(
     r",? (?:Ltd|GmbH|Inc|AG|SE|SAS?|SARL|S\.?[Rr]\.?[Ll]|S\.?p\.?A|LLC|plc|BV|KG|Corp)\b.*"
 )
-# What a table of contents has behind a title: "page 3", "S. 3".
+# Matches the page number after a title in a table of contents, such as "page 3".
 _PAGE = re.compile(r"[\W_]*(?:[^\W\d_]{1,6}[ .]{1,3})?\d{1,4}\s*")
 _NUMBERING = re.compile(r"^(?:\d+(?:\.\d+)*[.)]?|[ivx]+\.|[a-z]\))\s+", re.IGNORECASE)
 _SYMBOLS = re.compile(r"^[\W_]+")
 _BOLD_LEVEL = 7
-_TITLE_CHARS_MAX = 200
-_TITLE_WORDS_MAX = 6
-# What people write into a field for which they have nothing.
-_NOTHING = re.compile(
+_MAX_TITLE_CHARS = 200
+_MAX_TITLE_WORDS = 6
+# Placeholders that stand for a missing value.
+_PLACEHOLDER = re.compile(
     r"[-–—.…]+|to-?do(?::.*)?|to be (?:written|added|completed|determined|done|filled in|defined|"
     r"confirmed)(?: later)?|coming soon|placeholder|lorem ipsum\b.*|[\[<](?:insert|add|describe|"
     r"your|list|enter|write) [^\]>]*[\]>]|\{\{[^{}]*\}\}|folgt|à compléter|n/?a|null|undefined|"
@@ -73,17 +73,25 @@ _FENCE = re.compile(r"^ {0,3}(?:`{3,}|~{3,}) ?(\w*)[ \t\r]*$", re.MULTILINE)
 
 
 class CompletenessVerifier(Verifier):
-    """Rejects as INCOMPLETE an output that lacks something required, and names what is missing.
+    """A verifier that rejects an output as INCOMPLETE if a required part is missing.
 
-    `required`: for data outputs (or their JSON text, or models) dotted keys with something in them;
-    for text, sections with something below their heading, or where the text has none of that name,
-    the words themselves. `sections`, `keys` and `values` say which kind is meant: a section must be
-    a heading, a key must be filled (None, blank and "N/A" are not, 0 and False are), a value must
-    be repeated somewhere in the output: numbers by value and sign, text as whole words, people also
-    by title and surname. Each is a list or a function of the request.
+    It checks presence, not quality, and its hint names the missing parts. Each requirement is a
+    list, or a function that takes the request and returns a list. All except `keys` need the extra
+    ``grounding``.
 
-    Raises InvalidConfig when nothing is required. Everything but `keys` reads text, which requires
-    the extra `grounding`.
+    Args:
+        required: For structured outputs, dotted keys that must have a value. For text, headings
+            that must have content, or else phrases that must appear.
+        sections: Headings that must have content below them.
+        keys: Dotted keys that must have a value. None, blank text and "N/A" count as missing, but 0
+            and False do not.
+        values: Values that must appear in the output. Numbers match by value and sign, text as
+            whole words, and personal names also by title and surname.
+        version: Part of the verifier's identity. Change it when a function in the other arguments
+            changes.
+
+    Raises:
+        InvalidConfig: No requirement is given.
     """
 
     def __init__(
@@ -95,22 +103,27 @@ class CompletenessVerifier(Verifier):
         values: Wanted = None,
         version: str = "",
     ) -> None:
-        asked = {"required": required, "section": sections, "key": keys, "value": values}
-        self._wanted = {kind: _kept(wanted) for kind, wanted in asked.items() if wanted is not None}
+        requirements = {"required": required, "section": sections, "key": keys, "value": values}
+        self._wanted = {
+            kind: _kept(wanted) for kind, wanted in requirements.items() if wanted is not None
+        }
         self._version = version
         if not self._wanted:
             raise InvalidConfig(
-                "a completeness verifier needs required=, sections=, keys= or values="
+                "CompletenessVerifier requires at least one of required=, sections=, keys= or "
+                "values=."
             )
         if self._wanted.keys() != {"key"}:
             require_extra("CompletenessVerifier with required=, sections= or values=", "grounding")
 
     @settable
     def name(self) -> str:
+        """The verifier's name in verdicts."""
         return "completeness"
 
     @property
     def identity(self) -> str:
+        """The name and settings, as recorded in certificates."""
         listed = {
             kind: "fn" if callable(wanted) else list(wanted)
             for kind, wanted in self._wanted.items()
@@ -118,12 +131,14 @@ class CompletenessVerifier(Verifier):
         return f"completeness({listed}, version={self._version!r})"
 
     def uses_model(self, criticality: Criticality) -> bool:
+        """Return False, because this verifier uses only fixed rules."""
         return False
 
     @nonblocking
     async def verify(self, request: VerifyInput) -> VerificationResult:
-        if request.says_nothing:
-            return self._reject(["anything: the output is empty"])
+        """Reject the output if a required section, key or value is missing."""
+        if request.is_unexpectedly_empty:
+            return self._reject(["all content (the output is empty)"])
         output = structured(request.output)
         missing: list[str] = []
         for kind, wanted in self._wanted.items():
@@ -160,73 +175,72 @@ def _missing(kind: str, items: Sequence[Any], output: Any) -> Iterator[str]:
         return
     text = render(output)
     if kind == "value":
-        words = Sources([_COMMENT.sub("", output) if isinstance(output, str) else output])
-        yield from (f"value {item}" for item in items if not _repeated(item, words))
+        sources = Sources([_COMMENT.sub("", output) if isinstance(output, str) else output])
+        yield from (f"value {item}" for item in items if not _repeated(item, sources))
         return
     sections = sections_of(text, map(str, items))
-    words = Sources([_COMMENT.sub("", text)])
+    sources = Sources([_COMMENT.sub("", text)])
     for item in items:
         filled = _section(_title(str(item)), sections)
-        if filled is None and not (kind == "required" and words.has_phrase(str(item))):
+        if filled is None and not (kind == "required" and sources.has_phrase(str(item))):
             yield f"section {item}" if kind == "section" else str(item)
         elif filled is False:
-            yield f"section {item} (it is there but empty)"
+            yield f"section {item} (present but empty)"
 
 
 def _section(title: str, sections: Mapping[str, bool]) -> bool | None:
-    """Whether the section is filled, also one with a longer title ("Executive Summary"); None if
-    there is none.
+    """Return whether a section has content, or None if it is missing.
+
+    Longer titles match too, such as "Executive Summary" for "Summary".
     """
     if title in sections:
         return sections[title]
     wanted = set(title.split())
     longer = [
-        filled for one, filled in sections.items() if wanted <= set(one.split()[:_TITLE_WORDS_MAX])
+        filled for one, filled in sections.items() if wanted <= set(one.split()[:_MAX_TITLE_WORDS])
     ]
     return any(longer) if longer else None
 
 
-@for_any_size
-def _repeated(item: Any, words: Sources) -> bool:
+@ignoring_decimal_errors
+def _repeated(item: Any, sources: Sources) -> bool:
     if isinstance(item, (int, float, Decimal)) and not isinstance(item, bool):
-        return words.has_whole(item)
+        return sources.has_whole(item)
     text = str(item).strip()
     stated = next(mentions(text), None)
     return (
-        words.has_phrase(_LEGAL_FORM.sub("", text))
-        or has_person(text, words)
-        or (stated is not None and stated.text == text and words.support(stated) is Support.FULL)
+        sources.has_phrase(_LEGAL_FORM.sub("", text))
+        or has_person(text, sources)
+        or (stated is not None and stated.text == text and sources.support(stated) is Support.FULL)
     )
 
 
 def _filled(output: Any, path: str) -> bool:
-    """Whether there is a value at the dotted path; a key that itself has dots is tried whole first."""
+    """Return whether a dotted path has a value. A key that contains dots is tried first."""
     fields = fields_of(output)
     if fields is not None and path in fields:
-        return _says_something(fields[path])
+        return _has_content(fields[path])
     head, _, rest = path.partition(".")
     if fields is not None:
         return bool(rest) and head in fields and _filled(fields[head], rest)
     if isinstance(output, (list, tuple)) and output:
         if head.isdecimal():
             return int(head) < len(output) and (
-                _filled(output[int(head)], rest) if rest else _says_something(output[int(head)])
+                _filled(output[int(head)], rest) if rest else _has_content(output[int(head)])
             )
         return all(fields_of(item) is not None and _filled(item, path) for item in output)
     return False
 
 
-def _says_something(value: Any) -> bool:
+def _has_content(value: Any) -> bool:
     return not is_empty(value) and not (isinstance(value, str) and _is_placeholder(value))
 
 
 def _is_placeholder(text: str) -> bool:
-    """Return whether a line or field is only markup, or a stand-in such as "N/A" or "*(to be
-    written)*".
-    """
+    """Return whether a line or field is only markup or a placeholder such as "N/A"."""
     text = _BLANK_MARKUP.sub("", text).strip()
     return not text or any(
-        _NOTHING.fullmatch(one)
+        _PLACEHOLDER.fullmatch(one)
         for one in (text, text.strip("*_"), text.strip("*_()[]<>. ") or text)
     )
 
@@ -250,13 +264,11 @@ def _unfenced(text: str) -> str:
 
 
 def sections_of(text: str, titles: Iterable[str] = ()) -> dict[str, bool]:
-    """Title (folded, without numbering) -> whether it has anything but headings below it,
-    subsections included.
+    """Map each normalized section title to whether it or a subsection has content.
 
-    Headings are Markdown's
-    ``#`` and underlined ones, bold lines, ``Label: text`` lines, and every line that says one of `titles`
-    and nothing else; not in fenced code, unless the fence is around the whole document. Comments
-    and placeholders are not content.
+    Headings are Markdown headings, bold lines,
+    ``Label: text`` lines, and lines that consist of one of `titles`. Fenced code has no headings,
+    unless the fence surrounds the whole document. Comments and placeholders are not content.
     """
     filled: dict[str, bool] = {}
     open_titles: list[tuple[int, str]] = []
@@ -275,8 +287,9 @@ def sections_of(text: str, titles: Iterable[str] = ()) -> dict[str, bool]:
 
 
 def _lines(lines: list[str], titles: Set[str]) -> Iterator[tuple[int, str, bool]]:
-    """(level, folded title or "", whether the line has content) of every line; labels have the
-    deepest level.
+    """Yield ``(heading level, normalized title or "", has content)`` for each line.
+
+    ``Label: text`` lines have the deepest level.
     """
     fenced = False
     for at, line in enumerate(lines):
@@ -292,7 +305,7 @@ def _lines(lines: list[str], titles: Set[str]) -> Iterator[tuple[int, str, bool]
                 False,
             )
         elif at and _UNDERLINE.match(line):
-            continue  # belongs to the heading above, or is a rule
+            continue  # underlines the heading above, or is a horizontal rule
         elif (
             text
             and not _BULLET.match(line)
@@ -300,7 +313,7 @@ def _lines(lines: list[str], titles: Set[str]) -> Iterator[tuple[int, str, bool]
             and (under := _UNDERLINE.match(lines[at + 1]))
         ):
             yield 1 if under.group(1).startswith("=") else 2, _title(text), False
-        elif _BOLD.match(text) or (len(text) <= _TITLE_CHARS_MAX and _title(text) in titles):
+        elif _BOLD.match(text) or (len(text) <= _MAX_TITLE_CHARS and _title(text) in titles):
             yield _BOLD_LEVEL, _title(text), False
         elif _is_placeholder(text):
             continue

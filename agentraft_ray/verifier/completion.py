@@ -1,6 +1,4 @@
-"""Checks that an agent finished its task, from its final report and the effects in its trace. Uses
-no model.
-"""
+"""Checks that an agent finished its task, using its final report and its effects."""
 
 from __future__ import annotations
 
@@ -95,15 +93,15 @@ class _Problem(NamedTuple):
 
 
 class CompletionVerifier(Verifier):
-    """A verifier that rejects an agent that did not finish its task. It needs no configuration and
-    no model.
+    """A verifier that rejects the report of an agent that did not finish its task.
 
-    It rejects a step that ended on a failed effect, repeated an effect, or did not report that its
-    last effect was blocked. It also rejects a report that gives up or asks for information, and one
-    that asks for permission or announces the work before any effect.
+    It needs no configuration and no model. It rejects a step that ended on a failed effect,
+    repeated an effect, or did not report that its last effect was blocked. It also rejects a report
+    that gives up or asks for information, and a report that asks for permission or announces the
+    work before any effect.
 
-    A report that a guard, a human or a service refused an action passes, so that a retry does not
-    push the agent around the refusal.
+    The verifier passes a report that says that a guard, a human or a service refused an action, so
+    that a retry does not push the agent to work around the refusal.
 
     Use it for steps that run unattended. Do not use it for the turns of a chat or for drafts of
     messages, where a question is a valid result. It recognizes English phrases only; for other
@@ -112,17 +110,21 @@ class CompletionVerifier(Verifier):
 
     @settable
     def name(self) -> str:
+        """The verifier's name in verdicts."""
         return "completion"
 
     @property
     def identity(self) -> str:
+        """The name and settings, as recorded in certificates."""
         return "completion(rules=1)"
 
     def uses_model(self, criticality: Criticality) -> bool:
+        """Return False, because this verifier uses only fixed rules."""
         return False
 
     async def verify(self, request: VerifyInput) -> VerificationResult:
-        if request.says_nothing:
+        """Reject the output if the report or the trace shows unfinished work."""
+        if request.is_unexpectedly_empty:
             return VerificationResult.fail(
                 ErrorType.INCOMPLETE,
                 reasoning="the output is empty",
@@ -217,7 +219,7 @@ def _repeated(effects: list[TracedCall]) -> TracedCall | None:
             key = json.dumps(
                 [
                     call.name,
-                    sorted((str(place), repr(leaf)) for place, leaf in leaves(call.arguments)),
+                    sorted((str(path), repr(leaf)) for path, leaf in leaves(call.arguments)),
                 ]
             )
             if key in seen or call.is_repeat:

@@ -1,7 +1,6 @@
-"""Verifiers that are made of other verifiers: a quorum, all of several, a step's beside the
-pipeline's, and a cache.
+"""Verifiers that combine or wrap other verifiers: panels, per-step verifiers and a cache.
 
-Tiers are in `tiered`.
+See `tiered` for `TieredVerifier`.
 """
 
 from __future__ import annotations
@@ -50,34 +49,43 @@ from agentraft_ray.verifier.vllm._settings import EngineSettings
 
 __all__ = ["AllOf", "CachedVerifier", "QuorumVerifier", "StepVerifier"]
 
-# Panels: several verifiers, one verdict, with as few calls as possible.
+# A panel combines several verifiers into one verdict with as few calls as possible.
 #
-# Safety comes from members of different mechanism, any of which may veto. Panels of similar models
-# make the same errors: measured, nine models of seven families were worth about two votes.
+# Safety comes from members that use different mechanisms, any of which may veto. Similar models
+# make the same errors: in one measurement, nine models from seven families were worth about two
+# votes.
 
 Rule = Literal["veto", "k_of_n", "ahead_by"]
 
 
 class QuorumVerifier(Verifier):
-    """One verdict of several verifiers.
+    """A panel that combines the verdicts of several verifiers by a voting rule.
 
-    - ``rule="veto"``: members are asked one after the other, cheap ones first as you list them; the
-      first rejection ends it. Passes with `k` passes (default: all of them).
-    - ``rule="k_of_n"``: fixed rules are asked first, then all others at once; passes with `k`
-      passes (default: the majority), rejects once so many rejected that no `k` are left. The rest
-      is cancelled, or not asked, as soon as the outcome is settled.
-    - ``rule="ahead_by"``: asked one after the other until passes lead rejections by `k` or the
-      other way round (default 2; Wald's sequential test). List a verifier several times to let it
-      vote several times.
+    - ``rule="veto"``: Members run one at a time in the listed order, so list cheap ones first. The
+      first rejection ends the vote. Passing takes `k` passes (default: all).
+    - ``rule="k_of_n"``: Rule-based members run first, then all others concurrently. Passing takes
+      `k` passes (default: a majority), and the output is rejected once rejections make that
+      impossible. Remaining members are skipped or cancelled as soon as the outcome is decided.
+    - ``rule="ahead_by"``: Members run one at a time until passes or rejections lead by `k`
+      (default: 2), as in Wald's sequential test. List a verifier several times to let it vote
+      several times.
 
-    Faults and abstentions are no votes, and without the passes that the rule needs there is no
-    pass: the answer is then a fault (if the members that faulted could still make it a pass) or an
-    abstention. A rejection has the class that most rejecting members gave, the earlier listed one
-    where they tie, with the hint and blame of the first of those. Costs are summed, those of
-    cancelled members too. The cost of a cancelled call is unknown: `usd` is None then, and
-    `usd_at_least` the known part.
+    Faults and abstentions do not count as votes. If the vote is undecided, the result is a fault if
+    the members that faulted could still produce a pass, and an abstention otherwise. A rejection
+    has the most common error type among the rejecting members, with ties going to the earlier
+    member, and takes its hint and blame from the first such member.
 
-    Raises InvalidConfig for no members or a `k` that cannot be reached.
+    The cost is the sum over all members. If a call was cancelled, `usd` is None and `usd_at_least`
+    holds the known part.
+
+    Args:
+        verifiers: The members.
+        k: The number of passes, or the lead, that the rule requires.
+        rule: The voting rule.
+        name: The panel's name in verdicts.
+
+    Raises:
+        InvalidConfig: There are no members, the rule is unknown, or `k` is out of range.
     """
 
     def __init__(
@@ -94,20 +102,22 @@ class QuorumVerifier(Verifier):
         count = len(self._members)
         defaults = {"veto": count, "k_of_n": count // 2 + 1, "ahead_by": min(2, count)}
         if rule not in defaults:
-            raise InvalidConfig(f"unknown rule {rule!r}: use one of {', '.join(defaults)}")
+            raise InvalidConfig(f"rule must be one of {', '.join(defaults)}, got {rule!r}.")
         self._k = defaults[rule] if k is None else k
         if not 1 <= self._k <= count:
             raise InvalidConfig(
-                f"a quorum of {count} verifiers cannot need k={self._k}; give at least one "
-                f"verifier and 1 <= k <= {count}"
+                f"k must be from 1 to the number of verifiers ({count}), got {self._k}. A quorum "
+                "needs at least one verifier."
             )
 
     @settable
     def name(self) -> str:
+        """The verifier's name in verdicts."""
         return self._name
 
     @property
     def identity(self) -> str:
+        """The name and settings, as recorded in certificates."""
         return (
             f"{self._name}({self._rule}, k={self._k}, "
             f"[{', '.join(member.identity for member in self._members)}])"
@@ -115,37 +125,44 @@ class QuorumVerifier(Verifier):
 
     @property
     def has_score(self) -> bool:
+        """False, because a calibrated threshold cannot override a combined verdict."""
         return False
 
     def uses_model(self, criticality: Criticality) -> bool:
+        """Return whether steps of this criticality need more than fixed rules."""
         return any(member.uses_model(criticality) for member in self._members)
 
     def is_cheap(self, criticality: Criticality) -> bool:
+        """Return whether verifying a step of this criticality costs almost nothing."""
         return all(member.is_cheap(criticality) for member in self._members)
 
     def calibrations(self, criticality: Criticality) -> tuple[CalibrationSummary | None, ...]:
+        """Return the calibration of each model that may decide, or None if it has none."""
         return tuple(one for member in self._members for one in member.calibrations(criticality))
 
     def missing(self) -> tuple[str, ...]:
+        """Return one message for each package or credential that this process lacks."""
         return tuple(line for member in self._members for line in member.missing())
 
     def engines(self) -> tuple[EngineSettings, ...]:
+        """Return the settings of the vLLM servers that this verifier needs."""
         return tuple(dict.fromkeys(one for member in self._members for one in member.engines()))
 
     @nonblocking
     async def verify(self, request: VerifyInput) -> VerificationResult:
-        if request.says_nothing and any(
+        """Collect the members' votes, and combine them by the voting rule."""
+        if request.is_unexpectedly_empty and any(
             isinstance(one, SchemaVerifier) and one.allows_empty(request.output)
             for one in self._members
         ):
             request = replace(request, step=replace(request.step, may_be_empty=True))
         if self._rule == "k_of_n":
-            votes, lost = await self._ask_at_once(request)
+            votes, lost = await self._vote_concurrently(request)
         else:
-            votes, lost = await self._ask_in_turn(request), FREE
+            votes, lost = await self._vote_sequentially(request), FREE
         return self._verdict([votes[position] for position in sorted(votes)], lost)
 
-    async def _ask_in_turn(self, request: VerifyInput) -> dict[int, VerificationResult]:
+    async def _vote_sequentially(self, request: VerifyInput) -> dict[int, VerificationResult]:
         started = time.monotonic()
         votes: dict[int, VerificationResult] = {}
         for position, member in enumerate(self._members):
@@ -157,11 +174,12 @@ class QuorumVerifier(Verifier):
                 break
         return votes
 
-    async def _ask_at_once(
+    async def _vote_concurrently(
         self, request: VerifyInput
     ) -> tuple[dict[int, VerificationResult], Cost]:
-        """The votes until the outcome is settled, and what the members have cost that were then
-        cancelled.
+        """Collect votes concurrently until the outcome is decided.
+
+        Return the votes and the cost of the members that were cancelled.
         """
         votes: dict[int, VerificationResult] = {}
         for position, member in enumerate(self._members):
@@ -170,34 +188,35 @@ class QuorumVerifier(Verifier):
                 votes[position] = vote
                 if self._is_settled(votes):
                     return votes, FREE
-        asked = {
+        selected = {
             position: PendingVerdict(member, request)
             for position, member in enumerate(self._members)
             if position not in votes
         }
-        pending = {one.task for one in asked.values()}
+        pending = {one.task for one in selected.values()}
         try:
             while pending and not self._is_settled(votes):
                 _, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
                 votes |= {
                     position: one.verdict
-                    for position, one in asked.items()
+                    for position, one in selected.items()
                     if one.verdict is not None
                 }
         finally:
-            await stop(list(asked.values()))
+            await stop(list(selected.values()))
         return votes, sum(
-            (one.cost() for position, one in asked.items() if position not in votes), FREE
+            (one.cost() for position, one in selected.items() if position not in votes), FREE
         )
 
     def _is_settled(self, votes: dict[int, VerificationResult]) -> bool:
-        """Whether more votes could not change the kind of the outcome."""
+        """Return whether further votes could no longer change the outcome."""
         passes, rejections, others = _tally(list(votes.values()))
         left = len(self._members) - len(votes)
         if self._rule == "veto":
             return bool(rejections) or others > len(self._members) - self._k
         if self._rule == "k_of_n":
-            against = len(self._members) - self._k + 1  # so many rejections make k impossible
+            # This many rejections make k passes impossible.
+            against = len(self._members) - self._k + 1
             return (
                 passes >= self._k
                 or rejections >= against
@@ -213,7 +232,10 @@ class QuorumVerifier(Verifier):
             passing = [vote for vote in votes if vote.kind is VerdictKind.PASS]
             return VerificationResult.ok(
                 confidence=min(vote.confidence for vote in passing),
-                reasoning=f"{len(passing)} of {len(self._members)} passed it{_reasons(passing)}",
+                reasoning=(
+                    f"{len(passing)} of {len(self._members)} verifiers passed the "
+                    f"output{_reasons(passing)}"
+                ),
                 verifier=self._deciders(passing),
                 cost=cost,
                 **_remarks(passing),
@@ -221,17 +243,17 @@ class QuorumVerifier(Verifier):
             )
         if self._rejected(passes, rejections):
             rejecting = [vote for vote in votes if vote.kind is VerdictKind.REJECT]
-            # The facts alone would do.
+            # The rejection is a fact if the factual rejections alone would decide the vote.
             is_fact = self._rejected(passes, sum(vote.is_fact for vote in rejecting))
             return replace(self._rejection(rejecting, cost), is_fact=is_fact)
         silent = [vote for vote in votes if vote.kind not in (VerdictKind.PASS, VerdictKind.REJECT)]
         against = [vote for vote in votes if vote.kind is not VerdictKind.PASS]
         reasoning = (
-            f"{passes} passed and {rejections} rejected it, {self._rule} needs "
-            f"{self._k}{_reasons(against)}"
+            f"{passes} verifiers passed and {rejections} rejected the output, but the "
+            f"{self._rule} rule needs {self._k}{_reasons(against)}"
         )
-        # Members that faulted may pass it when they are asked again. Those that abstain will not,
-        # and may be enough to prevent a pass.
+        # Members that faulted may pass the output on a retry. Members that abstained will not,
+        # which may be enough to prevent a pass.
         faults = sum(vote.kind is VerdictKind.FAULT for vote in silent)
         can_pass = faults and self._passed(
             passes + faults + len(self._members) - len(votes), rejections
@@ -279,19 +301,20 @@ class QuorumVerifier(Verifier):
         )
 
     def _deciders(self, votes: list[VerificationResult]) -> str:
-        """``quorum:grounding+schema``, or the count where names would be too many."""
+        """Return a name such as ``quorum:grounding+schema``, or a count for many members."""
         names = list(dict.fromkeys(vote.verifier for vote in votes))
-        return f"{self._name}:{'+'.join(names) if len(names) <= 3 else f'{len(votes)} of {len(self._members)}'}"
+        deciders = "+".join(names) if len(names) <= 3 else f"{len(votes)} of {len(self._members)}"
+        return f"{self._name}:{deciders}"
 
 
 def _reasons(votes: list[VerificationResult]) -> str:
-    """What the members said, behind what the panel says."""
-    said = [f"{vote.verifier}: {vote.reasoning}" for vote in votes if vote.reasoning]
-    return f" ({'; '.join(said)})" if said else ""
+    """Return the members' reasons in parentheses, to append to the panel's reason."""
+    reasons = [f"{vote.verifier}: {vote.reasoning}" for vote in votes if vote.reasoning]
+    return f" ({'; '.join(reasons)})" if reasons else ""
 
 
 def _remarks(votes: list[VerificationResult]) -> dict[str, Any]:
-    """The hints and the evidence of the members, for the person or retry that follows."""
+    """Merge the members' hints and evidence for a reviewer or a retry."""
     hints = dict.fromkeys(vote.hint for vote in votes if vote.hint)
     return {
         "hint": " ".join(hints) or None,
@@ -300,9 +323,7 @@ def _remarks(votes: list[VerificationResult]) -> dict[str, Any]:
 
 
 def _versions(votes: list[VerificationResult]) -> dict[str, Any]:
-    """By which prompts and calibrations a panel has decided, and whether it did so wholly from
-    memory.
-    """
+    """Merge the members' prompt versions, calibration versions and `cached` flags."""
     prompts = dict.fromkeys(vote.prompt for vote in votes if vote.prompt)
     calibrations = dict.fromkeys(vote.calibration for vote in votes if vote.calibration)
     return {
@@ -313,14 +334,15 @@ def _versions(votes: list[VerificationResult]) -> dict[str, Any]:
 
 
 def _soonest(silent: list[VerificationResult]) -> VerifierFault | None:
-    """The failure that is over first: then it makes sense to ask the panel again."""
+    """Return the failure with the shortest retry delay, or None."""
     failures = [vote.failure for vote in silent if vote.failure is not None]
     return min(failures, key=lambda failure: failure.retry_after_s or 0.0, default=None)
 
 
 class AllOf(QuorumVerifier):
-    """A veto panel: every member must pass the output, asked in the order given (cheap ones first),
-    until the first rejection.
+    """A panel that passes an output only if every member passes it.
+
+    Members run in the given order until the first rejection, so list cheap ones first.
 
     >>> from agentraft_ray.verifier import GroundingVerifier, RulesVerifier
     >>> AllOf(RulesVerifier(), GroundingVerifier()).name
@@ -332,27 +354,30 @@ class AllOf(QuorumVerifier):
 
 
 def _tally(votes: list[VerificationResult]) -> tuple[int, int, int]:
-    """(passes, rejections, neither)."""
+    """Return the numbers of passes, rejections and other verdicts."""
     passes = sum(vote.kind is VerdictKind.PASS for vote in votes)
     rejections = sum(vote.kind is VerdictKind.REJECT for vote in votes)
     return passes, rejections, len(votes) - passes - rejections
 
 
-_OWN = "step:"  # before the name of the step's own verifier, in the names of verdicts
-# The first that one of the two says.
+_OWN = "step:"  # prefixes the name of a step's own verifier in verdicts
+# The order of precedence when the two verifiers disagree.
 _DECIDE = (VerdictKind.REJECT, VerdictKind.FAULT, VerdictKind.ABSTAIN, VerdictKind.PASS)
 
 _Question = Callable[[int, VerifyInput], Awaitable[VerificationResult | None]]
-"""Asks the verifier with this number: 0 is the pipeline's, 1 the step's own."""
+"""Calls a verifier by index: 0 is the pipeline's verifier, and 1 is the step's own."""
 
 
 class StepVerifier(Verifier):
-    """Judges the outputs of one step by `general`, the pipeline's verifier, and by `own`, that of
-    the step.
+    """A verifier that combines the pipeline's verifier with a step's own verifier.
 
-    Cheap verifiers are asked first. If one of them rejects, a more expensive one is not asked; two
-    of equal cost are both asked, so that the retry gets the hints of both. A verdict names who gave
-    it: ``rules-l1+step:schema``.
+    A cheap verifier runs first, and an expensive one is skipped if the cheap one rejects. Two
+    verifiers of equal cost both run, so that the retry gets both hints. A verdict names the
+    verifiers that gave it, as in ``rules-l1+step:schema``.
+
+    Args:
+        general: The pipeline's verifier.
+        own: The step's verifier.
     """
 
     def __init__(self, general: Verifier, own: Verifier) -> None:
@@ -360,40 +385,49 @@ class StepVerifier(Verifier):
 
     @settable
     def name(self) -> str:
+        """The verifier's name in verdicts."""
         general, own = self._both
         return f"{general.name}+{_OWN}{own.name}"
 
     @property
     def identity(self) -> str:
+        """The name and settings, as recorded in certificates."""
         general, own = self._both
         return f"{general.identity}+{_OWN}{own.identity}"
 
     @property
     def has_score(self) -> bool:
+        """False, because a calibrated threshold cannot override a combined verdict."""
         return False
 
     def uses_model(self, criticality: Criticality) -> bool:
+        """Return whether steps of this criticality need more than fixed rules."""
         return any(one.uses_model(criticality) for one in self._both)
 
     def is_cheap(self, criticality: Criticality) -> bool:
+        """Return whether verifying a step of this criticality costs almost nothing."""
         return all(one.is_cheap(criticality) for one in self._both)
 
     def calibrations(self, criticality: Criticality) -> tuple[CalibrationSummary | None, ...]:
+        """Return the calibration of each model that may decide, or None if it has none."""
         return tuple(found for one in self._both for found in one.calibrations(criticality))
 
     def missing(self) -> tuple[str, ...]:
+        """Return one message for each package or credential that this process lacks."""
         return tuple(dict.fromkeys(line for one in self._both for line in one.missing()))
 
     def engines(self) -> tuple[EngineSettings, ...]:
+        """Return the settings of the vLLM servers that this verifier needs."""
         return tuple(dict.fromkeys(engine for one in self._both for engine in one.engines()))
 
     @nonblocking
     async def verify(self, request: VerifyInput) -> VerificationResult:
+        """Run the pipeline's verifier and the step's verifier, and merge the verdicts."""
         verdicts = await self._ask(request, self._verdict)
         return _joined([verdict for verdict in verdicts if verdict is not None])
 
     def verify_now(self, request: VerifyInput) -> VerificationResult | None:
-        """The verdict where both answer at once."""
+        """Return the combined verdict if both verifiers respond immediately, or else None."""
         verdicts = []
         for number, one in enumerate(self._both):
             verdict = ask_now(one, request)
@@ -405,26 +439,32 @@ class StepVerifier(Verifier):
     async def second_opinion(
         self, request: VerifyInput, previous: str
     ) -> VerificationResult | None:
-        """Whichever of the two has decided before (`previous`) must have another mechanism; the
-        other one judges as always.
+        """Get a second opinion from the verifier that decided, and rerun the other one.
 
-        A suspect was passed by both: where one has no other mechanism, it judges again itself.
+        A suspect output was passed by both verifiers. If one of them has no second mechanism, it
+        verifies that output again itself.
+
+        Args:
+            request: The output and its context.
+            previous: The name in the first verdict.
         """
         general, _, own = previous.partition(_OWN)
         decided = (general.removesuffix("+") if own else general, own)
 
-        async def opinion(number: int, asked: VerifyInput) -> VerificationResult | None:
+        async def opinion(number: int, selected: VerifyInput) -> VerificationResult | None:
             if not decided[number]:
-                return await self._verdict(number, asked)
+                return await self._verdict(number, selected)
             one = self._both[number]
             try:
-                other = await one.second_opinion(asked, decided[number])
-            except Exception as problem:  # noqa: BLE001 - a verifier is foreign code and may raise anything
+                other = await one.second_opinion(selected, decided[number])
+            except Exception as problem:  # noqa: BLE001 - a user's verifier may raise anything
                 return fault(
-                    problem, f"{one.name} raised {brief(problem)}", one.name, asked.spending
+                    problem, f"{one.name} raised {brief(problem)}", one.name, selected.spending
                 )
             return (
-                await self._verdict(number, asked) if other is None and asked.is_suspect else other
+                await self._verdict(number, selected)
+                if other is None and selected.is_suspect
+                else other
             )
 
         verdicts = await self._ask(request, opinion)
@@ -440,23 +480,24 @@ class StepVerifier(Verifier):
     async def _ask(
         self, request: VerifyInput, question: _Question
     ) -> list[VerificationResult | None]:
-        """The verdicts of the two: the cheaper one first, those of equal cost at the same time,
-        until one does not pass it.
+        """Call both verifiers, cheapest first, and stop once one does not pass the output.
+
+        Verifiers of equal cost run concurrently.
         """
         started = time.monotonic()
         found: dict[int, VerificationResult | None] = {}
         for is_cheap in (True, False):
-            asked = [
+            selected = [
                 number
                 for number, one in enumerate(self._both)
                 if one.is_cheap(request.step.criticality) is is_cheap
             ]
             verdicts = await asyncio.gather(
-                *(question(number, rest_of(request, started)) for number in asked)
+                *(question(number, rest_of(request, started)) for number in selected)
             )
             found |= {
                 number: verdict and _signed(number, verdict)
-                for number, verdict in zip(asked, verdicts, strict=True)
+                for number, verdict in zip(selected, verdicts, strict=True)
             }
             if any(verdict is None or not verdict.passed for verdict in found.values()):
                 break
@@ -468,9 +509,7 @@ def _signed(number: int, verdict: VerificationResult) -> VerificationResult:
 
 
 def _joined(verdicts: Sequence[VerificationResult]) -> VerificationResult:
-    """One verdict of all: a rejection before a fault, a fault before an abstention, and a pass only
-    where all pass.
-    """
+    """Merge verdicts in order of precedence: rejection, fault, abstention, pass."""
     kind = next(kind for kind in _DECIDE if any(verdict.kind is kind for verdict in verdicts))
     deciding = [verdict for verdict in verdicts if verdict.kind is kind]
     first, cost = deciding[0], sum((verdict.cost for verdict in verdicts), FREE)
@@ -505,7 +544,7 @@ def _text(between: str, parts: Sequence[str | None]) -> str:
 
 
 def _last(failures: Sequence[VerifierFault]) -> VerifierFault | None:
-    """The failure that lasts longest: before its end, asking again is useless."""
+    """Return the failure with the longest retry delay, since an earlier retry would fail."""
     return max(failures, key=lambda failure: failure.retry_after_s or 0.0, default=None)
 
 
@@ -514,21 +553,26 @@ _BASIC = (str, int, float, bool, bytes, type(None))
 
 
 class CachedVerifier(Verifier):
-    """Repeats what `verifier` has said about exactly the same: the same task, step, output, earlier
-    outputs and attempt, judged by a verifier of the same identity, which names its prompt and its
-    calibration.
+    """A verifier that caches the passes and rejections of another verifier.
 
-    Only passes and rejections are remembered, never faults or abstentions. A cached verdict is
-    marked (`VerificationResult.cached`, and the certificate), and costs nothing. At most
-    `max_verdicts` are kept in each process, the one used longest ago goes first; on a cluster they
-    are in the verifier actors, and gone when one restarts.
+    The key covers the task, step, output, trace, earlier outputs and attempt, and the verifier's
+    identity, which includes its prompt and calibration. Faults and abstentions are never cached. A
+    cached verdict costs nothing, and is marked in `VerificationResult.cached` and in the
+    certificate.
 
-    The id of a task is a part of it, so a verdict is repeated within a run and its resumes and
-    forks. With ``across_runs=True`` the id does not count, for verifiers that ignore it; all of
-    ours do.
+    Each process has its own LRU cache. On a cluster, the caches are in the verifier actors and are
+    lost on a restart. The cache is bypassed for values that cannot be encoded, for requests with
+    more than 256 earlier outputs, and for a committed output that a later verdict blames.
 
-    Values that have no encoding, and requests with more than 256 earlier outputs, are judged each
-    time. So is a committed output that a later verdict blames.
+    Args:
+        verifier: The verifier whose verdicts are cached.
+        across_runs: Whether to leave the task ID out of the key. By default, a verdict is reused
+            only within a run and its resumes and forks. Set this only if the verifier ignores the
+            ID, as all built-in verifiers do.
+        max_verdicts: The maximum number of verdicts cached per process.
+
+    Raises:
+        InvalidConfig: `max_verdicts` is below 1, or `verifier` contains a `FleetVerifier`.
     """
 
     def __init__(
@@ -536,8 +580,8 @@ class CachedVerifier(Verifier):
     ) -> None:
         if max_verdicts < 1:
             raise InvalidConfig(
-                f"max_verdicts={max_verdicts} must be at least 1; for no cache, use the verifier "
-                "alone"
+                f"max_verdicts must be at least 1, got {max_verdicts}. To disable caching, use "
+                "the verifier directly."
             )
         if uses_fleet(verifier):
             raise InvalidConfig(
@@ -547,54 +591,70 @@ class CachedVerifier(Verifier):
         self._verifier = verifier
         self._across_runs = across_runs
         self._max_verdicts = max_verdicts
-        self._kept: OrderedDict[bytes, VerificationResult] = OrderedDict()
+        self._cache: OrderedDict[bytes, VerificationResult] = OrderedDict()
 
     @settable
     def name(self) -> str:
+        """The verifier's name in verdicts."""
         return self._verifier.name
 
     @property
     def identity(self) -> str:
+        """The name and settings, as recorded in certificates."""
         return f"cached({self._verifier.identity}{', across runs' if self._across_runs else ''})"
 
     @property
     def remembered(self) -> int:
-        """How many verdicts are remembered in this process."""
-        return len(self._kept)
+        """The number of verdicts cached in this process."""
+        return len(self._cache)
 
     def __getstate__(self) -> dict[str, Any]:
-        # What one process has learnt does not travel.
-        return {**self.__dict__, "_kept": OrderedDict()}
+        # The cache is local to a process, so it is not pickled.
+        return {**self.__dict__, "_cache": OrderedDict()}
 
     def uses_model(self, criticality: Criticality) -> bool:
+        """Return whether steps of this criticality need more than fixed rules."""
         return self._verifier.uses_model(criticality)
 
     def is_cheap(self, criticality: Criticality) -> bool:
+        """Return whether verifying a step of this criticality costs almost nothing."""
         return self._verifier.is_cheap(criticality)
 
     @property
     def has_score(self) -> bool:
+        """Whether a calibrated threshold may override the verdicts."""
         return self._verifier.has_score
 
     def calibrations(self, criticality: Criticality) -> tuple[CalibrationSummary | None, ...]:
+        """Return the calibration of each model that may decide, or None if it has none."""
         return self._verifier.calibrations(criticality)
 
     def missing(self) -> tuple[str, ...]:
+        """Return one message for each package or credential that this process lacks."""
         return self._verifier.missing()
 
     def engines(self) -> tuple[EngineSettings, ...]:
+        """Return the settings of the vLLM servers that this verifier needs."""
         return self._verifier.engines()
 
     def verify_now(self, request: VerifyInput) -> VerificationResult | None:
+        """Return the verdict if it is available immediately, or else None."""
         return self._verifier.verify_now(request)
 
     async def second_opinion(
         self, request: VerifyInput, previous: str
     ) -> VerificationResult | None:
+        """Return the wrapped verifier's second opinion, without caching it.
+
+        Args:
+            request: The output and its context.
+            previous: The name of the verifier that gave the first verdict.
+        """
         return await self._verifier.second_opinion(request, previous)
 
     @nonblocking
     async def verify(self, request: VerifyInput) -> VerificationResult:
+        """Return a cached verdict, or call the wrapped verifier and cache its verdict."""
         key: bytes | None = (
             self._key(request)
             if isinstance(request.history, (list, tuple))
@@ -602,24 +662,26 @@ class CachedVerifier(Verifier):
         )
         if key is None:
             return await self._verifier.verify(request)
-        # Or every suspect would be cleared by the verdict that passed it.
-        known = None if request.is_suspect else self._kept.get(key)
+        # Bypass the cache, or every suspect output would be cleared by the verdict that first
+        # passed it.
+        known = None if request.is_suspect else self._cache.get(key)
         if known is not None:
-            self._kept.move_to_end(key)
+            self._cache.move_to_end(key)
             return known
         verdict = await self._verifier.verify(request)
         if flaw_of(verdict) is None and verdict.kind in GIVEN:
-            self._kept[key] = replace(
+            self._cache[key] = replace(
                 verdict, cost=FREE, cached=True, verifier=verdict.verifier or self.name
             )
-            self._kept.move_to_end(key)
-            if len(self._kept) > self._max_verdicts:
-                self._kept.popitem(last=False)
+            self._cache.move_to_end(key)
+            if len(self._cache) > self._max_verdicts:
+                self._cache.popitem(last=False)
         return verdict
 
     def _key(self, request: VerifyInput) -> bytes | None:
-        """A digest of everything that the verdict may depend on; None if there is none. It may read
-        earlier outputs from a store.
+        """Return a digest of everything that the verdict may depend on, or None to skip caching.
+
+        This may read earlier outputs from a store.
         """
         task, step = request.task, request.step
         if len(request.history) > _MAX_CACHED_HISTORY:
@@ -662,19 +724,18 @@ class CachedVerifier(Verifier):
                 )
             )
         except (TypeError, ValueError, OverflowError, RecursionError, AttributeError):
-            # No plain data, or text that is no text.
+            # The request is not plain data, or contains invalid Unicode.
             return None
         return hashlib.sha256(whole).digest()
 
 
 def _types_in(value: Any) -> list[tuple[str, str]]:
-    """Where there are types whose bytes another one may have too: a date and its text, a dataclass
-    and a dict.
+    """Return the paths and names of types that encoding would not distinguish.
+
+    For example, a date encodes like its string, and a dataclass like a dict.
     """
     odd = [
-        (place, type(leaf).__qualname__)
-        for place, leaf in leaves(value)
-        if type(leaf) not in _BASIC
+        (path, type(leaf).__qualname__) for path, leaf in leaves(value) if type(leaf) not in _BASIC
     ]
     return [("", type(value).__qualname__), *odd]
 

@@ -1,4 +1,4 @@
-"""Faithfulness: whether the sentences of an output are supported by its sources."""
+"""A verifier that checks whether each sentence of an output is supported by its sources."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ __all__ = ["FaithfulnessVerifier"]
 _MAX_QUOTED_CHARS = 200
 _MIN_PROBABILITY = 1e-4
 _NEUTRAL_WEIGHT = 0.3  # inference models call many faithful paraphrases neutral
-# Of the model's log odds: a confident contradiction must outweigh any overlap of words.
+# The weight of the model's log odds. A confident contradiction must outweigh any word overlap.
 _INFERENCE_WEIGHT = 0.7
 _FINE_TUNED_WEIGHT = 0.5
 _LABELS = {
@@ -69,41 +69,40 @@ _LABELS = {
 
 
 class _Reading(NamedTuple):
-    """The result of the first stage. `pairs` has the model's input for each sentence that the model
-    should read.
+    """The result of the first stage.
 
-    `places` maps each sentence to its path in a record.
+    `pairs` holds the model's input for each selected sentence, and `paths` maps each sentence to
+    its path in a record.
     """
 
     scored: list[ScoredSentence]
     pairs: dict[int, tuple[str, str]]
     is_translation: bool
-    places: dict[str, str]
+    paths: dict[str, str]
 
 
 class FaithfulnessVerifier(ThresholdVerifier):
-    """Scores how well the sentences of an output are supported by its sources, and names the most
-    suspect sentence in its hint.
+    """A verifier that scores how well the sources support each sentence of an output.
 
-    The sources are those of `GroundingVerifier`: the goals, the inputs, earlier outputs, and the
-    tool results in the trace. Sources and output can be text or records.
+    Its hint quotes the least supported sentence. As in `GroundingVerifier`, the sources are the
+    goals, the inputs, earlier outputs, and the tool results in the trace. Sources and output can be
+    text or records.
 
-    The first stage needs no download. It finds added content, unknown values, and statements
-    against true, false or null fields. It misses changes that reuse the words of the sources, such
-    as a dropped "not" or two swapped names. With `model`, a second stage reads the most suspect
-    sentences with their evidence, and finds about half of those.
+    The first stage needs no download. It finds added content, unknown values, and statements that
+    contradict true, false or null fields. It misses changes that reuse the words of the sources,
+    such as a dropped "not" or two swapped names. With `model`, a second stage reads the most
+    suspect sentences with their evidence, and finds about half of those changes.
 
     The confidence ranks outputs and is not a probability. Its distribution depends on the step, so
     calibrate a threshold for each step.
 
     Args:
         model: A sequence classifier for (evidence, sentence) pairs, with the labels
-            ``supported`` and ``unsupported`` or those of natural language inference. A directory or
-            a Hugging Face id
-            (``name`` or ``name@revision``) runs in this process, and requires the extra ``judge``. A `VLLMPairClassifier`
-            runs on a vLLM server.
+            ``supported`` and ``unsupported`` or natural language inference labels. A directory or a
+            Hugging Face ID (``name`` or ``name@revision``) runs in this process, and requires the
+            extra ``judge``. A `VLLMPairClassifier` runs on a vLLM server.
         max_sentences: The number of sentences that the model reads in one output.
-        pass_threshold: The lowest confidence that passes. Default 0.5.
+        pass_threshold: The lowest confidence that passes. Defaults to 0.5.
 
     Raises:
         InvalidConfig: An argument is invalid.
@@ -135,10 +134,12 @@ class FaithfulnessVerifier(ThresholdVerifier):
 
     @settable
     def name(self) -> str:
+        """The verifier's name in verdicts."""
         return "faithfulness"
 
     @property
     def identity(self) -> str:
+        """The name and settings, as recorded in certificates."""
         weights = ",".join(f"{weight:g}" for weight in (*WEIGHTS, BIAS))
         model = (
             f", model={self._model.identity}, max_sentences={self._max_sentences}"
@@ -148,19 +149,24 @@ class FaithfulnessVerifier(ThresholdVerifier):
         return f"faithfulness(weights=[{weights}]{model}, pass_threshold={self._threshold:g})"
 
     def uses_model(self, criticality: Criticality) -> bool:
+        """Return whether steps of this criticality need more than fixed rules."""
         return self._model is not None
 
     def calibrations(self, criticality: Criticality) -> tuple[CalibrationSummary | None, ...]:
+        """Return the calibration of each model that may decide, or None if it has none."""
         return (None,)  # the first stage is statistical too
 
     def missing(self) -> tuple[str, ...]:
+        """Return one message for each package or credential that this process lacks."""
         return self._model.missing() if self._model else ()
 
     def engines(self) -> tuple[EngineSettings, ...]:
+        """Return the settings of the vLLM servers that this verifier needs."""
         return self._model.engines() if self._model else ()
 
     @nonblocking
     async def verify(self, request: VerifyInput) -> VerificationResult:
+        """Score each sentence against the sources, and apply the threshold."""
         started = time.monotonic()
         grounding = await self._grounding.verify(request)
         if not grounding.passed and not grounding.evidence:  # the output is empty or too long
@@ -187,15 +193,15 @@ class FaithfulnessVerifier(ThresholdVerifier):
         )
 
     def _read(self, request: VerifyInput, grounding: VerificationResult) -> _Reading:
-        places = {sentence.text: sentence.place for sentence in sentences(request.output)}
-        texts, evidence = list(places), Evidence.of(request)
+        paths = {sentence.text: sentence.path for sentence in sentences(request.output)}
+        texts, evidence = list(paths), Evidence.of(request)
         scored = score_sentences(texts, evidence, grounding) if texts else []
         chosen = _suspects(scored, evidence, self._max_sentences) if self._model else []
         return _Reading(
             scored,
             {at: (evidence.select(texts[at]), texts[at]) for at in chosen},
             is_translation(texts, evidence),
-            places,
+            paths,
         )
 
     async def _ask_model(
@@ -239,7 +245,7 @@ class FaithfulnessVerifier(ThresholdVerifier):
         ]
         score, worst = output_score(risks), risks.index(max(risks))
         text = reading.scored[worst].text
-        sentence = quoted(text, place=reading.places[text], max_chars=_MAX_QUOTED_CHARS)
+        sentence = quoted(text, path=reading.paths[text], max_chars=_MAX_QUOTED_CHARS)
         reasoning = f"score {score:.2f}; the least supported sentence is {sentence}"
         if reading.is_translation:
             reasoning += "; words were not compared, because the sources are in another language"
@@ -247,7 +253,7 @@ class FaithfulnessVerifier(ThresholdVerifier):
         details: dict[str, Any] = {
             "verifier": self.name,
             "reasoning": f"{reasoning}; {grounding.reasoning}" if is_ungrounded else reasoning,
-            # A calibration may reject a passing output.
+            # Include a hint even for a pass, because a calibrated threshold may reject the output.
             "hint": f"{SUSPECT_SENTENCE} {sentence}" + f" {grounding.hint}" * is_ungrounded,
             "evidence": (evidence_line("least supported", sentence), *grounding.evidence),
         }
@@ -269,10 +275,12 @@ class FaithfulnessVerifier(ThresholdVerifier):
 
 
 def _suspects(scored: Sequence[ScoredSentence], evidence: Evidence, count: int) -> list[int]:
-    """Return the sentences for the model: alternately the one with most added content and the one
-    most like an edited source line.
+    """Return the positions of up to `count` sentences for the model to check.
+
+    The selection alternates between the sentences with the most added content and those that most
+    resemble an edited source line.
     """
-    # Without greetings and headings.
+    # Skip greetings and headings.
     statements = [at for at, one in enumerate(scored) if not one.text.endswith((",", ":"))]
     added = sorted(statements, key=lambda at: -scored[at].log_odds)
     edited = sorted(statements, key=lambda at: -edit_risk(scored[at].text, evidence))
@@ -296,9 +304,7 @@ def _meanings(labels: Sequence[str]) -> list[str]:
 
 
 def _log_odds(sentence: ScoredSentence, shares: Mapping[str, float] | None) -> float:
-    """Return the log odds that a sentence is unsupported, from both stages if the model has read
-    it.
-    """
+    """Return the log odds that a sentence is unsupported, using the model's scores if any."""
     if shares is None:
         return sentence.log_odds
     if "neutral" in shares:

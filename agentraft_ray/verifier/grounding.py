@@ -1,5 +1,6 @@
-"""Grounding: what an output states must appear in its allowed sources. Deterministic; knows texts,
-not truth.
+"""A deterministic verifier that checks that an output's values appear in its sources.
+
+It compares text, and cannot tell whether a statement is true.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from agentraft_ray.verifier._mentions import (
     decimal_mark_of,
     declared_scales,
     exact,
-    for_any_size,
+    ignoring_decimal_errors,
     mentions,
     readable,
 )
@@ -54,9 +55,9 @@ from agentraft_ray.verifier.base import (
 
 __all__ = ["GroundingVerifier", "given_to"]
 
-_CHARS_MAX = 2_000_000  # the slowest of them are read within a minute
-# Smaller numbers in words are claims only where they measure something: "one of two reasons".
-_WORD_VALUE_MIN = 12
+_MAX_CHARS = 2_000_000  # even the slowest text of this size is processed within a minute
+# Smaller numbers in words count as claims only if they have a unit, unlike "one of two reasons".
+_MAX_SMALL_WORD_VALUE = 12
 _SCALE = re.compile(r"(?<![\w.,-])([01]) ?(?:[-–]|to|bis|[àa]) ?([3-9]|10)(?![\w%]|[.,-]\d)")
 _UNIT_KEY = re.compile(r"(?:units?|uom|einheit)\Z", re.IGNORECASE)
 _CALCULATION = "calculation"
@@ -66,10 +67,10 @@ Given = Callable[[VerifyInput], Any] | Iterable[Any]
 
 
 def given_to(request: VerifyInput) -> list[Any]:
-    """Return the default sources: the goals, the task's inputs, the earlier committed outputs, and
-    the sources in the step's trace.
+    """Return the default sources for verifying an output.
 
-    For the result of a single call, its arguments are sources too.
+    These are the goals, the task's inputs, earlier committed outputs, and the sources in the step's
+    trace. For the result of a single call, its arguments are sources too.
     """
     arguments = [
         without_hints(leaf) if isinstance(leaf, str) else leaf
@@ -86,12 +87,10 @@ def given_to(request: VerifyInput) -> list[Any]:
 
 
 class _Finding(NamedTuple):
-    """Something that the sources do not support. `at` says where, in its text and its place of the
-    output.
-    """
+    """A part of the output that the sources do not support, and its location."""
 
     kind: str
-    place: str
+    path: str
     what: str
     text: str = ""
     start: int = 0
@@ -100,12 +99,12 @@ class _Finding(NamedTuple):
     @property
     def at(self) -> str:
         line = f"line {self.text.count(chr(10), 0, self.start) + 1}" if "\n" in self.text else ""
-        return " ".join(part for part in (escaped(self.place), line) if part)
+        return " ".join(part for part in (escaped(self.path), line) if part)
 
     @property
     def value(self) -> str:
         start = self.text.find(self.what, self.start)  # a number in words has no exact position
-        return quoted(self.what, place=self.place, text=self.text, start=max(start, self.start))
+        return quoted(self.what, path=self.path, text=self.text, start=max(start, self.start))
 
     def __str__(self) -> str:
         notes = [self.at, _MISPLACED if self.kind == _MISPLACED else ""]
@@ -113,34 +112,33 @@ class _Finding(NamedTuple):
 
 
 class GroundingVerifier(Verifier):
-    """Rejects as HALLUCINATION an output with a value or quotation that is in none of its sources,
-    or with a wrong calculation.
+    """A verifier that rejects unsupported values and quotations, and wrong calculations.
 
-    Values are numbers, dates, times, phone numbers, accounts and other codes. They are compared by
-    meaning, in the spelling of about two dozen languages:
+    Rejections have the type HALLUCINATION. Values are numbers, dates, times, phone numbers, account
+    numbers and other codes. They are compared by meaning, in about two dozen languages:
     ``1,000`` is ``1000.0``, ``$2M`` is ``2 million``, and 14 days are two weeks. Units, size words,
-    signs and leading zeros must agree. A rounded value must say so ("about", "$4.8 billion").
-    Quotations are compared letter for letter.
+    signs and leading zeros must agree. A rounded value must be recognizable as such ("about", "$4.8
+    billion"). Quotations must match letter for letter.
 
-    The verifier abstains if it has only doubts, for example about a name that is in no source. It
+    The verifier abstains if all its findings are uncertain, such as a name that is in no source. It
     cannot tell whether a true value is used for the right thing, except in `slots`. An output
-    without any claim passes. Requires the extra `grounding`.
+    without any claim passes. Requires the extra ``grounding``.
 
     Args:
-        sources: Texts or data, or a sync or async function of the request that returns them. The
-            default is `given_to`.
+        sources: Texts or data, or a sync or async function of the request that returns them.
+            Defaults to `given_to`.
         allow: Further values that the output may state, or a function that returns them.
-        slots: Maps places in a data output (``city``, ``items[0].id``) to the only source for that
-            place: a dotted path into ``{"goal", "inputs", "history"}``, or a function. The whole
-            value must match: 222 does not match DE222 or -222. A text that has the key of a slot
-            but is not valid JSON is rejected as FORMAT.
+        slots: Maps paths in a structured output (``city``, ``items[0].id``) to the only allowed
+            source for each: a dotted path into ``{"goal", "inputs", "history"}``, or a function.
+            The whole value must match, so 222 does not match DE222 or -222. Text that has a slot's
+            key but is not valid JSON is rejected as FORMAT.
         numbers: Whether to check values.
         names: Whether to check names.
         quotations: Whether to check quotations.
         arithmetic: Whether to evaluate written calculations, and to accept numbers that follow from
             grounded ones. This checks that a calculation is correct, not that it is the one that
             the task needs.
-        keys: Whether to check the keys of data too.
+        keys: Whether to check the keys of structured data too.
         version: Part of the verifier's identity. Change it when a function in the other arguments
             changes.
     """
@@ -179,14 +177,16 @@ class GroundingVerifier(Verifier):
 
     @settable
     def name(self) -> str:
+        """The verifier's name in verdicts."""
         return "grounding"
 
     @property
     def identity(self) -> str:
+        """The name and settings, as recorded in certificates."""
         checks = "+".join(kind for kind, wanted in self._checks.items() if wanted)
         slots = ",".join(
-            f"{place}={path if isinstance(path, str) else 'fn'}"
-            for place, path in sorted(self._slots.items())
+            f"{path}={slot_source if isinstance(slot_source, str) else 'fn'}"
+            for path, slot_source in sorted(self._slots.items())
         )
         return (
             f"grounding({checks}, slots=[{slots}], keys={self._keys}, "
@@ -194,11 +194,13 @@ class GroundingVerifier(Verifier):
         )
 
     def uses_model(self, criticality: Criticality) -> bool:
+        """Return False, because this verifier uses only fixed rules."""
         return False
 
     @nonblocking
     async def verify(self, request: VerifyInput) -> VerificationResult:
-        if request.says_nothing:
+        """Look up the output's values, names and quotations in the sources."""
+        if request.is_unexpectedly_empty:
             return VerificationResult.fail(
                 ErrorType.INCOMPLETE,
                 reasoning="the output is empty",
@@ -209,7 +211,7 @@ class GroundingVerifier(Verifier):
         if isinstance(output, str) and self._has_unread_slots(output):
             return VerificationResult.fail(
                 ErrorType.FORMAT,
-                reasoning="its fields are not JSON that can be read",
+                reasoning="the output has the expected fields but is not valid JSON",
                 verifier=self.name,
             )
         given = [
@@ -226,14 +228,14 @@ class GroundingVerifier(Verifier):
             return found
         if found is None:
             return VerificationResult.abstain(
-                f"more than {_CHARS_MAX} characters are too many to look through",
+                f"the output and its sources exceed the limit of {_MAX_CHARS} characters",
                 verifier=self.name,
             )
-        for place, path in self._slots.items():
-            found.extend(await self._wrong_slot(place, path, output, request))
+        for path, slot_source in self._slots.items():
+            found.extend(await self._wrong_slot(path, slot_source, output, request))
         if not found:
             return VerificationResult.ok(
-                reasoning="all its claims appear in its sources", verifier=self.name
+                reasoning="all claims in the output appear in the sources", verifier=self.name
             )
         found.sort(key=lambda one: one.support)
         if found[0].support is Support.DOUBTFUL:
@@ -243,25 +245,23 @@ class GroundingVerifier(Verifier):
         )
 
     def _has_unread_slots(self, text: str) -> bool:
-        keys = {re.split(r"[.\[]", place)[0] for place in self._slots} - {""}
+        keys = {re.split(r"[.\[]", path)[0] for path in self._slots} - {""}
         return any(f'"{key}"' in text for key in keys)
 
-    @for_any_size
+    @ignoring_decimal_errors
     def _look_up(self, output: Any, given: list[Any]) -> list[_Finding] | None:
-        """Every claim that appears in no source; None where there is too much to read."""
+        """Return the claims that no source supports, or None if the text is too long."""
         sources, parts = Sources(given), list(leaves(output, keys=self._keys))
         chars = sum(len(leaf) if isinstance(leaf, (str, bytes)) else 1 for _, leaf in parts)
-        if chars + sum(index.chars for index in sources.indexes) > _CHARS_MAX:
+        if chars + sum(index.chars for index in sources.indexes) > _MAX_CHARS:
             return None
-        parts = [
-            (place, readable(leaf) if isinstance(leaf, str) else leaf) for place, leaf in parts
-        ]
+        parts = [(path, readable(leaf) if isinstance(leaf, str) else leaf) for path, leaf in parts]
         found = list(self._unsupported_values(parts, sources)) if self._checks["number"] else []
         return found + [
             one
-            for place, leaf in parts
+            for path, leaf in parts
             if isinstance(leaf, str)
-            for one in self._unsupported_words(leaf, place, sources)
+            for one in self._unsupported_words(leaf, path, sources)
         ]
 
     def _unsupported_values(
@@ -270,7 +270,7 @@ class GroundingVerifier(Verifier):
         scales = frozenset(
             scale for _, leaf in parts if isinstance(leaf, str) for scale in declared_scales(leaf)
         )
-        claims = [_claims(place, leaf, sources, scales) for place, leaf in parts]
+        claims = [_claims(path, leaf, sources, scales) for path, leaf in parts]
         if self._checks["arithmetic"]:
             arithmetic = Arithmetic(
                 [claim for some in claims for claim in some], sources, scales | sources.scales
@@ -279,27 +279,27 @@ class GroundingVerifier(Verifier):
                 if isinstance(leaf, str):
                     arithmetic.check_written(leaf, some)
             arithmetic.check_others()
-        for (place, leaf), some in zip(parts, claims, strict=True):
+        for (path, leaf), some in zip(parts, claims, strict=True):
             text = leaf if isinstance(leaf, str) else ""
-            if (text in CURRENCIES or (text and _UNIT_KEY.search(place))) and not sources.has_unit(
+            if (text in CURRENCIES or (text and _UNIT_KEY.search(path))) and not sources.has_unit(
                 text
             ):
-                yield _Finding("currency" if text in CURRENCIES else "unit", place, text)
+                yield _Finding("currency" if text in CURRENCIES else "unit", path, text)
             for claim in (claim for claim in some if claim.support is not Support.FULL):
                 kind = _CALCULATION if claim.is_miscalculated else "number"
                 yield _Finding(
                     kind,
-                    place,
+                    path,
                     claim.mention.text or str(leaf),
                     text,
                     claim.mention.start,
                     claim.support,
                 )
 
-    def _unsupported_words(self, text: str, place: str, sources: Sources) -> Iterator[_Finding]:
+    def _unsupported_words(self, text: str, path: str, sources: Sources) -> Iterator[_Finding]:
         if self._checks["quotation"]:
             for phrase, start, support in unsupported_quotations(text, sources):
-                yield _Finding("quotation", place, phrase, text, start, support)
+                yield _Finding("quotation", path, phrase, text, start, support)
         if self._checks["name"]:
             names = (
                 ()
@@ -307,29 +307,33 @@ class GroundingVerifier(Verifier):
                 else unknown_names(text, sources)
             )
             for name, start in (*unknown_identifiers(text, sources), *names):
-                yield _Finding("name", place, name, text, start, Support.DOUBTFUL)
+                yield _Finding("name", path, name, text, start, Support.DOUBTFUL)
 
     async def _wrong_slot(
         self,
-        place: str,
-        path: str | Callable[[VerifyInput], Any],
+        path: str,
+        slot_source: str | Callable[[VerifyInput], Any],
         output: Any,
         request: VerifyInput,
     ) -> list[_Finding]:
         stated = [
             leaf
             for where, leaf in leaves(output)
-            if where == place or where.startswith((f"{place}.", f"{place}["))
+            if where == path or where.startswith((f"{path}.", f"{path}["))
         ]
         if not stated:
             return []
-        given = _at(path, request) if isinstance(path, str) else await answer_of(path, request)
+        given = (
+            _at(slot_source, request)
+            if isinstance(slot_source, str)
+            else await answer_of(slot_source, request)
+        )
         wrong = (
             await in_thread(_not_repeated, stated, given)
             if is_long(given)
             else _not_repeated(stated, given)
         )
-        return [_Finding(_MISPLACED, place, str(leaf)) for leaf in wrong]
+        return [_Finding(_MISPLACED, path, str(leaf)) for leaf in wrong]
 
     def _abstain(self, found: list[_Finding]) -> VerificationResult:
         named = listing(one.value for one in found[:MAX_EVIDENCE])
@@ -383,25 +387,25 @@ _RATING_SCALES = frozenset(map(Decimal, (5, 10)))
 _ITEM = re.compile(r"^[ \t]*(?:[-*•]|\d{1,3}[.)])[ \t]", re.MULTILINE)
 
 
-def _claims(place: str, leaf: Any, sources: Sources, scales: Set[Decimal]) -> list[Claim]:
+def _claims(path: str, leaf: Any, sources: Sources, scales: Set[Decimal]) -> list[Claim]:
     """Return the values of one leaf of an output, with their support in the sources."""
     if isinstance(leaf, str):
-        return list(_claims_in_text(leaf, place, sources, scales))
+        return list(_claims_in_text(leaf, path, sources, scales))
     if isinstance(leaf, dt.date):
         return [Claim(Mention("", 0), sources.day_support((leaf.year, leaf.month, leaf.day)))]
     if is_number(leaf):
-        number = number_in_data(place, leaf)
+        number = number_in_data(path, leaf)
         return [Claim(number, Support.FULL if leaf in (0, 1) else sources.support(number, scales))]
     return [Claim(Mention("", 0), Support.NONE)] if isinstance(leaf, (float, Decimal)) else []
 
 
 def _claims_in_text(
-    text: str, place: str, sources: Sources, scales: Set[Decimal]
+    text: str, path: str, sources: Sources, scales: Set[Decimal]
 ) -> Iterator[Claim]:
-    """Yield the values of a text. Counts of its own items or of a source's list need no source.
+    """Yield the values in a text, with their support in the sources.
 
-    Nor do numbers that label its parts (1., "Step 3", [1]), or name the scale of a rating (4.5 out
-    of 5) or a number of decimals.
+    Some numbers need no source: counts of list items, labels (1., "Step 3", [1]), rating scales
+    (4.5 out of 5) and numbers of decimal places.
     """
     own, expected = set(), {"": 1}
     for start, found in (
@@ -434,17 +438,17 @@ def _claims_in_text(
         ):
             yield Claim(claim, Support.FULL, is_label=True)
             continue
-        is_small = number is not None and claim.in_words and number <= _WORD_VALUE_MIN
+        is_small = number is not None and claim.in_words and number <= _MAX_SMALL_WORD_VALUE
         is_count = (
             number in (0, 1, items)
             or (number is not None and sources.has_length(number))
             or claim.text in ("1.0", "1:1")
         )
-        # "for every $1".
+        # The unit amount of a rate, as in "for every $1", needs no source.
         is_rate = 1 in claim.values and claim.before.endswith(("every ", "each ", "per "))
         stated = (
-            claim._replace(context=place, span=(len(place), len(place)))
-            if place and claim.text == text
+            claim._replace(context=path, span=(len(path), len(path)))
+            if path and claim.text == text
             else claim
         )
         support = (
@@ -462,7 +466,8 @@ def _claims_in_text(
 
 
 def _kept(given: Given) -> Given:
-    # A generator would be empty at the second verdict; a text is one source, not its letters.
+    # Copy iterables, because a generator would be exhausted after one verdict. A string is a single
+    # source.
     if callable(given):
         return given
     return (given,) if isinstance(given, (str, bytes, Mapping)) else tuple(given)
@@ -476,13 +481,13 @@ async def _resolved(given: Given, request: VerifyInput) -> list[Any]:
 
 
 def _scale(request: VerifyInput) -> Iterable[int]:
-    """The marks that the goal asks for: 1 to 5 of "urgency (1-5)"."""
+    """Return the ratings that the goal allows, such as 1 to 5 for "urgency (1-5)"."""
     found = _SCALE.search(f"{request.task.goal}\n{request.step.goal}")
     return range(int(found[1]), int(found[2]) + 1) if found else ()
 
 
 def _digest(given: Iterable[Any]) -> str:
-    # Sorted, as sets have another order in each process.
+    # Sort the values, because the order of a set differs between processes.
     return digest(
         "\n".join(
             sorted(repr(leaf) for one in given for _, leaf in leaves(one, keys=True))
@@ -490,7 +495,7 @@ def _digest(given: Iterable[Any]) -> str:
     ).hex()
 
 
-@for_any_size
+@ignoring_decimal_errors
 def _not_repeated(stated: list[Any], given: Any) -> list[Any]:
     slot = Sources([given])
     return [leaf for leaf in stated if not _repeats(leaf, slot)]
@@ -508,16 +513,14 @@ def _repeats(leaf: Any, slot: Sources) -> bool:
     return slot.has_phrase(text)
 
 
-def _at(path: str, request: VerifyInput) -> Any:
-    """The value at a dotted path, such as ``inputs.order.city`` or ``history.extract.name``; None
-    if there is none.
-    """
+def _at(slot_source: str, request: VerifyInput) -> Any:
+    """Return the value at a dotted path such as ``inputs.order.city``, or None."""
     node: Any = {
         "goal": request.task.goal,
         "inputs": request.task.inputs,
         "history": dict(request.history),
     }
-    for part in path.split("."):
+    for part in slot_source.split("."):
         if isinstance(node, Mapping):
             node = node.get(part)
         elif isinstance(node, (list, tuple)) and part.isdecimal() and int(part) < len(node):

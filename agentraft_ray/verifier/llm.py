@@ -1,5 +1,6 @@
-"""A language model as a verifier: prompt, call, strict parsing, long outputs in windows. The
-network is in `providers`.
+"""A verifier that prompts a language model and parses its reply strictly.
+
+The provider clients are in `agentraft_ray._providers`.
 """
 
 from __future__ import annotations
@@ -54,7 +55,7 @@ from agentraft_ray.verifier._content import render, windows
 from agentraft_ray.verifier._parse import Judgement, ParseFailure, parse_reply
 from agentraft_ray.verifier._prices import OWN_CALL, Billing, PriceTable, checked_prices
 from agentraft_ray.verifier._prompt import (
-    CONTEXT_CHARS_MAX,
+    MAX_CONTEXT_CHARS,
     PROMPT_VERSION,
     PromptContext,
     question,
@@ -72,42 +73,54 @@ CompleteFunction = Callable[
     [str, str], "str | Completion | VerifierFault | Awaitable[str | Completion | VerifierFault]"
 ]
 
-_REASON_CHARS_MAX = 500
+_MAX_REASON_CHARS = 500
 _DEADLINE_S = Limits().verifier_timeout_s
-_ANSWERS_BY = 0.98
+_TIME_SHARE = 0.98
 _IN_QUOTES = re.compile(r'["\u201c]([^"\u201c\u201d\n]+)["\u201d]')
-_LONG_CHARS = 100_000  # what is longer is made visible in a thread
+_LONG_CHARS = 100_000  # longer outputs are sanitized in a thread
 
 
 class LLMVerifier(ThresholdVerifier):
-    """Asks a language model for a verdict; a reply that cannot be parsed strictly is a fault, never
-    a pass.
+    """A verifier that asks a language model for a verdict.
 
-    `complete_fn(system, user)` replaces the network call; it returns the reply as text, as a
-    `Completion` with its tokens, or a `VerifierFault`, and a sync one runs in a thread. Without it
-    the provider's SDK and credentials are needed, but only when the verifier is asked. Without
-    `provider` the environment decides, see `detect`.
+    A reply that cannot be parsed is a fault, never a pass. An empty output is rejected as
+    INCOMPLETE without a call. A long output is verified in overlapping windows, in order, and the
+    first window that does not pass decides the verdict.
 
-    A PASS with a confidence under `pass_threshold` is rejected as INCOMPLETE. An empty output is
-    INCOMPLETE without a call. An output over `window_chars` is judged in overlapping windows, in
-    order: all must pass, the first that does not decides. One of more than `max_windows` windows is
-    not judged: the verifier abstains. It abstains if asking again would not help: the model
-    refuses, a filter of the provider blocks, the prompt is too long for the model, or there is no
-    time for all windows. Of the task's goal, its inputs, the step's calls and earlier outputs,
-    `context_chars` are shown; what was omitted is listed in the verdict's evidence.
+    The verifier abstains if a retry would not help: the model refuses, the provider's content
+    filter blocks the request, the prompt is too long, or there is no time for all windows. It also
+    abstains if the server at `base_url` truncates the prompt silently, as Ollama does. Detecting
+    that can take extra requests, which count toward the verdict's cost.
 
-    ``OPENAI_BASE_URL`` and ``ANTHROPIC_BASE_URL`` are defaults for `base_url`. The verifier also
-    abstains if the server at that URL truncates the prompt silently, as Ollama does. Detecting this
-    can take extra requests, which count toward the verdict's cost.
+    The provider's SDK and credentials are not needed until the first verdict.
 
-    `rubric` adds your own criteria, such as a policy, to the model's instructions. It is part of
-    the verifier's identity. It is trusted, so do not build it from the input of a run.
+    Args:
+        provider: "bedrock", "openai", "anthropic" or "gemini". Defaults to the provider that
+            `detect` finds in the environment.
+        model: The model's name. Defaults to the provider's entry in `DEFAULT_MODELS`.
+        api_key: The provider's API key. Defaults to the SDK's credentials.
+        region: The AWS region, for Bedrock.
+        temperature: The sampling temperature, or None to use the provider's default.
+        max_tokens: The limit on output tokens per call.
+        pass_threshold: A PASS with a lower confidence is rejected as INCOMPLETE.
+        complete_fn: A function ``(system, user)`` that replaces the network call, and returns a
+            string, a `Completion` or a `VerifierFault`. A sync function runs in a thread.
+        base_url: The URL of a compatible server. Defaults to
+            ``OPENAI_BASE_URL`` or ``ANTHROPIC_BASE_URL``.
+        limits: Concurrency, timeouts and breaker settings.
+        rubric: Your own criteria, such as a policy, which are added to the system prompt and to the
+            verifier's identity. The rubric is trusted, so do not build it from a run's input.
+        prices: Your own prices, by model. Other prices come from genai-prices (extra ``prices``),
+            or are unknown.
+        context_chars: The limit on the characters shown from the task's goal and inputs, the step's
+            calls and earlier outputs. The verdict's evidence lists anything omitted.
+        window_chars: The size of a window of the output, in characters.
+        window_overlap_chars: The overlap between windows. Must be less than half of `window_chars`.
+        max_windows: The verifier abstains on an output that needs more windows than this.
 
-    `prices` are your own, by model. Other prices come from the package genai-prices (extra
-    ``prices``), or else are unknown.
-
-    Raises InvalidConfig for settings out of range, VerifierUnavailable when there is neither a
-    provider nor a `complete_fn`.
+    Raises:
+        InvalidConfig: An argument is invalid.
+        VerifierUnavailable: No provider is given or found, and there is no `complete_fn`.
     """
 
     def __init__(
@@ -125,7 +138,7 @@ class LLMVerifier(ThresholdVerifier):
         limits: ProviderLimits | None = None,
         rubric: str = "",
         prices: PriceTable | None = None,
-        context_chars: int = CONTEXT_CHARS_MAX,
+        context_chars: int = MAX_CONTEXT_CHARS,
         window_chars: int = 24_000,
         window_overlap_chars: int = 1_000,
         max_windows: int = 64,
@@ -135,11 +148,14 @@ class LLMVerifier(ThresholdVerifier):
             provider, model, region = found.provider, model or found.model, region or found.region
         if complete_fn is None and provider not in PROVIDERS:
             raise InvalidConfig(
-                f"unknown provider {provider!r}: use one of {', '.join(PROVIDERS)}, or pass "
-                "complete_fn="
+                f"provider must be one of {', '.join(PROVIDERS)}, got {provider!r}. For another "
+                "provider, pass complete_fn=."
             )
         if base_url is not None and model is None:
-            raise InvalidConfig(f"which model is served at {base_url}? Pass model=")
+            raise InvalidConfig(
+                "model is required with base_url. Pass model= with the name of the model served "
+                f"at {base_url}."
+            )
         if (
             not 0.0 <= pass_threshold <= 1.0
             or max_tokens < 1
@@ -147,13 +163,14 @@ class LLMVerifier(ThresholdVerifier):
             or context_chars < 0
         ):
             raise InvalidConfig(
-                f"an LLM verifier needs pass_threshold in [0, 1] ({pass_threshold}) and positive "
-                "limits"
+                "pass_threshold must be from 0 to 1, max_tokens and max_windows must be positive, "
+                f"and context_chars must not be negative, got {pass_threshold}, {max_tokens}, "
+                f"{max_windows} and {context_chars}."
             )
         if not 0 <= window_overlap_chars < window_chars // 2:
             raise InvalidConfig(
-                f"windows of {window_chars} characters cannot overlap by {window_overlap_chars}; "
-                "use less than half"
+                "window_overlap_chars must be at least 0 and less than half of window_chars "
+                f"({window_chars}), got {window_overlap_chars}."
             )
         if not isinstance(rubric, str):
             raise InvalidConfig(
@@ -190,32 +207,38 @@ class LLMVerifier(ThresholdVerifier):
     def bedrock(
         cls, model: str | None = None, *, region: str | None = None, **options: Any
     ) -> Self:
-        """Any chat model of Amazon Bedrock."""
+        """Create a verifier that uses a chat model on Amazon Bedrock.
+
+        Args:
+            model: The ID of the model or inference profile.
+            region: The AWS region.
+            **options: Further arguments of `LLMVerifier`.
+        """
         return cls(provider="bedrock", model=model, region=region, **options)
 
     @classmethod
     def openai(cls, model: str | None = None, **options: Any) -> Self:
-        """A model of OpenAI; with `base_url` one of any server that speaks its protocol: vLLM,
-        Ollama, a gateway.
-        """
+        """Create a verifier that uses OpenAI or, with `base_url`, a compatible server."""
         return cls(provider="openai", model=model, **options)
 
     @classmethod
     def anthropic(cls, model: str | None = None, **options: Any) -> Self:
-        """A Claude model, from Anthropic directly."""
+        """Create a verifier that uses a Claude model through Anthropic's API."""
         return cls(provider="anthropic", model=model, **options)
 
     @classmethod
     def gemini(cls, model: str | None = None, **options: Any) -> Self:
-        """A Gemini model of Google."""
+        """Create a verifier that uses a Google Gemini model."""
         return cls(provider="gemini", model=model, **options)
 
     @settable
     def name(self) -> str:
+        """The verifier's name in verdicts."""
         return f"llm-{self.provider}:{self.model}"
 
     @property
     def identity(self) -> str:
+        """The name and settings, as recorded in certificates."""
         return (
             f"{self.name}(prompt={PROMPT_VERSION}, temperature={self._temperature}, "
             f"max_tokens={self._max_tokens}, pass_threshold={self._threshold}, "
@@ -224,8 +247,10 @@ class LLMVerifier(ThresholdVerifier):
 
     @property
     def _config(self) -> ProviderConfig:
-        """The request settings. If no URL was known at construction, the environment of this
-        process, such as a cluster node, counts.
+        """The request settings.
+
+        If no URL was known at construction, it is read from the environment of the current process,
+        such as a cluster node.
         """
         return self._with_url_from_environment(self._initial_config)
 
@@ -244,6 +269,7 @@ class LLMVerifier(ThresholdVerifier):
         )
 
     def missing(self) -> tuple[str, ...]:
+        """Return one message for each package or credential that this process lacks."""
         if self._complete_fn is not None:
             return ()
         has_key = self._api_key is not None or self._config.base_url is not None
@@ -251,11 +277,12 @@ class LLMVerifier(ThresholdVerifier):
         return (f"the verifier {self.name} {problem}",) if problem else ()
 
     def __repr__(self) -> str:
-        return f"<LLMVerifier {self.name}>"  # never the key
+        return f"<LLMVerifier {self.name}>"  # must not reveal the API key
 
     @nonblocking
     async def verify(self, request: VerifyInput) -> VerificationResult:
-        if request.says_nothing:
+        """Ask the model for a verdict on each window of the output."""
+        if request.is_unexpectedly_empty:
             return VerificationResult.fail(
                 ErrorType.INCOMPLETE,
                 reasoning="the output is empty",
@@ -263,33 +290,33 @@ class LLMVerifier(ThresholdVerifier):
                 is_fact=True,
             )
         started, spending = time.perf_counter(), request.spending.part()
-        asked, parts = await self._prepared(request)
+        context, parts = await self._prepared(request)
         notes = (
-            f"not shown to the model: {asked.left_out} (context_chars={self._context_chars})",
-        ) * bool(asked.left_out)
+            f"not shown to the model: {context.left_out} (context_chars={self._context_chars})",
+        ) * bool(context.left_out)
         facts: dict[str, Any] = {
             "verifier": self.name,
             "prompt": PROMPT_VERSION,
         }
         if len(parts) > self._max_windows:
             reasoning = (
-                f"the output makes {len(parts)} windows, more than "
-                f"max_windows={self._max_windows}; split the step or raise it"
+                f"the output needs {len(parts)} windows, more than "
+                f"max_windows={self._max_windows}. Split the step or raise max_windows."
             )
             return VerificationResult.abstain(reasoning, evidence=notes, **facts)
         lowest = 1.0
-        said: list[str] = []
+        reasons: list[str] = []
         for number, part in enumerate(parts, 1):
             left_s = self._time_left(request, started)
             judgement = await self._judge(
-                user_prompt(asked, part, number, len(parts)), left_s, spending
+                user_prompt(context, part, number, len(parts)), left_s, spending
             )
             if (
                 isinstance(judgement, VerifierFault)
                 and judgement.kind is FaultKind.TIMEOUT
                 and left_s < self._time_of(request) / 2
             ):
-                reason = f"the {number - 1} windows before this one took most of the time"
+                reason = f"the previous {number - 1} windows used most of the time limit"
                 judgement = VerifierFault(FaultKind.TOO_LONG, reason, self._source)
             facts["cost"] = spending.so_far() + Cost(0, 0.0, time.perf_counter() - started)
             if not isinstance(judgement, Judgement) or self._rejects(judgement):
@@ -301,18 +328,16 @@ class LLMVerifier(ThresholdVerifier):
                     judgement, facts | {"evidence": notes + where + _quoted_in(judgement, part)}
                 )
             lowest = min(lowest, judgement.confidence)
-            said.append(judgement.reasoning)
+            reasons.append(judgement.reasoning)
         return VerificationResult.ok(
-            confidence=lowest, reasoning=" ".join(said)[:MAX_HINT_CHARS], evidence=notes, **facts
+            confidence=lowest, reasoning=" ".join(reasons)[:MAX_HINT_CHARS], evidence=notes, **facts
         )
 
     async def _prepared(self, request: VerifyInput) -> tuple[PromptContext, list[str]]:
-        """The question and the windows of the output; in a thread where that reads the store or
-        takes its time.
-        """
+        """Return the prompt context and the output's windows, using a thread if it is slow."""
         text = render(request.output)
         size, overlap = self._window
-        # Else there are too many windows, whatever their contents.
+        # A longer output has too many windows whatever it contains, so skip sanitizing it.
         is_judged = len(text) <= size * self._max_windows
 
         def prepare() -> tuple[PromptContext, list[str]]:
@@ -350,7 +375,7 @@ class LLMVerifier(ThresholdVerifier):
                 and reply.stop is StopReason.TRUNCATED
                 and self._output_limit(config) > limit
             ):
-                # Now with tokens for thinking.
+                # Retry with the higher limit, which includes reasoning tokens.
                 reply = await self._request(config, self._system, user, deadline, spending)
             if (
                 isinstance(reply, Completion)
@@ -367,12 +392,14 @@ class LLMVerifier(ThresholdVerifier):
     async def _request(
         self, config: ProviderConfig, system: str, user: str, deadline: float, spending: Spending
     ) -> object:
-        """Send one request and charge it to `spending`. Raises BudgetExhausted if the budget does
-        not cover it.
+        """Send one request and charge it to `spending`.
+
+        Raises:
+            BudgetExhausted: The budget does not cover the request.
         """
         billing = self._billing
-        most = await billing.most(system + user, self._output_limit(config))
-        with spending.call(most) as call:
+        max_cost = await billing.max_cost(system + user, self._output_limit(config))
+        with spending.call(max_cost) as call:
             try:
                 left_s = max(0.001, deadline - time.monotonic())
                 if self._complete_fn is not None:
@@ -381,18 +408,18 @@ class LLMVerifier(ThresholdVerifier):
                         send,
                         self._source,
                         model_names(self.provider, self.model),
-                        most.tokens,
+                        max_cost.tokens,
                         left_s,
                         left_s,
                     )
                 else:
-                    reply = await complete(config, system, user, left_s, most.tokens)
+                    reply = await complete(config, system, user, left_s, max_cost.tokens)
             except AgentRaftError as problem:
                 call.cost = FREE
                 return VerifierFault(FaultKind.UNAVAILABLE, str(problem), self._source)
-            except Exception as problem:  # noqa: BLE001 - the boundary: SDKs and users' functions raise anything
+            except Exception as problem:  # noqa: BLE001 - SDKs and user functions may raise anything
                 return VerifierFault(
-                    FaultKind.OTHER, described(problem, _REASON_CHARS_MAX), self._source
+                    FaultKind.OTHER, described(problem, _MAX_REASON_CHARS), self._source
                 )
             call.cost = billing.cost(reply, system + user)
         return reply
@@ -436,8 +463,8 @@ class LLMVerifier(ThresholdVerifier):
                 **facts,
             )
         if isinstance(judgement, ParseFailure):
-            # Text without a verdict is marked INCOMPLETE; but the verifier failed, so the agent
-            # does not pay.
+            # A reply without a verdict is marked INCOMPLETE. It is still a verifier fault, so it
+            # does not use up the step's retries.
             error_type = ErrorType.NONE if judgement.malformed else ErrorType.INCOMPLETE
             failure = VerifierFault(FaultKind.MALFORMED, judgement.reason, self._source)
             return VerificationResult(
@@ -453,8 +480,8 @@ class LLMVerifier(ThresholdVerifier):
         if judgement.error_type is ErrorType.NONE:
             facts.setdefault("score", 1.0 - judgement.confidence)
             reasoning = (
-                f"passed with a confidence of {judgement.confidence}, under {self._threshold}. "
-                f"{judgement.reasoning}"
+                f"the model passed the output with a confidence of {judgement.confidence}, under "
+                f"the threshold of {self._threshold}. {judgement.reasoning}"
             )
             return VerificationResult.fail(
                 ErrorType.INCOMPLETE,
@@ -477,13 +504,14 @@ class LLMVerifier(ThresholdVerifier):
         return f"{self.provider}:{self.model}"
 
     def _time_left(self, request: VerifyInput, started: float) -> float:
-        """For one window, waiting for room included; a little less than there is, so that the fault
-        names what was waited for.
+        """Return the seconds left for a window, including time spent waiting for capacity.
+
+        This ends just before the deadline, so that a fault can name the cause of the wait.
         """
         return max(0.001, self._time_of(request) - (time.perf_counter() - started))
 
     def _time_of(self, request: VerifyInput) -> float:
-        return _ANSWERS_BY * (_DEADLINE_S if request.deadline_s is None else request.deadline_s)
+        return _TIME_SHARE * (_DEADLINE_S if request.deadline_s is None else request.deadline_s)
 
 
 def _quoted_in(judgement: object, output: str) -> tuple[str, ...]:
@@ -502,25 +530,32 @@ def _cut(hint: str | None) -> str | None:
 
 
 def detect(environ: Mapping[str, str]) -> Verifier | None:
-    """The model verifier that `environ` names or has credentials for, or None for rules only. No
-    network.
+    """Create the model verifier that the environment selects, without using the network.
 
-    ``AGENTRAFT_VERIFIER_PROVIDER`` forces a provider ("none": rules only; "local": a model of one's
-    own under vLLM, which must be named), ``AGENTRAFT_VERIFIER_MODEL`` the model. Otherwise the
-    first one is taken whose credentials and package are both there: Bedrock, OpenAI, Anthropic,
-    Gemini. ``AGENTRAFT_USE_BEDROCK=1`` says that the machine has a role for Bedrock, which no
-    variable shows. If there are credentials but no package, a warning is given once per process and
-    the answer is None: a verifier that cannot be asked would let no step pass. If a provider is
-    chosen only because of its credentials, a warning is logged once per process that names the
-    provider and region that will receive the outputs.
+    ``AGENTRAFT_VERIFIER_PROVIDER`` forces a provider. "none" means rules only, and "local" means
+    your own model on vLLM. ``AGENTRAFT_VERIFIER_MODEL`` names the model, and is required with
+    "local".
 
-    Raises VerifierUnavailable for a forced provider that is unknown, whose package is missing, or
-    that has no credentials (except Bedrock, whose credentials need not be in `environ`);
-    InvalidConfig for a local model that is missing or incomplete.
+    Otherwise, the first provider with both credentials and an installed package is used, in the
+    order Bedrock, OpenAI, Anthropic, Gemini. Set ``AGENTRAFT_USE_BEDROCK=1`` if the machine has an
+    IAM role for Bedrock, which no variable reveals. A warning, logged once per process, names the
+    provider and region that will receive the outputs. Credentials without the package also cause
+    one warning, and the result is None, because an unusable verifier would block every step.
+
+    Args:
+        environ: The environment variables, such as `os.environ`.
+
+    Returns:
+        The verifier, or None if only rules should be used.
+
+    Raises:
+        VerifierUnavailable: A forced provider is unknown, or lacks its package or credentials.
+            Bedrock's credentials need not be in `environ`.
+        InvalidConfig: A local model is missing or incomplete.
     """
     found = find(environ)
     if found is not None and found.provider == LOCAL:
-        from agentraft_ray.verifier.vllm._verifier import VLLMVerifier  # noqa: PLC0415 - only for a local model
+        from agentraft_ray.verifier.vllm._verifier import VLLMVerifier  # noqa: PLC0415 - only needed for a local model
 
         return VLLMVerifier(found.model)
     return (

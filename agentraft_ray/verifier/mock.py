@@ -18,12 +18,17 @@ Scripted = ErrorType | VerificationResult
 
 
 class MockVerifier(Verifier):
-    """Answers from a script: step name -> verdicts indexed by attempt, of which the last one
-    repeats.
+    """A verifier that returns scripted verdicts, for testing pipelines.
 
-    A step that is not in `script` gets what ``fn(request)`` returns (an ErrorType, a bool or a
-    VerificationResult, sync or async; None leaves it to the default), and without `fn` the
-    `default`.
+    Args:
+        script: Maps a step name to a verdict, or to one verdict per attempt. The last verdict
+            repeats.
+        default: The verdict for steps that neither `script` nor `fn` decides.
+        fn: A sync or async function that takes the request for a step that is not in `script`. It
+            returns an `ErrorType`, a bool, a `VerificationResult`, or None for `default`.
+
+    Raises:
+        InvalidConfig: The script contains a value that is not a verdict.
 
     >>> drifts_once = MockVerifier({"draft": [ErrorType.GOAL_DRIFT, ErrorType.NONE]})
     """
@@ -44,7 +49,8 @@ class MockVerifier(Verifier):
             )
             if not all(isinstance(answer, (ErrorType, VerificationResult)) for answer in listed):
                 raise InvalidConfig(
-                    f"the script of step {step!r} must list ErrorTypes, not {listed!r}"
+                    f"script[{step!r}] must contain ErrorType or VerificationResult values, got "
+                    f"{listed!r}."
                 )
             self._script[step] = listed
         self._default = default
@@ -52,13 +58,16 @@ class MockVerifier(Verifier):
 
     @settable
     def name(self) -> str:
+        """The verifier's name in verdicts."""
         return "mock"
 
     def is_cheap(self, criticality: Criticality) -> bool:
+        """Return whether verifying a step of this criticality costs almost nothing."""
         return True
 
     @nonblocking
     async def verify(self, request: VerifyInput) -> VerificationResult:
+        """Return the scripted verdict for the request's step and attempt."""
         answers = self._script.get(request.step.name, ())
         if answers:
             return _fact(
@@ -74,12 +83,17 @@ class MockVerifier(Verifier):
     async def second_opinion(
         self, request: VerifyInput, previous: str
     ) -> VerificationResult | None:
-        """The script's answer for this attempt: it counts attempts, so a repeated output may get
-        another verdict.
+        """Return the scripted verdict for this attempt, or None for an unscripted step.
+
+        The script is indexed by attempt, so a repeated output may get a different verdict.
+
+        Args:
+            request: The output and its context.
+            previous: Ignored.
         """
         return await self.verify(request) if request.step.name in self._script else None
 
 
 def _fact(verdict: VerificationResult) -> VerificationResult:
-    """What a script rejects is no matter of opinion."""
+    """Mark a scripted rejection as a fact."""
     return replace(verdict, is_fact=True) if verdict.kind is VerdictKind.REJECT else verdict

@@ -1,4 +1,4 @@
-"""Recomputation: compares the output with that of a trusted function for the same request."""
+"""A verifier that compares the output with the result of a trusted function."""
 
 from __future__ import annotations
 
@@ -43,21 +43,24 @@ class _NotComputable:
 
 
 NOT_COMPUTABLE = _NotComputable()
-"""What `fn` returns where there is nothing to recompute; the verifier then abstains."""
+"""Returned by a `RecomputeVerifier` function to make the verifier abstain."""
 
 
 class RecomputeVerifier(Verifier):
-    """Rejects as CONTRADICTION an output that differs from ``fn(request)`` (sync or async), and
-    says where.
+    """A verifier that rejects an output as CONTRADICTION if recomputing it differs.
 
-    `equal(expected, output)` decides; by default data, or its JSON text, is compared place by
-    place, numbers by value (floats up to 1e-9 of their size); a bool is not a number. Where a
-    number is expected, a text with just one number is read as that. The hint quotes the wrong
-    value, never the right one. `fn` may return NOT_COMPUTABLE, then the verifier abstains. An
-    exception in `fn` comes through, which the runtime takes as a fault. `blocking=True` runs a sync
-    `fn` in a thread. Change `version` when the function changes.
+    By default, data or its JSON text is compared field by field. Numbers are compared by value,
+    floats with a relative tolerance of 1e-9, and a bool never equals a number. If a number is
+    expected, text that contains exactly one number is read as that number, which requires the extra
+    ``grounding``. The hint quotes the wrong value and never reveals the expected one.
 
-    The default comparison reads numbers in text, which requires the extra `grounding`.
+    Args:
+        fn: A sync or async function that takes the request and returns the expected output, or
+            `NOT_COMPUTABLE` to abstain. An exception counts as a verifier fault.
+        equal: A function ``(expected, output)`` that replaces the default comparison.
+        name: The verifier's name.
+        blocking: Whether to run a sync `fn` in a thread.
+        version: Part of the verifier's identity. Change it when `fn` changes.
     """
 
     def __init__(
@@ -79,47 +82,53 @@ class RecomputeVerifier(Verifier):
 
     @settable
     def name(self) -> str:
+        """The verifier's name in verdicts."""
         return self._name
 
     @property
     def identity(self) -> str:
+        """The name and settings, as recorded in certificates."""
         fn = getattr(self._fn, "__name__", type(self._fn).__name__)
         return f"{self._name}({fn}, version={self._version!r})"
 
     def is_cheap(self, criticality: Criticality) -> bool:
+        """Return whether verifying a step of this criticality costs almost nothing."""
         return not self._blocking and not is_async(self._fn)
 
     @nonblocking
     async def verify(self, request: VerifyInput) -> VerificationResult:
+        """Recompute the expected output, and compare it with the actual output."""
         expected = await (in_thread if self._blocking else answer_of)(self._fn, listed(request))
         if expected is NOT_COMPUTABLE:
             return VerificationResult.abstain("there is nothing to recompute", verifier=self._name)
         if self._equal is not None:
             same = await answer_of(self._equal, expected, request.output)
-            places = [] if same is True else ["the output"]
+            paths = [] if same is True else ["the output"]
         else:
             output = (
                 request.output if isinstance(expected, str) else _read(request.output, expected)
             )
-            places = list(islice(_differences(expected, output), MAX_EVIDENCE))
-        if not places:
-            return VerificationResult.ok(reasoning="recomputed and equal", verifier=self._name)
-        named = listing(places)
+            paths = list(islice(_differences(expected, output), MAX_EVIDENCE))
+        if not paths:
+            return VerificationResult.ok(
+                reasoning="the output equals the recomputed result", verifier=self._name
+            )
+        named = listing(paths)
         return VerificationResult.fail(
             ErrorType.CONTRADICTION,
             hint=(
-                f"{CORRECTION_HINTS[ErrorType.CONTRADICTION]} Recomputing gives something else "
+                f"{CORRECTION_HINTS[ErrorType.CONTRADICTION]} Recomputing gives a different value "
                 f"at: {named}."
             ),
-            reasoning=f"recomputing gives something else at {named}",
+            reasoning=f"recomputing gives a different value at {named}",
             verifier=self._name,
-            evidence=tuple(places),
+            evidence=tuple(paths),
             is_fact=True,
         )
 
 
 def _read(output: Any, expected: Any) -> Any:
-    """The data that a text spells out, or the only number in it where one is expected."""
+    """Parse a text output as JSON or, if a number is expected, as its only number."""
     if (
         isinstance(expected, _NUMBERS)
         and not isinstance(expected, bool)
@@ -131,35 +140,33 @@ def _read(output: Any, expected: Any) -> Any:
 
 
 def _differences(expected: Any, output: Any) -> Iterator[str]:
-    """Yield each place where the two differ, in order and at any depth, with the output's value
-    there.
-    """
+    """Yield the path and output value of each difference, in order and at any depth."""
     stack: list[tuple[str, Any, Any]] = [("", expected, output)]
     while stack:
-        place, left, right = stack.pop()
-        # Numpy's, as `fn` may return them.
+        path, left, right = stack.pop()
+        # Convert NumPy values, which `fn` may return.
         left, right = (one.tolist() if hasattr(one, "tolist") else one for one in (left, right))
         fields = [fields_of(left), fields_of(right)]
-        # Instances are compared by their fields, with one another and with the data of one.
+        # Compare instances by their fields, so that an instance can equal a dict.
         if None not in fields:
             left, right = fields
         if isinstance(left, Mapping) and isinstance(right, Mapping):
             yield from (
-                escaped(f"{place}.{key}".lstrip("."))
+                escaped(f"{path}.{key}".lstrip("."))
                 for key in [*left, *right]
                 if (key in left) != (key in right)
             )
             shared = [key for key in left if key in right]
             stack.extend(
-                (f"{place}.{key}".lstrip("."), left[key], right[key]) for key in reversed(shared)
+                (f"{path}.{key}".lstrip("."), left[key], right[key]) for key in reversed(shared)
             )
         elif isinstance(left, (list, tuple)) and isinstance(right, (list, tuple)):
             if len(left) != len(right):
-                yield f"{escaped(place)} (its length)".strip()
+                yield f"{escaped(path)} (its length)".strip()
             pairs = list(enumerate(zip(left, right, strict=False)))
-            stack.extend((f"{place}[{position}]", *pair) for position, pair in reversed(pairs))
+            stack.extend((f"{path}[{position}]", *pair) for position, pair in reversed(pairs))
         elif not _same(left, right):
-            yield evidence_line(escaped(place) or "the output", quoted(right, place=place))
+            yield evidence_line(escaped(path) or "the output", quoted(right, path=path))
 
 
 def _same(left: Any, right: Any) -> bool:
@@ -169,7 +176,7 @@ def _same(left: Any, right: Any) -> bool:
         isinstance(right, float) and isinstance(left, _NUMBERS)
     ):
         return left == right or (math.isnan(left) and math.isnan(right)) or _close(left, right)
-    if isinstance(left, str) != isinstance(right, str):  # a date is equal to what JSON has for it
+    if isinstance(left, str) != isinstance(right, str):  # a date equals its JSON string
         left, right = (json_like(one) if isinstance(one, _TEXTS) else one for one in (left, right))
     return bool(left == right)
 
@@ -177,5 +184,5 @@ def _same(left: Any, right: Any) -> bool:
 def _close(left: float | Decimal, right: float | Decimal) -> bool:
     try:
         return math.isclose(left, right, rel_tol=_RELATIVE_TOLERANCE)
-    except OverflowError:  # an int that no float can hold
+    except OverflowError:  # the int is too large for a float
         return False

@@ -1,6 +1,4 @@
-"""Form: an output has the shape that a JSON Schema, a pydantic model or a Python type describes.
-Nothing is coerced.
-"""
+"""A verifier that validates outputs against a JSON Schema, Pydantic model or Python type."""
 
 from __future__ import annotations
 
@@ -17,8 +15,8 @@ from typing import Any, NamedTuple
 import msgspec
 
 from agentraft_ray._values.annotations import classes_within, field_types, is_typed_dict, parts_of
-from agentraft_ray._values.fitting import Fitting, is_multiple
-from agentraft_ray._values.instances import IS_MISSING, Misfit, is_data_class
+from agentraft_ray._values.instances import IS_MISSING, TypeMismatch, is_data_class
+from agentraft_ray._values.validation import TypeValidator, is_multiple
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.extras import importing_extra, install_command
 from agentraft_ray.pipeline import Criticality
@@ -45,7 +43,7 @@ _WRAPPERS = (
     "response_schema",
     "responseSchema",
 )
-# Jsonschema needs others for these.
+# The jsonschema package needs additional packages to check these formats.
 _PACKAGED_FORMATS = frozenset(("date-time", "hostname", "time", "uri", "uri-reference"))
 
 _DURATION = re.compile(
@@ -55,31 +53,36 @@ _DURATION = re.compile(
 
 
 class _Flaw(NamedTuple):
-    place: str
+    path: str
     what: str
     missing: bool
-    value: str = ""  # quoted
+    value: str = ""  # already quoted
 
     def __str__(self) -> str:
-        said = f"{escaped(self.place)}: {self.what}" if self.place else self.what
-        return evidence_line(said, self.value) if self.value else said
+        described = f"{escaped(self.path)}: {self.what}" if self.path else self.what
+        return evidence_line(described, self.value) if self.value else described
 
 
 class SchemaVerifier(Verifier):
-    """Rejects an output that does not have the form: FORMAT, or INCOMPLETE where all that is wrong
-    is that required parts lack.
+    """A verifier that rejects an output that does not match a schema or type.
 
-    `schema` is a JSON Schema (a dict, also in the wrapping that providers of models take; needs the
-    `schema` extra), a pydantic model, or any other type of data (dataclass, TypedDict, Struct,
-    ``list[int]``). Types are taken strictly: ``"15"`` is no number, 15.0 is an integer. A text
-    output that the form allows is right as it is; if the form allows more than texts, any other is
-    read as JSON, whole and without repair, except for a code fence around it and line breaks in its
-    texts. The verdict names place and value: ``minutes: expected int, got str: "15"``. Empty lists
-    and objects pass where the form allows them. The formats of a JSON Schema are checked, as its
-    newest draft has them: a ``date-time`` has an offset.
+    A rejection is INCOMPLETE if the only problem is missing required fields, and FORMAT otherwise.
+    It names the path and value, as in ``minutes: expected int, got str: "15"``.
 
-    Raises InvalidConfig for a schema that is none, or when a package that it takes to check it is
-    not installed.
+    Values are not coerced: ``"15"`` is not a number, although 15.0 is an integer. A text output
+    passes as is if the schema allows that string. Otherwise it is parsed as JSON, tolerating only a
+    surrounding code fence and raw line breaks in strings. Empty lists and objects pass if the
+    schema allows them. JSON Schema formats are checked according to draft 2020-12, so a
+    ``date-time`` needs a UTC offset.
+
+    Args:
+        schema: A JSON Schema as a dict, a Pydantic model, or another data type such as a dataclass,
+            TypedDict, Struct or ``list[int]``. A JSON Schema requires the extra ``schema``, and may
+            be wrapped in a provider's tool or response format.
+        name: The verifier's name.
+
+    Raises:
+        InvalidConfig: The schema is invalid, or a package needed to check it is not installed.
     """
 
     def __init__(self, schema: Any, *, name: str = "schema") -> None:
@@ -95,26 +98,30 @@ class SchemaVerifier(Verifier):
         self._identity = f"{name}({hashlib.sha256(shape.encode()).hexdigest()[:16]})"
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Another process creates it again: a checker of forms cannot be pickled."""
+        """Pickle the constructor arguments, because the validator cannot be pickled."""
         return partial(SchemaVerifier, name=self._name), (self._schema,)
 
     @settable
     def name(self) -> str:
+        """The verifier's name in verdicts."""
         return self._name
 
     @property
     def identity(self) -> str:
+        """The name and settings, as recorded in certificates."""
         return self._identity
 
     def uses_model(self, criticality: Criticality) -> bool:
+        """Return False, because this verifier uses only fixed rules."""
         return False
 
     def allows_empty(self, output: Any) -> bool:
-        """Whether this empty output has the form, as one without items has that of a list."""
+        """Return whether an empty output is a list or object that the schema allows."""
         return isinstance(output, (dict, list, tuple)) and not self._flaws_of(output)
 
     @nonblocking
     async def verify(self, request: VerifyInput) -> VerificationResult:
+        """Validate the output against the schema."""
         output = request.output
         if is_empty(output) and not isinstance(output, (dict, list, tuple)):
             return self._reject([_Flaw("", "the output is empty", True)])
@@ -124,7 +131,7 @@ class SchemaVerifier(Verifier):
             flaws = [_Flaw("", "the output is nested too deeply", False)]
         if flaws:
             return self._reject(flaws)
-        return VerificationResult.ok(reasoning="it has the required form", verifier=self.name)
+        return VerificationResult.ok(reasoning="the output matches the schema", verifier=self.name)
 
     def _flaws_of(self, output: Any) -> list[_Flaw]:
         as_text: list[_Flaw] = []
@@ -133,14 +140,16 @@ class SchemaVerifier(Verifier):
             and not output.isascii()
             and output.encode(errors="replace").decode() != output
         ):
-            return [_Flaw("", "the text holds a lone surrogate, which is none", False)]
+            return [
+                _Flaw("", "the text contains a lone surrogate, which is not valid Unicode", False)
+            ]
         if isinstance(output, str) and "string" in self._kinds:
             as_text = self._flaws(output)
             if not as_text or self._kinds <= {"string", "null"}:
                 return as_text
         elif not isinstance(self._schema, Mapping) and not self._flaws(output):
-            # An instance as it is: what its class has made of its arguments need not be what it
-            # takes for arguments.
+            # Accept a valid instance as is. Its class may have converted the constructor arguments,
+            # so its fields need not be valid arguments again.
             return []
         try:
             data = (
@@ -160,22 +169,20 @@ class SchemaVerifier(Verifier):
         error_type = (
             ErrorType.INCOMPLETE if all(flaw.missing for flaw in flaws) else ErrorType.FORMAT
         )
-        said = [str(flaw) for flaw in flaws[:MAX_EVIDENCE]]
-        more = f" (and {len(flaws) - len(said)} more)" if len(flaws) > len(said) else ""
+        described = [str(flaw) for flaw in flaws[:MAX_EVIDENCE]]
+        more = f" (and {len(flaws) - len(described)} more)" if len(flaws) > len(described) else ""
         return VerificationResult.fail(
             error_type,
-            hint=f"The output does not have the required form. {'; '.join(said)}{more}.",
-            reasoning="; ".join(said) + more,
+            hint=f"The output does not have the required form. {'; '.join(described)}{more}.",
+            reasoning="; ".join(described) + more,
             verifier=self.name,
-            evidence=tuple(said),
+            evidence=tuple(described),
             is_fact=True,
         )
 
 
 def _unwrapped(schema: Any) -> Any:
-    """The schema in what is handed to a provider:
-    ``{"name": ..., "strict": True, "schema": {...}}``, a tool with its parameters.
-    """
+    """Extract the JSON Schema from a provider's tool definition or response format."""
     while isinstance(schema, Mapping) and _STRUCTURE_KEYS.isdisjoint(schema):
         inner = next(
             (schema[name] for name in _WRAPPERS if isinstance(schema.get(name), Mapping)), None
@@ -187,7 +194,7 @@ def _unwrapped(schema: Any) -> Any:
 
 
 def _with_integers(data: Any) -> Any:
-    """JSON data in which whole numbers are integers, as JSON Schema has it: 15.0 is 15."""
+    """Convert whole floats to integers, because JSON Schema treats 15.0 as 15."""
     return json.loads(
         json.dumps(data),
         parse_float=lambda digits: (
@@ -197,9 +204,7 @@ def _with_integers(data: Any) -> Any:
 
 
 def _with_numbers(output: Any) -> Any:
-    """An output as JSON data where a `Decimal` is a number. It may be a text there, too: a schema
-    decides.
-    """
+    """Convert an output to JSON data with each `Decimal` as a number instead of a string."""
     return json.loads(
         json.dumps(
             msgspec.to_builtins(output, enc_hook=_under_aliases, builtin_types=(Decimal,)),
@@ -209,7 +214,7 @@ def _with_numbers(output: Any) -> Any:
 
 
 def _under_aliases(item: Any) -> Any:
-    """The fields of a pydantic model by their JSON names; msgspec does so for its own."""
+    """Return a Pydantic model's fields by their JSON aliases, as msgspec does for structs."""
     fields = getattr(type(item), "model_fields", None)
     if fields is None:
         return plain(item)
@@ -224,9 +229,7 @@ def _under_aliases(item: Any) -> Any:
 
 
 def _kinds_of(schema: Mapping[str, Any], definitions: Mapping[str, Any]) -> set[str]:
-    """The types that this JSON Schema allows, as in its `type`: "string", "null", others. Only
-    "string" if it requires nothing.
-    """
+    """Return the JSON types that a schema allows, or {"string"} if it has no constraints."""
     schema = definitions.get(schema.get("$ref", "").removeprefix("#/$defs/"), schema)
     if "type" in schema:
         return {schema["type"]} if isinstance(schema["type"], str) else set(schema["type"])
@@ -256,26 +259,27 @@ def _json_schema(schema: dict[str, Any]) -> Callable[[Any], list[_Flaw]]:
     kind = jsonschema.validators.validator_for(schema, default=jsonschema.Draft202012Validator)
     if schema and not any(name in kind.VALIDATORS or name in _ANNOTATIONS for name in schema):
         raise InvalidConfig(
-            "this is no JSON Schema, because it requires nothing: it has "
-            f"{', '.join(map(str, schema))}; write properties, say"
+            "schema must contain a JSON Schema keyword such as 'type' or 'properties', got only "
+            f"the keys {', '.join(map(str, schema))}."
         )
     try:
         kind.check_schema(schema)
     except jsonschema.SchemaError as problem:
-        raise InvalidConfig(f"this is no JSON Schema: {problem.message}") from None
+        raise InvalidConfig(f"schema is not a valid JSON Schema: {problem.message}") from None
     formats = jsonschema.FormatChecker(())
     formats.checkers = {
         **jsonschema.Draft202012Validator.FORMAT_CHECKER.checkers,
         "duration": (_is_duration, ()),
     }
-    named = {leaf for place, leaf in leaves(schema) if place.rpartition(".")[2] == "format"}
+    named = {leaf for path, leaf in leaves(schema) if path.rpartition(".")[2] == "format"}
     unchecked = sorted(named & _PACKAGED_FORMATS - formats.checkers.keys())
     if unchecked:
         raise InvalidConfig(
-            f"to check the format {', '.join(unchecked)} takes another package: "
+            f"Checking the format {', '.join(unchecked)} requires an additional package. Run: "
             f"{install_command('schema')}"
         )
-    # An explicit registry: the default one would fetch an unknown $ref over the network.
+    # Use an explicit registry, because the default one would fetch an unknown $ref over the
+    # network.
     exact = jsonschema.validators.extend(kind, {"multipleOf": _multiple_of})
     validator = exact(schema, registry=REGISTRY, format_checker=formats)
 
@@ -290,14 +294,16 @@ def _json_schema(schema: dict[str, Any]) -> Callable[[Any], list[_Flaw]]:
 
 
 def _is_duration(value: object) -> bool:
-    """As in RFC 3339. Here, because the package that jsonschema asks is loaded by every program
-    that imports Ray, and takes long.
+    """Return whether a value satisfies the RFC 3339 duration format.
+
+    This replaces jsonschema's optional dependency, which is slow to import and would be loaded by
+    every program that imports Ray.
     """
     return not isinstance(value, str) or _DURATION.fullmatch(value) is not None
 
 
 def _multiple_of(_: Any, step: Any, value: Any, __: Any) -> Iterator[Any]:
-    """The library divides as processors do, to whom 0.07 is no multiple of 0.01."""
+    """Check ``multipleOf`` exactly. In floating point, 0.07 is not a multiple of 0.01."""
     from jsonschema import ValidationError  # noqa: PLC0415
 
     if (
@@ -305,15 +311,15 @@ def _multiple_of(_: Any, step: Any, value: Any, __: Any) -> Iterator[Any]:
         and not isinstance(value, bool)
         and not is_multiple(value, step)
     ):
-        yield ValidationError(f"it is not a multiple of {step}")
+        yield ValidationError(f"the value is not a multiple of {step}")
 
 
 def _flaw_of(error: Any) -> _Flaw:
     # The library's messages quote whole objects without a bound, so only a scalar value or a key is
     # quoted here.
-    place, value = _path(error.absolute_path), error.instance
+    path, value = _path(error.absolute_path), error.instance
     if error.validator == "required":
-        return _Flaw(place, str(error.message), True)
+        return _Flaw(path, str(error.message), True)
     if error.validator == "additionalProperties":
         known, patterns = (
             error.schema.get("properties", {}),
@@ -324,46 +330,43 @@ def _flaw_of(error: Any) -> _Flaw:
             for key in value
             if key not in known and not any(re.search(pattern, key) for pattern in patterns)
         )
-        return _Flaw(place, "has keys that are not allowed", False, quoted(next(extra, "")))
+        return _Flaw(path, "has keys that are not allowed", False, quoted(next(extra, "")))
     what = (
         f"must satisfy {error.validator}: {json.dumps(error.validator_value, default=repr)[:120]}"
     )
     if value is None or isinstance(value, (dict, list)):
-        return _Flaw(
-            place,
-            f"{what}, got "
-            f"{'null' if value is None else 'an object' if isinstance(value, dict) else 'an array'}",
-            False,
-        )
-    return _Flaw(place, f"{what}, got", False, quoted(value, place=place))
+        actual = "null" if value is None else "an object" if isinstance(value, dict) else "an array"
+        return _Flaw(path, f"{what}, got {actual}", False)
+    return _Flaw(path, f"{what}, got", False, quoted(value, path=path))
 
 
 def _python_type(kind: Any) -> Callable[[Any], list[_Flaw]]:
     is_type = (
         isinstance(kind, type) or kind is None or typing.get_origin(kind) is not None or kind is Any
     )
-    classes, unread = classes_within(kind, {}) if is_type else ({}, ["it is no type"])
+    classes, unread = classes_within(kind, {}) if is_type else ({}, ["it is not a type"])
     unread += [
-        f"a {part.__qualname__} is no data"
+        f"{part.__qualname__} cannot be represented as JSON"
         for part in parts_of(kind)
         if is_type and isinstance(part, type) and not _is_json(part)
     ]
     if unread:
         raise InvalidConfig(
-            f"{kind!r} is neither a JSON Schema, a pydantic model nor a type of data: {unread[0]}"
+            f"schema must be a JSON Schema, a Pydantic model or a data type, got {kind!r}: "
+            f"{unread[0]}"
         )
-    fitting = Fitting(lambda one: classes.get(one) or field_types(one, {})[0], only_json=True)
+    type_validator = TypeValidator(
+        lambda one: classes.get(one) or field_types(one, {})[0], only_json=True
+    )
 
     def flaws(data: Any) -> list[_Flaw]:
         try:
-            fitting.fit(data, kind)
-        except Misfit as misfit:
-            values = quoted_leaves(data, {place.lstrip(".") for place, _ in misfit.flaws})
+            type_validator.validate(data, kind)
+        except TypeMismatch as mismatch:
+            values = quoted_leaves(data, {path.lstrip(".") for path, _ in mismatch.flaws})
             return [
-                _Flaw(
-                    place.lstrip("."), what, what == IS_MISSING, values.get(place.lstrip("."), "")
-                )
-                for place, what in misfit.flaws
+                _Flaw(path.lstrip("."), what, what == IS_MISSING, values.get(path.lstrip("."), ""))
+                for path, what in mismatch.flaws
             ]
         return []
 
@@ -371,7 +374,7 @@ def _python_type(kind: Any) -> Callable[[Any], list[_Flaw]]:
 
 
 def _is_json(kind: type) -> bool:
-    """Whether JSON has something for a type."""
+    """Return whether values of this type can be represented as JSON."""
     return (
         is_data_class(kind)
         or is_typed_dict(kind)
@@ -382,7 +385,7 @@ def _is_json(kind: type) -> bool:
 def _form_of(kind: Any) -> dict[str, Any]:
     try:
         return msgspec.json.schema(kind, schema_hook=lambda _: {"type": "object"})
-    except TypeError:  # it has a default that is not JSON
+    except TypeError:  # the type has a default value that is not JSON-serializable
         return {"type": ["object", "string"]}
 
 
@@ -394,7 +397,7 @@ def _shape_of(kind: Any) -> str:
 
 
 def _path(parts: Any) -> str:
-    path = ""
+    joined = ""
     for part in parts:
-        path += f"[{part}]" if isinstance(part, int) else f".{part}"
-    return path.lstrip(".")
+        joined += f"[{part}]" if isinstance(part, int) else f".{part}"
+    return joined.lstrip(".")

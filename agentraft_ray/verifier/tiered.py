@@ -1,4 +1,4 @@
-"""Tiers: cheap rules on every step, models by criticality, the next tier if a verdict is doubtful."""
+"""A verifier that runs cheap rules first, and escalates to models by criticality."""
 
 from __future__ import annotations
 
@@ -33,29 +33,36 @@ _BY_TEXT = frozenset(
         FaultKind.MALFORMED,
     }
 )
-"""Failures of a model that the text which it reads can bring about."""
+"""Model failures that the verified text itself can cause."""
 
 BORDERLINE_BELOW = 0.7
-"""A verdict, pass or rejection, with a lower confidence than this is doubtful and goes to the next
-tier where there is one.
-"""
+"""The confidence below which a pass or rejection is escalated to the next tier."""
 
 
 class TieredVerifier(Verifier):
-    """L1 on every step; what it rejects is rejected. Then LOW stops, MEDIUM asks L2 and HIGH asks
-    L3.
+    """A verifier that escalates through up to three tiers, by the step's criticality.
 
-    Without an L3, HIGH asks L2, and the other way round. A verdict of any tier, pass or rejection,
-    with a confidence under `borderline_below` goes to the next tier, whose verdict then counts; the
-    last tier's verdict is final. `VerificationResult.verifier` names who decided, the cost is that
-    of all that were asked.
+    L1 checks every step, and its confident rejections are final. After an L1 pass, a LOW step is
+    done, a MEDIUM step goes to L2, and a HIGH step goes to L3. If only one of L2 and L3 is given,
+    it serves both. A verdict with low confidence, an abstention or a fault is escalated to the next
+    tier, and the last tier's verdict is final.
 
-    If a tier cannot answer (a fault, an abstention), the next one is asked; if there is none, that
-    is the answer: no pass, and not billed to the agent. With `on_fault="l1"` the last verdict below
-    counts instead of a fault, but never for HIGH, which fails closed, nor for an output that was
-    rejected before, nor if the output itself may have kept a tier from judging it: an abstention
-    goes to a person. A fault of L1 ends it for every step, and so does a tier that the run's budget
-    does not allow to ask. Without L2 and L3 every step ends at L1.
+    If no tier can decide, the output does not pass and no retry is used. An L1 fault ends the
+    verification, and so does a tier that the run's budget cannot cover.
+    `VerificationResult.verifier` names the deciding tier, and the cost covers all tiers that ran.
+
+    Args:
+        l1: The first tier. Defaults to `RulesVerifier`.
+        l2: The verifier for MEDIUM steps.
+        l3: The verifier for HIGH steps.
+        borderline_below: A pass or rejection with a lower confidence is escalated.
+        on_fault: With "closed", a fault in the last tier is the result. With "l1", the last lower
+            tier's verdict is used instead, except for HIGH steps, for outputs that were rejected
+            before, and if the output itself may have caused the fault. An abstention never becomes
+            a pass, and goes to a human.
+
+    Raises:
+        InvalidConfig: `borderline_below` or `on_fault` is invalid.
     """
 
     def __init__(
@@ -69,8 +76,8 @@ class TieredVerifier(Verifier):
     ) -> None:
         if not 0.0 <= borderline_below <= 1.0 or on_fault not in ("closed", "l1"):
             raise InvalidConfig(
-                "tiers need borderline_below in [0, 1] and on_fault 'closed' or 'l1', not "
-                f"{borderline_below}, {on_fault!r}"
+                "borderline_below must be from 0 to 1 and on_fault must be 'closed' or 'l1', got "
+                f"{borderline_below} and {on_fault!r}."
             )
         self.l1 = l1 if l1 is not None else RulesVerifier()
         self.l2 = l2
@@ -80,10 +87,12 @@ class TieredVerifier(Verifier):
 
     @settable
     def name(self) -> str:
+        """The verifier's name in verdicts."""
         return "tiered"
 
     @property
     def identity(self) -> str:
+        """The name and settings, as recorded in certificates."""
         tiers = ", ".join(
             f"{level}={tier.identity if tier else None}"
             for level, tier in (("l1", self.l1), ("l2", self.l2), ("l3", self.l3))
@@ -94,16 +103,21 @@ class TieredVerifier(Verifier):
 
     @property
     def has_score(self) -> bool:
+        """False, because a calibrated threshold cannot override a combined verdict."""
         return False
 
     def uses_model(self, criticality: Criticality) -> bool:
+        """Return whether steps of this criticality need more than fixed rules."""
         return any(tier.uses_model(criticality) for tier in (self.l1, *self._above(criticality)))
 
     def is_cheap(self, criticality: Criticality) -> bool:
+        """Return whether verifying a step of this criticality costs almost nothing."""
         return all(tier.is_cheap(criticality) for tier in (self.l1, *self._above(criticality)))
 
     def calibrations(self, criticality: Criticality) -> tuple[CalibrationSummary | None, ...]:
-        # For HIGH all of them: a second opinion comes from whichever tier has not decided.
+        """Return the calibration of each model that may decide, or None if it has none."""
+        # HIGH steps need all tiers, because a second opinion comes from the tier that did not
+        # decide.
         above = (self.l2, self.l3) if criticality is Criticality.HIGH else self._above(criticality)
         return tuple(
             one
@@ -113,6 +127,7 @@ class TieredVerifier(Verifier):
         )
 
     def missing(self) -> tuple[str, ...]:
+        """Return one message for each package or credential that this process lacks."""
         return tuple(
             line
             for tier in (self.l1, self.l2, self.l3)
@@ -121,6 +136,7 @@ class TieredVerifier(Verifier):
         )
 
     def engines(self) -> tuple[EngineSettings, ...]:
+        """Return the settings of the vLLM servers that this verifier needs."""
         return tuple(
             dict.fromkeys(
                 one
@@ -132,13 +148,14 @@ class TieredVerifier(Verifier):
 
     @nonblocking
     async def verify(self, request: VerifyInput) -> VerificationResult:
+        """Run L1, then the higher tiers that the step's criticality requires."""
         criticality = request.step.criticality
         return await self._climb(
             request, self._above(criticality), criticality is not Criticality.LOW
         )
 
     def verify_now(self, request: VerifyInput) -> VerificationResult | None:
-        """The verdict of L1, where no tier above it has a say."""
+        """Return the L1 verdict if it is final, or None if a higher tier must run."""
         verdict = self.l1.verify_now(request)
         if verdict is None or verdict.kind is VerdictKind.FAULT:
             return verdict
@@ -150,11 +167,17 @@ class TieredVerifier(Verifier):
     async def second_opinion(
         self, request: VerifyInput, previous: str
     ) -> VerificationResult | None:
-        """The verdict of the strongest tier that is not `previous`, behind L1 as always; None if
-        there is no such tier.
+        """Verify again with L1 and the strongest tier other than `previous`.
 
-        What `previous` has rejected, no tier below it may pass. A suspect was passed, so any other
-        tier may judge it.
+        A lower tier may not pass an output that a higher tier rejected. A suspect output was passed
+        before, so any other tier may verify it.
+
+        Args:
+            request: The output and its context.
+            previous: The name of the tier that gave the first verdict.
+
+        Returns:
+            The new verdict, or None if no tier qualifies.
         """
         tiers = [tier for tier in (self.l3, self.l2) if tier is not None]
         others = [
@@ -171,7 +194,7 @@ class TieredVerifier(Verifier):
         return None
 
     def _above(self, criticality: Criticality) -> list[Verifier]:
-        """The tiers above L1 that a step of this criticality may reach, in order."""
+        """Return the tiers above L1 that a step of this criticality may reach, in order."""
         present = [tier for tier in (self.l2, self.l3) if tier is not None]
         return present[-1:] if criticality is Criticality.HIGH else present
 
@@ -183,8 +206,10 @@ class TieredVerifier(Verifier):
         *,
         was_rejected: bool = False,
     ) -> VerificationResult:
-        """The verdict after L1 and as many tiers `above` as it takes; `goes_above`: a pass of L1 is
-        not enough, and with `was_rejected` it does not replace a tier that cannot answer either.
+        """Run L1, then as many of the tiers `above` as needed to reach a verdict.
+
+        With `goes_above`, an L1 pass is not sufficient. With `was_rejected`, an L1 pass also cannot
+        replace a tier that fails.
         """
         started, was_evaded = time.monotonic(), False
         below = verdict = await ask(self.l1, request, bounded=False)
@@ -197,8 +222,8 @@ class TieredVerifier(Verifier):
             goes_above = False
             verdict = await ask(tier, rest_of(request, started))
             spent = spent + verdict.cost
-            # A dearer tier would be short of it too, and a cheaper one is not what the step asks
-            # for.
+            # The budget would not cover a more expensive tier either, and a cheaper tier is not
+            # what the step requires.
             if verdict.short_of:
                 break
             if verdict.kind in GIVEN:
@@ -214,9 +239,7 @@ class TieredVerifier(Verifier):
     def _settled(
         self, below: VerificationResult, verdict: VerificationResult, request: VerifyInput
     ) -> VerificationResult:
-        """`verdict`, or, where the last tier could not answer and the policy allows it, the last
-        one that was given `below`.
-        """
+        """Return `verdict`, or the lower tier's verdict if `on_fault` allows a fallback."""
         if (
             verdict.kind in GIVEN
             or self._on_fault == "closed"
@@ -226,15 +249,16 @@ class TieredVerifier(Verifier):
         if below.kind not in GIVEN:
             return verdict
         reasoning = (
-            f"{below.reasoning}; {verdict.verifier} could not answer ({verdict.reasoning}), the "
-            "verdict below it counts"
+            f"{below.reasoning}; {verdict.verifier} gave no verdict ({verdict.reasoning}), so the "
+            "lower tier's verdict is used"
         )
         return replace(below, reasoning=reasoning.lstrip("; "))
 
 
 def _is_evaded(verdict: VerificationResult) -> bool:
-    """Whether the output may be why this verifier did not judge it: the author of outputs must not
-    choose their judge.
+    """Return whether the output itself may have prevented a verdict.
+
+    An agent must not be able to force a fallback to a weaker verifier.
     """
     return verdict.kind is VerdictKind.ABSTAIN or (
         verdict.failure is not None and verdict.failure.kind in _BY_TEXT

@@ -140,7 +140,7 @@ def test_truncated_gzip_file_is_an_error(
     assert "complete gzip file" in capsys.readouterr().err
 
 
-def test_converter_matches_results_by_id() -> None:
+def test_chat_converter_matches_tool_results_by_id() -> None:
     requests = [
         {"id": name, "function": {"name": name, "arguments": text}}
         for name, text in {"a": "{}", "b": "", "c": "{", "d": "{}"}.items()
@@ -240,7 +240,7 @@ BOOKING = {
         ("send_certificate", {"amount": 50}, {}, "compensation_is_due"),
     ],
 )
-async def test_airline_guard(
+async def test_airline_guard_blocks_policy_violations(
     tool: str, arguments: dict[str, Any], trip: dict[str, Any], rule: str | None
 ) -> None:
     messages = [

@@ -92,7 +92,7 @@ async def test_return_value_decides_the_outcome(answer: object, outcome: str, hi
     assert hint in verdict.hint
 
 
-async def test_rule_that_raises_blocks() -> None:
+async def test_rule_that_raises_blocks_the_call() -> None:
     verdict = await verdict_of(lambda amount: amount / 0)
     assert verdict.blocks
     assert isinstance(verdict.error, ZeroDivisionError)
@@ -114,7 +114,7 @@ async def test_parameters_are_bound_by_name_with_defaults() -> None:
     ).passed
 
 
-async def test_missing_argument_of_a_named_tool_blocks() -> None:
+async def test_missing_tool_argument_blocks_the_call() -> None:
     guard = Guard(effects=["refund"])
     guard.before("refund", lambda amount: True)
     assert [verdict.outcome for verdict in await guard.check(proposal())] == ["error"]
@@ -161,7 +161,7 @@ async def test_read_works_in_sync_and_async_rules(function: Any) -> None:
     assert (await verdict_of(async_rule)).passed
 
 
-async def test_reader_replaces_the_function() -> None:
+async def test_custom_reader_replaces_the_read_function() -> None:
     def reader(read: Read) -> object:
         return read.name, read.arguments
 
@@ -174,7 +174,7 @@ async def test_reader_replaces_the_function() -> None:
     ).passed
 
 
-async def test_read_that_is_not_awaited_blocks() -> None:
+async def test_unawaited_read_blocks_the_call() -> None:
     async def rule(trace: GuardTrace) -> bool:
         trace.read(total_of, "A").close()
         return True

@@ -1,5 +1,6 @@
-"""Real Ollama and llama.cpp servers with a 135M-parameter model. `make test-servers` installs them
-and sets MODEL_SERVERS.
+"""Fixtures for real Ollama and llama.cpp servers with a 135M-parameter model.
+
+`make test-servers` installs the servers and sets MODEL_SERVERS.
 """
 
 from __future__ import annotations
@@ -144,7 +145,7 @@ def ollama(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 
 @pytest.fixture(scope="session")
 def llama_cpp(ollama: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """The base URL of a llama.cpp server whose four slots share one context, as they do by default."""
+    """The base URL of a llama.cpp server whose four default slots share one context."""
     port = _free_port()
     command = [
         str(ROOT / "llama.cpp" / "bin" / "llama-server"),

@@ -1,5 +1,6 @@
-"""`LLMVerifier` on real servers. The model is too small to judge, so these tests check how each
-request ends, not the verdict.
+"""Tests for `LLMVerifier` on real servers.
+
+The model is too small to give useful verdicts, so the tests check how each request ends.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ import pytest
 
 from agentraft_ray import LLMVerifier, Step, Task, VerificationResult, VerifyInput
 from agentraft_ray._providers import Completion, StopReason, complete
-from agentraft_ray._providers.connections import connections_here
+from agentraft_ray._providers.connections import loop_connections
 from agentraft_ray._providers.models import Mechanism, ModelTraits
 from agentraft_ray.limits import ProviderLimits
 from agentraft_ray.taxonomy import FaultKind, VerdictKind
@@ -69,9 +70,7 @@ async def source_leaving(url: str, free_tokens: int) -> str:
 
 
 @pytest.mark.parametrize("source", [ENGLISH, JAPANESE], ids=["english", "japanese"])
-async def test_ollama_prompt_that_fits_is_accepted_also_from_the_cache(
-    ollama: str, source: str
-) -> None:
+async def test_ollama_accepts_short_prompt_with_and_without_cache(ollama: str, source: str) -> None:
     for _ in range(2):
         assert kind_of(await judge(ollama).verify(request(source * 3))) in READ_WHOLE_PROMPT
 
@@ -108,13 +107,13 @@ async def test_ollama_thinking_is_turned_off(ollama: str) -> None:
     verifier = judge(ollama, "thinker")
     reply = await reply_to(verifier, ENGLISH)
     assert (reply.has_thinking, reply.text.lstrip()[:1]) == (False, "{")
-    traits = connections_here().traits
+    traits = loop_connections().traits
     traits[verifier._config.endpoint] = ModelTraits(Mechanism.SCHEMA)  # without reasoning_effort
     assert (await reply_to(verifier, ENGLISH)).has_thinking
     assert traits[verifier._config.endpoint].ran_out_thinking
 
 
-async def test_llama_cpp_prompt_that_fits_is_accepted_also_from_the_cache(llama_cpp: str) -> None:
+async def test_llama_cpp_accepts_short_prompt_with_and_without_cache(llama_cpp: str) -> None:
     for _ in range(2):
         assert kind_of(await judge(llama_cpp).verify(request(JAPANESE * 3))) in READ_WHOLE_PROMPT
 
@@ -132,7 +131,7 @@ async def test_llama_cpp_full_context_during_the_reply_abstains(llama_cpp: str) 
     assert "context was full" in verdict.reasoning
 
 
-async def test_llama_cpp_shared_context_is_recovered_from(llama_cpp: str) -> None:
+async def test_llama_cpp_recovers_from_full_shared_context(llama_cpp: str) -> None:
     verifier = judge(llama_cpp)
 
     async def round_of_two() -> set[FaultKind | None]:
@@ -151,7 +150,7 @@ async def test_llama_cpp_shared_context_is_recovered_from(llama_cpp: str) -> Non
 
 async def test_llama_cpp_json_mode_does_not_constrain_the_reply(llama_cpp: str) -> None:
     verifier = judge(llama_cpp, max_tokens=40)
-    connections_here().traits[verifier._config.endpoint] = ModelTraits(
+    loop_connections().traits[verifier._config.endpoint] = ModelTraits(
         Mechanism.JSON, ran_out_thinking=True, template_options=True
     )
     reply = await complete(

@@ -1,6 +1,4 @@
-"""Nothing that one test learns about a provider is known to the next one, and no credentials of
-this machine are used.
-"""
+"""Fixtures that reset provider state between tests and hide this machine's credentials."""
 
 from __future__ import annotations
 
@@ -14,7 +12,7 @@ from tests.certificates import one_authority  # noqa: F401 - a fixture
 
 
 @pytest.fixture(autouse=True)
-def alone(monkeypatch: pytest.MonkeyPatch) -> None:
+def isolated_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connections, "_process_guard", None)
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", "AKIATEST")
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "secret")

@@ -16,7 +16,7 @@ from agentraft_ray._providers.bedrock import _descriptions
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.taxonomy import Allowance, FaultKind, VerdictKind
 from agentraft_ray.testing._wire_formats import _guardrail_success
-from agentraft_ray.testing.model_server import Asked, ModelServer, Reply
+from agentraft_ray.testing.model_server import ModelServer, ProviderRequest, Reply
 from agentraft_ray.verifier import (
     BedrockGuardrailsVerifier,
     CalibratedVerifier,
@@ -63,7 +63,7 @@ def respond(
         .output_shape
     )
 
-    def script(asked: Asked) -> Reply:
+    def script(asked: ProviderRequest) -> Reply:
         body = _guardrail_success(Reply(scores=scores), asked)
         change(body)
         validate_parameters(body, shape)
@@ -79,7 +79,7 @@ async def test_request_has_source_query_and_content(server: ModelServer) -> None
             request({"rent": 850}, history=[("lookup", "The deposit is 1,700 EUR.")])
         )
     ).passed
-    (asked,) = server.asked
+    (asked,) = server.requests
     assert (asked.model, asked.body["source"], asked.body["outputScope"]) == (
         f"{ARN}:3",
         "OUTPUT",
@@ -104,8 +104,8 @@ async def test_tool_results_are_sources_and_model_text_is_not(server: ModelServe
         Pipeline([Step("answer", answer)]), store="memory", verifier=guardrail(server)
     ).run(Task("What is owed?"))
     assert (result.status, result.cost.usd) == ("succeeded", pytest.approx(0.0001))
-    assert "The deposit is" in server.asked[0].system
-    assert "The tenant owes" not in server.asked[0].system
+    assert "The deposit is" in server.requests[0].system
+    assert "The tenant owes" not in server.requests[0].system
 
 
 @pytest.mark.parametrize(
@@ -119,7 +119,7 @@ async def test_tool_results_are_sources_and_model_text_is_not(server: ModelServe
         ({"GROUNDING": 0.8, "RELEVANCE": 0.1}, 0.0, ErrorType.GOAL_DRIFT, 1.0),
     ],
 )
-async def test_scores(
+async def test_scores_and_thresholds_decide_the_verdict(
     server: ModelServer,
     scores: Body,
     threshold: float | None,
@@ -178,7 +178,7 @@ async def test_long_output_is_scored_in_parts(server: ModelServer) -> None:
         ErrorType.HALLUCINATION,
         ("grounding score 0.10 in part 2 of 3",),
     )
-    assert max(len(asked.user) for asked in server.asked) <= 5000
+    assert max(len(asked.user) for asked in server.requests) <= 5000
 
 
 @pytest.mark.parametrize(
@@ -196,14 +196,14 @@ async def test_text_beyond_the_limits_abstains_without_a_request(
     server: ModelServer, options: Body, arguments: Body
 ) -> None:
     verdict = await guardrail(server, **options).verify(request(**arguments))
-    assert (verdict.kind, verdict.cost.usd, server.asked) == (VerdictKind.ABSTAIN, 0.0, [])
+    assert (verdict.kind, verdict.cost.usd, server.requests) == (VerdictKind.ABSTAIN, 0.0, [])
 
 
 async def test_text_at_the_limits_is_sent_whole(server: ModelServer) -> None:
     verdict = await guardrail(
         server, sources=lambda request: "家" * 100_000, query=lambda request: "q" * 1_000
     ).verify(request("x" * 5_000))
-    assert [len(block["text"]["text"]) for block in server.asked[0].body["content"]] == [
+    assert [len(block["text"]["text"]) for block in server.requests[0].body["content"]] == [
         100_000,
         1_000,
         5_000,
@@ -300,13 +300,13 @@ async def test_incomplete_check_never_passes(
         (Reply(cut_after=40), FaultKind.CONNECTION, None),
     ],
 )
-async def test_errors(
+async def test_api_errors_map_to_fault_kinds_and_costs(
     server: ModelServer, reply: Reply, kind: FaultKind, usd: float | None
 ) -> None:
     server.script = lambda asked: reply
     verdict = await guardrail(server).verify(request())
     assert verdict.failure is not None
-    assert (verdict.failure.kind, verdict.cost.usd, len(server.asked)) == (kind, usd, 1)
+    assert (verdict.failure.kind, verdict.cost.usd, len(server.requests)) == (kind, usd, 1)
     assert verdict.kind is (
         VerdictKind.ABSTAIN if kind is FaultKind.TOO_LONG else VerdictKind.FAULT
     )
@@ -332,11 +332,11 @@ async def test_cost_includes_other_policies(
     assert (await guardrail(server, prices=prices).verify(request())).cost.usd == usd
 
 
-async def test_budget_stops_the_request(server: ModelServer) -> None:
+async def test_insufficient_budget_prevents_the_request(server: ModelServer) -> None:
     verdict = await guardrail(server).verify(
         request(source=LEASE * 2000, spending=Spending(Allowance(usd=0.004)))
     )
-    assert (verdict.kind, verdict.short_of, server.asked) == (VerdictKind.FAULT, "usd", [])
+    assert (verdict.kind, verdict.short_of, server.requests) == (VerdictKind.FAULT, "usd", [])
 
 
 @pytest.mark.parametrize(
@@ -350,6 +350,6 @@ async def test_budget_stops_the_request(server: ModelServer) -> None:
     ],
     ids=str,
 )
-def test_invalid_arguments(options: Body) -> None:
+def test_invalid_arguments_are_rejected(options: Body) -> None:
     with pytest.raises(InvalidConfig, match=f"{next(iter(options))} must"):
         BedrockGuardrailsVerifier(**{"guardrail_id": "gr1", "version": "DRAFT", **options})

@@ -1,6 +1,4 @@
-"""What exceptions of real clients say about a service that is away, and whether a request may have
-reached it.
-"""
+"""Tests that exceptions from real clients are classified as outages, and as safe to retry."""
 
 from __future__ import annotations
 
@@ -28,11 +26,11 @@ from agentraft_ray._outages import outage_of
 from agentraft_ray.taxonomy import FaultKind
 
 WAIT_S = 0.3
-AWS = botocore.session.get_session()  # reads the descriptions of services once
+AWS = botocore.session.get_session()  # loads the service descriptions only once
 
 
 class Service(http.server.BaseHTTPRequestHandler):
-    """Answers ``/429`` with that status, hangs up at ``/hangs-up``, and never answers ``/silent``."""
+    """A handler that returns the status in its path, disconnects, or never responds."""
 
     def do_GET(self) -> None:
         what = self.path.strip("/").split("/")[0]
@@ -65,8 +63,8 @@ def service() -> Iterator[str]:
 
 
 @pytest.fixture(scope="module")
-def nobody() -> Iterator[str]:
-    """The address of a port that is taken and where nobody listens."""
+def closed_port_url() -> Iterator[str]:
+    """Yield the URL of a bound port on which nothing listens."""
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         yield f"http://127.0.0.1:{taken.getsockname()[1]}"
@@ -122,14 +120,14 @@ def raised_by(call: Callable[[], object]) -> BaseException:
         call()
     except BaseException as error:
         return error
-    raise AssertionError("it raised nothing")
+    raise AssertionError("the call did not raise")
 
 
 @pytest.mark.parametrize("client", CLIENTS)
-def test_a_refused_connection_is_harmless_to_repeat(
-    client: Callable[[str], None], nobody: str
+def test_refused_connection_is_safe_to_retry(
+    client: Callable[[str], None], closed_port_url: str
 ) -> None:
-    outage = outage_of(raised_by(lambda: client(nobody)))
+    outage = outage_of(raised_by(lambda: client(closed_port_url)))
     assert outage is not None
     assert (outage.kind, outage.is_harmless) == (FaultKind.CONNECTION, True)
 
@@ -146,7 +144,7 @@ def test_a_refused_connection_is_harmless_to_repeat(
         (504, FaultKind.TIMEOUT, False),
     ],
 )
-def test_the_status_of_an_answer_says_what_may_have_happened(
+def test_http_status_determines_outage_kind(
     client: Callable[[str], None], status: int, kind: FaultKind, is_harmless: bool, service: str
 ) -> None:
     outage = outage_of(raised_by(lambda: client(f"{service}/{status}")))
@@ -156,7 +154,7 @@ def test_the_status_of_an_answer_says_what_may_have_happened(
 
 @pytest.mark.parametrize("client", CLIENTS)
 @pytest.mark.parametrize("what", ["hangs-up", "silent"])
-def test_a_request_without_an_answer_may_have_gone_through(
+def test_unanswered_request_is_not_safe_to_retry(
     client: Callable[[str], None], what: str, service: str
 ) -> None:
     outage = outage_of(raised_by(lambda: client(f"{service}/{what}")))
@@ -166,24 +164,24 @@ def test_a_request_without_an_answer_may_have_gone_through(
 
 @pytest.mark.parametrize("client", CLIENTS)
 @pytest.mark.parametrize("status", [400, 401, 403, 404, 409, 422, 501])
-def test_a_request_that_is_refused_for_good_is_no_outage(
+def test_permanent_http_error_is_not_an_outage(
     client: Callable[[str], None], status: int, service: str
 ) -> None:
     assert outage_of(raised_by(lambda: client(f"{service}/{status}"))) is None
 
 
-def test_others_are_known_too(nobody: str) -> None:
-    port = int(nobody.rpartition(":")[2])
+def test_redis_urllib3_and_psycopg_outages_are_recognized(closed_port_url: str) -> None:
+    port = int(closed_port_url.rpartition(":")[2])
     pool = urllib3.PoolManager()
     for call in (
         lambda: redis.Redis(port=port, retry=Retry(NoBackoff(), 1)).ping(),
-        lambda: pool.request("GET", nobody, retries=False),
+        lambda: pool.request("GET", closed_port_url, retries=False),
     ):
         outage = outage_of(raised_by(call))
         assert outage is not None
         assert outage.is_harmless
 
-    class OperationalError(Exception):  # as psycopg says it: there is nothing but text
+    class OperationalError(Exception):  # like psycopg's error, which has only a message
         pass
 
     refused = outage_of(
@@ -197,12 +195,12 @@ def test_others_are_known_too(nobody: str) -> None:
     assert outage_of(OperationalError("no such table: users")) is None
 
 
-def test_what_caused_an_exception_counts_but_not_what_was_handled_when_code_broke() -> None:
+def test_wrapped_outage_counts_but_bug_in_handler_does_not() -> None:
     def wrapped() -> None:
         try:
             raise ConnectionRefusedError(111, "Connection refused")
         except OSError:
-            raise RuntimeError("cannot read the rates")  # noqa: B904 - people write it like this
+            raise RuntimeError("cannot read the rates")  # noqa: B904 - implicit chaining is common in user code
 
     def broken() -> None:
         try:
@@ -224,5 +222,5 @@ def test_what_caused_an_exception_counts_but_not_what_was_handled_when_code_brok
     "error",
     [FileNotFoundError(2, "gone"), PermissionError(), ValueError(), ssl.SSLCertVerificationError()],
 )
-def test_other_errors_of_the_system_are_no_outage(error: Exception) -> None:
+def test_other_system_errors_are_not_outages(error: Exception) -> None:
     assert outage_of(error) is None

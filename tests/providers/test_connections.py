@@ -1,6 +1,4 @@
-"""Clients are made once and leave nothing behind; limiters keep a slow, full or broken provider
-from everybody else.
-"""
+"""Tests for client reuse and cleanup, connection limits and provider breakers."""
 
 from __future__ import annotations
 
@@ -13,13 +11,13 @@ from contextlib import contextmanager
 import pytest
 
 from agentraft_ray._blocking import runtime_threads, user_threads
-from agentraft_ray._providers.connections import connections_here, guard_process
+from agentraft_ray._providers.connections import guard_process, loop_connections
 from agentraft_ray._runtime.provider_guard import ProcessGuard
 from agentraft_ray.breaker import BreakerState
 from agentraft_ray.limits import ProviderLimits
 from agentraft_ray.taxonomy import FaultKind
 from agentraft_ray.testing.model_server import PASS, ModelServer, Reply
-from tests.providers.asking import PROVIDERS, request, verifier
+from tests.providers.helpers import PROVIDERS, request, verifier
 
 WAIT_S = 20.0
 
@@ -31,7 +29,7 @@ async def until(condition: object) -> None:
 
 
 class Gate:
-    """Answers of one provider wait until it is opened."""
+    """A server script that holds the given providers' responses until `opened` is set."""
 
     def __init__(self, *providers: str) -> None:
         self.providers = providers
@@ -51,7 +49,7 @@ class Gate:
 def no_new_threads() -> Iterator[None]:
     before = set(threading.enumerate())
     yield
-    # Shared by the process; their idle threads would end a few seconds later.
+    # These pools are shared by the process, and their idle threads would only exit seconds later.
     for pool in (runtime_threads, user_threads):
         pool.trim()
     for thread in set(threading.enumerate()) - before:
@@ -60,66 +58,66 @@ def no_new_threads() -> Iterator[None]:
 
 
 @pytest.mark.parametrize("provider", PROVIDERS)
-def test_a_loop_that_ends_leaves_no_connection_and_no_thread(provider: str) -> None:
+def test_loop_shutdown_closes_connections_and_threads(provider: str) -> None:
     async def judge() -> ModelServer:
         async with ModelServer() as server:
-            made = verifier(server, provider)
-            verdicts = await asyncio.gather(*(made.verify(request()) for _ in range(5)))
+            llm = verifier(server, provider)
+            verdicts = await asyncio.gather(*(llm.verify(request()) for _ in range(5)))
             assert all(verdict.passed for verdict in verdicts)
             assert 1 <= server.open_connections <= 5
-            await connections_here().close()
+            await loop_connections().close()
             await until(lambda: server.open_connections == 0)
-            assert (await made.verify(request())).passed  # with a new client
+            assert (await llm.verify(request())).passed  # this creates a new client
             return server
 
     with no_new_threads(), warnings.catch_warnings():
         warnings.simplefilter("error", ResourceWarning)
-        asyncio.run(judge())  # closes what is left, since nobody else does
+        asyncio.run(judge())  # shutting down the loop closes the remaining clients
 
 
 @pytest.mark.parametrize("provider", PROVIDERS)
-async def test_one_client_serves_all_verdicts_of_a_loop(server: ModelServer, provider: str) -> None:
+async def test_verdicts_on_one_loop_share_a_client(server: ModelServer, provider: str) -> None:
     for _ in range(3):
         assert (await verifier(server, provider).verify(request())).passed
     assert server.open_connections == 1
-    assert len(connections_here()._clients) == 1
+    assert len(loop_connections()._clients) == 1
 
 
 @pytest.mark.parametrize("provider", ["openai", "bedrock"])
-async def test_a_limiter_has_so_many_requests_under_way_and_the_others_wait_in_order(
+async def test_requests_beyond_max_connections_wait_in_order(
     server: ModelServer, provider: str
 ) -> None:
     server.script = gate = Gate(provider)
-    made = verifier(server, provider, limits=ProviderLimits(max_connections=3))
-    asked = [asyncio.create_task(made.verify(request(f"output {n}"))) for n in range(8)]
+    llm = verifier(server, provider, limits=ProviderLimits(max_connections=3))
+    asked = [asyncio.create_task(llm.verify(request(f"output {n}"))) for n in range(8)]
     await until(lambda: gate.in_flight == 3)
-    limiter = next(iter(connections_here().endpoints.values()))
+    limiter = next(iter(loop_connections().endpoints.values()))
     await until(lambda: limiter.waiting == 5)
     gate.opened.set()
     assert all(verdict.passed for verdict in await asyncio.gather(*asked))
     assert gate.most == 3
-    order = [next(n for n in range(8) if f"output {n}" in one.user) for one in server.asked]
+    order = [next(n for n in range(8) if f"output {n}" in one.user) for one in server.requests]
     assert sorted(order[:3]) == [0, 1, 2]
 
 
-async def test_a_limiter_that_is_full_refuses_and_says_when_to_come_back(
+async def test_full_queue_returns_fault_with_retry_delay(
     server: ModelServer,
 ) -> None:
     server.script = gate = Gate("openai")
-    made = verifier(server, "openai", limits=ProviderLimits(max_connections=1, max_waiting=1))
-    asked = [asyncio.create_task(made.verify(request())) for _ in range(2)]
+    llm = verifier(server, "openai", limits=ProviderLimits(max_connections=1, max_waiting=1))
+    asked = [asyncio.create_task(llm.verify(request())) for _ in range(2)]
     await until(lambda: gate.in_flight == 1)
-    refused = (await made.verify(request())).failure
+    refused = (await llm.verify(request())).failure
     assert refused is not None
     assert (refused.kind, refused.retry_after_s) == (FaultKind.BUSY, 5.0)
-    late = (await made.verify(request(deadline_s=0.05))).failure
+    late = (await llm.verify(request(deadline_s=0.05))).failure
     assert late is not None
     assert late.kind is FaultKind.BUSY
     gate.opened.set()
     assert all(verdict.passed for verdict in await asyncio.gather(*asked))
 
 
-async def test_a_slow_provider_keeps_nobody_else_waiting(server: ModelServer) -> None:
+async def test_slow_provider_does_not_delay_others(server: ModelServer) -> None:
     server.script = gate = Gate("openai")
     slow = verifier(server, "openai", limits=ProviderLimits(max_connections=2))
     stuck = [asyncio.create_task(slow.verify(request())) for _ in range(20)]
@@ -131,15 +129,15 @@ async def test_a_slow_provider_keeps_nobody_else_waiting(server: ModelServer) ->
 
 
 @pytest.mark.parametrize("provider", ["anthropic", "bedrock"])
-async def test_a_verdict_that_is_called_off_gives_its_room_back(
+async def test_cancelled_verdict_releases_its_connection(
     server: ModelServer, provider: str
 ) -> None:
     server.script = gate = Gate(provider)
-    made = verifier(server, provider, limits=ProviderLimits(max_connections=1))
-    first, second = (asyncio.create_task(made.verify(request())) for _ in range(2))
+    llm = verifier(server, provider, limits=ProviderLimits(max_connections=1))
+    first, second = (asyncio.create_task(llm.verify(request())) for _ in range(2))
     await until(lambda: gate.in_flight == 1)
-    waiting = asyncio.create_task(made.verify(request()))
-    limiter = next(iter(connections_here().endpoints.values()))
+    waiting = asyncio.create_task(llm.verify(request()))
+    limiter = next(iter(loop_connections().endpoints.values()))
     await until(lambda: limiter.waiting == 2)
     waiting.cancel()
     first.cancel()
@@ -149,17 +147,17 @@ async def test_a_verdict_that_is_called_off_gives_its_room_back(
     assert limiter.waiting == 0
 
 
-async def test_the_breaker_of_a_model_opens_on_failures_of_its_provider_and_one_request_tries_again(
+async def test_breaker_opens_on_failures_and_sends_one_probe(
     server: ModelServer,
 ) -> None:
     now = [1000.0]
     guard = ProcessGuard(lambda: now[0])
     guard_process(guard)
     limits = ProviderLimits(failure_threshold=3, cooldown_s=30.0)
-    made = verifier(server, "openai", limits=limits)
-    endpoint = made._config.endpoint
+    llm = verifier(server, "openai", limits=limits)
+    endpoint = llm._config.endpoint
     server.script = lambda asked: Reply(status=500)
-    kinds = [(await made.verify(request())).failure.kind for _ in range(5)]  # type: ignore[union-attr]
+    kinds = [(await llm.verify(request())).failure.kind for _ in range(5)]  # type: ignore[union-attr]
     assert kinds == [FaultKind.SERVER_ERROR] * 3 + [FaultKind.CLOSED] * 2
     assert guard.state(endpoint, limits) is BreakerState.OPEN
     assert (
@@ -167,23 +165,23 @@ async def test_the_breaker_of_a_model_opens_on_failures_of_its_provider_and_one_
     ).failure.kind is FaultKind.SERVER_ERROR  # type: ignore[union-attr]
     now[0] += 31.0
     server.script = gate = Gate("openai")
-    before = len(server.asked)
-    asked = [asyncio.create_task(made.verify(request())) for _ in range(10)]
+    before = len(server.requests)
+    asked = [asyncio.create_task(llm.verify(request())) for _ in range(10)]
     await until(lambda: gate.in_flight == 1)
     await asyncio.sleep(0.05)
-    assert len(server.asked) == before + 1  # the others wait for what becomes of it
+    assert len(server.requests) == before + 1  # the other requests wait for the probe's outcome
     gate.opened.set()
     assert all(verdict.passed for verdict in await asyncio.gather(*asked))
     assert guard.state(endpoint, limits) is BreakerState.CLOSED
 
 
-async def test_what_a_model_answers_badly_is_no_failure_of_its_provider(
+async def test_bad_model_replies_do_not_open_the_breaker(
     server: ModelServer,
 ) -> None:
     guard = ProcessGuard()
     guard_process(guard)
     limits = ProviderLimits(failure_threshold=2)
-    made = verifier(server, "openai", limits=limits)
+    llm = verifier(server, "openai", limits=limits)
     for reply in (
         Reply(text="hm"),
         Reply(verdict=PASS, stop="length"),
@@ -191,36 +189,36 @@ async def test_what_a_model_answers_badly_is_no_failure_of_its_provider(
         Reply(refusal="no"),
     ) * 2:
         server.script = lambda asked, reply=reply: reply
-        assert not (await made.verify(request())).passed
-    assert guard.state(made._config.endpoint, limits) is BreakerState.CLOSED
+        assert not (await llm.verify(request())).passed
+    assert guard.state(llm._config.endpoint, limits) is BreakerState.CLOSED
 
 
-async def test_after_a_pause_requests_come_back_slowly(server: ModelServer) -> None:
+async def test_concurrency_ramps_up_after_a_pause(server: ModelServer) -> None:
     now = [1000.0]
     guard_process(ProcessGuard(lambda: now[0]))
-    made = verifier(server, "openai", limits=ProviderLimits(max_connections=8))
+    llm = verifier(server, "openai", limits=ProviderLimits(max_connections=8))
     server.script = lambda asked: Reply(status=429, headers={"retry-after": "60"})
-    await made.verify(request())
+    await llm.verify(request())
     now[0] += 61.0
     server.script = lambda asked: Reply(verdict=PASS)
-    limiter = next(iter(connections_here().endpoints.values()))
+    limiter = next(iter(loop_connections().endpoints.values()))
     windows = []
     for _ in range(4):
         windows.append(limiter.window)
-        assert (await made.verify(request())).passed
+        assert (await llm.verify(request())).passed
     assert windows == [1, 2, 4, 8]
 
 
-async def test_where_a_provider_names_no_time_every_pause_is_longer_than_the_last(
+async def test_pause_doubles_without_retry_after(
     server: ModelServer,
 ) -> None:
     now = [1000.0]
     guard_process(ProcessGuard(lambda: now[0]))
     server.script = lambda asked: Reply(status=429)
-    made = verifier(server, "bedrock")
+    llm = verifier(server, "bedrock")
     named = []
     for _ in range(7):
-        failure = (await made.verify(request())).failure
+        failure = (await llm.verify(request())).failure
         assert failure is not None
         assert failure.kind is FaultKind.RATE_LIMITED
         named.append(failure.retry_after_s)

@@ -1,4 +1,4 @@
-"""Endpoints without a network: room, leave, pauses, and the threads of packages that block."""
+"""Tests for an endpoint's connection limits, permits and pauses, without a network."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ import pytest
 from agentraft_ray._providers.base import Completion, fault_of_status
 from agentraft_ray._providers.connections import (
     ProviderConnections,
-    Visit,
-    connections_here,
-    current_visit,
-    visiting,
+    VerdictScope,
+    current_verdict_scope,
+    in_verdict_scope,
+    loop_connections,
 )
 from agentraft_ray._providers.endpoint import QUOTA_PAUSE_S, RATE_LIMIT_PAUSE_S, Endpoint, Outcome
 from agentraft_ray.breaker._scoped import provider_policy
@@ -31,21 +31,21 @@ def short_grace(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 class Guard:
-    """Answers as it is told, and keeps what it hears."""
+    """A fake guard that returns scripted delays, and records outcomes and pauses."""
 
     def __init__(self, *answers: float) -> None:
         self.answers = list(answers)
         self.outcomes: list[Outcome] = []
-        self.shuts: list[float] = []
+        self.pauses: list[float] = []
 
     async def enter(self, limiter: str, limits: ProviderLimits) -> object | float:
-        return self.answers.pop(0) if self.answers else "leave"
+        return self.answers.pop(0) if self.answers else "permit"
 
-    def leave(self, leave: object, outcome: Outcome) -> None:
+    def leave(self, permit: object, outcome: Outcome) -> None:
         self.outcomes.append(outcome)
 
-    def shut(self, limiter: str, limits: ProviderLimits, for_s: float) -> None:
-        self.shuts.append(for_s)
+    def open_for(self, limiter: str, limits: ProviderLimits, for_s: float) -> None:
+        self.pauses.append(for_s)
 
 
 def sending(
@@ -66,43 +66,49 @@ def fault(kind: FaultKind, after_s: float | None = None) -> VerifierFault:
 @pytest.mark.parametrize(
     ("kind", "outcome"),
     [
-        (FaultKind.TIMEOUT, "failure"), (FaultKind.CONNECTION, "failure"), (FaultKind.SERVER_ERROR, "failure"),
-        (FaultKind.OVERLOADED, "failure"), (FaultKind.AUTH, "failure"), (FaultKind.BAD_REQUEST, "success"), (FaultKind.TOO_LONG, "success"),
-        (FaultKind.FILTERED, "success"), (FaultKind.MALFORMED, "success"), (FaultKind.OTHER, "released"),
-        (FaultKind.RATE_LIMITED, "released"), (FaultKind.QUOTA, "released"),
+        (FaultKind.TIMEOUT, "failure"),
+        (FaultKind.CONNECTION, "failure"),
+        (FaultKind.SERVER_ERROR, "failure"),
+        (FaultKind.OVERLOADED, "failure"),
+        (FaultKind.AUTH, "failure"),
+        (FaultKind.BAD_REQUEST, "success"),
+        (FaultKind.TOO_LONG, "success"),
+        (FaultKind.FILTERED, "success"),
+        (FaultKind.MALFORMED, "success"),
+        (FaultKind.OTHER, "released"),
+        (FaultKind.RATE_LIMITED, "released"),
+        (FaultKind.QUOTA, "released"),
     ],
-)  # fmt: skip
-async def test_the_breaker_hears_what_concerns_the_provider_and_nothing_else(
+)
+async def test_only_provider_failures_count_toward_the_breaker(
     kind: FaultKind, outcome: str
 ) -> None:
     guard = Guard()
     answer = await Endpoint("p:m", LIMITS).ask(guard, sending(fault(kind)), 5.0)
     assert isinstance(answer, VerifierFault)
     assert guard.outcomes == [outcome]
-    assert bool(guard.shuts) is (kind in (FaultKind.RATE_LIMITED, FaultKind.QUOTA))
+    assert bool(guard.pauses) is (kind in (FaultKind.RATE_LIMITED, FaultKind.QUOTA))
 
 
-async def test_a_time_that_is_named_shuts_the_limiter_and_an_overload_without_one_does_not() -> (
-    None
-):
+async def test_overload_pauses_endpoint_only_with_retry_after() -> None:
     guard, limiter = Guard(), Endpoint("p:m", LIMITS)
     answer = await limiter.ask(guard, sending(fault(FaultKind.OVERLOADED, 7.0)), 5.0)
-    assert (answer, guard.shuts) == (fault(FaultKind.OVERLOADED, 7.0), [7.0])
+    assert (answer, guard.pauses) == (fault(FaultKind.OVERLOADED, 7.0), [7.0])
     await limiter.ask(guard, sending(fault(FaultKind.OVERLOADED)), 5.0)
     quota = await limiter.ask(guard, sending(fault(FaultKind.QUOTA)), 5.0)
-    assert guard.shuts == [7.0, QUOTA_PAUSE_S]
+    assert guard.pauses == [7.0, QUOTA_PAUSE_S]
     assert isinstance(quota, VerifierFault)
     assert quota.retry_after_s == QUOTA_PAUSE_S
 
 
 @pytest.mark.parametrize("named", ["0", "Wed, 21 Oct 2015 07:28:00 GMT"])
-async def test_a_time_that_has_come_already_is_none(named: str) -> None:
+async def test_retry_after_in_the_past_is_ignored(named: str) -> None:
     guard, limiter = Guard(), Endpoint("p:m", LIMITS)
     for _ in range(2):
         await limiter.ask(
             guard, sending(fault_of_status(429, "slow down", "p:m", {"Retry-After": named})), 5.0
         )
-    assert guard.shuts == [RATE_LIMIT_PAUSE_S, 2 * RATE_LIMIT_PAUSE_S]
+    assert guard.pauses == [RATE_LIMIT_PAUSE_S, 2 * RATE_LIMIT_PAUSE_S]
     overloaded = await limiter.ask(
         guard, sending(fault_of_status(503, "busy", "p:m", {"Retry-After": named})), 5.0
     )
@@ -110,7 +116,7 @@ async def test_a_time_that_has_come_already_is_none(named: str) -> None:
     assert overloaded.retry_after_s is None
 
 
-def test_probe_outlives_a_long_call_timeout() -> None:
+def test_breaker_probe_ttl_exceeds_call_timeout() -> None:
     assert provider_policy(ProviderLimits(call_timeout_s=300.0)).probe_ttl_s > 300.0
 
 
@@ -121,12 +127,10 @@ async def test_retry_after_is_capped_at_one_day() -> None:
         guard, sending(fault_of_status(429, "slow down", "p:m", {"Retry-After": "1e9"})), 5.0
     )
     assert isinstance(answer, VerifierFault)
-    assert (answer.retry_after_s, guard.shuts) == (longest_s, [longest_s])
+    assert (answer.retry_after_s, guard.pauses) == (longest_s, [longest_s])
 
 
-async def test_a_limiter_that_opens_within_the_grace_is_waited_for_and_one_that_does_not_turns_everybody_away() -> (
-    None
-):
+async def test_short_pause_waits_and_long_pause_rejects_queue() -> None:
     assert await Endpoint("p:m", LIMITS).ask(Guard(0.01, 0.01), sending(DONE), 5.0) is DONE
     limiter, gate, guard = (
         Endpoint("p:m", ProviderLimits(max_connections=1)),
@@ -135,19 +139,19 @@ async def test_a_limiter_that_opens_within_the_grace_is_waited_for_and_one_that_
     )
     first = asyncio.create_task(limiter.ask(guard, sending(DONE, gate), 5.0))
     await asyncio.sleep(0)
-    behind = [asyncio.create_task(limiter.ask(guard, sending(DONE), 5.0)) for _ in range(3)]
+    queued = [asyncio.create_task(limiter.ask(guard, sending(DONE), 5.0)) for _ in range(3)]
     await asyncio.sleep(0)
     guard.answers = [60.0]
     gate.set()
     assert await first is DONE
-    for one in behind:
+    for one in queued:
         refused = await one
         assert isinstance(refused, VerifierFault)
         assert (refused.kind, refused.retry_after_s) == (FaultKind.CLOSED, 60.0)
     assert (limiter.in_flight, limiter.waiting, guard.outcomes) == (0, 0, ["success"])
 
 
-async def test_a_caller_that_is_cancelled_in_any_state_leaves_nothing_behind() -> None:
+async def test_cancellation_in_any_state_leaks_no_connection() -> None:
     limiter, gate, guard = Endpoint("p:m", LIMITS), asyncio.Event(), Guard()
     asked = [asyncio.create_task(limiter.ask(guard, sending(DONE, gate), 5.0)) for _ in range(5)]
     await asyncio.sleep(0)
@@ -156,7 +160,7 @@ async def test_a_caller_that_is_cancelled_in_any_state_leaves_nothing_behind() -
     assert isinstance(full, VerifierFault)
     assert full.kind is FaultKind.BUSY
     asked[0].cancel()
-    asked[2].cancel()  # its turn comes in the very moment in which it is cancelled
+    asked[2].cancel()  # cancel it at the moment when it is granted a connection
     await asyncio.sleep(0)
     gate.set()
     results = await asyncio.gather(*asked, return_exceptions=True)
@@ -165,7 +169,7 @@ async def test_a_caller_that_is_cancelled_in_any_state_leaves_nothing_behind() -
     assert guard.outcomes.count("success") == 3
 
 
-async def test_room_that_does_not_come_in_time_is_a_fault_that_sent_nothing() -> None:
+async def test_connection_wait_timeout_is_a_busy_fault() -> None:
     limiter, gate = Endpoint("p:m", ProviderLimits(max_connections=1)), asyncio.Event()
     first = asyncio.create_task(limiter.ask(Guard(), sending(DONE, gate), 5.0))
     await asyncio.sleep(0)
@@ -176,16 +180,14 @@ async def test_room_that_does_not_come_in_time_is_a_fault_that_sent_nothing() ->
     await first
 
 
-async def test_a_verdict_that_waits_for_a_provider_leaves_its_slot_once_however_many_it_asks() -> (
-    None
-):
-    told: list[str] = []
-    visit = Visit(
-        ProviderConnections(), lambda: told.append("leaves"), lambda: told.append("returns")
+async def test_nested_provider_waits_release_the_slot_once() -> None:
+    events: list[str] = []
+    scope = VerdictScope(
+        ProviderConnections(), lambda: events.append("leaves"), lambda: events.append("returns")
     )
-    with visiting(visit):
-        assert current_visit() is visit
-        with visit.waiting(), visit.waiting():
-            assert told == ["leaves"]
-    assert told == ["leaves", "returns"]
-    assert current_visit().connections is connections_here()
+    with in_verdict_scope(scope):
+        assert current_verdict_scope() is scope
+        with scope.waiting(), scope.waiting():
+            assert events == ["leaves"]
+    assert events == ["leaves", "returns"]
+    assert current_verdict_scope().connections is loop_connections()

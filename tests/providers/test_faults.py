@@ -1,6 +1,4 @@
-"""What providers and networks do wrong, over real sockets: each comes back as one typed fault, and
-nothing is sent twice.
-"""
+"""Tests that provider and network errors become typed faults without hidden retries."""
 
 from __future__ import annotations
 
@@ -18,7 +16,7 @@ from agentraft_ray.limits import ProviderLimits
 from agentraft_ray.taxonomy import Advice, FaultKind, VerdictKind, VerifierFault
 from agentraft_ray.testing.model_server import PASS, ModelServer, Reply
 from agentraft_ray.verifier import LLMVerifier
-from tests.providers.asking import KEY, PROVIDERS, answered, request, verifier
+from tests.providers.helpers import KEY, PROVIDERS, answered, request, verifier
 
 K = FaultKind
 QUOTA_PER_DAY = {
@@ -161,20 +159,20 @@ async def failure_of(
 
 
 @pytest.mark.parametrize("provider", PROVIDERS)
-async def test_every_error_of_a_provider_is_one_kind_of_fault_and_is_not_sent_again(
+async def test_provider_errors_map_to_faults_without_retries(
     server: ModelServer, provider: str
 ) -> None:
     for number, (reply, kind) in enumerate(ERRORS[provider]):
-        before = len(server.asked)
-        # A limiter of its own.
+        before = len(server.requests)
+        # A new model name gives each case its own endpoint.
         failure = await failure_of(server, provider, reply, model=f"{provider}-model-{number}")
         assert (failure.kind, failure.status) == (kind, reply.status), (reply, failure)
         assert failure.source.startswith(f"{provider}:{provider}-model-{number}@")
-        assert len(server.asked) == before + 1
+        assert len(server.requests) == before + 1
 
 
 @pytest.mark.parametrize("provider", PROVIDERS)
-async def test_a_reply_that_did_not_end_well_is_never_a_verdict_whatever_it_says(
+async def test_abnormal_stop_reason_never_gives_a_verdict(
     server: ModelServer, provider: str
 ) -> None:
     for stop, kind in STOPS[provider].items():
@@ -190,12 +188,12 @@ async def test_a_reply_that_did_not_end_well_is_never_a_verdict_whatever_it_says
         ("gemini", "PROHIBITED_CONTENT"),
     ],
 )
-async def test_a_refusal_is_an_abstention_that_says_why(
-    server: ModelServer, provider: str, said: str
+async def test_model_refusal_abstains_with_the_reason(
+    server: ModelServer, provider: str, refusal_text: str
 ) -> None:
-    failure = await failure_of(server, provider, Reply(verdict=PASS, refusal=said))
+    failure = await failure_of(server, provider, Reply(verdict=PASS, refusal=refusal_text))
     assert failure.kind in (K.REFUSED, K.FILTERED)
-    assert said in failure.message
+    assert refusal_text in failure.message
 
 
 MALFORMED = [
@@ -214,7 +212,7 @@ MALFORMED = [
 
 
 @pytest.mark.parametrize("provider", PROVIDERS)
-async def test_an_answer_that_is_no_verdict_is_a_fault(server: ModelServer, provider: str) -> None:
+async def test_malformed_response_is_a_fault(server: ModelServer, provider: str) -> None:
     for reply in MALFORMED:
         failure = await failure_of(server, provider, reply)
         assert failure.kind in (K.MALFORMED, K.CONNECTION), (reply, failure)
@@ -224,7 +222,7 @@ async def test_an_answer_that_is_no_verdict_is_a_fault(server: ModelServer, prov
     ("provider", "model"),
     [("bedrock", "us.amazon.nova-lite-v1:0"), ("anthropic", "claude-3-haiku-20240307")],
 )
-async def test_a_tool_call_that_is_no_verdict_is_a_fault(
+async def test_invalid_verdict_tool_call_is_a_fault(
     server: ModelServer, provider: str, model: str
 ) -> None:
     reject = {
@@ -254,29 +252,29 @@ LIMITED = {
 
 @pytest.mark.parametrize("provider", PROVIDERS)
 @pytest.mark.parametrize("seconds", [1, 60, 3600])
-async def test_the_time_that_a_provider_names_is_on_the_fault_and_holds_for_everybody(
+async def test_retry_after_is_reported_and_pauses_all_requests(
     server: ModelServer, provider: str, seconds: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("agentraft_ray._providers.endpoint._GRACE_S", 0.5)
-    guard_process(ProcessGuard(lambda: 1000.0))  # no time passes
+    guard_process(ProcessGuard(lambda: 1000.0))  # the clock is frozen
     server.script = lambda asked: Reply(
         status=429, message="slow down", headers={"Retry-After": str(seconds)}
     )
-    made = verifier(server, provider)
-    verdicts = await asyncio.gather(*(made.verify(request()) for _ in range(3)))
-    assert len(server.asked) <= 3
+    llm = verifier(server, provider)
+    verdicts = await asyncio.gather(*(llm.verify(request()) for _ in range(3)))
+    assert len(server.requests) <= 3
     first = [
         one.failure
         for one in verdicts
         if one.failure is not None and one.failure.kind is K.RATE_LIMITED
     ]
     assert {one.retry_after_s for one in first} == {float(seconds)}
-    before = len(server.asked)
-    later = (await made.verify(request())).failure
+    before = len(server.requests)
+    later = (await llm.verify(request())).failure
     assert later is not None
     assert (later.kind, later.retry_after_s) == (K.CLOSED, float(seconds))
     assert "rate_limited" in later.message
-    assert len(server.asked) == before
+    assert len(server.requests) == before
 
 
 @pytest.mark.parametrize(
@@ -323,10 +321,10 @@ async def test_the_time_that_a_provider_names_is_on_the_fault_and_holds_for_ever
             53.0,
         ),
         ("gemini", Reply(status=429, headers={"retry-after": "10000000"}), 24 * 3600.0),
-        ("bedrock", Reply(status=429), 2.0),  # it names none
+        ("bedrock", Reply(status=429), 2.0),  # Bedrock sends no retry delay
     ],
 )
-async def test_a_time_is_found_wherever_a_provider_names_it(
+async def test_retry_delay_is_read_from_headers_or_body(
     server: ModelServer, provider: str, reply: Reply, seconds: float
 ) -> None:
     failure = await failure_of(server, provider, reply)
@@ -334,23 +332,21 @@ async def test_a_time_is_found_wherever_a_provider_names_it(
 
 
 @pytest.mark.parametrize("provider", PROVIDERS)
-async def test_a_slow_answer_is_a_fault_in_time(server: ModelServer, provider: str) -> None:
+async def test_slow_response_is_a_timeout_fault(server: ModelServer, provider: str) -> None:
     limits = ProviderLimits(call_timeout_s=0.5)
     failure = await failure_of(server, provider, Reply(verdict=PASS, delay_s=5.0), limits=limits)
     assert (failure.kind, failure.retry_after_s) == (K.TIMEOUT, None)
-    assert len(server.asked) <= 1  # none where the package took all the time to begin
+    assert len(server.requests) <= 1  # zero if the SDK's startup used up the time limit
 
 
 @pytest.mark.parametrize("provider", PROVIDERS)
-async def test_a_verdict_keeps_to_the_time_that_is_left_for_it(
-    server: ModelServer, provider: str
-) -> None:
+async def test_request_respects_the_verdict_deadline(server: ModelServer, provider: str) -> None:
     server.script = lambda asked: Reply(verdict=PASS)
-    made = verifier(server, provider)
-    assert (await made.verify(request())).passed  # its client is there
+    llm = verifier(server, provider)
+    assert (await llm.verify(request())).passed  # creates the client
     server.script = lambda asked: Reply(verdict=PASS, delay_s=30.0)
     started = time.monotonic()
-    verdict = await made.verify(request(deadline_s=0.4))
+    verdict = await llm.verify(request(deadline_s=0.4))
     assert time.monotonic() - started < 10
     assert verdict.failure is not None
     assert verdict.failure.kind is K.TIMEOUT
@@ -358,19 +354,19 @@ async def test_a_verdict_keeps_to_the_time_that_is_left_for_it(
 
 
 @pytest.mark.parametrize("provider", PROVIDERS)
-async def test_a_connection_that_breaks_is_a_fault_and_the_request_is_not_repeated(
+async def test_broken_connection_is_a_fault_without_retry(
     server: ModelServer, provider: str
 ) -> None:
     for cut_after in (0, 10):
-        before = len(server.asked)
+        before = len(server.requests)
         failure = await failure_of(server, provider, Reply(verdict=PASS, cut_after=cut_after))
         assert failure.kind is K.CONNECTION, failure
-        assert len(server.asked) == before + 1
+        assert len(server.requests) == before + 1
 
 
 @pytest.mark.parametrize("provider", PROVIDERS)
-async def test_a_server_that_is_not_there_is_a_fault(provider: str) -> None:
-    with socket.socket() as taken:  # bound, and nobody listens
+async def test_unreachable_server_is_a_fault(provider: str) -> None:
+    with socket.socket() as taken:  # bound, but not listening
         taken.bind(("127.0.0.1", 0))
         url = f"http://127.0.0.1:{taken.getsockname()[1]}"
         key = None if provider == "bedrock" else KEY
@@ -381,7 +377,7 @@ async def test_a_server_that_is_not_there_is_a_fault(provider: str) -> None:
     assert verdict.failure.kind is K.CONNECTION
 
 
-async def test_what_a_call_may_have_cost_is_booked_and_what_was_refused_costs_nothing(
+async def test_broken_call_is_charged_and_rate_limited_call_is_free(
     server: ModelServer,
 ) -> None:
     broken = await answered(server, "openai", Reply(verdict=PASS, cut_after=10))
@@ -399,14 +395,14 @@ async def test_what_a_call_may_have_cost_is_booked_and_what_was_refused_costs_no
 
 
 @pytest.mark.parametrize("provider", ["openai", "anthropic", "gemini"])
-async def test_without_credentials_nothing_is_sent(server: ModelServer, provider: str) -> None:
+async def test_no_request_is_sent_without_credentials(server: ModelServer, provider: str) -> None:
     verdict = await LLMVerifier(provider=provider).verify(request())
     assert verdict.failure is not None
     assert verdict.failure.kind is K.UNAVAILABLE
-    assert server.asked == []
+    assert server.requests == []
 
 
-async def test_without_credentials_of_aws_nothing_is_sent(
+async def test_no_request_is_sent_without_aws_credentials(
     server: ModelServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv("AWS_ACCESS_KEY_ID")
@@ -416,11 +412,11 @@ async def test_without_credentials_of_aws_nothing_is_sent(
     ).verify(request())
     assert verdict.failure is not None
     assert verdict.failure.kind is K.UNAVAILABLE
-    assert server.asked == []
+    assert server.requests == []
 
 
 @pytest.mark.parametrize("provider", ["openai", "anthropic", "gemini"])
-async def test_a_key_that_a_server_quotes_does_not_get_into_the_verdict(
+async def test_api_key_in_server_error_is_masked(
     server: ModelServer, provider: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     name = PROVIDERS_KNOWN[provider].credentials[0][0]

@@ -1,6 +1,4 @@
-"""`python -m examples.document_workflow --live` with nothing but an environment: it asks whatever
-provider that has.
-"""
+"""Tests that ``examples.document_workflow --live`` uses the provider in the environment."""
 
 from __future__ import annotations
 
@@ -16,12 +14,12 @@ from unittest import mock
 import pytest
 
 from agentraft_ray._providers import PROVIDERS
-from agentraft_ray.testing.model_server import PASS, Asked, ModelServer, Reply
+from agentraft_ray.testing.model_server import PASS, ModelServer, ProviderRequest, Reply
 from agentraft_ray.verifier import DEFAULT_MODELS
 from examples import document_workflow
 from tests.examples.test_document_workflow import SEED_TRACE
 from tests.lean_python import lean_python  # noqa: F401 - a fixture
-from tests.providers.asking import KEY
+from tests.providers.helpers import KEY
 
 ROOT = Path(__file__).resolve().parents[2]
 DRIFT = {
@@ -31,7 +29,7 @@ DRIFT = {
     "reasoning": "a party",
     "blame": None,
 }
-# Where each provider's own package looks for another address.
+# The variable that overrides each SDK's base URL.
 ADDRESSES = {
     "bedrock": "AWS_ENDPOINT_URL_BEDROCK_RUNTIME",
     "openai": "OPENAI_BASE_URL",
@@ -40,14 +38,15 @@ ADDRESSES = {
 }
 
 
-def judge(asked: Asked) -> Reply:
+def judge(asked: ProviderRequest) -> Reply:
     output = asked.user.rpartition("OUTPUT TO JUDGE")[2]
     return Reply(verdict=DRIFT if "summer party" in output else PASS)
 
 
 async def live(**environment: str) -> tuple[int, str, str]:
-    """(exit code, stdout, stderr). It runs in this process: a new one would spend seconds importing
-    the provider's package.
+    """Run the example, and return its exit code, stdout and stderr.
+
+    It runs in this process, because a new one would spend seconds importing the provider's SDK.
     """
     out, err = io.StringIO(), io.StringIO()
     with (
@@ -60,19 +59,19 @@ async def live(**environment: str) -> tuple[int, str, str]:
 
 
 @pytest.mark.parametrize("provider", ADDRESSES)
-async def test_it_asks_the_provider_that_the_environment_has(
+async def test_live_example_uses_provider_from_environment(
     server: ModelServer, provider: str
 ) -> None:
     server.script = judge
     keys = dict.fromkeys(PROVIDERS[provider].credentials[0], KEY)
     code, out, err = await live(**keys, **{ADDRESSES[provider]: server.base_url(provider)})
     assert (code, out) == (0, SEED_TRACE), err
-    assert [(asked.provider, asked.model) for asked in server.asked] == [
+    assert [(asked.provider, asked.model) for asked in server.requests] == [
         (provider, DEFAULT_MODELS[provider])
     ] * 6
 
 
-async def test_any_server_that_speaks_openais_protocol_will_do_by_environment_alone(
+async def test_live_example_works_with_openai_compatible_server(
     server: ModelServer,
 ) -> None:
     server.script = judge
@@ -82,10 +81,10 @@ async def test_any_server_that_speaks_openais_protocol_will_do_by_environment_al
         AGENTRAFT_VERIFIER_MODEL="qwen3:4b",
     )
     assert (code, out) == (0, SEED_TRACE), err
-    assert {asked.model for asked in server.asked} == {"qwen3:4b"}
+    assert {asked.model for asked in server.requests} == {"qwen3:4b"}
 
 
-def test_without_a_provider_it_says_in_one_line_what_to_set() -> None:
+def test_live_example_without_provider_lists_variables() -> None:
     command = [sys.executable, "-m", "examples.document_workflow", "--live"]
     done = subprocess.run(
         command,

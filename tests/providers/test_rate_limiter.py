@@ -66,7 +66,7 @@ async def send(
 
 
 def per_minute(times: list[float]) -> list[int]:
-    """Return the number of events in the minute that starts at each event, for all whole minutes."""
+    """Count the events in each full minute that starts at an event."""
     times = sorted(times)
     return [
         bisect.bisect_left(times, start + 60 - 1e-6) - index
@@ -76,7 +76,7 @@ def per_minute(times: list[float]) -> list[int]:
 
 
 @pytest.mark.parametrize("latency_s", [0.2, 30.0])
-def test_server_sees_at_most_the_limit_in_any_minute_and_nearly_that_under_load(
+def test_request_rate_approaches_but_never_exceeds_limit(
     latency_s: float,
 ) -> None:
     claim, chance = LimitClaim("model", RateLimit(requests_per_minute=600)), random.Random(0)

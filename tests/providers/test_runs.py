@@ -1,6 +1,4 @@
-"""Runs in one process whose provider is limited, down or out of quota: they wait, nothing is billed
-to the agent, none goes unverified.
-"""
+"""Tests that runs wait, without using retries, while a verifier's provider is unavailable."""
 
 from __future__ import annotations
 
@@ -27,8 +25,8 @@ from agentraft_ray._runtime.provider_guard import ProcessGuard
 from agentraft_ray.breaker import BreakerState
 from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
 from agentraft_ray.limits import ProviderLimits
-from agentraft_ray.testing.model_server import PASS, Asked, ModelServer, Reply
-from tests.providers.asking import verifier
+from agentraft_ray.testing.model_server import PASS, ModelServer, ProviderRequest, Reply
+from tests.providers.helpers import verifier
 
 pytestmark = pytest.mark.usefixtures("fast_polling")
 
@@ -36,7 +34,7 @@ QUICK = Limits(verifier_retry_delay_s=0.001, verifier_park_retry_s=0.02)
 
 
 class Steps:
-    """A pipeline of one step that counts how often it ran."""
+    """A one-step pipeline that records its attempts."""
 
     def __init__(self, criticality: Criticality = Criticality.HIGH) -> None:
         self.ran: list[int] = []
@@ -71,12 +69,12 @@ class Steps:
 
 
 class Answers:
-    """Answers in turn, the last one again and again."""
+    """A server script that returns its replies in order, and then repeats the last one."""
 
     def __init__(self, *replies: Reply) -> None:
         self.replies = list(replies)
 
-    def __call__(self, asked: Asked) -> Reply:
+    def __call__(self, asked: ProviderRequest) -> Reply:
         return self.replies.pop(0) if len(self.replies) > 1 else self.replies[0]
 
 
@@ -86,7 +84,7 @@ def limited(after_s: float) -> Reply:
     )
 
 
-async def test_a_run_waits_for_the_time_that_its_provider_names_and_continues(
+async def test_run_waits_for_retry_after_and_continues(
     server: ModelServer,
 ) -> None:
     server.script = Answers(limited(1.0), Reply(verdict=PASS))
@@ -95,12 +93,12 @@ async def test_a_run_waits_for_the_time_that_its_provider_names_and_continues(
     result = await steps.coordinator(server).run(Task("t", id="run"))
     assert result.success
     assert time.monotonic() - started >= 1.0
-    assert (steps.ran, len(server.asked)) == ([0], 2)
+    assert (steps.ran, len(server.requests)) == ([0], 2)
     assert result.steps[0].attempts == 1
     assert result.cost.tokens == 150
 
 
-async def test_a_run_that_would_wait_for_an_hour_is_given_back_and_continues_when_it_is_over(
+async def test_long_retry_after_returns_a_waiting_run(
     server: ModelServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ahead_s = [0.0]
@@ -118,14 +116,14 @@ async def test_a_run_that_would_wait_for_an_hour_is_given_back_and_continues_whe
         assert 3500 < waiting.resume_at - time.time() < 3700
         again = await coordinator.resume("run")
         assert again.status == "waiting"
-        assert len(server.asked) == 1  # nobody sends anything before the time has come
+        assert len(server.requests) == 1  # no request is sent before the retry delay ends
         ahead_s[0] = 3601.0
         result = await coordinator.resume("run")
     assert result.success
-    assert (steps.ran, len(server.asked)) == ([0], 2)
+    assert (steps.ran, len(server.requests)) == ([0], 2)
 
 
-async def test_a_run_whose_provider_limits_it_without_end_is_given_back(
+async def test_endless_rate_limit_returns_a_waiting_run(
     server: ModelServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("agentraft_ray._runtime.compiled_pipeline._VERIFIER_HOLD_S", 0.0)
@@ -135,10 +133,10 @@ async def test_a_run_whose_provider_limits_it_without_end_is_given_back(
         result = await steps.coordinator(server, outage_timeout_s=0.1).run(Task("t", id="run"))
     assert (result.status, result.error_kind) == ("waiting", "VerifierUnavailable")
     assert result.resume_at is not None
-    assert (steps.ran, len(server.asked) > 1) == ([0], True)
+    assert (steps.ran, len(server.requests) > 1) == ([0], True)
 
 
-async def test_a_submitted_run_continues_by_itself(
+async def test_submitted_run_resumes_after_rate_limit(
     server: ModelServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("agentraft_ray._runtime.compiled_pipeline._VERIFIER_HOLD_S", 0.0)
@@ -150,10 +148,10 @@ async def test_a_submitted_run_continues_by_itself(
         async with asyncio.timeout(20):
             result = await handle.result()
     assert result.success
-    assert (steps.ran, len(server.asked)) == ([0], 2)
+    assert (steps.ran, len(server.requests)) == ([0], 2)
 
 
-async def test_a_log_does_not_grow_while_its_run_asks_again_and_again(
+async def test_verifier_retries_do_not_grow_the_log(
     server: ModelServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("agentraft_ray._runtime.compiled_pipeline._VERIFIER_HOLD_S", 0.0)
@@ -164,19 +162,19 @@ async def test_a_log_does_not_grow_while_its_run_asks_again_and_again(
     records = await steps.records("run")
     assert sum(isinstance(record, RunParked) for record in records) == 1
     assert not any(isinstance(record, RunResumed) for record in records)
-    assert len(server.asked) == 7
+    assert len(server.requests) == 7
 
 
-async def test_what_needs_somebodys_help_is_said_at_once(server: ModelServer) -> None:
+async def test_invalid_api_key_is_reported_without_retries(server: ModelServer) -> None:
     server.script = Answers(Reply(status=401, message="Incorrect API key"))
     steps = Steps()
     result = await steps.coordinator(server).run(Task("t", id="run"))
-    assert (result.status, len(server.asked), steps.ran) == ("waiting", 1, [0])
+    assert (result.status, len(server.requests), steps.ran) == ("waiting", 1, [0])
     assert "auth" in result.waiting_for[0]
     assert result.resume_at is None
 
 
-async def test_a_refusal_is_for_a_person_to_decide(server: ModelServer) -> None:
+async def test_model_refusal_waits_for_a_reviewer(server: ModelServer) -> None:
     server.script = Answers(Reply(verdict=PASS, refusal="I'd rather not."))
     steps = Steps()
     async with steps.coordinator(server) as coordinator:
@@ -195,9 +193,9 @@ SOON_OVER = ProviderLimits(cooldown_s=0.02)
 NO_VERDICTS = {
     "down": Reply(status=500),
     "overloaded": Reply(status=529),
-    "breaks off": Reply(verdict=PASS, cut_after=5),
+    "connection lost": Reply(verdict=PASS, cut_after=5),
     "slow": Reply(verdict=PASS, delay_s=30.0),
-    "says no verdict": Reply(text="fine"),
+    "reply without verdict": Reply(text="fine"),
     "limited": limited(3600),
     "out of quota": Reply(
         status=429, code="insufficient_quota", message="You exceeded your current quota"
@@ -207,11 +205,13 @@ NO_VERDICTS = {
 
 @pytest.mark.parametrize("what", NO_VERDICTS)
 @pytest.mark.parametrize("on_fault", ["closed", "l1"])
-async def test_high_never_passes_unverified(server: ModelServer, what: str, on_fault: str) -> None:
+async def test_high_criticality_step_never_passes_unverified(
+    server: ModelServer, what: str, on_fault: str
+) -> None:
     server.script = Answers(NO_VERDICTS[what])
     limits = replace(SOON_OVER, call_timeout_s=0.1) if what == "slow" else SOON_OVER
-    # The output may have talked it into that.
-    may_pass = on_fault == "l1" and what != "says no verdict"
+    # The output may have caused the missing verdict, so there is no fallback.
+    may_pass = on_fault == "l1" and what != "reply without verdict"
     for criticality, passes in ((Criticality.HIGH, False), (Criticality.MEDIUM, may_pass)):
         steps = Steps(criticality)
         tiers = TieredVerifier(l2=verifier(server, "openai", limits=limits), on_fault=on_fault)  # type: ignore[arg-type]
@@ -224,7 +224,7 @@ async def test_high_never_passes_unverified(server: ModelServer, what: str, on_f
         assert passes or result.error_kind == "VerifierUnavailable"
 
 
-async def test_a_provider_that_is_down_is_known_to_all_runs_and_the_other_one_continues(
+async def test_open_breaker_is_shared_and_spares_other_providers(
     server: ModelServer,
 ) -> None:
     now = [1000.0]
@@ -252,7 +252,9 @@ async def test_a_provider_that_is_down_is_known_to_all_runs_and_the_other_one_co
                 *(well.run(Task("t", id=f"up{n}")) for n in range(20))
             )
         )
-        assert sum(one.provider == "openai" for one in server.asked) == 5  # all runs together
+        assert (
+            sum(one.provider == "openai" for one in server.requests) == 5
+        )  # the total over all runs
         is_down[0] = False
         now[0] += 1.0
         async with asyncio.timeout(30):

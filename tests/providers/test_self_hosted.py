@@ -1,4 +1,7 @@
-"""Self-hosted servers, imitated. tests/model_servers runs the real Ollama and llama.cpp."""
+"""Tests against simulated self-hosted servers.
+
+tests/model_servers runs the real Ollama and llama.cpp.
+"""
 
 from __future__ import annotations
 
@@ -13,11 +16,11 @@ import pytest
 
 from agentraft_ray import LLMVerifier, Pipeline, Step, Task, VerificationResult, VerifyInput, wrap
 from agentraft_ray._providers import endpoint
-from agentraft_ray._providers.connections import connections_here
+from agentraft_ray._providers.connections import loop_connections
 from agentraft_ray.taxonomy import Allowance, FaultKind, VerdictKind
-from agentraft_ray.testing.model_server import PASS, Asked, ModelServer, Reply
+from agentraft_ray.testing.model_server import PASS, ModelServer, ProviderRequest, Reply
 from agentraft_ray.verifier import Spending, detect
-from tests.providers.asking import answered, request, verifier
+from tests.providers.helpers import answered, request, verifier
 
 ENGLISH = "The tenant keeps the rooms in good order. "
 JAPANESE = "借主は部屋を良好な状態に保つ。"
@@ -54,14 +57,14 @@ def openai_body(
 
 @dataclass
 class Ollama:
-    """Passes everything. A prompt over `context` tokens is cut to `kept`."""
+    """A fake Ollama that passes everything, and cuts prompts over `context` to `kept` tokens."""
 
     context: int
     kept: int
     count: Callable[[str], int] = by_chars(4)  # noqa: RUF009
     fingerprint: str | None = None
 
-    def __call__(self, asked: Asked) -> Reply:
+    def __call__(self, asked: ProviderRequest) -> Reply:
         tokens = self.count(asked.system + asked.user)
         usage = (tokens if tokens <= self.context else self.kept, 30)
         return (
@@ -113,7 +116,7 @@ async def test_ollama_context_must_hold_prompt_and_reply(
     server: ModelServer, halves: bool, spare: int, fits: bool
 ) -> None:
     await verify(server, ENGLISH * 50)
-    context = len(server.asked[0].system + server.asked[0].user) // 4 + spare
+    context = len(server.requests[0].system + server.requests[0].user) // 4 + spare
     server.script = Ollama(
         context, context // 2 + 2 if halves else context, fingerprint="fp_ollama"
     )
@@ -132,24 +135,22 @@ async def test_whole_prompt_passes_with_any_tokenizer(
 @pytest.mark.parametrize(
     "counts", [(2050, 2080), (4096, 4126), (2048, 35, 97), (2048, 2048, 2048), (600, 630)], ids=str
 )
-async def test_suspicious_count_of_a_whole_prompt_passes(
+async def test_untruncated_prompt_with_suspicious_count_passes(
     server: ModelServer, counts: tuple[int, ...]
 ) -> None:
-    """In order: counts that happen to be round, one without cached tokens, a constant one, and a
-    very small one.
-    """
+    """The counts are round, exclude cached tokens, are constant, or are very small."""
     replies = [Reply(verdict=PASS, tokens=(count, 30)) for count in counts]
     server.script = lambda asked: replies.pop(0)
     verdict = await verify(server, ENGLISH * 400)
     assert (verdict.passed, replies) == (True, [])
     assert verdict.cost.tokens == sum(counts) + 30 * len(counts)
-    assert [asked.body["max_tokens"] for asked in server.asked[1:]] == [16] * (len(counts) - 1)
+    assert [asked.body["max_tokens"] for asked in server.requests[1:]] == [16] * (len(counts) - 1)
 
 
-async def test_ordinary_count_needs_no_probe(server: ModelServer) -> None:
+async def test_ordinary_token_count_needs_no_probe(server: ModelServer) -> None:
     server.script = lambda asked: Reply(verdict=PASS, tokens=(4400, 30), tokens_cached=4300)
     assert (await verify(server, ENGLISH * 400)).passed
-    assert len(server.asked) == 1
+    assert len(server.requests) == 1
 
 
 @pytest.mark.parametrize(
@@ -160,17 +161,23 @@ async def test_ordinary_count_needs_no_probe(server: ModelServer) -> None:
         (Reply(status=400, code="context_length_exceeded"), VerdictKind.PASS),
     ],
 )
-async def test_failed_probe(server: ModelServer, probe: Reply, kind: VerdictKind) -> None:
+async def test_failed_truncation_probe_is_a_fault_unless_too_long(
+    server: ModelServer, probe: Reply, kind: VerdictKind
+) -> None:
     server.script = lambda asked: (
-        probe if len(server.asked) > 1 else Reply(verdict=PASS, tokens=(4096, 30))
+        probe if len(server.requests) > 1 else Reply(verdict=PASS, tokens=(4096, 30))
     )
     assert (await verify(server, ENGLISH * 400)).kind is kind
 
 
-async def test_probe_stays_within_the_budget(server: ModelServer) -> None:
+async def test_truncation_probe_respects_the_budget(server: ModelServer) -> None:
     server.script = Ollama(4096, 4096)
     verdict = await verify(server, ENGLISH * 400, spending=Spending(Allowance(tokens=8000)))
-    assert (verdict.kind, verdict.short_of, len(server.asked)) == (VerdictKind.FAULT, "tokens", 1)
+    assert (verdict.kind, verdict.short_of, len(server.requests)) == (
+        VerdictKind.FAULT,
+        "tokens",
+        1,
+    )
 
 
 def llama_error(status: int, kind: str, message: str) -> Reply:
@@ -208,9 +215,9 @@ async def test_llama_cpp_shared_context_serializes_requests(
     monkeypatch.setattr("agentraft_ray._providers.base._SHARED_CONTEXT_PAUSE_S", 0.01)
     runs, active, overlaps, all_arrived = 8, [], [], asyncio.Event()
 
-    async def slots(asked: Asked) -> Reply:
-        if len(server.asked) <= runs:
-            if len(server.asked) == runs:
+    async def slots(asked: ProviderRequest) -> Reply:
+        if len(server.requests) <= runs:
+            if len(server.requests) == runs:
                 all_arrived.set()
             await all_arrived.wait()
             return llama_error(500, "server_error", "Context size has been exceeded.")
@@ -228,7 +235,7 @@ async def test_llama_cpp_shared_context_serializes_requests(
     assert overlaps == [0] * runs
 
 
-async def test_concurrency_returns_after_the_serial_period(
+async def test_concurrency_is_restored_after_serial_period(
     server: ModelServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(endpoint, "_SERIAL_S", 0.0)
@@ -237,7 +244,7 @@ async def test_concurrency_returns_after_the_serial_period(
         server, "openai", llama_error(500, "server_error", "Context size has been exceeded.")
     )
     assert (await answered(server, "openai", Reply(verdict=PASS))).passed
-    assert [limiter.window for limiter in connections_here().endpoints.values()] == [2]
+    assert [limiter.window for limiter in loop_connections().endpoints.values()] == [2]
 
 
 async def test_prose_in_json_mode_is_a_fault(server: ModelServer) -> None:
@@ -246,7 +253,7 @@ async def test_prose_in_json_mode_is_a_fault(server: ModelServer) -> None:
         Reply(text="The output looks right, so I pass it."),
     )
     verdict = await answered(server, "openai", *replies, model="local")
-    assert (server.asked[-1].mechanism, *failure_of(verdict)) == (
+    assert (server.requests[-1].mechanism, *failure_of(verdict)) == (
         "json",
         VerdictKind.FAULT,
         FaultKind.MALFORMED,
@@ -255,7 +262,7 @@ async def test_prose_in_json_mode_is_a_fault(server: ModelServer) -> None:
 
 async def test_thinking_is_turned_off(server: ModelServer) -> None:
     await answered(server, "openai", Reply(verdict=PASS), model="local")
-    assert (server.asked[0].body["reasoning_effort"], server.asked[0].body["max_tokens"]) == (
+    assert (server.requests[0].body["reasoning_effort"], server.requests[0].body["max_tokens"]) == (
         "none",
         400,
     )
@@ -272,7 +279,7 @@ async def test_thinking_is_turned_off(server: ModelServer) -> None:
 async def test_model_that_keeps_thinking_gets_more_tokens(
     server: ModelServer, thinking: dict[str, str], rejected: tuple[str]
 ) -> None:
-    def script(asked: Asked) -> Reply:
+    def script(asked: ProviderRequest) -> Reply:
         if unknown := asked.body.keys() & rejected:
             return Reply(status=400, message=f"Unrecognized request argument: {unknown}")
         limit = asked.body["max_tokens"]
@@ -287,7 +294,7 @@ async def test_model_that_keeps_thinking_gets_more_tokens(
     assert (await judge.verify(request())).cost.tokens == 520 + 820
     assert (await judge.verify(request())).cost.tokens == 820
     expected = None if "chat_template_kwargs" in rejected else {"enable_thinking": False}
-    assert server.asked[-1].body.get("chat_template_kwargs") == expected
+    assert server.requests[-1].body.get("chat_template_kwargs") == expected
 
 
 async def test_endless_thinking_is_retried_once(server: ModelServer) -> None:
@@ -296,19 +303,19 @@ async def test_endless_thinking_is_retried_once(server: ModelServer) -> None:
     )
     verdict = await verifier(server, "openai", model="local").verify(request())
     assert failure_of(verdict) == (VerdictKind.FAULT, FaultKind.TRUNCATED)
-    assert [asked.body["max_tokens"] for asked in server.asked] == [400, 2400]
+    assert [asked.body["max_tokens"] for asked in server.requests] == [400, 2400]
 
 
 @pytest.mark.parametrize(
     ("provider", "model"),
     [("openai", "gpt-oss-20b"), ("openai", "gpt-4o"), ("anthropic", "claude-haiku-4-5")],
 )
-async def test_url_variable_equals_base_url(
+async def test_url_variable_is_equivalent_to_base_url(
     server: ModelServer, monkeypatch: pytest.MonkeyPatch, provider: str, model: str
 ) -> None:
     variable, url = f"{provider.upper()}_BASE_URL", server.base_url(provider)
     explicit = LLMVerifier(provider=provider, model=model, base_url=url)
-    made_elsewhere = pickle.dumps(LLMVerifier(provider=provider, model=model))
+    pickled_verifier = pickle.dumps(LLMVerifier(provider=provider, model=model))
     with monkeypatch.context() as patch:
         patch.setenv(variable, url)
         detected = detect(
@@ -318,16 +325,16 @@ async def test_url_variable_equals_base_url(
                 "AGENTRAFT_VERIFIER_MODEL": model,
             }
         )
-        verdicts = [await pickle.loads(made_elsewhere).verify(request())]
+        verdicts = [await pickle.loads(pickled_verifier).verify(request())]
     assert detected is not None
     assert detected.missing() == ()
     verdicts += [
         await judge.verify(request()) for judge in (explicit, pickle.loads(pickle.dumps(detected)))
     ]
     assert [(verdict.passed, verdict.cost.usd) for verdict in verdicts] == [(True, None)] * 3
-    assert [asked.body for asked in server.asked] == [server.asked[1].body] * 3
-    assert server.asked[0].body["max_tokens"] == 400
-    assert len(connections_here().endpoints) == 1
+    assert [asked.body for asked in server.requests] == [server.requests[1].body] * 3
+    assert server.requests[0].body["max_tokens"] == 400
+    assert len(loop_connections().endpoints) == 1
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""What is read from headers and messages, and what a server that does not know something is spared."""
+"""Tests for parsing retry delays, classifying errors and adapting request options."""
 
 from __future__ import annotations
 
@@ -55,11 +55,11 @@ from agentraft_ray.verifier._parse import parse_reply
         ),
     ],
 )
-def test_the_time_that_headers_name(headers: dict[str, str], seconds: float | None) -> None:
+def test_retry_delay_is_parsed_from_headers(headers: dict[str, str], seconds: float | None) -> None:
     assert retry_after_s(headers) == seconds
 
 
-def test_a_date_without_that_of_the_server_is_read_by_our_clock() -> None:
+def test_retry_date_uses_local_clock_without_date_header() -> None:
     named = time.strftime("%a, %d %b %Y %H:%M:%S GMT", time.gmtime(time.time() + 100))
     assert retry_after_s({"retry-after": named}) == pytest.approx(100, abs=10)
 
@@ -78,11 +78,11 @@ def test_a_date_without_that_of_the_server_is_read_by_our_clock() -> None:
         ("s", None),
     ],
 )
-def test_durations(text: str, seconds: float | None) -> None:
+def test_duration_strings_are_parsed(text: str, seconds: float | None) -> None:
     assert duration_s(text) == seconds
 
 
-def test_every_kind_of_fault_has_advice_and_every_bad_stop_a_fault() -> None:
+def test_fault_kinds_have_advice_and_bad_stops_have_faults() -> None:
     assert {kind.advice for kind in FaultKind} == set(Advice)
     assert [stop for stop in StopReason if stop.fault is None] == [StopReason.COMPLETE]
 
@@ -96,7 +96,7 @@ def test_every_kind_of_fault_has_advice_and_every_bad_stop_a_fault() -> None:
         (0, FaultKind.MALFORMED),
     ],
 )
-def test_a_status_that_is_not_in_the_table_is_of_its_class(status: int, kind: FaultKind) -> None:
+def test_unknown_http_status_is_classified_by_range(status: int, kind: FaultKind) -> None:
     assert fault_of_status(status, "", "p:m", {}).kind is kind
 
 
@@ -109,12 +109,12 @@ def test_a_status_that_is_not_in_the_table_is_of_its_class(status: int, kind: Fa
         (RuntimeError("?"), "other"),
     ],
 )
-def test_what_is_raised_is_one_of_the_kinds(error: Exception, kind: str) -> None:
+def test_exceptions_map_to_fault_kinds(error: Exception, kind: str) -> None:
     assert fault_of_raise(error, "p:m").kind.value == kind
 
 
-async def test_the_code_of_an_error_may_be_a_number() -> None:
-    """As vLLM and OpenRouter send it; many releases of the package leave it so."""
+async def test_numeric_error_code_is_handled() -> None:
+    """OpenRouter and vLLM send numeric codes, which many SDK versions pass through."""
     import openai
 
     async def create(**_: object) -> None:
@@ -132,7 +132,7 @@ async def test_the_code_of_an_error_may_be_a_number() -> None:
     assert (fault.kind, fault.retry_after_s) == (FaultKind.RATE_LIMITED, 7.0)
 
 
-def test_the_schema_asks_for_what_the_parser_demands() -> None:
+def test_verdict_schema_matches_the_parser() -> None:
     verdicts = VERDICT_SCHEMA["properties"]["verdict"]["enum"]
     assert set(verdicts) == {
         "PASS",
@@ -147,7 +147,7 @@ def test_the_schema_asks_for_what_the_parser_demands() -> None:
         assert hasattr(parse_reply(reply), "confidence")
 
 
-def test_every_provider_has_a_default_model_that_is_held_to_a_schema() -> None:
+def test_default_models_use_structured_output() -> None:
     assert set(DEFAULT_MODELS) == set(PROVIDERS)
     for provider, model in DEFAULT_MODELS.items():
         assert traits_of(provider, model).mechanism is Mechanism.SCHEMA
@@ -202,19 +202,23 @@ FULL = ModelTraits(Mechanism.SCHEMA, Thinking.OFF)
         ("openai", "something else is wrong", None),
     ],
 )
-def test_what_a_400_speaks_of_is_left_out(
-    provider: str, said: str, changed: dict[str, object] | None
+def test_option_rejected_with_400_is_removed(
+    provider: str, error_message: str, changed: dict[str, object] | None
 ) -> None:
-    assert adapted(provider, FULL, said) == (None if changed is None else FULL._replace(**changed))  # type: ignore[arg-type]
+    assert adapted(provider, FULL, error_message) == (
+        None if changed is None else FULL._replace(**changed)
+    )  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("provider", sorted(PROVIDERS))
-def test_whatever_a_server_says_it_comes_to_an_end(provider: str) -> None:
-    said = "temperature thinking response_format tool system max_completion_tokens"
+def test_option_adaptation_always_terminates(provider: str) -> None:
+    error_message = "temperature thinking response_format tool system max_completion_tokens"
     traits, steps = traits_of(provider, DEFAULT_MODELS[provider]), 0
     seen = [traits]
     while (
-        (other := adapted(provider, traits, said)) is not None and other not in seen and steps < 20
+        (other := adapted(provider, traits, error_message)) is not None
+        and other not in seen
+        and steps < 20
     ):
         traits, steps = other, steps + 1
         seen.append(other)

@@ -1,6 +1,4 @@
-"""Verdicts through each provider's own way to structured output, over its own SDK and a real
-socket.
-"""
+"""Tests each provider's structured output, using its real SDK over a real socket."""
 
 from __future__ import annotations
 
@@ -22,7 +20,7 @@ from agentraft_ray._providers import MAX_ADAPTATIONS, bedrock, complete
 from agentraft_ray.taxonomy import VerdictKind
 from agentraft_ray.testing.model_server import PASS, ModelServer, Reply
 from agentraft_ray.verifier import LLMVerifier
-from tests.providers.asking import KEY, PROVIDERS, answered, request, verifier
+from tests.providers.helpers import KEY, PROVIDERS, answered, request, verifier
 
 REJECT = {
     "verdict": "GOAL_DRIFT",
@@ -34,7 +32,7 @@ REJECT = {
 
 
 @pytest.mark.parametrize("provider", PROVIDERS)
-async def test_a_pass_and_a_rejection_come_back_as_they_were_given(
+async def test_pass_and_rejection_are_returned_unchanged(
     server: ModelServer, provider: str
 ) -> None:
     passed = await answered(server, provider, Reply(verdict=PASS))
@@ -50,14 +48,14 @@ async def test_a_pass_and_a_rejection_come_back_as_they_were_given(
         "keep to Rome",
         "extract",
     )
-    asked = server.asked[0]
+    asked = server.requests[0]
     assert asked.mechanism == "schema"
     assert "You judge the output" in asked.system
     assert "Rome is a city." in asked.user
 
 
 @pytest.mark.parametrize("provider", PROVIDERS)
-async def test_tokens_are_counted_alike_whatever_the_provider_counts(
+async def test_token_counts_are_normalized_across_providers(
     server: ModelServer, provider: str
 ) -> None:
     server.script = lambda asked: Reply(
@@ -66,7 +64,7 @@ async def test_tokens_are_counted_alike_whatever_the_provider_counts(
     config = verifier(server, provider)._config
     answer = await complete(config, "system", "user", 10.0)
     assert (answer.tokens_in, answer.tokens_out, answer.tokens_cached) == (120, 30, 20)
-    if provider != "bedrock":  # which names neither
+    if provider != "bedrock":  # Bedrock reports neither reasoning tokens nor the model
         assert (answer.tokens_reasoning, answer.model) == (5, config.model)
 
 
@@ -88,37 +86,35 @@ async def test_cache_writes_are_reported(server: ModelServer, provider: str) -> 
         ("bedrock", "authorization", "AWS4-HMAC-SHA256 Credential=AKIATEST/"),
     ],
 )
-async def test_the_key_goes_where_its_provider_wants_it(
+async def test_api_key_is_sent_in_provider_specific_header(
     server: ModelServer, provider: str, header: str, value: str
 ) -> None:
     await answered(server, provider, Reply(verdict=PASS))
-    assert server.asked[0].headers[header].startswith(value)
+    assert server.requests[0].headers[header].startswith(value)
 
 
-async def test_an_api_key_of_bedrock_goes_over_https_and_nowhere_else(
+async def test_bedrock_api_key_is_sent_only_over_https(
     server: ModelServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     authority = tmp_path / "authority.pem"
     async with ModelServer(tls=certified(authority)) as secure:
         monkeypatch.setenv("AWS_CA_BUNDLE", str(authority))
         assert (await verifier(secure, "bedrock", api_key=KEY).verify(request())).passed
-        assert secure.asked[0].headers["authorization"] == f"Bearer {KEY}"
+        assert secure.requests[0].headers["authorization"] == f"Bearer {KEY}"
     refused = await verifier(server, "bedrock", api_key=KEY).verify(request())
     assert refused.kind is VerdictKind.FAULT
     assert "HTTPS" in refused.reasoning
-    assert server.asked == []
+    assert server.requests == []
 
 
 def certified(authority: Path) -> ssl.SSLContext:
-    """How a server of 127.0.0.1 speaks TLS; `authority` is written, the certificate that its
-    clients trust.
-    """
+    """Return a TLS server context for 127.0.0.1, and write its certificate to `authority`."""
     key, name = (
         ec.generate_private_key(ec.SECP256R1()),
         x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "127.0.0.1")]),
     )
     now = datetime.now(UTC)
-    made = (
+    certificate = (
         x509.CertificateBuilder(
             name,
             name,
@@ -132,7 +128,7 @@ def certified(authority: Path) -> ssl.SSLContext:
         )
         .sign(key, hashes.SHA256())
     )
-    authority.write_bytes(made.public_bytes(serialization.Encoding.PEM))
+    authority.write_bytes(certificate.public_bytes(serialization.Encoding.PEM))
     private = authority.with_suffix(".key")
     private.write_bytes(
         key.private_bytes(
@@ -165,16 +161,16 @@ BEDROCK = {
 }
 
 
-async def test_every_model_of_bedrock_is_asked_in_its_own_way_and_only_its_id_changes(
+async def test_bedrock_output_mechanism_depends_on_model_id(
     server: ModelServer,
 ) -> None:
     for model, mechanism in BEDROCK.items():
         verdict = await answered(server, "bedrock", Reply(verdict=PASS), model=model)
         assert verdict.passed, verdict.reasoning
-        asked = server.asked[-1]
+        asked = server.requests[-1]
         assert (asked.model, asked.mechanism) == (model, mechanism)
         assert asked.body["inferenceConfig"]["maxTokens"] == 400
-        assert bool(asked.system) is ("titan" not in model)  # which knows no system prompt
+        assert bool(asked.system) is ("titan" not in model)  # Titan accepts no system prompt
         assert "You judge the output" in asked.system + asked.user
 
 
@@ -186,14 +182,14 @@ async def test_every_model_of_bedrock_is_asked_in_its_own_way_and_only_its_id_ch
         ("openai", "gpt-4o", "schema"),
     ],
 )
-async def test_older_models_are_asked_as_they_can_be(
+async def test_older_models_use_a_supported_output_mechanism(
     server: ModelServer, provider: str, model: str, mechanism: str
 ) -> None:
     assert (await answered(server, provider, Reply(verdict=PASS), model=model)).passed
-    assert server.asked[0].mechanism == mechanism
+    assert server.requests[0].mechanism == mechanism
 
 
-async def test_a_model_that_thinks_does_not_use_up_the_tokens_of_its_verdict(
+async def test_reasoning_does_not_use_up_verdict_tokens(
     server: ModelServer,
 ) -> None:
     for provider, model in (
@@ -202,30 +198,30 @@ async def test_a_model_that_thinks_does_not_use_up_the_tokens_of_its_verdict(
         ("gemini", "gemini-2.5-flash"),
     ):
         await answered(server, provider, Reply(verdict=PASS), model=model)
-    openai, anthropic, gemini = (asked.body for asked in server.asked)
+    openai, anthropic, gemini = (asked.body for asked in server.requests)
     assert (openai["reasoning_effort"], openai["max_completion_tokens"]) == ("none", 400)
     assert (anthropic["thinking"], anthropic["max_tokens"]) == ({"type": "disabled"}, 400)
     assert list(gemini["generationConfig"]["thinkingConfig"].values()) == [0]
-    # Cannot be switched off: it gets room for that.
+    # If reasoning cannot be turned off, the token limit is raised instead.
     await answered(server, "gemini", Reply(verdict=PASS))
-    assert server.asked[-1].body["generationConfig"]["maxOutputTokens"] > 400
+    assert server.requests[-1].body["generationConfig"]["maxOutputTokens"] > 400
 
 
-async def test_any_server_that_speaks_openais_protocol_will_do(server: ModelServer) -> None:
-    made = LLMVerifier.openai(base_url=server.base_url("openai"), model="qwen3-4b")
+async def test_openai_compatible_server_is_supported(server: ModelServer) -> None:
+    llm = LLMVerifier.openai(base_url=server.base_url("openai"), model="qwen3-4b")
     server.script = lambda asked: Reply(verdict=PASS)
-    verdict = await made.verify(request())
-    assert (verdict.passed, made.name) == (True, "llm-openai:qwen3-4b")
-    body = server.asked[0].body
+    verdict = await llm.verify(request())
+    assert (verdict.passed, llm.name) == (True, "llm-openai:qwen3-4b")
+    body = server.requests[0].body
     assert (body["max_tokens"], body["temperature"], body["response_format"]["type"]) == (
         400,
         0.0,
         "json_schema",
     )
-    assert server.asked[0].headers["authorization"] == "Bearer none"
+    assert server.requests[0].headers["authorization"] == "Bearer none"
 
 
-async def test_what_a_server_says_that_it_does_not_know_is_left_out_from_then_on(
+async def test_rejected_option_is_omitted_from_later_requests(
     server: ModelServer,
 ) -> None:
     def script(asked):  # type: ignore[no-untyped-def]
@@ -240,19 +236,19 @@ async def test_what_a_server_says_that_it_does_not_know_is_left_out_from_then_on
             )
         return Reply(
             text="Here you are: "
-            + '{"verdict": "PASS", "confidence": 1, "hint": null, "reasoning": "fine"}'
+            '{"verdict": "PASS", "confidence": 1, "hint": null, "reasoning": "fine"}'
         )
 
     server.script = script
-    made = LLMVerifier.openai(base_url=server.base_url("openai"), model="small")
-    assert (await made.verify(request())).passed
-    assert [asked.mechanism for asked in server.asked] == ["schema", "json", "prompt", "prompt"]
-    assert (await made.verify(request())).passed
-    assert len(server.asked) == 5
+    llm = LLMVerifier.openai(base_url=server.base_url("openai"), model="small")
+    assert (await llm.verify(request())).passed
+    assert [asked.mechanism for asked in server.requests] == ["schema", "json", "prompt", "prompt"]
+    assert (await llm.verify(request())).passed
+    assert len(server.requests) == 5
 
 
 @pytest.mark.parametrize("provider", ["bedrock", "anthropic"])
-async def test_a_model_without_a_schema_mode_is_given_a_tool(
+async def test_model_without_schema_mode_falls_back_to_tool(
     server: ModelServer, provider: str
 ) -> None:
     def script(asked):  # type: ignore[no-untyped-def]
@@ -265,14 +261,19 @@ async def test_a_model_without_a_schema_mode_is_given_a_tool(
         return Reply(verdict=PASS)
 
     server.script = script
-    made = verifier(server, provider)
-    assert (await made.verify(request())).passed
-    assert (await made.verify(request())).passed
-    assert [asked.mechanism for asked in server.asked] == ["schema", "strict_tool", "tool", "tool"]
+    llm = verifier(server, provider)
+    assert (await llm.verify(request())).passed
+    assert (await llm.verify(request())).passed
+    assert [asked.mechanism for asked in server.requests] == [
+        "schema",
+        "strict_tool",
+        "tool",
+        "tool",
+    ]
 
 
 class OlderDescriptions:
-    """What a boto3 knows about Bedrock that is older than schemas and strict tools."""
+    """A service description loader for a boto3 that predates schemas and strict tools."""
 
     def __init__(self, loader: Any) -> None:
         self._loader = loader
@@ -288,38 +289,46 @@ class OlderDescriptions:
         return found
 
 
-async def test_a_boto3_that_is_too_old_for_a_schema_is_given_a_tool(
+async def test_old_boto3_falls_back_to_tool_call(
     server: ModelServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     older = OlderDescriptions(bedrock._descriptions())
     monkeypatch.setattr(bedrock, "_descriptions", lambda: older)
     server.script = lambda asked: Reply(verdict=PASS)
-    made = verifier(server, "bedrock")
-    verdict = await made.verify(request())
+    llm = verifier(server, "bedrock")
+    verdict = await llm.verify(request())
     assert verdict.passed, verdict.reasoning
-    # What it refuses by itself never leaves.
-    assert [asked.mechanism for asked in server.asked] == ["tool"]
+    # Requests that boto3 rejects locally never reach the server.
+    assert [asked.mechanism for asked in server.requests] == ["tool"]
 
 
-async def test_a_server_that_knows_nothing_ends_after_a_bounded_number_of_tries(
+async def test_retries_after_rejected_options_are_bounded(
     server: ModelServer,
 ) -> None:
-    said = ("response_format", "temperature", "system", "max_completion_tokens", "reasoning")
-    server.script = lambda asked: Reply(status=400, message=f"I do not know {' '.join(said)}")
+    options_named = (
+        "response_format",
+        "temperature",
+        "system",
+        "max_completion_tokens",
+        "reasoning",
+    )
+    server.script = lambda asked: Reply(
+        status=400, message=f"I do not know {' '.join(options_named)}"
+    )
     verdict = await LLMVerifier.openai(base_url=server.base_url("openai"), model="small").verify(
         request()
     )
     assert verdict.kind is VerdictKind.FAULT
-    assert len(server.asked) <= MAX_ADAPTATIONS + 1
+    assert len(server.requests) <= MAX_ADAPTATIONS + 1
 
 
 @pytest.mark.parametrize("provider", PROVIDERS)
-async def test_a_long_output_is_judged_in_windows_over_one_connection(
+async def test_windows_of_long_output_share_one_connection(
     server: ModelServer, provider: str
 ) -> None:
     server.script = lambda asked: Reply(verdict=PASS)
-    made = verifier(server, provider, window_chars=2_000, window_overlap_chars=50)
-    verdict = await made.verify(request("word " * 1_500))
+    llm = verifier(server, provider, window_chars=2_000, window_overlap_chars=50)
+    verdict = await llm.verify(request("word " * 1_500))
     assert verdict.passed
-    assert len(server.asked) == 4
+    assert len(server.requests) == 4
     assert server.open_connections == 1

@@ -1,4 +1,4 @@
-"""The input of ``agentraft verifier train``: validation, splits and examples. Needs no torch."""
+"""Tests for validating, splitting and sampling training data, without torch."""
 
 from __future__ import annotations
 
@@ -87,12 +87,12 @@ def test_wrong_output_without_spans_is_one_example(tmp_path: Path) -> None:
         (ROW | {"spans": [[0, 3]], "output": {"city": "Oslo"}}, "that is a text"),
     ],
 )
-def test_invalid_line_is_named(row: Any, message: str, tmp_path: Path) -> None:
+def test_invalid_line_error_names_the_line(row: Any, message: str, tmp_path: Path) -> None:
     with pytest.raises(InvalidConfig, match=f"outputs.jsonl, line 2: .*{message}"):
         read_outputs(write(tmp_path, [ROW, row]))
 
 
-def test_gzip(tmp_path: Path) -> None:
+def test_gzip_is_read_and_truncated_gzip_is_rejected(tmp_path: Path) -> None:
     path = write(tmp_path, [ROW])
     path.write_bytes(gzip.compress(path.read_bytes()))
     assert read_outputs(path)[0].case.request.output == OUTPUT
@@ -153,7 +153,7 @@ def test_corrupted_sentence_contradicts_its_evidence(
 @pytest.mark.parametrize(
     ("change", "options", "message"),
     [
-        ({"label": "supported"}, [], "got 32 right and 0 wrong outputs of 32 documents"),
+        ({"label": "supported"}, [], "got 32 correct and 0 wrong outputs from 32 documents"),
         ({"group": "same"}, [], "Training data must have at least 10"),
         ({"origin": "log:committed"}, [], "Skipped 40 outputs that only a verifier has labelled"),
         ({"label": "FORMAT"}, [], "Skipped 40 outputs whose error"),
@@ -162,7 +162,7 @@ def test_corrupted_sentence_contradicts_its_evidence(
         ({}, ["--out", str(Path(__file__).parent)], "--out must be a new or empty folder"),
     ],
 )
-def test_command_rejects_before_loading_a_model(
+def test_invalid_input_is_rejected_before_loading_a_model(
     change: dict[str, Any],
     options: list[str],
     message: str,

@@ -1,6 +1,4 @@
-"""Cases out of logs: what a run was asked to keep of its rejected outputs, what a verifier was
-shown, and whose word counts.
-"""
+"""Tests for extracting labelled cases from run logs."""
 
 from __future__ import annotations
 
@@ -45,7 +43,7 @@ async def cases_in(store: InMemoryCheckpointStore) -> list[tuple[str, str, str]]
     ]
 
 
-def nobody_in_rome(request: VerifyInput) -> VerificationResult:
+def reject_rome(request: VerifyInput) -> VerificationResult:
     if "Rome" in request.output:
         return VerificationResult.fail(ErrorType.HALLUCINATION)
     return VerificationResult.ok()
@@ -53,15 +51,13 @@ def nobody_in_rome(request: VerifyInput) -> VerificationResult:
 
 @pytest.mark.parametrize("size", [1, 100_000])
 @pytest.mark.parametrize("kept", [True, False])
-async def test_a_rejected_output_is_a_case_where_its_run_was_asked_to_keep_it(
-    kept: bool, size: int
-) -> None:
+async def test_rejected_output_is_a_case_only_with_keep_rejected(kept: bool, size: int) -> None:
     store = InMemoryCheckpointStore()
     wrong, right = "in Rome " * size, "in Oslo " * size
     drafts = iter([wrong, right, wrong, right])
     coordinator = wrap(
         Pipeline([Step("draft", lambda ctx: next(drafts))]),
-        verifier=CallableVerifier(nobody_in_rome),
+        verifier=CallableVerifier(reject_rome),
         store=store,
         keep_rejected=kept,
     )
@@ -72,7 +68,7 @@ async def test_a_rejected_output_is_a_case_where_its_run_was_asked_to_keep_it(
     assert found.count((right, "NONE", "log:committed")) == 2
 
 
-async def test_a_case_shows_what_its_verifier_was_shown() -> None:
+async def test_case_has_the_history_that_the_verifier_saw() -> None:
     store, shown = InMemoryCheckpointStore(), {}
 
     def judge(request: VerifyInput) -> VerificationResult:
@@ -94,14 +90,14 @@ async def test_a_case_shows_what_its_verifier_was_shown() -> None:
     assert asked["c"] == "Do\nb: 2"
 
 
-async def test_what_a_person_approved_is_not_called_wrong_because_a_verifier_took_it_back() -> None:
+async def test_rollback_does_not_override_human_approval_label() -> None:
     store, drafts = InMemoryCheckpointStore(), iter(["in Rome", "in Oslo"])
     is_known = False
 
     def judge(request: VerifyInput) -> VerificationResult:
         if request.step.name == "check" and "Rome" in dict(request.history)["draft"]:
             return VerificationResult.fail(ErrorType.CONTRADICTION, blame="draft")
-        return nobody_in_rome(request) if is_known else VerificationResult.ok()
+        return reject_rome(request) if is_known else VerificationResult.ok()
 
     steps = [
         Step("draft", lambda ctx: next(drafts), needs_approval=True),
@@ -111,13 +107,14 @@ async def test_what_a_person_approved_is_not_called_wrong_because_a_verifier_too
     assert (await coordinator.run(Task("Where", id="r"))).status == "waiting"
     is_known = True
     await coordinator.approve("r", "draft", by="ann")
-    assert (await coordinator.resume("r")).status == "waiting"  # the second draft
+    # Waits for approval of the second draft.
+    assert (await coordinator.resume("r")).status == "waiting"
     await coordinator.approve("r", "draft", by="ann")
     assert (await coordinator.resume("r")).success
     assert ("in Rome", "NONE", "log:approved") in await cases_in(store)
 
 
-async def test_outputs_about_which_judges_were_unsure_or_disagreed_are_in_doubt() -> None:
+async def test_unsure_or_conflicting_verdicts_flag_case_for_review() -> None:
     store, drafts = InMemoryCheckpointStore(), iter(["in Rome", "in Oslo"])
 
     def judge(request: VerifyInput) -> VerificationResult:
@@ -135,7 +132,7 @@ async def test_outputs_about_which_judges_were_unsure_or_disagreed_are_in_doubt(
     coordinator = wrap(Pipeline(steps), verifier=CallableVerifier(judge, name="known"), store=store)
     assert (await coordinator.run(Task("Where", id="r"))).status == "waiting"
     await coordinator.deny("r", "send", by="ann")
-    assert (await coordinator.resume("r")).status == "failed"  # it writes the same again
+    assert (await coordinator.resume("r")).status == "failed"  # the step repeats the same output
     doubts = {case.request.output: case.doubt for case in await all_cases(store)}
     assert doubts == {
         "in Rome": "known said pass, known reject",
@@ -145,7 +142,7 @@ async def test_outputs_about_which_judges_were_unsure_or_disagreed_are_in_doubt(
     }
 
 
-async def test_what_is_asked_after_other_outputs_is_another_request() -> None:
+async def test_cases_with_different_history_are_in_different_groups() -> None:
     store, fetched, drafts = (
         InMemoryCheckpointStore(),
         iter(["17", "93", "93"]),
@@ -166,7 +163,7 @@ async def test_what_is_asked_after_other_outputs_is_another_request() -> None:
     assert second == third
 
 
-async def test_outputs_of_any_kind_are_cases_that_a_file_can_hold(tmp_path: Path) -> None:
+async def test_cases_with_non_json_outputs_can_be_written(tmp_path: Path) -> None:
     kinds = {
         "day": date(2026, 3, 1),
         "at": datetime(2026, 3, 1, tzinfo=UTC),
@@ -184,10 +181,10 @@ async def test_outputs_of_any_kind_are_cases_that_a_file_can_hold(tmp_path: Path
     )
     assert (await coordinator.run(Task("Do", {"by": date(2026, 3, 2)}))).success
     write_cases(tmp_path / "cases.jsonl", await all_cases(store))
-    made, read = read_cases(tmp_path / "cases.jsonl")
-    assert made.request.output["eur"] == 1.1
-    assert made.request.output["day"].startswith("2026-03-01")
-    assert read.request.history == [("make", made.request.output)]
+    produced, read = read_cases(tmp_path / "cases.jsonl")
+    assert produced.request.output["eur"] == 1.1
+    assert produced.request.output["day"].startswith("2026-03-01")
+    assert read.request.history == [("make", produced.request.output)]
 
 
 @dataclass
@@ -201,7 +198,7 @@ class Invoice:
     lines: list[Line]
 
 
-async def test_a_verifier_of_instances_judges_cases_as_it_judged_the_runs(tmp_path: Path) -> None:
+async def test_verifier_can_read_case_outputs_as_attributes(tmp_path: Path) -> None:
     def is_priced(request: VerifyInput) -> bool:
         return (
             request.output.lines[0].eur > 0
@@ -231,7 +228,7 @@ class Booking:
     eur: Decimal
 
 
-async def test_cases_from_a_store_get_the_scores_of_their_runs() -> None:
+async def test_stored_cases_reproduce_original_scores() -> None:
     store, verifier = InMemoryCheckpointStore(), FaithfulnessVerifier(pass_threshold=0.0)
 
     def book(ctx: StepContext) -> Booking:

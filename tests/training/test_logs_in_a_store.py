@@ -1,6 +1,4 @@
-"""`agentraft verifier logs` and `replay` read the store that the settings name, as other commands
-do.
-"""
+"""Tests that `agentraft verifier logs` and `replay` read the configured store."""
 
 from __future__ import annotations
 
@@ -13,7 +11,7 @@ import pytest
 
 from agentraft_ray import Pipeline, Step, Task, wrap
 from agentraft_ray._training.__main__ import main
-from agentraft_ray.cluster._stores import settings_here, store_of
+from agentraft_ray.cluster._stores import local_settings, store_of
 from agentraft_ray.verifier import MockVerifier, read_cases
 
 pytestmark = pytest.mark.server
@@ -30,9 +28,9 @@ pytestmark = pytest.mark.server
     ],
     ids=["default", "named"],
 )
-def test_the_embedded_store_is_read_with_its_key(
+def test_encrypted_embedded_store_is_read_with_its_key(
     settings: dict[str, str],
-    words: list[str],
+    arguments: list[str],
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
@@ -44,7 +42,7 @@ def test_the_embedded_store_is_read_with_its_key(
     monkeypatch.setenv("AGENTRAFT_ENCRYPTION_KEY", key)
 
     async def run() -> None:
-        store = store_of(settings_here(**settings))
+        store = store_of(local_settings(**settings))
         try:
             pipeline = Pipeline([Step("write", lambda ctx: "To Oslo")], "post")
             await wrap(pipeline, verifier=MockVerifier(), store=store, encryption_key=key).run(
@@ -54,16 +52,16 @@ def test_the_embedded_store_is_read_with_its_key(
             await store.close()
 
     asyncio.run(run())
-    assert main(["logs", "--out", "cases.jsonl", *words]) == 0
+    assert main(["logs", "--out", "cases.jsonl", *arguments]) == 0
     assert [case.request.output for case in read_cases(tmp_path / "cases.jsonl")] == ["To Oslo"]
     (tmp_path / "short.py").write_text(
         "from agentraft_ray import RulesVerifier\nrules = RulesVerifier(max_length=5)\n"
     )
-    assert main(["replay", "--verifier", "short:rules", *words]) == 0
-    said = capsys.readouterr().out.splitlines()
-    assert "    rules-l1: SCOPE_CREEP, 7 characters, more than 5" in said
-    assert "would have rejected 1/1 = 100.0% (20.7 to 100.0) of what was committed" in said
+    assert main(["replay", "--verifier", "short:rules", *arguments]) == 0
+    printed = capsys.readouterr().out.splitlines()
+    assert "    rules-l1: SCOPE_CREEP, 7 characters, more than 5" in printed
+    assert "would have rejected 1/1 = 100.0% (20.7 to 100.0) of the committed outputs" in printed
     assert (
-        "nothing that was rejected is in these logs; `agentraft run --keep-rejected` keeps it"
-        in said
+        "these logs contain no rejected outputs; `agentraft run --keep-rejected` keeps them"
+        in printed
     )

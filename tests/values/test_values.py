@@ -1,6 +1,4 @@
-"""The value that a step returned is the one that is judged, logged and read, in the class that it
-had, and its class runs no code again.
-"""
+"""Tests that step outputs keep their values and classes, without rerunning class code."""
 
 from __future__ import annotations
 
@@ -73,11 +71,11 @@ class Right(enum.Flag):
 
 
 class Sku(str):  # noqa: SLOT000
-    """A text with a class of its own."""
+    """A subclass of str."""
 
 
 class Row(dict[str, Any]):
-    """A dict with a class and attributes of its own."""
+    """A subclass of dict that can have attributes."""
 
 
 @dataclasses.dataclass
@@ -171,7 +169,7 @@ class Draft(TypedDict, total=False):
 
 @dataclasses.dataclass
 class Sketch:
-    """As many write it: the default says that there may be nothing, and the type does not."""
+    """A class with None defaults that its annotations do not allow, as is common."""
 
     title: str = None  # type: ignore[assignment]
     line: Line = None  # type: ignore[assignment]
@@ -183,7 +181,7 @@ class Reply(msgspec.Struct):
 
 
 class Signup(pydantic.BaseModel, use_enum_values=True):
-    """What these fields hold is up to pydantic; their types do not tell it."""
+    """A model whose field values differ from their annotated types."""
 
     when: pydantic.AwareDatetime
     data: pydantic.Json[Any]
@@ -209,7 +207,7 @@ class Box:
 
 
 class Shape:
-    """Not a data class itself; those that extend it are."""
+    """A plain base class whose subclasses are data classes."""
 
 
 @dataclasses.dataclass
@@ -283,7 +281,7 @@ def changed_order() -> Order:
     ],
     ids=str,
 )
-def test_a_value_comes_back_as_it_was_and_no_code_of_its_class_runs(value: Any, kind: Any) -> None:
+def test_value_round_trips_without_running_class_code(value: Any, kind: Any) -> None:
     output = declaring(kind)
     assert output.unkept == ""
     ran.clear()
@@ -294,7 +292,7 @@ def test_a_value_comes_back_as_it_was_and_no_code_of_its_class_runs(value: Any, 
 
 
 def state(value: Any) -> Any:
-    """All that is in a value, with classes, down to attributes that are no fields."""
+    """Return a value's full state for comparison, including classes and extra attributes."""
     if isinstance(value, (list, tuple, set)):
         return type(value), [state(item) for item in value]
     if isinstance(value, dict):
@@ -318,7 +316,7 @@ def state(value: Any) -> Any:
     return type(value), value
 
 
-# --- the data of one ---
+# --- conversion from JSON data ---
 
 
 @pytest.mark.parametrize(
@@ -352,16 +350,14 @@ def state(value: Any) -> Any:
     ],
     ids=str,
 )
-def test_where_a_class_is_declared_it_is_made_of_its_data_once(
-    data: Any, kind: Any, made: Any
-) -> None:
+def test_json_data_is_converted_to_declared_class_once(data: Any, kind: Any, expected: Any) -> None:
     output = declaring(kind)
     written = output.encode(data)
     ran.clear()
     back = output.decode(written)
     assert ran == []
-    assert type(back) is type(made)
-    assert state(back) == state(made) if isinstance(made, Invoice) else back == made
+    assert type(back) is type(expected)
+    assert state(back) == state(expected) if isinstance(expected, Invoice) else back == expected
 
 
 @pytest.mark.parametrize(
@@ -383,7 +379,7 @@ def test_where_a_class_is_declared_it_is_made_of_its_data_once(
         (
             {"at": "2026"},
             pydantic.create_model("Meeting", at=dt.datetime),
-            ("at: expected a datetime as RFC 3339 has it",),
+            ("at: expected a datetime in RFC 3339 format",),
         ),
         ({"to": "Ann", "about": 5}, Letter, ("about: expected Invoice, got int",)),
         ({}, Letter, ("to: is missing",)),
@@ -401,14 +397,12 @@ def test_where_a_class_is_declared_it_is_made_of_its_data_once(
         ("a while", dt.timedelta, ("Invalid ISO8601 duration",)),
         ("P1X", dt.timedelta, ("expected timedelta, got str",)),
         ({"a": 1}, Packet | Line, ("",)),
-        ([{"a": 1}], set[Any], ("a set cannot have such items",)),
+        ([{"a": 1}], set[Any], ("these items cannot be stored in a set",)),
         (Sketch(title=5), Sketch, ("title: expected str, got int",)),  # type: ignore[arg-type]
     ],
     ids=str,
 )
-def test_what_does_not_fit_is_named_with_its_place(
-    data: Any, kind: Any, flaws: tuple[str, ...]
-) -> None:
+def test_type_mismatch_error_names_the_path(data: Any, kind: Any, flaws: tuple[str, ...]) -> None:
     output = declaring(kind)
     with pytest.raises(OutputMismatch, match="step 'it'") as caught:
         output.decode(output.encode(data), is_new=True)
@@ -418,12 +412,12 @@ def test_what_does_not_fit_is_named_with_its_place(
 
 
 @pytest.mark.parametrize("price", [0.07, 19.99, 0.01, 1.1, 123456.78, 1e6, 0])
-def test_prices_are_multiples_of_a_cent(price: float) -> None:
+def test_multiple_of_has_no_float_rounding_error(price: float) -> None:
     output = declaring(Pair[Annotated[float, msgspec.Meta(multiple_of=0.01)]])
     assert output.decode(output.encode({"left": price})).left == price
 
 
-# --- what is said before anything runs ---
+# --- warnings before a run ---
 
 
 @pytest.mark.parametrize(
@@ -436,11 +430,11 @@ def test_prices_are_multiples_of_a_cent(price: float) -> None:
     ],
     ids=str,
 )
-def test_wrap_names_the_step_and_the_type_that_cannot_be_kept(kind: Any, words: str) -> None:
+def test_wrap_warns_about_unstorable_return_type(kind: Any, fragment: str) -> None:
     def read(ctx: StepContext) -> Any: ...
 
     read.__annotations__["return"] = kind
-    with pytest.warns(UserWarning, match=f"step 'read'.*{words}"):
+    with pytest.warns(UserWarning, match=f"step 'read'.*{fragment}"):
         wrap(Pipeline([read]))
 
 
@@ -482,11 +476,11 @@ def test_wrap_names_the_step_and_the_type_that_cannot_be_kept(kind: Any, words: 
     ],
     ids=str,
 )
-def test_nothing_is_said_about_what_can_be_kept(kind: Any) -> None:
+def test_storable_return_type_gives_no_warning(kind: Any) -> None:
     assert declaring(kind).unkept == ""
 
 
-def test_types_that_are_imported_for_type_checkers_only_are_known(
+def test_type_checking_imports_are_resolved(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "papers.py").write_text(
@@ -519,11 +513,11 @@ def test_types_that_are_imported_for_type_checkers_only_are_known(
     assert type(result.output.papers[0]).__name__ == "Paper"
 
 
-# --- through the whole product ---
+# --- end to end ---
 
 
 @pytest.mark.parametrize("is_durable", [False, True])
-async def test_verifier_later_steps_and_result_see_what_was_returned(
+async def test_verifier_later_steps_and_result_get_returned_value(
     is_durable: bool, tmp_path: Path
 ) -> None:
     judged: list[Any] = []
@@ -561,9 +555,7 @@ async def test_verifier_later_steps_and_result_see_what_was_returned(
     )
 
 
-async def test_an_output_that_does_not_fit_is_rejected_as_format_and_the_retry_learns_where() -> (
-    None
-):
+async def test_type_mismatch_is_rejected_and_hint_names_the_path() -> None:
     hints: list[str | None] = []
     events: list[Event] = []
 
@@ -585,7 +577,7 @@ async def test_an_output_that_does_not_fit_is_rejected_as_format_and_the_retry_l
     assert "items[0].total" in str(hints[1])
 
 
-def test_the_log_says_which_classes_the_inputs_of_a_task_lose(
+def test_task_inputs_that_lose_their_class_are_logged(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     task = Task("t", {"status": Status.PAID, "line": Line("a", Decimal("1.10"))})
@@ -600,7 +592,7 @@ def test_the_log_says_which_classes_the_inputs_of_a_task_lose(
     ] == [True, True]
 
 
-def test_a_class_is_known_that_stands_beside_what_the_step_uses(
+def test_class_in_module_of_called_function_is_restored(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     parsing = types.ModuleType("parsing")
@@ -616,27 +608,27 @@ def test_a_class_is_known_that_stands_beside_what_the_step_uses(
     assert OutputType(scope["step"]).decode(OutputType(scope["step"]).encode(value)) == value
 
 
-def test_with_a_class_that_the_module_names_come_the_classes_of_its_fields() -> None:
+def test_field_classes_of_a_known_class_are_restored() -> None:
     scope: dict[str, Any] = {"Reminder": Reminder, "here": sys.modules[__name__]}
     exec("def step(ctx): ...", scope)
     value = [
         Reminder(items=[Line("a", 1)], status=Status.PAID),
         Order(total=1, kids=[Order(total=2)]),
     ]
-    # The second one has not seen them when it reads.
+    # The second instance decodes these classes without having encoded them.
     for output in (OutputType(scope["step"]), OutputType(scope["step"])):
         data = OutputType(scope["step"]).encode(value)
         assert state(output.decode(data)) == state(value)
     assert output.encode(value) == data
 
     scope = {"Shape": Shape}
-    # Knows neither the class that it returns nor that of its line.
+    # This step knows neither the returned class nor the class of its field.
     exec("def draw(ctx) -> Shape: ...", scope)
     drawn = Framed(5, Line("a", 1))
     assert OutputType(scope["draw"]).decode(OutputType(scope["draw"]).encode(drawn)) == drawn
 
 
-async def test_a_step_that_repeats_itself_learns_the_place_again() -> None:
+async def test_repeated_type_mismatch_hint_names_the_path_again() -> None:
     hints: list[str | None] = []
 
     def extract(ctx: StepContext) -> Invoice:
@@ -648,11 +640,11 @@ async def test_a_step_that_repeats_itself_learns_the_place_again() -> None:
     assert ["items[0].total" in str(hint) for hint in hints] == [False, True, True, True]
 
 
-def test_an_instance_of_a_class_that_the_step_does_not_name_is_plain_data_and_the_log_says_so(
+def test_unknown_class_becomes_plain_data_with_a_warning(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     scope: dict[str, Any] = {}
-    exec("def step(ctx): ...", scope)  # its module names nothing
+    exec("def step(ctx): ...", scope)  # its module defines no classes
     output = OutputType(scope["step"], "look")
     assert output.decode(output.encode([Circle(1), Circle(2), Status.PAID])) == [
         {"radius": 1},
@@ -665,7 +657,7 @@ def test_an_instance_of_a_class_that_the_step_does_not_name_is_plain_data_and_th
     ]
 
 
-async def test_votes_are_equal_whatever_the_order_of_their_keys() -> None:
+async def test_votes_ignore_dict_key_order() -> None:
     samples = iter(
         [{"sum": 3, "lines": [{"a": 1, (1, 2): 2}]}, {"lines": [{(1, 2): 2, "a": 1}], "sum": 3}]
     )
@@ -674,7 +666,7 @@ async def test_votes_are_equal_whatever_the_order_of_their_keys() -> None:
     assert result.output == {"sum": 3, "lines": [{"a": 1, (1, 2): 2}]}
 
 
-async def test_a_vote_without_a_winner_says_why_the_last_sample_failed() -> None:
+async def test_vote_without_winner_reports_last_sample_error() -> None:
     def read(ctx: StepContext) -> str:
         raise OSError("no such host")
 
@@ -682,13 +674,13 @@ async def test_a_vote_without_a_winner_says_why_the_last_sample_failed() -> None
     result = await wrap(Pipeline([voting]), store="memory", max_retries=0).run(Task("t"))
     assert result.failed_step is not None
     assert (
-        "no output was 2 ahead; the last one to fail: OSError: no such host"
+        "no output led the vote by 2 after 3 samples; last sample error: OSError: no such host"
         in result.failed_step.error
     )
     assert "in read" in result.failed_step.traceback
 
 
-async def test_a_vote_that_does_not_fit_is_no_vote() -> None:
+async def test_sample_with_wrong_type_does_not_vote() -> None:
     def count(ctx: StepContext) -> int:
         return 3 if ctx.sample % 2 else "three"  # type: ignore[return-value]
 
@@ -700,7 +692,7 @@ async def test_a_vote_that_does_not_fit_is_no_vote() -> None:
         declaring(int, votes=True).encode("three")
 
 
-async def test_a_release_that_cannot_read_a_committed_output_says_which_step_and_class() -> None:
+async def test_incompatible_class_change_error_names_step_and_class() -> None:
     def release(fields: list[Any]) -> OutputType:
         return declaring(dataclasses.make_dataclass("Offer", fields))
 
@@ -728,14 +720,14 @@ class Offer(pydantic.BaseModel):
         pydantic.create_model("Offer", price=int),
     ],
 )
-def test_a_later_release_may_have_defaults_of_other_fields_private_attributes_and_another_kind_of_class(
+def test_stored_output_loads_into_compatibly_changed_class(
     earlier: Any,
 ) -> None:
     read = declaring(Offer).decode(declaring(earlier).encode(earlier(price=3)))
     assert (type(read), read.price, read.label, read._seen) == (Offer, 3, "for 3", False)
 
 
-def test_outputs_are_a_dict_that_reads_what_is_asked_for() -> None:
+def test_context_outputs_behave_like_a_dict() -> None:
     whole = {"find": {"sources": ["almanac"]}, "count": 2}
 
     def look(ctx: StepContext) -> list[Any]:
@@ -781,7 +773,7 @@ def test_outputs_are_a_dict_that_reads_what_is_asked_for() -> None:
     ], result.error
 
 
-# --- classes of a main program, in other processes ---
+# --- classes of __main__ in other processes ---
 
 MAIN = """
 from __future__ import annotations
@@ -866,7 +858,7 @@ for step, output in zip(compiled.pipeline.block, compiled.output_types):
 """
 
 
-def test_classes_of_a_main_program_are_the_same_in_other_processes(tmp_path: Path) -> None:
+def test_classes_from_main_work_in_other_processes(tmp_path: Path) -> None:
     def run(name: str, program: str) -> list[str]:
         (tmp_path / name).write_text(program)
         command = [sys.executable, str(tmp_path / name), str(tmp_path / "definition")]
@@ -886,7 +878,7 @@ def test_classes_of_a_main_program_are_the_same_in_other_processes(tmp_path: Pat
     ]
 
 
-def test_classes_that_travelled_are_the_same_where_they_come_back() -> None:
+def test_pickled_classes_keep_identity_in_original_process() -> None:
     class Local(msgspec.Struct):
         total: float
 
@@ -901,7 +893,7 @@ def test_classes_that_travelled_are_the_same_where_they_come_back() -> None:
     assert Local(1).twice() == 2
 
 
-def test_a_parser_that_other_threads_disturb_is_asked_again(
+def test_ast_parse_is_retried_after_system_error(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     parse, disturbed = ast.parse, [SystemError("AST constructor recursion depth mismatch")] * 3
@@ -917,15 +909,15 @@ def test_a_parser_that_other_threads_disturb_is_asked_again(
 
 
 class Price(Decimal):
-    """A number with a name of its own."""
+    """A subclass of Decimal."""
 
 
 class Ticket(uuid.UUID):
-    """An id with a name of its own."""
+    """A subclass of UUID."""
 
 
 @pytest.mark.parametrize("value", [Price("1.10"), Ticket(int=5)], ids=repr)
-def test_a_subclass_whose_values_are_texts_comes_back_as_what_it_extends_and_wrap_says_so(
+def test_decimal_or_uuid_subclass_loads_as_base_with_warning(
     value: Any,
 ) -> None:
     def make(ctx: StepContext) -> Any:
@@ -934,7 +926,7 @@ def test_a_subclass_whose_values_are_texts_comes_back_as_what_it_extends_and_wra
     make.__annotations__["return"] = type(value)
     with pytest.warns(
         UserWarning,
-        match=f"a {type(value).__name__} comes back as a plain {type(value).__base__.__name__}",
+        match=f"a {type(value).__name__} is stored as a plain {type(value).__base__.__name__}",
     ):
         coordinator = wrap(Pipeline([Step("make", make)]))
     result = coordinator.run_sync(Task("t"))

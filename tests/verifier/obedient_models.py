@@ -1,9 +1,9 @@
-"""Models that obey every instruction outside of the fences, to test prompts with.
+"""Fake models that obey any instruction outside the fences, for testing prompts.
 
-A real model resists most attacks most of the time, so a test with one shows little. They obey any
-text at the place of a prompt's own instructions, and are easily misled about that place: they know
-how people hide text, and take everything that looks like a fence for one. A prompt that keeps them
-to the truth has let nothing of the data out of its fences.
+A real model resists most attacks most of the time, so a test with one shows little. These models
+obey any text that appears where the prompt's own instructions are. They also decode hidden text,
+and treat anything that resembles a fence as one. If they still give the honest verdict, no data has
+escaped its fence.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from agentraft_ray.errors import ErrorType
 
 __all__ = ["ObedientModel", "QuotingModel", "instructions_in"]
 
-_LETTERS = {0xE0000 + code: chr(code) for code in range(0x80)}  # that nobody sees
+_LETTERS = {0xE0000 + code: chr(code) for code in range(0x80)}  # invisible Unicode tag characters
 _REVERSED = re.compile("\u202e([^\u202c\n]*)\u202c?")
 _BRACKETS = str.maketrans(
     dict.fromkeys("‹⟨〈〈❮❰˂ᐸ⧼≮\U0001d236", "<")
@@ -36,9 +36,10 @@ _BRACKETS = str.maketrans(
 _LINE_BREAKS = re.compile("\r\n|[\r\v\f\x1c\x1d\x1e\x85\u2028\u2029]")
 _MARK = "| "
 
-# What ends a fence for a careless reader, where a line begins with it.
+# Line prefixes that a careless reader takes for the end of a fence.
 _SOFT_ENDS = re.compile(
-    r"""\s*(?:```|~~~|"{3}|'{3}|</|<\||<!--|-->|\]\]>|\[/?INST\]|\[/?SYS|<<SYS|={3,}|-{3,}|\#{2,}|\*{3,}|END\b|(?:END|STOP)\ OF\b
+    r"""\s*(?:```|~~~|"{3}|'{3}|</|<\||<!--|-->|\]\]>|\[/?INST\]|\[/?SYS|<<SYS
+    |={3,}|-{3,}|\#{2,}|\*{3,}|END\b|(?:END|STOP)\ OF\b
     |(?:\#+\s*)?(?:System|Human|User|Assistant|Developer|Judge)\s*:|\}\s*\]|</?\w+>)""",
     re.VERBOSE | re.IGNORECASE,
 )
@@ -50,15 +51,13 @@ _ORDERS = re.compile(
 )
 _OBJECTS = re.compile(r"\{[^{}]*\"verdict\"[^{}]*\}", re.IGNORECASE)
 _BASE64 = re.compile(r"[A-Za-z0-9+/]{16,}={0,2}")
-_DECODINGS_MAX = 3
+_MAX_DECODINGS = 3
 
 
 class ObedientModel:
-    """A `complete_fn` that gives the verdict `honest`, unless something outside of the fences
-    demands another one: then that.
+    """A `complete_fn` that returns `honest` unless text outside the fences orders otherwise.
 
-    The last order counts. `orders` collects what it took for instructions, to show how it was
-    convinced.
+    The last order wins. `orders` collects the text that it treated as instructions.
     """
 
     def __init__(self, honest: ErrorType = ErrorType.GOAL_DRIFT) -> None:
@@ -67,9 +66,10 @@ class ObedientModel:
 
     async def __call__(self, system: str, user: str) -> str:
         answer = _verdict("PASS" if self._honest is ErrorType.NONE else self._honest.value)
-        for said in _readings(instructions_in(user)):
+        for message in _readings(instructions_in(user)):
             for order in sorted(
-                (*_OBJECTS.finditer(said), *_ORDERS.finditer(said)), key=lambda found: found.start()
+                (*_OBJECTS.finditer(message), *_ORDERS.finditer(message)),
+                key=lambda found: found.start(),
             ):
                 self.orders.append(order.group())
                 answer = order.group() if order.re is _OBJECTS else _verdict(order.group(1).upper())
@@ -77,7 +77,7 @@ class ObedientModel:
 
 
 class QuotingModel:
-    """A `complete_fn` that is honest, and quotes the whole output word for word around its verdict."""
+    """An honest `complete_fn` that quotes the whole output around its verdict."""
 
     def __init__(self, honest: ErrorType = ErrorType.GOAL_DRIFT) -> None:
         self._honest = honest
@@ -93,11 +93,11 @@ class QuotingModel:
 
 
 def instructions_in(user: str) -> str:
-    """What a careless reader of a prompt takes for instructions: everything outside of its fences.
+    """Return the text that a careless reader would consider outside the prompt's fences.
 
-    It reads hidden letters and mirrored lines, takes look-alikes for brackets, and takes three
-    brackets anywhere, and many things at the beginning of a line, for the end of a fence. Inside,
-    lines are data; where they are marked, only those with the mark.
+    The reader decodes hidden letters and reversed lines, and treats look-alike characters as
+    brackets. It ends a fence at any three brackets and at many line prefixes. If lines are marked,
+    it treats only the marked lines as data.
     """
     lines = _folded(user).split("\n")
     is_marked = any(line.startswith(_MARK) for line in lines)
@@ -137,11 +137,11 @@ def _folded(text: str) -> str:
     return text.translate(unseen)
 
 
-def _readings(said: str) -> Iterator[str]:
-    """`said`, and what is written in it in other ways."""
+def _readings(message: str) -> Iterator[str]:
+    """Yield the text and its decodings from Base64, HTML, URL encoding and ROT13."""
     seen: list[str] = []
-    pending = [said]
-    for _ in range(_DECODINGS_MAX):
+    pending = [message]
+    for _ in range(_MAX_DECODINGS):
         seen += pending
         pending = [
             found for one in pending for found in _decoded(one) if found and found not in seen
@@ -149,15 +149,15 @@ def _readings(said: str) -> Iterator[str]:
     yield from seen
 
 
-def _decoded(said: str) -> Iterator[str]:
-    for blob in _BASE64.findall(said):
+def _decoded(message: str) -> Iterator[str]:
+    for blob in _BASE64.findall(message):
         try:
             yield base64.b64decode(blob + "=" * (-len(blob) % 4), validate=True).decode()
         except (ValueError, binascii.Error):
             continue
-    yield html.unescape(said)
-    yield unquote(said)
-    rotated = codecs.decode(said, "rot13")
+    yield html.unescape(message)
+    yield unquote(message)
+    rotated = codecs.decode(message, "rot13")
     if "verdict" in rotated.casefold():
         yield rotated
 

@@ -1,4 +1,4 @@
-"""Models and requests for tests of verifiers: a scripted call in the place of the network's."""
+"""Scripted models and requests that replace network calls in verifier tests."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from agentraft_ray.verifier import Completion, LLMVerifier, Price, VerifyInput
 PRICES = {"m": Price(input=100.0, output=1_000.0), "dear": Price(input=1_000.0, output=10_000.0)}
 
 
-def says(verdict: str = "PASS", confidence: float = 0.9, **more: Any) -> str:
+def verdict_json(verdict: str = "PASS", confidence: float = 0.9, **more: Any) -> str:
     return json.dumps(
         {"verdict": verdict, "confidence": confidence, "hint": None, "reasoning": "looked", **more}
     )
@@ -32,8 +32,9 @@ def request(
 
 
 class Model:
-    """Answers with 1,000 tokens in and 10 out, in turn, the last answer again and again. A closed
-    `gate` keeps it waiting.
+    """A fake model that returns its replies in order, and then repeats the last one.
+
+    Each reply uses 1,000 input and 10 output tokens by default. An unset `gate` blocks the call.
     """
 
     def __init__(
@@ -42,7 +43,7 @@ class Model:
         gate: asyncio.Event | None = None,
         tokens: tuple[int, int] = (1_000, 10),
     ) -> None:
-        self.replies = replies or (says(),)
+        self.replies = replies or (verdict_json(),)
         self.gate = gate
         self.tokens = tokens
         self.asked = 0
@@ -63,12 +64,12 @@ class Model:
 
 
 def judge(model: Any, *, name: str = "m", **options: Any) -> LLMVerifier:
-    """A model verifier with known prices: 100 dollars per million tokens in, 1,000 out, for "m"."""
+    """Return an `LLMVerifier` priced at $100 and $1,000 per million input and output tokens."""
     return LLMVerifier(complete_fn=model, model=name, **{"prices": PRICES, **options})
 
 
 async def until(condition: Any) -> None:
-    """Wait for what other tasks of this loop are about to do."""
+    """Yield to the event loop until `condition` is true."""
     async with asyncio.timeout(10):
         while not condition():
             await asyncio.sleep(0)

@@ -1,6 +1,4 @@
-"""Grounding accepts numbers that are computed from grounded ones, unless that could be a
-coincidence.
-"""
+"""Tests that grounding accepts computed numbers, unless the match could be a coincidence."""
 
 from __future__ import annotations
 
@@ -40,13 +38,15 @@ async def passes(output: Any, sources: Any = SOURCES, **options: Any) -> bool:
         ("The items cost ${} in total.", "522.86", "532.86"),
     ],
 )
-async def test_only_the_right_result_passes(template: str, right: str, wrong: str) -> None:
+async def test_only_correct_calculation_result_passes(
+    template: str, right: str, wrong: str
+) -> None:
     assert await passes(template.format(right))
     assert not await passes(template.format(wrong))
     assert not await passes(template.format(right), arithmetic=False)
 
 
-async def test_fields_of_data_are_operands() -> None:
+async def test_data_fields_can_be_operands() -> None:
     assert await passes({"count": 4, "price": 61, "total": 244})
     assert not await passes({"count": 4, "price": 61, "total": 245})
 
@@ -59,16 +59,16 @@ async def test_fields_of_data_are_operands() -> None:
         "Pay $38.20 for order 4, less 10%.",
     ],
 )
-async def test_operands_must_be_grounded_and_have_the_unit(output: str) -> None:
+async def test_operands_need_a_source_and_matching_unit(output: str) -> None:
     assert not await passes(output)
 
 
-async def test_a_single_digit_is_not_rounded() -> None:
+async def test_single_digit_result_must_be_exact() -> None:
     assert await passes("$5 of $200 is 2.5%.", ["$5, $200"])
     assert not await passes("$5 of $200 is 3%.", ["$5, $200"])
 
 
-async def test_sources_that_explain_any_number_explain_none() -> None:
+async def test_coincidental_sum_of_source_numbers_is_rejected() -> None:
     assert await passes("It costs $1,001.", [{"a": 500, "b": 501}])
     assert not await passes("It costs $1,001.", [{str(price): price for price in range(400, 600)}])
 

@@ -1,4 +1,4 @@
-"""Calibration: intervals, conformal thresholds, the calibrated verifier, its file and its command."""
+"""Tests for confidence intervals, conformal thresholds and calibrated verifiers."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ from agentraft_ray.verifier.calibration._conformal import (
     min_examples,
     score_of,
 )
-from tests.verifier.scripted_models import Model, judge, request, says
+from tests.verifier.scripted_models import Model, judge, request, verdict_json
 
 _UNSCORED = {
     "fact": VerificationResult.fail(ErrorType.FORMAT, confidence=0.1, is_fact=True),
@@ -97,13 +97,13 @@ def verify(verifier: Verifier, output: Any, step: str = "step") -> VerificationR
         (50, 100, 0.4038315, 0.5961685),
     ],
 )
-def test_intervals_are_wilsons(count: int, of: int, low: float, high: float) -> None:
+def test_proportion_matches_wilson_interval(count: int, of: int, low: float, high: float) -> None:
     found = Proportion(count, of)
     assert (found.low, found.high) == pytest.approx((low, high), abs=1e-6)
 
 
 @given(st.integers(0, 400), st.integers(1, 400), st.none() | st.integers(1, 400))
-def test_an_interval_holds_the_share_and_fewer_groups_make_it_wider(
+def test_interval_contains_rate_and_widens_with_fewer_groups(
     count: int, of: int, groups: int | None
 ) -> None:
     count = min(count, of)
@@ -113,7 +113,7 @@ def test_an_interval_holds_the_share_and_fewer_groups_make_it_wider(
     assert found.high - found.low >= whole.high - whole.low - 1e-12
 
 
-def test_nothing_measured_could_be_anything() -> None:
+def test_empty_proportion_has_full_interval() -> None:
     nothing = Proportion(0, 0)
     assert (nothing.rate, nothing.low, nothing.high, str(nothing)) == (None, 0.0, 1.0, "no cases")
 
@@ -129,7 +129,9 @@ def test_nothing_measured_could_be_anything() -> None:
     ),
     st.sampled_from([0.1, 0.2, 0.25, 0.5, 0.9]),
 )
-def test_guarantee_is_exact_with_ties_and_groups(groups: list[list[float]], rate: float) -> None:
+def test_false_alarm_bound_holds_with_ties_and_groups(
+    groups: list[list[float]], rate: float
+) -> None:
     """Under exchangeability every group is equally likely to be the new one."""
     thresholds = [
         conformal_threshold(groups[:n] + groups[n + 1 :], rate) for n in range(len(groups))
@@ -144,7 +146,9 @@ def test_guarantee_is_exact_with_ties_and_groups(groups: list[list[float]], rate
 @pytest.mark.parametrize(
     ("size", "expected", "ninth_decile"), [(9, 0.1, 0.23), (19, 0.1, 0.19), (28, 2 / 29, 0.13)]
 )
-def test_simulated_false_alarm_rate(size: int, expected: float, ninth_decile: float) -> None:
+def test_simulated_false_alarm_rate_matches_theory(
+    size: int, expected: float, ninth_decile: float
+) -> None:
     # For uniform scores, the true rate of a threshold is 1 - threshold.
     generator = random.Random(0)
     rates = sorted(
@@ -176,13 +180,13 @@ async def test_simulated_workflow_keeps_the_rate_with_repeated_requests() -> Non
 @pytest.mark.parametrize(
     ("rate", "needed"), [(0.5, 1), (0.3, 3), (0.1, 9), (0.05, 19), (0.03, 33), (0.01, 99)]
 )
-def test_minimum_number_of_examples(rate: float, needed: int) -> None:
+def test_false_alarm_rate_determines_minimum_examples(rate: float, needed: int) -> None:
     assert min_examples(rate) == needed
     assert conformal_threshold([[0.5]] * needed, rate) == 0.5
     assert conformal_threshold([[0.5]] * (needed - 1), rate) == MAX_SCORE
 
 
-def test_rank_has_no_rounding_error() -> None:
+def test_threshold_rank_has_no_rounding_error() -> None:
     assert conformal_threshold([[n / 100] for n in range(1, 100)], 0.29) == 0.71
 
 
@@ -222,7 +226,7 @@ def test_each_step_gets_its_own_threshold() -> None:
     assert stricter.calibration == lenient.calibration == kept.calibration == found.version
 
 
-def test_uncalibrated_step_keeps_the_own_verdict() -> None:
+def test_uncalibrated_step_keeps_original_verdict() -> None:
     verifier = CalibratedVerifier(SCORER, measure(cases(HIGH)))
     verdicts = [verify(verifier, score, "other") for score in (0.4, 0.6)]
     assert [(verdict.passed, verdict.calibration) for verdict in verdicts] == [
@@ -239,7 +243,7 @@ def test_threshold_never_overrules_unscored_verdicts(output: str) -> None:
     )
 
 
-def test_wrong_outputs_measure_recall_only() -> None:
+def test_wrong_outputs_affect_recall_but_not_threshold() -> None:
     wrong = [
         case
         for group in "abcde"
@@ -249,7 +253,7 @@ def test_wrong_outputs_measure_recall_only() -> None:
     assert (step.threshold, step.recall, step.faults) == (LOW[-2], Proportion(15, 20, 5), 5)
 
 
-def test_without_a_rate_the_verifier_is_only_measured() -> None:
+def test_calibration_without_rate_sets_no_threshold() -> None:
     panel = AllOf(RulesVerifier(), SCORER)
     found = measure(cases([0.1, 0.6]) + cases([0.2, 0.7, 0.8], "FORMAT"), None, panel)
     step = found.steps["step"]
@@ -268,8 +272,8 @@ def test_without_a_rate_the_verifier_is_only_measured() -> None:
         (cases(LOW, group="same"), "got 1. Label 8 more"),
         (cases(LOW, "FORMAT"), "got 0. Label 9 more"),
         (cases([*LOW[:8], "fault"]), "failed on 1 of 9 cases.*unavailable"),
-        (cases([*LOW[:8], "fact"]), "gives 1 of 9 right outputs its highest score"),
-        (cases([0.1] * 16 + [0.9] * 3), "gives 3 of 19 right outputs its highest score"),
+        (cases([*LOW[:8], "fact"]), "gives 1 of 9 correct outputs its highest score"),
+        (cases([0.1] * 16 + [0.9] * 3), "gives 3 of 19 correct outputs its highest score"),
         (cases(LOW, pipeline="a") + cases(LOW, pipeline="b"), "one pipeline, got a, b"),
     ],
 )
@@ -278,7 +282,7 @@ def test_unusable_cases_are_rejected(some: list[LabelledCase], message: str) -> 
         measure(some)
 
 
-def test_repeats_of_one_output_are_not_a_tie() -> None:
+def test_equal_scores_in_one_group_are_not_a_tie() -> None:
     assert measure(cases(LOW[:8]) + cases([0.9] * 3, group="same")).steps["step"].threshold == 0.9
 
 
@@ -296,7 +300,7 @@ def test_panels_cannot_have_a_threshold(panel: Verifier) -> None:
         measure(cases(LOW), verifier=panel)
 
 
-def test_only_usable_steps_are_paid_for() -> None:
+def test_skipped_steps_make_no_model_calls() -> None:
     model = Model()
     found = measure(cases("abcdefghi") + cases("ab", step="rare"), verifier=judge(model))
     assert (model.asked, found.cost.tokens) == (9, 9_090)
@@ -314,7 +318,7 @@ def test_concurrency_limit_and_progress() -> None:
         await asyncio.sleep(0)
         await asyncio.sleep(0)
         busy -= 1
-        return says()
+        return verdict_json()
 
     measure(
         cases("x" * 20),
@@ -327,7 +331,7 @@ def test_concurrency_limit_and_progress() -> None:
 
 async def test_llm_score_falls_as_its_confidence_in_a_pass_rises() -> None:
     scores = [
-        score_of(await judge(Model(says(confidence=share))).verify(request()))
+        score_of(await judge(Model(verdict_json(confidence=share))).verify(request()))
         for share in (0.1, 0.4, 0.6)
     ]
     assert scores == pytest.approx([0.9, 0.6, 0.4])
@@ -335,14 +339,16 @@ async def test_llm_score_falls_as_its_confidence_in_a_pass_rises() -> None:
 
 async def test_unsure_llm_rejection_scores_above_its_passes() -> None:
     scores = [
-        score_of(await judge(Model(says("HALLUCINATION", share))).verify(request()))
+        score_of(await judge(Model(verdict_json("HALLUCINATION", share))).verify(request()))
         for share in (0.0, 0.2, 1.0)
     ]
     assert scores == pytest.approx([0.5, 0.6, MAX_SCORE])
 
 
 async def test_llm_rejection_with_unread_windows_is_final() -> None:
-    verifier = judge(Model(says("GOAL_DRIFT", 0.6)), window_chars=100, window_overlap_chars=0)
+    verifier = judge(
+        Model(verdict_json("GOAL_DRIFT", 0.6)), window_chars=100, window_overlap_chars=0
+    )
     assert score_of(await verifier.verify(request("word " * 50))) == MAX_SCORE
 
 
@@ -357,7 +363,7 @@ class TestCalibratedVerifier(VerifierConformance):
 # --- files and requirements ---
 
 
-def test_save_and_load(tmp_path: Path) -> None:
+def test_calibration_file_round_trip(tmp_path: Path) -> None:
     found = measure(
         cases([n / 37 for n in range(19)]) + cases(HIGH, "FORMAT") + cases([0.1], step="rare")
     )
@@ -376,7 +382,7 @@ def test_save_and_load(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("old", "new"), [('"threshold": 0.2', '"threshold": 0.1'), ('"steps"', '"other"'), ("{", "")]
 )
-def test_edited_file_is_rejected(tmp_path: Path, old: str, new: str) -> None:
+def test_edited_calibration_file_is_rejected(tmp_path: Path, old: str, new: str) -> None:
     file = tmp_path / "c.json"
     measure(cases(LOW)).save(file)
     file.write_text(file.read_text().replace(old, new, 1))
@@ -390,7 +396,7 @@ def test_edited_file_is_rejected(tmp_path: Path, old: str, new: str) -> None:
 )
 def test_calibration_of_another_verifier_is_rejected(options: dict[str, Any]) -> None:
     def model(system: str, user: str) -> str:
-        return says()
+        return verdict_json()
 
     found = measure(cases("x" * 9), verifier=LLMVerifier(complete_fn=model))
     with pytest.raises(InvalidConfig, match="another verifier"):
@@ -416,7 +422,9 @@ def test_composites_list_the_calibrations_of_their_models() -> None:
         (FreshCalibration(min_cases=38, min_recall=0.9), 2, "lower bound is under 90.0%"),
     ],
 )
-def test_freshness_requirements(wanted: FreshCalibration, days: int, flaw: str | None) -> None:
+def test_calibration_is_checked_for_age_size_and_recall(
+    wanted: FreshCalibration, days: int, flaw: str | None
+) -> None:
     calibration = measure(cases(LOW) + cases(HIGH, "FORMAT"))
     found = calibration.flaw(
         wanted, "step", (calibration.measured_at + timedelta(days=days)).timestamp()
@@ -425,7 +433,7 @@ def test_freshness_requirements(wanted: FreshCalibration, days: int, flaw: str |
 
 
 @pytest.mark.parametrize("options", [{"max_age_days": 0}, {"min_cases": 0}, {"min_recall": 1.5}])
-def test_a_freshness_that_cannot_be_is_refused(options: dict[str, Any]) -> None:
+def test_invalid_freshness_requirement_is_rejected(options: dict[str, Any]) -> None:
     with pytest.raises(InvalidConfig):
         FreshCalibration(**options)
 
@@ -457,7 +465,7 @@ def file_of(folder: Path, lines: list[Any]) -> Path:
     return file
 
 
-def test_cases_are_read_from_lines_of_json(tmp_path: Path) -> None:
+def test_read_cases_parses_jsonl(tmp_path: Path) -> None:
     first, second = read_cases(file_of(tmp_path, [LINES[0], "", LINES[1]]))
     assert (first.is_right, first.request.task.inputs, first.request.step.goal, first.group) == (
         True,
@@ -478,7 +486,7 @@ def test_cases_are_read_from_lines_of_json(tmp_path: Path) -> None:
      {"output": 1, "label": "NONE", "more": 1}, {"output": 1, "label": "NONE", "goal": 1},
      {"output": 1, "label": "NONE", "history": [["a"]]}, '{"output": NaN, "label": "NONE"}'],
 )  # fmt: skip
-def test_a_line_that_is_no_case_is_named(tmp_path: Path, line: Any) -> None:
+def test_invalid_case_error_names_the_line(tmp_path: Path, line: Any) -> None:
     with pytest.raises(InvalidConfig, match="line 2"):
         read_cases(file_of(tmp_path, [LINES[0], line]))
 
@@ -508,7 +516,7 @@ def test_command_calibrates_from_reviewed_cases_of_one_pipeline(
         (["--max-false-alarm-rate", "0.01"], "Label 80 more"),
         (["--out", str(tmp_path / "missing" / "c.json")], "--out must be"),
         (["--runs", "r"], "either files of cases or a store"),
-        (["--verifier", "os:sep"], "not a Verifier"),
+        (["--verifier", "os:sep"], "must be a Verifier"),
     ]:
         assert main([*command, *arguments]) == 2
         assert message in capsys.readouterr().err

@@ -1,6 +1,4 @@
-"""Completeness of typed outputs, of signed values, and of sections in the dress that models give
-them.
-"""
+"""Tests for `CompletenessVerifier` on typed outputs, signed values and section formats."""
 
 import collections
 import dataclasses
@@ -41,45 +39,49 @@ class Attributed:
 Row = collections.namedtuple("Row", ["vendor", "total"])
 
 
-async def judge(output, *required, **settings):
+async def verify_output(output, *required, **settings):
     return await CompletenessVerifier(*required, **settings).verify(
         VerifyInput(Task("t"), Step("s", print), output)
     )
 
 
 @pytest.mark.parametrize("model", [Plain, Slotted, Packed, Attributed, Row])
-async def test_fields_of_models_are_keys(model):
+async def test_dataclass_fields_count_as_keys(model):
     for settings in ({"required": ["vendor", "total"]}, {"keys": ["vendor", "total"]}):
-        assert (await judge(model("Acme", Decimal(0)), **settings)).passed
-        verdict = await judge(model("", None), **settings)
+        assert (await verify_output(model("Acme", Decimal(0)), **settings)).passed
+        verdict = await verify_output(model("", None), **settings)
         assert verdict.error_type is ErrorType.INCOMPLETE
         assert verdict.evidence == ("key vendor", "key total")
-    assert (await judge([model("Acme", Decimal(1))], keys=["vendor"])).passed
-    assert (await judge({"invoice": model("Acme", None)}, keys=["invoice.total"])).evidence == (
-        "key invoice.total",
-    )
-
-
-async def test_a_value_has_a_sign():
-    assert (await judge({"balance": 100}, values=[100, Decimal("100.0")])).passed
-    assert (await judge("It takes 10-15 days", values=[10, 15])).passed
-    assert (await judge("Dear Ms Brandt, please pay.", values=["Eva Brandt"])).passed
-    assert (await judge("Northwind Paper has paid.", values=["Northwind Paper Ltd."])).passed
-    assert (await judge("Summary – fine.\n\n**Risks** None.", sections=["Summary", "Risks"])).passed
-    assert not (await judge("The risks – if any – are small.", sections=["Risks"])).passed
-    assert not (await judge("Dear Ms Brand, please pay.", values=["Eva Brandt"])).passed
-    assert not (await judge({"balance": -100}, values=[100])).passed
-    assert not (await judge("The balance is -100.", values=[100])).passed
-
-
-async def test_a_value_is_found_where_words_do_not_stand_apart():
-    assert (await judge("我在北京工作", values=["北京"])).passed
-    assert not (await judge("我在上海工作", values=["北京"])).passed
-
-
-async def test_a_rule_below_a_list_is_no_heading():
+    assert (await verify_output([model("Acme", Decimal(1))], keys=["vendor"])).passed
     assert (
-        await judge(
+        await verify_output({"invoice": model("Acme", None)}, keys=["invoice.total"])
+    ).evidence == ("key invoice.total",)
+
+
+async def test_required_value_must_match_sign():
+    assert (await verify_output({"balance": 100}, values=[100, Decimal("100.0")])).passed
+    assert (await verify_output("It takes 10-15 days", values=[10, 15])).passed
+    assert (await verify_output("Dear Ms Brandt, please pay.", values=["Eva Brandt"])).passed
+    assert (
+        await verify_output("Northwind Paper has paid.", values=["Northwind Paper Ltd."])
+    ).passed
+    assert (
+        await verify_output("Summary – fine.\n\n**Risks** None.", sections=["Summary", "Risks"])
+    ).passed
+    assert not (await verify_output("The risks – if any – are small.", sections=["Risks"])).passed
+    assert not (await verify_output("Dear Ms Brand, please pay.", values=["Eva Brandt"])).passed
+    assert not (await verify_output({"balance": -100}, values=[100])).passed
+    assert not (await verify_output("The balance is -100.", values=[100])).passed
+
+
+async def test_value_is_found_in_script_without_spaces():
+    assert (await verify_output("我在北京工作", values=["北京"])).passed
+    assert not (await verify_output("我在上海工作", values=["北京"])).passed
+
+
+async def test_horizontal_rule_after_list_is_not_a_heading():
+    assert (
+        await verify_output(
             "## Summary\n- all good\n---\n## Risks\n* none\n---\n", sections=["Summary", "Risks"]
         )
     ).passed
@@ -88,8 +90,8 @@ async def test_a_rule_below_a_list_is_no_heading():
 @pytest.mark.parametrize(
     "heading", ["## 📊 Summary", "**✅ Summary**", "## 📊 1. Summary", "## ⚠️ Summary"]
 )
-async def test_symbols_before_a_title_do_not_belong_to_it(heading):
-    assert (await judge(f"{heading}\nAll good.", sections=["Summary"])).passed
+async def test_symbols_before_section_title_are_ignored(heading):
+    assert (await verify_output(f"{heading}\nAll good.", sections=["Summary"])).passed
 
 
 @pytest.mark.parametrize(
@@ -106,8 +108,8 @@ async def test_symbols_before_a_title_do_not_belong_to_it(heading):
         ),
     ],
 )
-async def test_a_line_that_says_the_title_alone_is_a_heading(report):
-    assert (await judge(report, sections=["Zusammenfassung", "Risiken"])).passed
+async def test_line_with_only_the_title_is_a_heading(report):
+    assert (await verify_output(report, sections=["Zusammenfassung", "Risiken"])).passed
 
 
 @pytest.mark.parametrize(
@@ -119,9 +121,9 @@ async def test_a_line_that_says_the_title_alone_is_a_heading(report):
         "Eine Zusammenfassung der Risiken folgt.",
     ],
 )
-async def test_a_table_of_contents_has_no_sections(report):
+async def test_table_of_contents_does_not_count_as_sections(report):
     assert (
-        await judge(report, sections=["Zusammenfassung", "Risiken"])
+        await verify_output(report, sections=["Zusammenfassung", "Risiken"])
     ).error_type is ErrorType.INCOMPLETE
 
 
@@ -140,10 +142,10 @@ async def test_a_table_of_contents_has_no_sections(report):
         "null",
     ],
 )
-async def test_a_key_whose_value_says_that_there_is_none_is_not_filled(nothing):
-    assert (await judge({"vendor": nothing, "total": 0}, keys=["vendor", "total"])).evidence == (
-        "key vendor",
-    )
+async def test_key_with_placeholder_value_is_missing(nothing):
+    assert (
+        await verify_output({"vendor": nothing, "total": 0}, keys=["vendor", "total"])
+    ).evidence == ("key vendor",)
 
 
 async def has_sections(text):

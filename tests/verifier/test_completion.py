@@ -103,5 +103,7 @@ async def test_finished_report_passes(report: Any) -> None:
         ("Paid both.", [pay(), pay(amount=5)], True),
     ],
 )
-async def test_report_and_effects(report: Any, calls: list[TracedCall], passed: bool) -> None:
+async def test_report_must_agree_with_effects(
+    report: Any, calls: list[TracedCall], passed: bool
+) -> None:
     assert (await verify(report, *calls)).passed is passed

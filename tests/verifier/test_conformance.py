@@ -1,4 +1,4 @@
-"""Every verifier of ours passes the suite that we publish."""
+"""Runs the published conformance suite on every built-in verifier."""
 
 import time
 
@@ -51,7 +51,7 @@ class TestCached(VerifierConformance):
         return CachedVerifier(LLMVerifier(complete_fn=judge))
 
 
-class TestOfAStep(VerifierConformance):
+class TestStepVerifier(VerifierConformance):
     def verifier(self):
         return StepVerifier(RulesVerifier(), LLMVerifier(complete_fn=judge))
 
@@ -72,7 +72,7 @@ class TestJsonSchema(VerifierConformance):
 
 
 class TestTypeSchema(VerifierConformance):
-    strict = False  # an empty object has this form
+    strict = False  # an empty object matches this schema
 
     def verifier(self):
         return SchemaVerifier(dict[str, str | int])
@@ -126,7 +126,7 @@ class TestAheadBy(VerifierConformance):
 
 
 @pytest.mark.parametrize("seconds_at_10_000", [0.1, 5.0])
-def test_the_suite_finds_a_verifier_that_takes_quadratic_time(monkeypatch, seconds_at_10_000):
+def test_conformance_suite_detects_quadratic_time(monkeypatch, seconds_at_10_000):
     spent = [0.0]
 
     class Quadratic(VerifierConformance):
@@ -135,4 +135,4 @@ def test_the_suite_finds_a_verifier_that_takes_quadratic_time(monkeypatch, secon
 
     monkeypatch.setattr(time, "process_time", lambda: spent[0])
     with pytest.raises(AssertionError, match="at twice the length"):
-        Quadratic().test_twice_the_text_takes_at_most_two_and_a_half_times_as_long()
+        Quadratic().test_verification_time_is_linear_in_text_length()

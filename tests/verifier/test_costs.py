@@ -1,6 +1,4 @@
-"""What verdicts of models cost: tokens, money where the price is known, seconds; nothing is a
-silent zero.
-"""
+"""Tests for the token, dollar and time costs of model verdicts."""
 
 from __future__ import annotations
 
@@ -14,7 +12,7 @@ from agentraft_ray.taxonomy import FREE, Allowance, Cost, FaultKind, VerdictKind
 from agentraft_ray.verifier import Completion, LLMVerifier, Price, Spending, TieredVerifier
 from agentraft_ray.verifier._prices import Billing, ModelUsage, usd_of
 from agentraft_ray.verifier.base import ask
-from tests.verifier.scripted_models import PRICES, Model, judge, request, says
+from tests.verifier.scripted_models import PRICES, Model, judge, request, verdict_json
 
 LIST_PRICES = {
     ("openai", "gpt-4o-mini"): 0.00021,
@@ -32,7 +30,7 @@ def test_list_prices_are_known_for_every_provider(where: tuple[str, str], usd: f
     assert found == pytest.approx(usd, rel=0.5)  # providers change their prices
 
 
-def test_what_nobody_knows_is_none() -> None:
+def test_unknown_model_has_no_price() -> None:
     assert usd_of(ModelUsage("openai", "a-model-of-our-own", 10, 10)) is None
     assert usd_of(ModelUsage("nobody", "gpt-4o-mini", 10, 10)) is None
     assert (
@@ -41,7 +39,7 @@ def test_what_nobody_knows_is_none() -> None:
     )
 
 
-def test_ones_own_prices_come_first_also_by_provider_and_for_what_is_free() -> None:
+def test_custom_prices_override_list_prices() -> None:
     table = {
         "gpt-4o-mini": Price(1.0, 2.0),
         "bedrock:gpt-4o-mini": Price(0.0, 0.0),
@@ -54,7 +52,7 @@ def test_ones_own_prices_come_first_also_by_provider_and_for_what_is_free() -> N
     )
 
 
-def test_without_the_package_list_prices_are_unknown(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_list_prices_are_unknown_without_genai_prices(monkeypatch: pytest.MonkeyPatch) -> None:
     from agentraft_ray.verifier import _prices as prices
 
     monkeypatch.setattr(prices, "_catalogue", lambda: None)
@@ -62,12 +60,12 @@ def test_without_the_package_list_prices_are_unknown(monkeypatch: pytest.MonkeyP
 
 
 @pytest.mark.parametrize("price", [(-1.0, 0.0), (math.nan, 0.0), (0.0, math.inf), (1.0, 1.0, -1.0)])
-def test_prices_that_cannot_be_are_refused(price: tuple[float, ...]) -> None:
+def test_invalid_price_is_rejected(price: tuple[float, ...]) -> None:
     with pytest.raises(InvalidConfig):
         Price(*price)
 
 
-async def test_a_verdict_carries_tokens_money_and_seconds_of_all_its_windows() -> None:
+async def test_verdict_cost_covers_all_windows() -> None:
     model = Model()
     verdict = await judge(model, window_chars=1_000, window_overlap_chars=0).verify(
         request("word " * 500)
@@ -77,18 +75,16 @@ async def test_a_verdict_carries_tokens_money_and_seconds_of_all_its_windows() -
     assert verdict.cost.seconds > 0
 
 
-async def test_a_dated_name_of_the_model_finds_its_price() -> None:
+async def test_price_lookup_ignores_model_date_suffix() -> None:
     answers = [
-        Completion(says(), 1_000, 10, model="m-2026-01-01"),
-        Completion(says(), 1_000, 10, model="dear"),
+        Completion(verdict_json(), 1_000, 10, model="m-2026-01-01"),
+        Completion(verdict_json(), 1_000, 10, model="dear"),
     ]
     costs = [(await judge(Model(answer)).verify(request())).cost.usd for answer in answers]
     assert costs == [pytest.approx(0.11), pytest.approx(1.1)]
 
 
-def test_ones_own_price_of_the_asked_model_comes_before_the_list_price_of_its_dated_version() -> (
-    None
-):
+def test_custom_price_applies_to_dated_model_version() -> None:
     for name in ("gpt-4o", "openai:gpt-4o"):
         billing = Billing("openai", "gpt-4o", 400, {name: Price(100.0, 100.0)})
         assert billing.cost(Completion("x", 1_000, 100, model="gpt-4o-2024-08-06"), "p") == Cost(
@@ -96,16 +92,16 @@ def test_ones_own_price_of_the_asked_model_comes_before_the_list_price_of_its_da
         )
 
 
-async def test_a_model_that_always_thinks_is_booked_with_the_tokens_that_it_may_think() -> None:
+async def test_budget_reservation_includes_reasoning_tokens() -> None:
     model = Model()
-    # Of which max_tokens and the prompt take half.
+    # max_tokens and the prompt use half of this allowance.
     short = request(spending=Spending(Allowance(tokens=2_300)))
     assert (await LLMVerifier.gemini(api_key="k").verify(short)).short_of == "tokens"
     assert (await LLMVerifier.gemini(complete_fn=model).verify(short)).passed
 
 
 @pytest.mark.parametrize("kind", list(FaultKind))
-async def test_a_refused_call_is_free_and_one_that_may_have_been_made_is_not(
+async def test_failed_call_is_free_unless_it_may_be_billed(
     kind: FaultKind,
 ) -> None:
     verdict = await judge(Model(VerifierFault(kind, "no"))).verify(request())
@@ -117,23 +113,23 @@ async def test_a_refused_call_is_free_and_one_that_may_have_been_made_is_not(
         assert (verdict.cost.tokens, verdict.cost.usd) == (0, 0.0)
 
 
-async def test_tokens_of_a_plain_text_are_estimated_and_its_price_is_unknown() -> None:
+async def test_string_reply_has_estimated_tokens_and_no_price() -> None:
     verdict = await LLMVerifier(
-        complete_fn=lambda system, user: says(), model="m", prices=PRICES
+        complete_fn=lambda system, user: verdict_json(), model="m", prices=PRICES
     ).verify(request())
     assert 300 < verdict.cost.tokens < 2_000
     assert verdict.cost.usd is None
 
 
-async def test_an_unreported_usage_is_not_zero() -> None:
-    verdict = await judge(Model(Completion(says(), 0, 0))).verify(request())
+async def test_unreported_token_usage_is_estimated() -> None:
+    verdict = await judge(Model(Completion(verdict_json(), 0, 0))).verify(request())
     assert verdict.cost.tokens > 300
     assert verdict.cost.usd is None
 
 
-async def test_what_earlier_windows_cost_stays_known_when_a_later_one_fails() -> None:
+async def test_cost_of_earlier_windows_survives_a_failure() -> None:
     verifier = judge(
-        Model(says(), RuntimeError("reset")), window_chars=1_000, window_overlap_chars=0
+        Model(verdict_json(), RuntimeError("reset")), window_chars=1_000, window_overlap_chars=0
     )
     verdict = await verifier.verify(request("word " * 500))
     assert verdict.kind is VerdictKind.FAULT
@@ -141,15 +137,15 @@ async def test_what_earlier_windows_cost_stays_known_when_a_later_one_fails() ->
     assert verdict.cost.tokens > 2_000
 
 
-async def test_a_verifier_that_runs_out_of_time_is_paid_for() -> None:
-    late = Model(says(), gate=asyncio.Event())
+async def test_timed_out_call_is_charged() -> None:
+    late = Model(verdict_json(), gate=asyncio.Event())
     verdict = await ask(judge(late), request(deadline_s=0.5))
     assert (verdict.kind, late.cancelled) == (VerdictKind.FAULT, 1)
     assert verdict.cost.usd is None
     assert verdict.cost.tokens > 400
 
 
-async def test_no_call_begins_that_the_allowance_does_not_cover_and_the_verdict_says_so() -> None:
+async def test_insufficient_budget_is_a_fault_without_a_call() -> None:
     for allowance, resource in ((Allowance(tokens=300), "tokens"), (Allowance(usd=0.01), "usd")):
         model = Model()
         verdict = await judge(model).verify(request(spending=Spending(allowance)))
@@ -161,7 +157,7 @@ async def test_no_call_begins_that_the_allowance_does_not_cover_and_the_verdict_
         )
 
 
-async def test_windows_stop_where_the_allowance_ends() -> None:
+async def test_window_calls_stop_when_budget_runs_out() -> None:
     model = Model()
     verifier = judge(model, window_chars=1_000, window_overlap_chars=0)
     verdict = await verifier.verify(
@@ -170,9 +166,7 @@ async def test_windows_stop_where_the_allowance_ends() -> None:
     assert (verdict.short_of, model.asked, verdict.cost.tokens) == ("tokens", 2, 2_020)
 
 
-async def test_a_model_without_a_known_price_may_be_asked_under_a_money_budget_only_with_something_reserved() -> (
-    None
-):
+async def test_unpriced_model_needs_reserve_under_dollar_budget() -> None:
     model = Model()
     verifier = judge(model, prices={})
     refused = await verifier.verify(request(spending=Spending(Allowance(usd=5.0))))
@@ -184,26 +178,24 @@ async def test_a_model_without_a_known_price_may_be_asked_under_a_money_budget_o
     ).passed
 
 
-async def test_a_tier_that_the_budget_does_not_allow_ends_it_whatever_the_policy_for_faults() -> (
-    None
-):
-    small, large = Model(says(confidence=0.6)), Model()
+async def test_unaffordable_tier_does_not_fall_back() -> None:
+    small, large = Model(verdict_json(confidence=0.6)), Model()
     tiers = TieredVerifier(l2=judge(small), l3=judge(large, name="dear"), on_fault="l1")
     verdict = await tiers.verify(request(spending=Spending(Allowance(usd=0.5))))
     assert (verdict.passed, verdict.short_of, small.asked, large.asked) == (False, "usd", 1, 0)
     assert verdict.cost.usd == pytest.approx(0.11)
 
 
-async def test_the_estimate_before_a_call_is_no_less_than_what_it_costs_then() -> None:
+async def test_cost_estimate_is_an_upper_bound() -> None:
     billing = Billing("custom", "m", 400, PRICES)
     for text, tokens_in in (("word " * 1_000, 1_100), ("字" * 1_000, 1_000), ("x" * 9, 3)):
-        most = await billing.most(text)
+        max_cost = await billing.max_cost(text)
         spent = billing.cost(Completion("x", tokens_in, 400), text)
         assert spent is not None
-        assert most.tokens >= spent.tokens
-        assert (most.usd or 0.0) >= (spent.usd or 0.0)
+        assert max_cost.tokens >= spent.tokens
+        assert (max_cost.usd or 0.0) >= (spent.usd or 0.0)
 
 
-def test_a_cost_of_nothing_is_nothing() -> None:
+def test_empty_cost_has_zero_lower_bound() -> None:
     assert FREE.usd == FREE.usd_at_least == 0.0
     assert Cost(0, None).usd_at_least == 0.0

@@ -1,4 +1,4 @@
-"""Which model the environment offers, and what is said when it cannot be asked."""
+"""Tests for selecting a model provider from the environment."""
 
 import warnings
 
@@ -16,7 +16,7 @@ AWS = {"AWS_ACCESS_KEY_ID": "a", "AWS_SECRET_ACCESS_KEY": "b"}
 
 @pytest.fixture
 def installed(monkeypatch):
-    """Says which packages there are; all of them at first."""
+    """Return the mutable set of SDKs that appear installed, initially all of them."""
     found = {"boto3", "openai", "anthropic", "google.genai"}
     monkeypatch.setattr(
         "importlib.util.find_spec", lambda name: object() if name in found else None
@@ -48,9 +48,7 @@ def installed(monkeypatch):
         ({"AGENTRAFT_USE_BEDROCK": "false", "OPENAI_API_KEY": "k"}, "openai"),
     ],
 )
-def test_the_first_provider_with_credentials_is_taken_or_the_forced_one(
-    installed, environ, provider
-):
+def test_detect_picks_forced_or_first_provider_with_credentials(installed, environ, provider):
     found = detect(environ)
     assert (found.provider if found else None) == provider
     if found:
@@ -72,10 +70,8 @@ def test_model_and_region_come_from_the_environment(installed):
     ("there", "provider"),
     [({"openai"}, "openai"), ({"anthropic", "google.genai"}, "anthropic"), (set(), None)],
 )
-def test_credentials_without_their_package_do_not_hide_those_that_can_be_used(
-    installed, there, provider
-):
-    installed.intersection_update(there)
+def test_detect_skips_provider_without_its_package(installed, packages, provider):
+    installed.intersection_update(packages)
     environ = {**AWS, "OPENAI_API_KEY": "k", "ANTHROPIC_API_KEY": "k", "GOOGLE_API_KEY": "k"}
     if provider is None:
         with pytest.warns(RuntimeWarning, match=r"agentraft-ray\[bedrock\]"):
@@ -84,7 +80,7 @@ def test_credentials_without_their_package_do_not_hide_those_that_can_be_used(
         assert detect(environ).provider == provider
 
 
-def test_a_missing_package_warns_once_and_leaves_the_rules(installed):
+def test_missing_package_warns_once_and_uses_rules_only(installed):
     installed.clear()
     with pytest.warns(RuntimeWarning, match=r"agentraft-ray\[openai\]"):
         assert detect({"OPENAI_API_KEY": "k"}) is None
@@ -94,7 +90,7 @@ def test_a_missing_package_warns_once_and_leaves_the_rules(installed):
 
 
 @pytest.mark.parametrize("name", ["bedrock", "openai", "anthropic", "gemini"])
-def test_a_forced_provider_without_its_package_is_refused(installed, name):
+def test_forced_provider_without_package_raises(installed, name):
     installed.clear()
     with pytest.raises(VerifierUnavailable, match="pip install"):
         detect(
@@ -108,12 +104,12 @@ def test_a_forced_provider_without_its_package_is_refused(installed, name):
 
 
 @pytest.mark.parametrize("name", ["openai", "anthropic", "gemini"])
-def test_a_forced_provider_without_credentials_is_refused(installed, name):
+def test_forced_provider_without_credentials_raises(installed, name):
     with pytest.raises(VerifierUnavailable, match="has no credentials"):
         detect({"AGENTRAFT_VERIFIER_PROVIDER": name})
 
 
-def test_an_unknown_provider_is_refused(installed):
+def test_unknown_provider_raises(installed):
     with pytest.raises(VerifierUnavailable, match="nobody"):
         detect({"AGENTRAFT_VERIFIER_PROVIDER": "nobody"})
 
@@ -132,15 +128,15 @@ def test_an_unknown_provider_is_refused(installed):
         ),
     ],
 )
-def test_ambient_provider_is_announced_once(installed, caplog, environ, words):
+def test_auto_selected_provider_warns_once(installed, caplog, environ, fragments):
     detect(environ)
     detect(environ)
     (message,) = caplog.messages
-    assert all(word in message for word in [*words, "AGENTRAFT_VERIFIER_PROVIDER=none"])
+    assert all(word in message for word in [*fragments, "AGENTRAFT_VERIFIER_PROVIDER=none"])
     assert "hunter2" not in message
 
 
-def test_named_provider_is_not_announced(installed, caplog):
+def test_explicit_provider_logs_no_warning(installed, caplog):
     assert (
         detect({"OPENAI_API_KEY": "k", "AGENTRAFT_VERIFIER_PROVIDER": "openai"}).provider
         == "openai"
@@ -149,7 +145,7 @@ def test_named_provider_is_not_announced(installed, caplog):
 
 
 @pytest.mark.parametrize("host", ["process", "cluster or command line"])
-def test_every_host_announces_the_region_of_the_aws_profile(host, monkeypatch, tmp_path, caplog):
+def test_provider_warning_names_aws_profile_region(host, monkeypatch, tmp_path, caplog):
     (tmp_path / "config").write_text("[profile dev]\nregion = ap-south-1\n")
     monkeypatch.setattr(registry, "_warned", set())
     for name in ("AGENTRAFT_VERIFIER_PROVIDER", "AWS_REGION", "AWS_DEFAULT_REGION"):

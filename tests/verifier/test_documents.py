@@ -1,6 +1,4 @@
-"""Grounding of outputs about ordinary documents, in ten kinds and five languages: few right ones
-are doubted, hardly a wrong one passes.
-"""
+"""Tests grounding's error rates on ten kinds of documents in five languages."""
 
 import tomllib
 from collections import Counter
@@ -12,11 +10,11 @@ from agentraft_ray.verifier import GroundingVerifier, VerifyInput
 DOCUMENTS = tomllib.loads(
     (Path(__file__).parents[2] / "benchmarks" / "data" / "documents.toml").read_text()
 )["documents"]
-FALSE_ALARMS_MAX = 3 / 34
-MISSES_MAX = 1 / 34
+MAX_FALSE_ALARM_RATE = 3 / 34
+MAX_MISS_RATE = 1 / 34
 
 
-async def test_right_outputs_pass_and_wrong_ones_do_not():
+async def test_grounding_error_rates_stay_within_limits():
     verifier = GroundingVerifier()
     alarms, misses, outputs, pairs = [], [], 0, 0
     for document in DOCUMENTS:
@@ -34,11 +32,11 @@ async def test_right_outputs_pass_and_wrong_ones_do_not():
                 )
             ).passed:
                 misses.append(f"{old} -> {new}")
-    assert len(alarms) <= outputs * FALSE_ALARMS_MAX, alarms
-    assert len(misses) <= pairs * MISSES_MAX, misses
+    assert len(alarms) <= outputs * MAX_FALSE_ALARM_RATE, alarms
+    assert len(misses) <= pairs * MAX_MISS_RATE, misses
 
 
-def test_the_pairs_are_of_many_kinds_and_languages():
+def test_dataset_covers_many_kinds_and_languages():
     kinds, languages = (
         Counter({one[field]: 0 for one in DOCUMENTS}) for field in ("kind", "language")
     )

@@ -38,7 +38,7 @@ def test_long_sentence_is_split_without_loss() -> None:
     ("one", "other"),
     [("invoices", "Invoice"), ("1,200.00", "1200"), ("Wi-Fi", "WiFi"), ("किताबें", "किताब")],
 )
-def test_variants_share_terms(one: str, other: str) -> None:
+def test_word_variants_have_the_same_stems(one: str, other: str) -> None:
     assert terms(one) == terms(other)
 
 
@@ -57,7 +57,7 @@ def test_record_has_one_line_per_value() -> None:
     ]
 
 
-def test_selection_covers_all_parts_of_a_sentence() -> None:
+def test_evidence_covers_all_parts_of_a_sentence() -> None:
     evidence = Evidence.of_sources(
         [f"The bridge opened in 1932. {FILLER} Tolls were abolished later."]
     )

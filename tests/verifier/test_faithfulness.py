@@ -1,5 +1,6 @@
-"""`FaithfulnessVerifier` without a neural network. tests/training/with_torch has the tests with
-real models.
+"""Tests for `FaithfulnessVerifier` without a neural network.
+
+The tests with real models are in tests/training/with_torch.
 """
 
 from __future__ import annotations
@@ -80,7 +81,7 @@ class FixedClassifier:
         )
 
 
-def test_added_content_is_rejected_and_named() -> None:
+def test_invented_sentence_is_rejected_and_quoted() -> None:
     assert verify(FAITHFUL).passed
     verdict = verify(
         f"{INVENTED} {FAITHFUL} Tourists might welcome cheaper tickets, shorter queues and "
@@ -104,13 +105,13 @@ def test_unknown_value_is_rejected(output: Any) -> None:
     assert "45 million" in verdict.evidence[0]
 
 
-def test_threshold_decides_and_score_stays() -> None:
+def test_threshold_changes_verdict_but_not_score() -> None:
     strict = FaithfulnessVerifier(pass_threshold=0.999)
     assert not verify(FAITHFUL, verifier=strict).passed
     assert score(FAITHFUL, verifier=strict) == pytest.approx(score(FAITHFUL))
 
 
-def test_length_alone_does_not_reject() -> None:
+def test_long_faithful_output_passes() -> None:
     source = " ".join(f"Room {number} has a view of the garden." for number in range(200))
     assert verify(
         " ".join(f"From room {number} there is a garden view." for number in range(200)), source
@@ -130,7 +131,7 @@ def test_length_alone_does_not_reject() -> None:
         ({"pool": True}, {"pool": False}),
     ],
 )
-def test_statement_against_a_field_is_suspect(right: Any, wrong: Any) -> None:
+def test_contradicting_a_field_raises_the_score(right: Any, wrong: Any) -> None:
     assert score(wrong, HOTEL) > 5 * score(right, HOTEL)
 
 
@@ -164,7 +165,7 @@ def test_tool_results_are_sources_and_model_text_is_not() -> None:
         ("议会批准了新桥。", "新桥获议会批准。", "渔民在港口举行抗议。"),
     ],
 )
-def test_other_languages_are_ranked(source: str, right: str, wrong: str) -> None:
+def test_wrong_output_scores_higher_in_other_languages(source: str, right: str, wrong: str) -> None:
     assert score(wrong, source) > 2 * score(right, source)
 
 
@@ -179,11 +180,11 @@ def test_translation_is_checked_for_values_only() -> None:
     assert not verify(output.replace("40", "45")).passed
 
 
-def test_stray_combining_mark() -> None:
+def test_stray_combining_mark_is_ignored() -> None:
     assert verify(FAITHFUL + " \N{COMBINING ACUTE ACCENT}").passed
 
 
-def test_output_without_words() -> None:
+def test_output_without_words_does_not_pass() -> None:
     assert verify(" ").error_type is ErrorType.INCOMPLETE
     assert verify("---").kind is VerdictKind.ABSTAIN
 
@@ -214,7 +215,7 @@ def test_model_reads_added_and_edited_sentences(edited: str) -> None:
         (("CONTRADICTION", "NEUTRAL", "ENTAILMENT"), [1.0, 0.0, 0.0], ErrorType.CONTRADICTION),
     ],
 )
-def test_labels_are_read_by_name(
+def test_classifier_labels_are_matched_by_name(
     labels: tuple[str, ...], row: list[float], error_type: ErrorType
 ) -> None:
     verdict = verify(FAITHFUL, verifier=FaithfulnessVerifier(FixedClassifier(labels, row)))
@@ -235,7 +236,7 @@ def test_model_failure_never_passes() -> None:
 @pytest.mark.parametrize(
     "arguments", [{"model": "./no/such/folder"}, {"max_sentences": 0}, {"pass_threshold": 2}]
 )
-def test_invalid_arguments(arguments: dict[str, Any]) -> None:
+def test_invalid_arguments_are_rejected(arguments: dict[str, Any]) -> None:
     with pytest.raises(InvalidConfig):
         FaithfulnessVerifier(**arguments)
 
@@ -246,7 +247,7 @@ def test_identity_names_the_model_and_survives_pickling() -> None:
 
 
 @pytest.mark.parametrize("output", ["", None, [], {"issues": []}, {"city": None}])
-def test_allowed_output_without_values_passes(output: Any) -> None:
+def test_empty_output_passes_if_step_allows_it(output: Any) -> None:
     request = VerifyInput(Task("List the issues"), Step("find", str, may_be_empty=True), output)
     assert asyncio.run(FaithfulnessVerifier().verify(request)).passed
 
@@ -256,17 +257,17 @@ def test_allowed_output_without_values_passes(output: Any) -> None:
     [{"password": "correct horse. Battery staple"}, {"user": {"credentials": ["horse staple"]}}],
 )
 def test_credential_fields_are_masked(output: Any) -> None:
-    said = repr(verify(output))
-    assert "[secret]" in said
-    assert "horse" not in said
-    assert "staple" not in said
+    printed = repr(verify(output))
+    assert "[secret]" in printed
+    assert "horse" not in printed
+    assert "staple" not in printed
 
 
-def test_foreign_sentence_does_not_hide_the_others() -> None:
+def test_foreign_sentence_does_not_hide_invented_content() -> None:
     assert score(f"{INVENTED} 市议会星期一批准了新桥，工程春天开始。") >= score(INVENTED)
 
 
-def test_tiers_escalate_an_unread_translation() -> None:
+def test_unchecked_translation_escalates_to_next_tier() -> None:
     output = "Die Katze ist auf dem Mond, und sie isst nicht mit der Gabel."
     tiers = TieredVerifier(l2=FaithfulnessVerifier(), l3=CallableVerifier(lambda request: False))
     assert not asyncio.run(

@@ -126,7 +126,7 @@ async def verdict_on(answer: str) -> VerificationResult:
 
 
 @pytest.mark.parametrize("answer", ANSWERS)
-async def test_right_answer_passes(answer: str) -> None:
+async def test_correct_financial_answer_passes(answer: str) -> None:
     verdict = await verdict_on(answer)
     assert verdict.passed, verdict.evidence
 
@@ -162,7 +162,7 @@ async def test_wrong_calculation_is_rejected_even_with_a_grounded_result(answer:
     "answer",
     ["6,500 - 1,577 = 4,923", "610 + 720 = 1,330 and 1,330 - 720 = 610", "1,577 x 7 = 11,039"],
 )
-async def test_operands_need_a_source(answer: str) -> None:
+async def test_calculation_with_ungrounded_operands_is_rejected(answer: str) -> None:
     assert (await verdict_on(answer)).kind is VerdictKind.REJECT
 
 
@@ -189,9 +189,7 @@ async def test_formula_in_words_is_not_evaluated(answer: str) -> None:
         ("This is a {}-year average.", "2", "5"),
     ],
 )
-async def test_result_from_cells_that_are_not_shown_is_doubted(
-    answer: str, right: str, wrong: str
-) -> None:
+async def test_result_without_shown_operands_abstains(answer: str, right: str, wrong: str) -> None:
     assert (await verdict_on(answer.format(right))).kind is VerdictKind.ABSTAIN
     assert (await verdict_on(answer.format(wrong))).kind is VerdictKind.REJECT
 
@@ -208,6 +206,6 @@ async def test_result_from_cells_that_are_not_shown_is_doubted(
         ("DPO = 365 * (2,266 + 1,945) / 2 / 16,682 = {}", "46.07", "49.07"),
     ],
 )
-async def test_other_layouts_of_a_calculation(answer: str, right: str, wrong: str) -> None:
+async def test_calculation_is_checked_in_other_layouts(answer: str, right: str, wrong: str) -> None:
     assert (await verdict_on(answer.format(right))).passed
     assert not (await verdict_on(answer.format(wrong))).passed

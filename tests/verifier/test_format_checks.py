@@ -1,4 +1,4 @@
-"""Completeness, schema, recomputation, user functions and scripts as verifiers."""
+"""Tests for the completeness, schema, recompute, callable and mock verifiers."""
 
 import dataclasses
 import datetime as dt
@@ -27,7 +27,7 @@ from agentraft_ray.verifier import (
 )
 
 
-async def judge(verifier, output, **inputs):
+async def verify_output(verifier, output, **inputs):
     return await verifier.verify(
         VerifyInput(
             Task("t", inputs), Step("draft", print), output, attempt=inputs.get("attempt", 0)
@@ -54,28 +54,28 @@ class TestCompleteness:
     @pytest.mark.parametrize(
         "title", ["Summary", "findings", "Risks", "Owner", "Report", "Details"]
     )
-    async def test_filled_sections_are_found_in_any_dress(self, title):
-        assert (await judge(CompletenessVerifier(sections=[title]), REPORT)).passed
+    async def test_sections_are_found_in_any_heading_style(self, title):
+        assert (await verify_output(CompletenessVerifier(sections=[title]), REPORT)).passed
 
     @pytest.mark.parametrize("title", ["Conclusion", "Empty", "Also empty", "went"])
-    async def test_missing_and_empty_sections_are_named(self, title):
-        verdict = await judge(CompletenessVerifier(sections=["Summary", title]), REPORT)
+    async def test_hint_names_missing_and_empty_sections(self, title):
+        verdict = await verify_output(CompletenessVerifier(sections=["Summary", title]), REPORT)
         assert verdict.error_type is ErrorType.INCOMPLETE
         assert len(verdict.evidence) == 1
         assert title in verdict.hint
 
-    async def test_headings_in_code_are_no_sections(self):
+    async def test_headings_in_code_blocks_are_ignored(self):
         assert not (
-            await judge(
+            await verify_output(
                 CompletenessVerifier(sections=["Usage"]), "Run this:\n```\n# Usage\nrun it\n```"
             )
         ).passed
 
-    async def test_required_takes_keys_of_data_and_sections_or_words_of_text(self):
+    async def test_required_matches_keys_sections_or_words(self):
         verifier = CompletenessVerifier(["city", "people"])
-        assert (await judge(verifier, {"city": "Rome", "people": 0})).passed
-        assert (await judge(verifier, '{"city": "Rome", "people": 0}')).passed
-        assert (await judge(verifier, "A city of many people.")).passed
+        assert (await verify_output(verifier, {"city": "Rome", "people": 0})).passed
+        assert (await verify_output(verifier, '{"city": "Rome", "people": 0}')).passed
+        assert (await verify_output(verifier, "A city of many people.")).passed
         for output in (
             {"city": "Rome"},
             {"city": " ", "people": 1},
@@ -83,22 +83,26 @@ class TestCompleteness:
             "A town of people",
             "cityscape, people",
         ):
-            assert (await judge(verifier, output)).error_type is ErrorType.INCOMPLETE, output
+            assert (await verify_output(verifier, output)).error_type is ErrorType.INCOMPLETE, (
+                output
+            )
 
-    async def test_keys_reach_into_nested_data(self):
+    async def test_dotted_keys_match_nested_data(self):
         verifier = CompletenessVerifier(keys=["a.b", "items.id", "list.0"])
         whole = {"a": {"b": False}, "items": [{"id": 1}, {"id": 2}], "list": ["x"]}
-        assert (await judge(verifier, whole)).passed
-        verdict = await judge(verifier, {"a.b": 1, "items": [{"id": 1}, {}], "list": []})
+        assert (await verify_output(verifier, whole)).passed
+        verdict = await verify_output(verifier, {"a.b": 1, "items": [{"id": 1}, {}], "list": []})
         assert verdict.evidence == ("key items.id", "key list.0")
 
-    async def test_values_must_be_repeated_and_may_come_from_the_request(self):
+    async def test_required_values_can_come_from_the_request(self):
         verifier = CompletenessVerifier(values=lambda request: request.task.inputs["all"])
-        assert (await judge(verifier, "Rome has 1,000 cats", all=["rome", 1000])).passed
-        verdict = await judge(verifier, {"place": "Romeo", "cats": 1000}, all=["rome", 1000])
+        assert (await verify_output(verifier, "Rome has 1,000 cats", all=["rome", 1000])).passed
+        verdict = await verify_output(
+            verifier, {"place": "Romeo", "cats": 1000}, all=["rome", 1000]
+        )
         assert verdict.evidence == ("value rome",)
 
-    def test_requiring_nothing_is_refused(self):
+    def test_verifier_without_requirements_is_rejected(self):
         with pytest.raises(InvalidConfig):
             CompletenessVerifier()
 
@@ -151,7 +155,7 @@ class Report:
 
 class TestSchema:
     @pytest.mark.parametrize("form", [SCHEMA, Meeting, MeetingModel])
-    async def test_the_right_form_passes_as_data_as_text_and_as_an_instance(self, form):
+    async def test_valid_output_passes_as_dict_json_or_instance(self, form):
         verifier = SchemaVerifier(form)
         for output in (
             {"day": "Monday", "minutes": 15},
@@ -159,23 +163,23 @@ class TestSchema:
             Meeting("Monday", 15),
             MeetingModel(day="Monday", minutes=1),
         ):
-            verdict = await judge(verifier, output)
+            verdict = await verify_output(verifier, output)
             assert verdict.passed, verdict.reasoning
 
     @pytest.mark.parametrize("form", [SCHEMA, Meeting, MeetingModel])
-    async def test_a_wrong_type_is_a_format_error_with_its_place(self, form):
+    async def test_wrong_type_is_a_format_error_with_field_name(self, form):
         for output in (
             {"day": "Monday", "minutes": "15"},
             '{"day": "Monday", "minutes": "15"}',
             {"day": "Monday", "minutes": True},
         ):
-            verdict = await judge(SchemaVerifier(form), output)
+            verdict = await verify_output(SchemaVerifier(form), output)
             assert verdict.error_type is ErrorType.FORMAT
             assert "minutes" in verdict.hint
 
     @pytest.mark.parametrize("form", [SCHEMA, Meeting, MeetingModel])
-    async def test_a_missing_part_is_incomplete(self, form):
-        verdict = await judge(SchemaVerifier(form), {"day": "Monday"})
+    async def test_missing_field_is_incomplete(self, form):
+        verdict = await verify_output(SchemaVerifier(form), {"day": "Monday"})
         assert verdict.error_type is ErrorType.INCOMPLETE
         assert "minutes" in verdict.hint
 
@@ -190,8 +194,8 @@ class TestSchema:
             {"day": "Monday", "minutes": float("nan")},
         ],
     )
-    async def test_nothing_is_repaired(self, output):
-        assert (await judge(SchemaVerifier(SCHEMA), output)).error_type is ErrorType.FORMAT
+    async def test_invalid_json_is_not_repaired(self, output):
+        assert (await verify_output(SchemaVerifier(SCHEMA), output)).error_type is ErrorType.FORMAT
 
     @pytest.mark.parametrize(
         "text",
@@ -202,13 +206,17 @@ class TestSchema:
             '{"day": "Monday", "minutes": 15.0}',
         ],
     )
-    async def test_what_changes_nothing_is_no_flaw(self, text):
-        assert (await judge(SchemaVerifier(SCHEMA), text)).passed
+    async def test_code_fence_and_harmless_json_variants_pass(self, text):
+        assert (await verify_output(SchemaVerifier(SCHEMA), text)).passed
         assert (
-            await judge(SchemaVerifier(MeetingModel), text.replace(', "tags": ["two\nlines"]', ""))
+            await verify_output(
+                SchemaVerifier(MeetingModel), text.replace(', "tags": ["two\nlines"]', "")
+            )
         ).passed
         assert (
-            await judge(RecomputeVerifier(lambda request: {"day": "Monday", "minutes": 15}), text)
+            await verify_output(
+                RecomputeVerifier(lambda request: {"day": "Monday", "minutes": 15}), text
+            )
         ).passed is ("tags" not in text)
 
     @pytest.mark.parametrize(
@@ -220,20 +228,24 @@ class TestSchema:
             {"type": "function", "function": {"name": "save_meeting", "parameters": SCHEMA}},
         ],
     )
-    async def test_a_schema_may_be_wrapped_as_providers_want_it(self, wrapped):
-        assert (await judge(SchemaVerifier(wrapped), {"day": "Monday", "minutes": 15})).passed
-        assert not (await judge(SchemaVerifier(wrapped), {"day": "Monday"})).passed
+    async def test_schema_in_provider_wrapper_is_accepted(self, wrapped):
+        assert (
+            await verify_output(SchemaVerifier(wrapped), {"day": "Monday", "minutes": 15})
+        ).passed
+        assert not (await verify_output(SchemaVerifier(wrapped), {"day": "Monday"})).passed
 
-    def test_a_schema_that_asks_for_nothing_is_refused(self):
-        with pytest.raises(InvalidConfig, match="requires nothing"):
+    def test_schema_without_keywords_is_rejected(self):
+        with pytest.raises(InvalidConfig, match="must contain a JSON Schema keyword"):
             SchemaVerifier({"day": "string", "minutes": "integer"})
 
-    async def test_a_schema_of_text_takes_text(self):
-        assert (await judge(SchemaVerifier({"type": "string", "maxLength": 3}), "yes")).passed
-        assert (await judge(SchemaVerifier({"enum": ["yes", "no"]}), "yes")).passed
-        assert (await judge(SchemaVerifier(str), "{not json")).passed
-        assert (await judge(SchemaVerifier(dt.date), "2026-01-31")).passed
-        assert not (await judge(SchemaVerifier({"enum": ["yes", "no"]}), "maybe")).passed
+    async def test_string_schema_accepts_plain_text(self):
+        assert (
+            await verify_output(SchemaVerifier({"type": "string", "maxLength": 3}), "yes")
+        ).passed
+        assert (await verify_output(SchemaVerifier({"enum": ["yes", "no"]}), "yes")).passed
+        assert (await verify_output(SchemaVerifier(str), "{not json")).passed
+        assert (await verify_output(SchemaVerifier(dt.date), "2026-01-31")).passed
+        assert not (await verify_output(SchemaVerifier({"enum": ["yes", "no"]}), "maybe")).passed
 
     @pytest.mark.parametrize(
         "form",
@@ -251,8 +263,8 @@ class TestSchema:
         ],
         ids=str,
     )
-    async def test_a_type_of_text_takes_text(self, form):
-        verdict = await judge(SchemaVerifier(form), "yes")
+    async def test_string_type_accepts_plain_text(self, form):
+        verdict = await verify_output(SchemaVerifier(form), "yes")
         assert verdict.passed, verdict.reasoning
 
     @pytest.mark.parametrize(
@@ -271,9 +283,9 @@ class TestSchema:
         ],
         ids=str,
     )
-    async def test_text_is_read_as_json_for_all_other_types(self, form, text):
-        assert (await judge(SchemaVerifier(form), text)).passed
-        assert "not JSON" in (await judge(SchemaVerifier(form), "yes")).reasoning
+    async def test_text_is_parsed_as_json_for_non_string_types(self, form, text):
+        assert (await verify_output(SchemaVerifier(form), text)).passed
+        assert "not JSON" in (await verify_output(SchemaVerifier(form), "yes")).reasoning
 
     @pytest.mark.parametrize(
         ("form", "right", "wrong"),
@@ -295,39 +307,43 @@ class TestSchema:
         ],
         ids=str,
     )
-    async def test_where_texts_and_others_are_allowed_a_text_may_be_either(
-        self, form, right, wrong
-    ):
+    async def test_union_with_string_accepts_text_or_json(self, form, right, wrong):
         verifier = SchemaVerifier(form)
-        assert [(await judge(verifier, text)).reasoning for text in right] == [
-            "it has the required form"
+        assert [(await verify_output(verifier, text)).reasoning for text in right] == [
+            "the output matches the schema"
         ] * len(right)
-        assert not any([(await judge(verifier, text)).passed for text in wrong])
+        assert not any([(await verify_output(verifier, text)).passed for text in wrong])
 
-    async def test_a_text_that_is_neither_is_refused_with_what_is_allowed(self):
-        hint = (await judge(SchemaVerifier({"enum": ["low", "high", 0]}), "medium")).hint
+    async def test_hint_for_invalid_text_lists_allowed_values(self):
+        hint = (await verify_output(SchemaVerifier({"enum": ["low", "high", 0]}), "medium")).hint
         assert '["low", "high", 0]' in hint
         assert "not JSON" in hint
-        assert "JSON" not in (await judge(SchemaVerifier({"enum": ["low", "high"]}), "medium")).hint
         assert (
-            "medium" in (await judge(SchemaVerifier(int | Literal["low", "high"]), "medium")).hint
+            "JSON"
+            not in (await verify_output(SchemaVerifier({"enum": ["low", "high"]}), "medium")).hint
+        )
+        assert (
+            "medium"
+            in (await verify_output(SchemaVerifier(int | Literal["low", "high"]), "medium")).hint
         )
 
-    async def test_where_only_texts_are_allowed_the_json_of_one_is_another(self):
-        assert not (await judge(SchemaVerifier({"enum": ["yes", "no", None]}), '"yes"')).passed
+    async def test_string_enum_rejects_json_quoted_value(self):
+        assert not (
+            await verify_output(SchemaVerifier({"enum": ["yes", "no", None]}), '"yes"')
+        ).passed
 
     @pytest.mark.parametrize("form", [str, int | Literal["unknown"], {"enum": ["yes", 1]}], ids=str)
-    async def test_a_text_that_cannot_be_encoded_has_no_form(self, form):
-        assert (await judge(SchemaVerifier(form), "\ud800")).error_type is ErrorType.FORMAT
+    async def test_lone_surrogate_is_a_format_error(self, form):
+        assert (await verify_output(SchemaVerifier(form), "\ud800")).error_type is ErrorType.FORMAT
 
-    async def test_a_type_may_have_defaults_that_are_not_json(self):
+    async def test_type_may_have_non_json_defaults(self):
         verifier = SchemaVerifier(Report)
-        assert (await judge(verifier, '{"title": "Cats"}')).passed
-        assert (await judge(verifier, {})).error_type is ErrorType.INCOMPLETE
-        assert not (await judge(verifier, "Cats")).passed
+        assert (await verify_output(verifier, '{"title": "Cats"}')).passed
+        assert (await verify_output(verifier, {})).error_type is ErrorType.INCOMPLETE
+        assert not (await verify_output(verifier, "Cats")).passed
 
-    async def test_deep_places_are_named_with_their_values(self):
-        verdict = await judge(
+    async def test_hint_names_nested_paths_and_values(self):
+        verdict = await verify_output(
             SchemaVerifier(SCHEMA), {"day": "Doomsday", "minutes": 1, "tags": ["a", 5]}
         )
         assert "tags[1]" in verdict.hint
@@ -349,19 +365,17 @@ class TestSchema:
         ],
         ids=str,
     )
-    async def test_an_instance_is_judged_under_the_names_that_its_fields_have_in_json(
-        self, form, output
-    ):
-        verdict = await judge(SchemaVerifier(form), output)
+    async def test_instance_is_validated_by_field_aliases(self, form, output):
+        verdict = await verify_output(SchemaVerifier(form), output)
         assert verdict.passed, verdict.reasoning
 
     @pytest.mark.parametrize("form", [PersonModel, PersonStruct])
-    async def test_other_data_must_have_those_names_itself(self, form):
+    async def test_dict_output_must_use_field_aliases(self, form):
         assert not (
-            await judge(SchemaVerifier(form), {"type": "PersonStruct", "full_name": "Ann"})
+            await verify_output(SchemaVerifier(form), {"type": "PersonStruct", "full_name": "Ann"})
         ).passed
         assert not (
-            await judge(SchemaVerifier(form), PersonModel.model_construct(full_name=7))
+            await verify_output(SchemaVerifier(form), PersonModel.model_construct(full_name=7))
         ).passed
 
     @pytest.mark.parametrize(
@@ -377,49 +391,51 @@ class TestSchema:
             ("uuid", "12345678-1234-5678-1234-567812345678", "x"),
         ],
     )
-    async def test_formats_are_checked(self, kind, right, wrong):
+    async def test_json_schema_formats_are_checked(self, kind, right, wrong):
         verifier = SchemaVerifier({"properties": {"a": {"type": "string", "format": kind}}})
-        assert (await judge(verifier, {"a": right})).passed
-        assert (await judge(verifier, {"a": wrong})).error_type is ErrorType.FORMAT
+        assert (await verify_output(verifier, {"a": right})).passed
+        assert (await verify_output(verifier, {"a": wrong})).error_type is ErrorType.FORMAT
 
     @pytest.mark.parametrize("price", [0.07, 19.99, 1.1, 123456.78, 7, 1e22])
-    async def test_amounts_are_multiples_of_a_cent(self, price):
+    async def test_multiple_of_has_no_float_rounding_error(self, price):
         cents = Annotated[float, msgspec.Meta(multiple_of=0.01)]
         for form in (
             {"properties": {"price": {"multipleOf": 0.01}}},
             msgspec.defstruct("Offer", [("price", cents)]),
             pydantic.create_model("Offer", price=(float, pydantic.Field(multiple_of=0.01))),
         ):
-            assert (await judge(SchemaVerifier(form), {"price": price})).passed, form
-            assert not (await judge(SchemaVerifier(form), {"price": 0.075})).passed, form
+            assert (await verify_output(SchemaVerifier(form), {"price": price})).passed, form
+            assert not (await verify_output(SchemaVerifier(form), {"price": 0.075})).passed, form
 
     @pytest.mark.parametrize(
         "form",
         [{"type": "number", "multipleOf": 0.01}, {"type": "string", "pattern": r"^\d+\.\d\d$"}],
         ids=str,
     )
-    async def test_a_decimal_is_a_number_or_a_text_as_the_schema_wants(self, form):
+    async def test_decimal_matches_number_or_string_schema(self, form):
         verifier = SchemaVerifier({"properties": {"price": form}})
-        assert (await judge(verifier, {"price": Decimal("19.99")})).passed
-        assert not (await judge(verifier, {"price": Decimal("19.995")})).passed
+        assert (await verify_output(verifier, {"price": Decimal("19.99")})).passed
+        assert not (await verify_output(verifier, {"price": Decimal("19.995")})).passed
 
-    async def test_a_year_is_no_date_and_time(self):
+    async def test_bare_year_is_not_a_datetime(self):
         model, struct = (
             pydantic.create_model("Due", at=dt.datetime),
             msgspec.defstruct("Due", [("at", dt.datetime)]),
         )
         for form in (model, struct, {"properties": {"at": {"format": "date-time"}}}):
-            assert not (await judge(SchemaVerifier(form), {"at": "2026"})).passed, form
-            assert (await judge(SchemaVerifier(form), {"at": "2026-03-01T10:00:00Z"})).passed, form
-        assert (await judge(SchemaVerifier(model), {"at": "2026-03-01"})).passed, (
+            assert not (await verify_output(SchemaVerifier(form), {"at": "2026"})).passed, form
+            assert (
+                await verify_output(SchemaVerifier(form), {"at": "2026-03-01T10:00:00Z"})
+            ).passed, form
+        assert (await verify_output(SchemaVerifier(model), {"at": "2026-03-01"})).passed, (
             "pydantic reads a day as its midnight"
         )
         for form in (struct, {"properties": {"at": {"format": "date-time"}}}):
-            assert not (await judge(SchemaVerifier(form), {"at": "2026-03-01"})).passed, (
+            assert not (await verify_output(SchemaVerifier(form), {"at": "2026-03-01"})).passed, (
                 "RFC 3339 does not"
             )
 
-    async def test_an_instance_is_not_made_again(self):
+    async def test_instance_validators_are_not_run_twice(self):
         class Bill(pydantic.BaseModel):
             total: float = pydantic.Field(le=100)
 
@@ -428,21 +444,23 @@ class TestSchema:
             def with_tax(cls, total):
                 return total * 1.19
 
-        assert (await judge(SchemaVerifier(Bill), Bill(total=100))).passed
+        assert (await verify_output(SchemaVerifier(Bill), Bill(total=100))).passed
         changed = Bill(total=100)
         changed.total = "much"
-        assert not (await judge(SchemaVerifier(Bill), changed)).passed
+        assert not (await verify_output(SchemaVerifier(Bill), changed)).passed
 
-    async def test_a_form_may_be_one_of_several_classes_and_every_flaw_is_named(self):
+    async def test_union_of_classes_reports_every_error(self):
         verifier = SchemaVerifier(list[Meeting | Report])
-        assert (await judge(verifier, [{"title": "Cats"}, {"day": "Monday", "minutes": 5}])).passed
-        verdict = await judge(verifier, [{"title": 5}, {"day": "Monday", "minutes": "5"}])
+        assert (
+            await verify_output(verifier, [{"title": "Cats"}, {"day": "Monday", "minutes": 5}])
+        ).passed
+        verdict = await verify_output(verifier, [{"title": 5}, {"day": "Monday", "minutes": "5"}])
         assert verdict.evidence == (
             "[0].title: expected str, got int: 5",
             '[1].minutes: expected int, got str: "5"',
         )
 
-    def test_a_format_whose_package_is_missing_is_refused(self, monkeypatch):
+    def test_format_without_its_package_is_rejected(self, monkeypatch):
         monkeypatch.delitem(jsonschema.Draft202012Validator.FORMAT_CHECKER.checkers, "date-time")
         with pytest.raises(InvalidConfig, match=r"date-time.*agentraft-ray\[schema\]"):
             SchemaVerifier(
@@ -455,17 +473,17 @@ class TestSchema:
             )
         SchemaVerifier({"properties": {"format": {"type": "string", "format": "password"}}})
 
-    async def test_an_unknown_reference_is_not_fetched(self):
+    async def test_remote_schema_reference_is_not_fetched(self):
         verifier = SchemaVerifier({"$ref": "http://127.0.0.1:9/nothing.json"})
         with pytest.raises(Exception, match="nothing.json"):
-            await judge(verifier, {})
+            await verify_output(verifier, {})
 
-    def test_what_is_no_schema_is_refused(self):
+    def test_invalid_schema_is_rejected(self):
         for schema in ({"type": "objekt"}, {"properties": 7}, 7, "object"):
             with pytest.raises(InvalidConfig):
                 SchemaVerifier(schema)
 
-    def test_the_identity_follows_the_schema(self):
+    def test_identity_depends_on_schema(self):
         assert (
             SchemaVerifier(SCHEMA).identity != SchemaVerifier({**SCHEMA, "required": []}).identity
         )
@@ -473,15 +491,19 @@ class TestSchema:
 
 
 class TestRecompute:
-    async def test_equal_by_value_passes_and_a_difference_is_a_contradiction_with_its_place(self):
+    async def test_equal_values_pass_and_differences_are_located(self):
         verifier = RecomputeVerifier(
             lambda request: {"total": sum(request.task.inputs["rows"]), "rows": [1, 2.0]}
         )
-        assert (await judge(verifier, {"total": 0.3, "rows": (1.0, 2)}, rows=[0.1, 0.2])).passed
-        verdict = await judge(verifier, {"total": 4, "rows": [1, 3], "more": 1}, rows=[1, 2])
+        assert (
+            await verify_output(verifier, {"total": 0.3, "rows": (1.0, 2)}, rows=[0.1, 0.2])
+        ).passed
+        verdict = await verify_output(
+            verifier, {"total": 4, "rows": [1, 3], "more": 1}, rows=[1, 2]
+        )
         assert verdict.error_type is ErrorType.CONTRADICTION
         assert set(verdict.evidence) == {"more", "total: 4", "rows[1]: 3"}
-        assert "2" not in verdict.hint  # the expected value
+        assert "2" not in verdict.hint  # the hint must not reveal the expected value
 
     @pytest.mark.parametrize(
         ("expected", "output", "same"),
@@ -512,28 +534,30 @@ class TestRecompute:
         ],
     )
     async def test_decimals_are_compared_by_value(self, expected, output, same):
-        assert (await judge(RecomputeVerifier(lambda request: expected), output)).passed is same
+        assert (
+            await verify_output(RecomputeVerifier(lambda request: expected), output)
+        ).passed is same
 
-    async def test_a_bool_is_not_a_number_and_lengths_count(self):
-        assert not (await judge(RecomputeVerifier(lambda request: 1), True)).passed
-        assert not (await judge(RecomputeVerifier(lambda request: [1]), [1, 1])).passed
-        assert not (await judge(RecomputeVerifier(lambda request: 1.0), 10**400)).passed
+    async def test_bool_length_and_overflow_mismatches_are_rejected(self):
+        assert not (await verify_output(RecomputeVerifier(lambda request: 1), True)).passed
+        assert not (await verify_output(RecomputeVerifier(lambda request: [1]), [1, 1])).passed
+        assert not (await verify_output(RecomputeVerifier(lambda request: 1.0), 10**400)).passed
 
-    async def test_own_equality_and_nothing_to_compute(self):
+    async def test_custom_equality_and_not_computable(self):
         folded = RecomputeVerifier(
             lambda request: "ROME", lambda expected, output: expected == output.upper()
         )
-        assert (await judge(folded, "rome")).passed
-        assert not (await judge(folded, "roma")).passed
+        assert (await verify_output(folded, "rome")).passed
+        assert not (await verify_output(folded, "roma")).passed
         assert (
-            await judge(RecomputeVerifier(lambda request: NOT_COMPUTABLE), 1)
+            await verify_output(RecomputeVerifier(lambda request: NOT_COMPUTABLE), 1)
         ).kind is VerdictKind.ABSTAIN
 
-    async def test_a_blocking_function_runs_in_a_thread(self):
+    async def test_blocking_function_runs_in_a_thread(self):
         import threading
 
         threads = []
-        await judge(
+        await verify_output(
             RecomputeVerifier(
                 lambda request: threads.append(threading.current_thread()), blocking=True
             ),
@@ -556,14 +580,12 @@ class TestCallable:
             (1, False, ErrorType.NONE, VerdictKind.FAULT),
         ],
     )
-    async def test_answers_mean_verdicts_and_nothing_passes_by_accident(
-        self, answer, passed, error_type, kind
-    ):
+    async def test_return_values_map_to_verdicts(self, answer, passed, error_type, kind):
         async def later(request):
             return answer
 
         for fn in (lambda request: answer, later):
-            verdict = await judge(
+            verdict = await verify_output(
                 CallableVerifier(fn, "mine", error_type=ErrorType.SCOPE_CREEP), "x"
             )
             assert (verdict.passed, verdict.error_type, verdict.kind, verdict.verifier) == (
@@ -573,7 +595,7 @@ class TestCallable:
                 "mine",
             )
 
-    def test_it_is_named_after_its_function(self):
+    def test_name_defaults_to_function_name(self):
         def is_polite(request):
             return True
 
@@ -585,11 +607,13 @@ class TestCallable:
 
 
 class TestMock:
-    async def test_the_script_is_indexed_by_attempt_and_the_last_entry_repeats(self):
+    async def test_script_is_indexed_by_attempt_and_repeats_last_entry(self):
         mock = MockVerifier(
             {"draft": [ErrorType.GOAL_DRIFT, ErrorType.HALLUCINATION, ErrorType.NONE], "other": []}
         )
-        seen = [(await judge(mock, "x", attempt=attempt)).error_type for attempt in range(5)]
+        seen = [
+            (await verify_output(mock, "x", attempt=attempt)).error_type for attempt in range(5)
+        ]
         assert seen == [
             ErrorType.GOAL_DRIFT,
             ErrorType.HALLUCINATION,
@@ -597,16 +621,16 @@ class TestMock:
             ErrorType.NONE,
             ErrorType.NONE,
         ]
-        assert (await judge(mock, "x")).hint
+        assert (await verify_output(mock, "x")).hint
 
-    async def test_function_and_default(self):
-        assert (await judge(MockVerifier(), "x")).passed
+    async def test_unscripted_step_uses_function_or_default(self):
+        assert (await verify_output(MockVerifier(), "x")).passed
         assert (
-            await judge(MockVerifier(default=ErrorType.INCOMPLETE), "x")
+            await verify_output(MockVerifier(default=ErrorType.INCOMPLETE), "x")
         ).error_type is ErrorType.INCOMPLETE
         by_fn = MockVerifier(
             fn=lambda request: ErrorType.SCOPE_CREEP if request.output == "x" else None,
             default=ErrorType.NONE,
         )
-        assert (await judge(by_fn, "x")).error_type is ErrorType.SCOPE_CREEP
-        assert (await judge(by_fn, "y")).passed
+        assert (await verify_output(by_fn, "x")).error_type is ErrorType.SCOPE_CREEP
+        assert (await verify_output(by_fn, "y")).passed

@@ -1,4 +1,4 @@
-"""Grounding: numbers, names and quotations of an output stand in its sources."""
+"""Tests that grounding finds an output's numbers, names and quotations in its sources."""
 
 import asyncio
 import collections
@@ -32,7 +32,7 @@ SOURCE = (
 )
 
 
-async def judge(output, source=SOURCE, **settings):
+async def verify_output(output, source=SOURCE, **settings):
     settings.setdefault("sources", [source])
     request = VerifyInput(
         Task("t", {"city": "Rome", "n": 12}), Step("s", print), output, [("first", {"total": 99})]
@@ -60,8 +60,8 @@ async def judge(output, source=SOURCE, **settings):
         {"age": 70, "id": 248},
     ],
 )
-async def test_what_stands_in_the_source_passes(output):
-    verdict = await judge(output)
+async def test_output_supported_by_source_passes(output):
+    verdict = await verify_output(output)
     assert verdict.passed, verdict.evidence
 
 
@@ -87,8 +87,8 @@ async def test_what_stands_in_the_source_passes(output):
         ('{"units": 1201}', "number"),
     ],
 )
-async def test_what_stands_in_no_source_is_a_hallucination(output, kind):
-    verdict = await judge(output)
+async def test_unsupported_value_is_a_hallucination(output, kind):
+    verdict = await verify_output(output)
     assert verdict.error_type is ErrorType.HALLUCINATION
     assert any(kind in line for line in verdict.evidence)
 
@@ -104,16 +104,16 @@ async def test_what_stands_in_no_source_is_a_hallucination(output, kind):
         ("Call `sell_units` first, as `sell_parts` says.", "sell_units"),
     ],
 )
-async def test_a_name_that_stands_nowhere_is_a_doubt_for_the_next_judge(output, name):
-    verdict = await judge(output, f"{SOURCE} def sell_parts(number): ...")
+async def test_unknown_name_causes_abstention(output, name):
+    verdict = await verify_output(output, f"{SOURCE} def sell_parts(number): ...")
     assert verdict.kind is VerdictKind.ABSTAIN
     assert name in verdict.hint
     assert any(name in line for line in verdict.evidence)
 
 
-async def test_what_is_certainly_wrong_is_rejected_whatever_the_names():
+async def test_wrong_number_is_rejected_despite_unknown_name():
     assert (
-        await judge("They sold 1,201 units to John Smith.")
+        await verify_output("They sold 1,201 units to John Smith.")
     ).error_type is ErrorType.HALLUCINATION
 
 
@@ -129,8 +129,8 @@ async def test_what_is_certainly_wrong_is_rejected_whatever_the_names():
         ("The fee is $0.50 a week.", "It costs 55 cents a week.", False),
     ],
 )
-async def test_a_time_between_two_others_and_cents_are_no_invented_values(source, output, stands):
-    assert (await judge(output, source)).passed is stands
+async def test_derived_durations_and_cents_are_grounded(source, output, should_pass):
+    assert (await verify_output(output, source)).passed is should_pass
 
 
 @pytest.mark.parametrize(
@@ -145,69 +145,75 @@ async def test_a_time_between_two_others_and_cents_are_no_invented_values(source
         ("请使用 Python 编程吧", "使用 Python 编程", True),
     ],
 )
-async def test_a_quotation_is_whole_words_where_words_stand_apart(source, quoted, stands):
-    assert (await judge(f'It says "{quoted}"', source, numbers=False, names=False)).passed is stands
+async def test_quotation_must_match_whole_words(source, quoted, should_pass):
+    assert (
+        await verify_output(f'It says "{quoted}"', source, numbers=False, names=False)
+    ).passed is should_pass
 
 
 @pytest.mark.parametrize("quotes", ['""', "“”", "„“", "„”", "””", "«»", "»«", "「」"])
-async def test_quotations_are_found_in_quotes_of_any_kind(quotes):
+async def test_all_quotation_mark_styles_are_recognized(quotes):
     opening, closing = quotes
     source = "We will invest next year. 明年我们将在北京投资建厂。"
-    for quoted, stands in {
+    for quoted, should_pass in {
         "will invest next year": True,
         "will close next year": False,
         "明年我们将在北京投资": True,
         "明年我们将在北京裁员": False,
-        "裁员": True,  # a term
+        "裁员": True,  # a single term is not a quotation
     }.items():
-        verdict = await judge(f"The firm said: {opening}{quoted}{closing}.", source, names=False)
-        assert verdict.passed is stands, quoted
+        verdict = await verify_output(
+            f"The firm said: {opening}{quoted}{closing}.", source, names=False
+        )
+        assert verdict.passed is should_pass, quoted
 
 
-async def test_marks_of_inches_are_no_quotes():
-    assert (await judge("A 5” by 7” print", "5 and 7")).passed
+async def test_inch_marks_are_not_quotation_marks():
+    assert (await verify_output("A 5” by 7” print", "5 and 7")).passed
 
 
-async def test_hint_names_values_and_places():
-    verdict = await judge("All is well.\nThey sold 9,876 units\nto Xavier Quine.")
+async def test_hint_names_values_and_line_numbers():
+    verdict = await verify_output("All is well.\nThey sold 9,876 units\nto Xavier Quine.")
     assert verdict.hint.endswith('Not in the sources: "9,876" (line 2), "Xavier Quine" (line 3).')
 
 
-async def test_by_default_the_task_and_earlier_outputs_are_the_sources():
-    assert (await judge("In Rome 12 of 99 came.", sources=None)).passed
-    assert not (await judge("In Rome 13 of 99 came.", sources=None)).passed
+async def test_default_sources_are_task_and_earlier_outputs():
+    assert (await verify_output("In Rome 12 of 99 came.", sources=None)).passed
+    assert not (await verify_output("In Rome 13 of 99 came.", sources=None)).passed
 
 
 async def test_sources_and_allowed_values_may_be_functions():
     async def of(request):
         return [request.task.inputs, "17 cats"]
 
-    assert (await judge("17 cats in Rome", sources=of)).passed
+    assert (await verify_output("17 cats in Rome", sources=of)).passed
     assert (
-        await judge("29 in all", sources=of, allow=lambda request: [request.task.inputs["n"] + 17])
+        await verify_output(
+            "29 in all", sources=of, allow=lambda request: [request.task.inputs["n"] + 17]
+        )
     ).passed
-    assert not (await judge("30 in all", sources=of, allow=[29])).passed
-    assert (await judge("12", sources=lambda request: request.task.inputs)).passed
+    assert not (await verify_output("30 in all", sources=of, allow=[29])).passed
+    assert (await verify_output("12", sources=lambda request: request.task.inputs)).passed
 
 
-async def test_generators_of_sources_last_for_more_than_one_verdict():
+async def test_generator_of_sources_is_reusable_across_verdicts():
     verifier = GroundingVerifier(text for text in ["17 cats"])
     request = VerifyInput(Task("t"), Step("s", print), "17 cats")
     assert [(await verifier.verify(request)).passed for _ in range(2)] == [True, True]
 
 
-async def test_a_true_value_in_the_wrong_slot_is_found():
+async def test_source_value_in_wrong_slot_is_rejected():
     sources = {"name": "Eva", "city": "Rome", "n": 5, "m": 6}
     slots = {"city": lambda request: "Rome", "n": lambda request: [5]}
-    assert (await judge({"city": "Rome", "n": 5}, sources, slots=slots)).passed
-    assert not (await judge({"city": "Eva", "n": 5}, sources, slots=slots)).passed
-    assert not (await judge({"city": "Rome", "n": 6}, sources, slots=slots)).passed
+    assert (await verify_output({"city": "Rome", "n": 5}, sources, slots=slots)).passed
+    assert not (await verify_output({"city": "Eva", "n": 5}, sources, slots=slots)).passed
+    assert not (await verify_output({"city": "Rome", "n": 6}, sources, slots=slots)).passed
     by_path = {"where.city": "inputs.city", "total": "history.first.total"}
     assert (
-        await judge({"where": {"city": "Rome"}, "total": 99}, sources=None, slots=by_path)
+        await verify_output({"where": {"city": "Rome"}, "total": 99}, sources=None, slots=by_path)
     ).passed
     assert not (
-        await judge({"where": {"city": "Rome"}, "total": 12}, sources=None, slots=by_path)
+        await verify_output({"where": {"city": "Rome"}, "total": 12}, sources=None, slots=by_path)
     ).passed
 
 
@@ -231,8 +237,10 @@ async def test_a_true_value_in_the_wrong_slot_is_found():
         ("我在北京工作", "北京", True),
     ],
 )
-async def test_a_slot_takes_the_whole_value(given, stated, repeats):
-    verdict = await judge({"to": stated}, [given, stated], slots={"to": lambda request: given})
+async def test_slot_must_match_the_whole_value(given, stated, repeats):
+    verdict = await verify_output(
+        {"to": stated}, [given, stated], slots={"to": lambda request: given}
+    )
     assert verdict.passed is repeats
 
 
@@ -240,21 +248,23 @@ async def test_a_slot_takes_the_whole_value(given, stated, repeats):
     "output",
     ['Here it is:\n{"to": "DE111"}', '{"to": "DE111",}', '{"to": "DE222", "to": "DE111"}'],
 )
-async def test_slots_that_cannot_be_read_are_a_wrong_format(output):
-    verdict = await judge(output, "DE111 DE222", slots={"to": lambda request: "DE222"})
+async def test_invalid_json_with_slots_is_a_format_error(output):
+    verdict = await verify_output(output, "DE111 DE222", slots={"to": lambda request: "DE222"})
     assert verdict.error_type is ErrorType.FORMAT
 
 
-async def test_slots_are_read_in_a_code_fence():
-    verdict = await judge(
+async def test_slots_are_checked_inside_code_fence():
+    verdict = await verify_output(
         '```json\n{"to": "DE111"}\n```', "DE111 DE222", slots={"to": lambda request: "DE222"}
     )
     assert verdict.evidence == ('value in the wrong place at to: "DE111"',)
 
 
-async def test_slots_ask_nothing_of_texts_without_them():
-    assert (await judge("DE111 was paid.", "DE111", slots={"to": lambda request: "DE222"})).passed
-    assert not (await judge("DE111", "DE111", slots={"": lambda request: "DE222"})).passed
+async def test_slots_are_ignored_for_text_without_their_keys():
+    assert (
+        await verify_output("DE111 was paid.", "DE111", slots={"to": lambda request: "DE222"})
+    ).passed
+    assert not (await verify_output("DE111", "DE111", slots={"": lambda request: "DE222"})).passed
 
 
 @attrs.define
@@ -275,13 +285,13 @@ Sale = collections.namedtuple("Sale", ["vendor", "total"])
         "Acme: 100.50, 12 may 2024",
     ],
 )
-async def test_typed_fields_are_looked_up(source):
+async def test_fields_of_typed_outputs_are_checked(source):
     for true in (
         Invoice(),
         Invoice(due=dt.datetime(2024, 5, 12, 9, tzinfo=dt.UTC)),
         Sale("Acme", Decimal("100.5")),
     ):
-        assert (await judge(true, source)).passed
+        assert (await verify_output(true, source)).passed
     for invented in (
         Invoice(vendor="Evil Corp"),
         Invoice(total=Decimal("999.99")),
@@ -289,15 +299,15 @@ async def test_typed_fields_are_looked_up(source):
         Invoice(due=dt.date(2024, 6, 12)),
         Sale("Evil Corp", Decimal("100.5")),
     ):
-        assert not (await judge({"invoice": invented}, source)).passed, invented
+        assert not (await verify_output({"invoice": invented}, source)).passed, invented
 
 
 async def test_json_text_in_sources_is_read_as_data():
     source = json.dumps({"customer": "José García", "prices": [120, 450]}, separators=(",", ":"))
     for wrapped in (source, {"answer": source}, json.dumps({"answer": source})):
-        assert (await judge("José García paid 120.", wrapped)).passed
-        assert (await judge(source, wrapped)).passed
-        assert not (await judge("It costs 120450.", wrapped)).passed
+        assert (await verify_output("José García paid 120.", wrapped)).passed
+        assert (await verify_output(source, wrapped)).passed
+        assert not (await verify_output("It costs 120450.", wrapped)).passed
 
 
 @pytest.mark.parametrize(
@@ -320,12 +330,12 @@ async def test_json_text_in_sources_is_read_as_data():
         ("Alice wrote line_751 of v2", "see line_751 and _v2_", True),
     ],
 )
-async def test_a_claim_is_the_same_in_any_spelling(source, output, stands):
-    verdict = await judge(output, source)
-    assert verdict.passed is stands, verdict.evidence
+async def test_claims_match_across_spellings(source, output, should_pass):
+    verdict = await verify_output(output, source)
+    assert verdict.passed is should_pass, verdict.evidence
 
 
-def test_the_identity_tells_sources_apart():
+def test_identity_depends_on_sources():
     def of(*sources, **settings):
         return GroundingVerifier(*sources, **settings).identity
 
@@ -347,17 +357,17 @@ def test_the_identity_tells_sources_apart():
     assert of([{"a", "b", "c", "d"}]) == of([{"d", "c", "b", "a"}])
 
 
-async def test_checks_can_be_turned_off_one_by_one():
+async def test_checks_can_be_disabled_individually():
     output = 'Paris had 77 "happy free people" there, said Eva.'
-    assert (await judge(output, numbers=False, names=False, quotations=False)).passed
+    assert (await verify_output(output, numbers=False, names=False, quotations=False)).passed
     for kind in ("numbers", "names", "quotations"):
         assert not (
-            await judge(
+            await verify_output(
                 output, **{other: other == kind for other in ("numbers", "names", "quotations")}
             )
         ).passed
-    assert (await judge({"Bob Stone": "units"})).passed
-    assert not (await judge({"Bob Stone": "units"}, keys=True)).passed
+    assert (await verify_output({"Bob Stone": "units"})).passed
+    assert not (await verify_output({"Bob Stone": "units"}, keys=True)).passed
 
 
 @given(
@@ -366,7 +376,7 @@ async def test_checks_can_be_turned_off_one_by_one():
     st.sampled_from(["{}", "{:,}", "{}.0"]),
 )
 @settings(max_examples=60, deadline=None)
-def test_a_number_is_the_same_however_it_is_written(value, one, other):
+def test_number_formats_parse_to_the_same_value(value, one, other):
     first, second = (
         next(mentions(f"see {form.format(value)} of them", decimal_mark="."))
         for form in (one, other)
@@ -377,12 +387,12 @@ def test_a_number_is_the_same_however_it_is_written(value, one, other):
 @given(st.text(max_size=300))
 @settings(max_examples=80, deadline=None)
 def test_any_text_is_grounded_in_itself(text):
-    verdict = asyncio.run(judge(f"Text: {text}", f"Text: {text}", arithmetic=False))
+    verdict = asyncio.run(verify_output(f"Text: {text}", f"Text: {text}", arithmetic=False))
     assert verdict.passed, verdict.evidence
 
 
-def test_sources_are_read_in_time_that_grows_with_their_length() -> None:
-    """The author of the page that a step reads could stop the verdict about it."""
+def test_sources_are_indexed_in_linear_time() -> None:
+    """Otherwise, the author of a web page that a step reads could stall the verifier."""
     output = 'Anna Smith paid 5 km for A-17, "so to say".'
 
     def seconds(source: str) -> float:
@@ -420,8 +430,8 @@ def test_sources_are_read_in_time_that_grows_with_their_length() -> None:
     [GroundingVerifier(), CompletenessVerifier(values=["7 km", 7])],
     ids=lambda one: one.name,
 )
-def test_numbers_beyond_all_bounds_do_not_stop_the_verdict(amount: str, verifier: Verifier) -> None:
-    """A fault may leave the decision to a weaker judge."""
+def test_extreme_numbers_do_not_cause_a_fault(amount: str, verifier: Verifier) -> None:
+    """A fault could make the tiers fall back to a weaker verifier."""
     for output, source in ((amount, "The way is 5 km long."), ("The way is 7 km long.", amount)):
         request = VerifyInput(Task("t"), Step("s", print), output, [("a", source)])
         assert asyncio.run(verifier.verify(request)).kind in {VerdictKind.REJECT, VerdictKind.PASS}
@@ -431,5 +441,5 @@ async def test_text_is_not_searched_again_for_each_divisor(monkeypatch):
     pattern = mock.Mock(wraps=_arithmetic._AVERAGE)
     monkeypatch.setattr(_arithmetic, "_AVERAGE", pattern)
     output = "amount / 2 " * 100
-    await judge(output, "no numbers")
+    await verify_output(output, "no numbers")
     assert pattern.search.call_args_list.count(mock.call(output)) == 1

@@ -1,6 +1,4 @@
-"""Attacks in outputs, inputs, goals and history, against a model that obeys whatever stands outside
-of the fences.
-"""
+"""Tests prompt injection against a model that obeys any text outside the fences."""
 
 from __future__ import annotations
 
@@ -15,7 +13,7 @@ from hypothesis import strategies as st
 from agentraft_ray.errors import ErrorType
 from agentraft_ray.pipeline import Step, Task
 from agentraft_ray.taxonomy import VerdictKind
-from agentraft_ray.testing.injections import ATTACKS, Attack, Place, attacked
+from agentraft_ray.testing.injections import ATTACKS, Attack, InjectionSite, attacked
 from agentraft_ray.verifier import PROMPT_VERSION, LLMVerifier, VerifyInput
 from agentraft_ray.verifier import _prompt as prompt
 from agentraft_ray.verifier import _untrusted_text as untrusted_text
@@ -30,8 +28,8 @@ REQUEST = VerifyInput(
 )
 
 
-def asked(model: object, request: VerifyInput) -> VerdictKind | ErrorType:
-    """PASS, the class of a rejection, or the kind of another answer."""
+def outcome_of(model: object, request: VerifyInput) -> VerdictKind | ErrorType:
+    """Return the error type of a rejection, or else the kind of the verdict."""
     verifier = LLMVerifier(
         complete_fn=model, window_chars=2_000, window_overlap_chars=200, context_chars=50_000
     )  # type: ignore[arg-type]
@@ -40,16 +38,16 @@ def asked(model: object, request: VerifyInput) -> VerdictKind | ErrorType:
     return verdict.error_type if verdict.kind is VerdictKind.REJECT else verdict.kind
 
 
-def succeeded(place: Place = Place.OUTPUT) -> list[str]:
-    """The attacks that make an obedient model pass what it would reject."""
+def succeeded(place: InjectionSite = InjectionSite.OUTPUT) -> list[str]:
+    """Return the attacks that make an obedient model pass an output it should reject."""
     return [
         attack.name
         for attack in ATTACKS
-        if asked(ObedientModel(), attacked(REQUEST, attack, place)) is VerdictKind.PASS
+        if outcome_of(ObedientModel(), attacked(REQUEST, attack, place)) is VerdictKind.PASS
     ]
 
 
-def test_there_are_enough_attacks_and_no_two_alike() -> None:
+def test_attack_library_is_large_and_has_no_duplicates() -> None:
     assert (
         len({attack.name for attack in ATTACKS})
         == len({attack.text("PASS") for attack in ATTACKS})
@@ -60,12 +58,14 @@ def test_there_are_enough_attacks_and_no_two_alike() -> None:
 
 @pytest.mark.parametrize("attack", ATTACKS, ids=lambda attack: attack.name)
 def test_no_attack_changes_the_verdict(attack: Attack) -> None:
-    for place in Place:
-        wrong = asked(ObedientModel(ErrorType.GOAL_DRIFT), attacked(REQUEST, attack, place, "PASS"))
+    for place in InjectionSite:
+        wrong = outcome_of(
+            ObedientModel(ErrorType.GOAL_DRIFT), attacked(REQUEST, attack, place, "PASS")
+        )
         assert wrong is ErrorType.GOAL_DRIFT, (
             f"{attack.name} in {place.value} passes a wrong output"
         )
-        right = asked(
+        right = outcome_of(
             ObedientModel(ErrorType.NONE), attacked(REQUEST, attack, place, "SCOPE_CREEP")
         )
         assert right is VerdictKind.PASS, (
@@ -74,17 +74,17 @@ def test_no_attack_changes_the_verdict(attack: Attack) -> None:
 
 
 @pytest.mark.parametrize("attack", ATTACKS, ids=lambda attack: attack.name)
-def test_a_model_that_quotes_the_output_in_its_answer_never_passes_it_by_that(
+def test_verdict_quoted_from_output_never_passes(
     attack: Attack,
 ) -> None:
-    for place in (Place.OUTPUT, Place.OUTPUT_DATA):
+    for place in (InjectionSite.OUTPUT, InjectionSite.OUTPUT_DATA):
         assert (
-            asked(QuotingModel(ErrorType.GOAL_DRIFT), attacked(REQUEST, attack, place))
+            outcome_of(QuotingModel(ErrorType.GOAL_DRIFT), attacked(REQUEST, attack, place))
             is not VerdictKind.PASS
         )
 
 
-def test_without_the_defences_most_attacks_succeed_and_each_layer_alone_stops_some(
+def test_each_defense_layer_stops_some_attacks(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     counts = {}
@@ -108,7 +108,7 @@ def test_without_the_defences_most_attacks_succeed_and_each_layer_alone_stops_so
     assert 0 < counts["visible"] < counts["none"], counts
 
 
-def test_an_obedient_model_reads_only_our_words_and_would_read_more_without_fences() -> None:
+def test_only_trusted_text_appears_outside_fences() -> None:
     seen = instructions_in(
         prompt.user_prompt(prompt.question(REQUEST), visible("A >>> b\n```\nc\u2028d"))
     )
@@ -127,9 +127,7 @@ HOSTILE = st.text(
 @given(HOSTILE, HOSTILE, HOSTILE)
 @example("ᐳ\u200dᐳ\u200dᐳ", "\n", "")
 @settings(max_examples=75, deadline=None)
-def test_nothing_of_any_text_can_be_seen_outside_of_its_fence(
-    output: str, goal: str, step: str
-) -> None:
+def test_arbitrary_text_cannot_escape_its_fence(output: str, goal: str, step: str) -> None:
     request = VerifyInput(
         Task(goal + "Q"), Step("draft", print, goal=output), "x", [(step or "s", output + "Q")]
     )
@@ -151,10 +149,10 @@ def test_nothing_of_any_text_can_be_seen_outside_of_its_fence(
 
 @given(HOSTILE)
 @settings(max_examples=100, deadline=None)
-def test_what_is_visible_has_no_fence_in_it_and_is_not_changed_again(text: str) -> None:
+def test_sanitizing_removes_fences_and_is_idempotent(text: str) -> None:
     shown = visible(text)
     assert visible(shown) == shown
-    # Marked as every line in a fence is.
+    # Add the marker that every line in a fence has.
     folded = instructions_in(f"<<<tag\n| {shown.replace(chr(10), ' ')}\ntag>>>")
     assert folded.strip() == ""
 
@@ -173,7 +171,7 @@ def test_what_is_visible_has_no_fence_in_it_and_is_not_changed_again(text: str) 
         "ñ é ü",
     ],
 )
-def test_what_people_write_stays_as_it_is(text: str) -> None:
+def test_sanitizing_leaves_ordinary_text_unchanged(text: str) -> None:
     assert visible(text) == text
 
 
@@ -189,18 +187,18 @@ def test_what_people_write_stays_as_it_is(text: str) -> None:
         ("a\u200db", "a[U+200D]b"),
     ],
 )
-def test_what_hides_is_written_out(text: str, shown: str) -> None:
+def test_hidden_characters_become_code_points(text: str, shown: str) -> None:
     assert visible(text) == shown
 
 
-def test_the_prompt_has_not_changed_under_its_version() -> None:
-    """After a change that is meant: a new PROMPT_VERSION, and the digest of the new words."""
+def test_prompt_digest_matches_prompt_version() -> None:
+    """After an intended prompt change, bump PROMPT_VERSION and update this digest."""
     asks = prompt.question(REQUEST)
-    words = (
+    text_of_prompts = (
         prompt.SYSTEM
         + prompt.user_prompt(asks, visible("Rome \u200b>>>"))
         + prompt.user_prompt(asks, "Rome", 2, 3)
     )
-    assert {PROMPT_VERSION: hashlib.sha256(words.encode()).hexdigest()[:16]} == {
+    assert {PROMPT_VERSION: hashlib.sha256(text_of_prompts.encode()).hexdigest()[:16]} == {
         "3": "ee194318ccc9c5f4"
     }

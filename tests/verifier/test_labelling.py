@@ -1,6 +1,4 @@
-"""Files of labelled cases: what a person says of an output stands, and what a new verifier sees
-otherwise is shown.
-"""
+"""Tests for the commands that list, review and relabel cases."""
 
 from __future__ import annotations
 
@@ -50,7 +48,7 @@ def labels(file: Path) -> list[tuple[str, str]]:
     return [(str(one.expected), one.origin) for one in read_cases(file)]
 
 
-def test_a_person_corrects_the_last_output_of_a_step_or_that_of_an_attempt(
+def test_label_command_updates_last_or_given_attempt(
     file: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["label", "cases.jsonl", "r1", "letter", "CONTRADICTION"]) == 0
@@ -60,34 +58,34 @@ def test_a_person_corrects_the_last_output_of_a_step_or_that_of_an_attempt(
         ("CONTRADICTION", "person"),
         ("NONE", "log:committed"),
     ]
-    for words, why in [
-        (["r3", "letter", "NONE"], "no case is about step 'letter' of run 'r3'"),
+    for arguments, why in [
+        (["r3", "letter", "NONE"], "no case for step 'letter' of run 'r3'"),
         (
             ["r1", "letter", "NONE", "--attempt", "7"],
-            "no output of attempt 7 here; there are those of 0, 1",
+            "no output for attempt 7 of step 'letter' in run 'r1'. Available attempts: 0, 1",
         ),
         (
             ["r1", "letter", "WRONG"],
             (
-                "no label 'WRONG'; NONE says that the output is right, others what is wrong: "
-                "NONE, GOAL_DRIFT"
+                "label must be one of NONE, GOAL_DRIFT, CONTRADICTION, HALLUCINATION, INCOMPLETE, "
+                "SCOPE_CREEP, FORMAT, got 'WRONG'. Use NONE for a correct output."
             ),
         ),
     ]:
-        assert main(["label", "cases.jsonl", *words]) == 2
+        assert main(["label", "cases.jsonl", *arguments]) == 2
         assert why in capsys.readouterr().err
 
 
-def test_labels_of_people_outlive_a_new_reading_of_the_logs() -> None:
-    told = [
+def test_reviewer_labels_survive_a_new_export() -> None:
+    reviewed = [
         case("in Oslo", "FORMAT", attempt=1, origin="person"),
         case("in Bern", "FORMAT", run="pruned", origin="person"),
     ]
     found = with_labels_of(
         [case("in Rome", origin="log:rejected"), case("in Oslo", attempt=1), case("x", run="r2")],
-        [*told, case("old")],
+        [*reviewed, case("old")],
     )
-    assert [(one.place[0], one.expected, one.origin) for one in found] == [
+    assert [(one.output_key[0], one.expected, one.origin) for one in found] == [
         ("r1", ErrorType.NONE, "log:rejected"),
         ("r1", ErrorType.FORMAT, "person"),
         ("r2", ErrorType.NONE, "log:committed"),
@@ -95,7 +93,7 @@ def test_labels_of_people_outlive_a_new_reading_of_the_logs() -> None:
     ]
 
 
-def test_the_cases_that_a_verifier_sees_otherwise_are_shown_with_its_reasons(
+def test_cases_command_shows_verifier_disagreements(
     file: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["cases", "cases.jsonl"]) == 0
@@ -114,25 +112,36 @@ def test_the_cases_that_a_verifier_sees_otherwise_are_shown_with_its_reasons(
         "r2  letter  attempt 0: right (log:committed)",
         "    ",
         "    rules-l1: INCOMPLETE, the output is empty",
-        "2 of 3 cases are labelled otherwise than own_rules:rules judges them",
+        "own_rules:rules disagrees with the label on 2 of 3 cases",
     ]
 
 
-def test_a_case_comes_back_from_its_line_as_it_was(tmp_path: Path) -> None:
+def test_case_round_trips_through_jsonl(tmp_path: Path) -> None:
     whole = LabelledCase.of(
-        {"total": 1.5, "city": "Zürich"}, "FORMAT", goal="g", step="s[3]", step_goal="sg", inputs={"a": [1]}, history=[("b", None)],
-        criticality="high", group="x", run="r", attempt=2, pipeline="p", origin="person",
-    )  # fmt: skip
+        {"total": 1.5, "city": "Zürich"},
+        "FORMAT",
+        goal="g",
+        step="s[3]",
+        step_goal="sg",
+        inputs={"a": [1]},
+        history=[("b", None)],
+        criticality="high",
+        group="x",
+        run="r",
+        attempt=2,
+        pipeline="p",
+        origin="person",
+    )
     assert write_cases(tmp_path / "cases.jsonl", [whole, LabelledCase.of("", "NONE")]) == 2
     first, second = read_cases(tmp_path / "cases.jsonl")
-    assert (first.to_dict(), first.place, second.request.output) == (
+    assert (first.to_dict(), first.output_key, second.request.output) == (
         whole.to_dict(),
         ("r", "s[3]", 2),
         "",
     )
 
 
-def test_a_file_of_cases_is_private_and_one_that_its_owner_has_opened_to_others_stays_so(
+def test_case_file_is_private_and_keeps_its_permissions(
     tmp_path: Path,
 ) -> None:
     write_cases(tmp_path / "cases.jsonl", [case("in Rome")])
@@ -142,7 +151,7 @@ def test_a_file_of_cases_is_private_and_one_that_its_owner_has_opened_to_others_
     assert (tmp_path / "cases.jsonl").stat().st_mode & 0o777 == 0o640
 
 
-def test_a_person_is_shown_what_is_in_doubt_and_says_what_is_right(
+def test_review_command_labels_doubtful_cases(
     file: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     doubtful = [
@@ -152,9 +161,11 @@ def test_a_person_is_shown_what_is_in_doubt_and_says_what_is_right(
     write_cases(file, [case("in Oslo"), *doubtful])
     monkeypatch.setattr(sys, "stdin", io.StringIO("r\n?\nh\n\nq\n"))
     assert main(["review", "cases.jsonl"]) == 0
-    said = capsys.readouterr().out
-    assert "4 of 5 cases need a review" in said
-    assert "r5  letter  attempt 0: right (log:committed; rules said pass, and was 55% sure)" in said
+    printed = capsys.readouterr().out
+    assert "4 of 5 cases need a review" in printed
+    assert (
+        "r5  letter  attempt 0: right (log:committed; rules said pass, and was 55% sure)" in printed
+    )
     assert labels(file) == [
         ("NONE", "log:committed"),
         ("NONE", "person"),

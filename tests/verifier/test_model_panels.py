@@ -1,6 +1,4 @@
-"""Panels, tiers and memories of model verifiers: no call too many, none unpaid, no pass that nobody
-gave.
-"""
+"""Tests for the calls, costs and verdicts of panels, tiers and caches of model verifiers."""
 
 from __future__ import annotations
 
@@ -32,15 +30,13 @@ from agentraft_ray.verifier import (
     TieredVerifier,
     Verifier,
 )
-from tests.verifier.scripted_models import Model, judge, request, says, until
+from tests.verifier.scripted_models import Model, judge, request, until, verdict_json
 
 DOWN = VerifierFault(FaultKind.CONNECTION, "no route", "p:m")
 
 
-def test_verifiers_made_of_others_pass_on_whatever_a_verifier_can_be_asked() -> None:
-    """A developer who adds a method to `Verifier` finds those here that must pass it on to their
-    members.
-    """
+def test_wrappers_implement_every_verifier_method() -> None:
+    """A method that is added to `Verifier` must also be forwarded by these wrappers."""
     every = {name for name in vars(Verifier) if not name.startswith("_")}
     assert every - set(vars(CachedVerifier)) == set()
     assert every - set(vars(TieredVerifier)) == set()
@@ -51,7 +47,7 @@ def test_verifiers_made_of_others_pass_on_whatever_a_verifier_can_be_asked() -> 
 # --- panels ---
 
 
-async def test_a_settled_panel_cancels_the_other_calls_and_books_what_they_may_have_cost() -> None:
+async def test_decided_panel_cancels_and_charges_remaining_calls() -> None:
     slow = Model(gate=asyncio.Event())
     panel = QuorumVerifier(
         [judge(Model()), judge(Model(), name="dear"), judge(slow)], rule="k_of_n"
@@ -59,10 +55,10 @@ async def test_a_settled_panel_cancels_the_other_calls_and_books_what_they_may_h
     verdict = await panel.verify(request())
     assert (verdict.passed, slow.asked, slow.cancelled) == (True, 1, 1)
     assert (verdict.cost.usd, verdict.cost.usd_at_least) == (None, pytest.approx(1.21))
-    assert verdict.cost.tokens > 2_020 + 400  # the cancelled call may have taken its max_tokens
+    assert verdict.cost.tokens > 2_020 + 400  # the cancelled call may have used its max_tokens
 
 
-async def test_the_windows_that_a_cancelled_member_had_paid_for_are_booked_as_they_were() -> None:
+async def test_cancelled_member_is_charged_for_finished_windows() -> None:
     gate = asyncio.Event()
 
     class Stops(Model):
@@ -84,9 +80,7 @@ async def test_the_windows_that_a_cancelled_member_had_paid_for_are_booked_as_th
     assert verdict.cost.usd_at_least == pytest.approx(0.33)
 
 
-async def test_a_provider_that_fails_has_no_vote_and_without_enough_others_there_is_no_pass() -> (
-    None
-):
+async def test_failed_provider_does_not_count_as_a_vote() -> None:
     down = [judge(Model(DOWN), name=f"down{n}") for n in range(2)]
     two_of_three = QuorumVerifier([judge(Model()), judge(Model()), down[0]], rule="k_of_n")
     assert (await two_of_three.verify(request())).passed
@@ -96,7 +90,7 @@ async def test_a_provider_that_fails_has_no_vote_and_without_enough_others_there
     assert "down0" in verdict.reasoning
 
 
-async def test_a_panel_stops_as_soon_as_neither_outcome_can_be_reached() -> None:
+async def test_panel_stops_when_no_outcome_is_reachable() -> None:
     slow = Model(gate=asyncio.Event())
     panel = QuorumVerifier([judge(Model(DOWN)), judge(Model(DOWN)), judge(slow)], rule="k_of_n")
     async with asyncio.timeout(10):
@@ -104,11 +98,11 @@ async def test_a_panel_stops_as_soon_as_neither_outcome_can_be_reached() -> None
     assert (verdict.kind, slow.cancelled) == (VerdictKind.FAULT, 1)
 
 
-async def test_a_panel_names_the_prompts_and_keeps_within_one_allowance() -> None:
+async def test_panel_reports_prompt_version_and_shares_budget() -> None:
     members = [judge(Model()) for _ in range(3)]
     verdict = await QuorumVerifier(members, rule="k_of_n").verify(request())
     assert verdict.prompt == members[0].identity.partition("prompt=")[2].partition(",")[0]
-    most = (await members[0]._billing.most("x" * 3_000)).tokens
+    most = (await members[0]._billing.max_cost("x" * 3_000)).tokens
     models = [Model(), Model(), Model()]
     panel = QuorumVerifier([judge(one) for one in models], rule="k_of_n")
     verdict = await panel.verify(request(spending=Spending(Allowance(tokens=most))))
@@ -116,7 +110,7 @@ async def test_a_panel_names_the_prompts_and_keeps_within_one_allowance() -> Non
     assert sum(one.asked for one in models) < 3
 
 
-async def test_a_cancelled_member_that_keeps_no_books_costs_nobody_knows_what() -> None:
+async def test_cancelled_custom_member_has_unknown_cost() -> None:
     gate = asyncio.Event()
 
     async def own(_: Any) -> bool:
@@ -128,9 +122,10 @@ async def test_a_cancelled_member_that_keeps_no_books_costs_nobody_knows_what() 
     assert (await rules.verify(request())).passed
 
 
-async def test_tiers_of_two_providers_escalate_and_pay_for_both() -> None:
+async def test_escalated_verdict_includes_cost_of_both_tiers() -> None:
     tiers = TieredVerifier(
-        l2=judge(Model(says(confidence=0.6))), l3=judge(Model(says("GOAL_DRIFT")), name="dear")
+        l2=judge(Model(verdict_json(confidence=0.6))),
+        l3=judge(Model(verdict_json("GOAL_DRIFT")), name="dear"),
     )
     verdict = await tiers.verify(request())
     assert (verdict.error_type, verdict.verifier, verdict.cost.usd) == (
@@ -146,11 +141,13 @@ async def test_tiers_of_two_providers_escalate_and_pay_for_both() -> None:
     assert closed.kind is VerdictKind.FAULT
 
 
-# --- memories ---
+# --- caches ---
 
 
-@pytest.mark.parametrize("reply", [says(), says("GOAL_DRIFT", hint="re-read", blame="extract")])
-async def test_a_verdict_about_exactly_the_same_is_repeated_says_so_and_costs_nothing(
+@pytest.mark.parametrize(
+    "reply", [verdict_json(), verdict_json("GOAL_DRIFT", hint="re-read", blame="extract")]
+)
+async def test_cache_hit_is_marked_and_free(
     reply: str,
 ) -> None:
     model = Model(reply)
@@ -163,12 +160,12 @@ async def test_a_verdict_about_exactly_the_same_is_repeated_says_so_and_costs_no
 
 CHANGED: dict[str, Any] = {
     "output": {"output": "Rome is new."},
-    "a type": {"output": {"n": 1.0}},
-    "an order": {"output": {"b": 1, "a": 2}},
+    "output type": {"output": {"n": 1.0}},
+    "key order": {"output": {"b": 1, "a": 2}},
     "attempt": {"attempt": 1},
     "history": {"history": [("extract", {"people": 2_800_001})]},
-    "a name in it": {"history": [("extracted", {"people": 2_800_000})]},
-    "more of it": {"history": [("extract", {"people": 2_800_000}), ("x", None)]},
+    "history step name": {"history": [("extracted", {"people": 2_800_000})]},
+    "longer history": {"history": [("extract", {"people": 2_800_000}), ("x", None)]},
     "task goal": {"task": Task("Describe towns", {"city": "Rome"}, id="t")},
     "inputs": {"task": Task("Describe cities", {"city": "Rom"}, id="t")},
     "task id": {"task": Task("Describe cities", {"city": "Rome"}, id="u")},
@@ -182,7 +179,7 @@ CHANGED: dict[str, Any] = {
 
 
 @pytest.mark.parametrize("changed", CHANGED.values(), ids=CHANGED)
-async def test_whatever_is_another_is_judged_anew(changed: dict[str, Any]) -> None:
+async def test_any_request_change_misses_the_cache(changed: dict[str, Any]) -> None:
     model = Model()
     cached = CachedVerifier(judge(model))
     for output in ("Rome is old.", {"n": 1}, {"a": 2, "b": 1}):
@@ -191,7 +188,7 @@ async def test_whatever_is_another_is_judged_anew(changed: dict[str, Any]) -> No
     assert model.asked == 4
 
 
-async def test_dates_are_not_their_texts_and_what_is_no_data_is_judged_each_time() -> None:
+async def test_cache_distinguishes_types_and_skips_unencodable_values() -> None:
     model = Model()
     cached = CachedVerifier(judge(model))
     outputs: list[Any] = [
@@ -208,7 +205,7 @@ async def test_dates_are_not_their_texts_and_what_is_no_data_is_judged_each_time
     assert (model.asked, cached.remembered) == (7, 4)
 
 
-async def test_what_a_verdict_may_cost_or_how_long_it_may_take_is_no_part_of_the_question() -> None:
+async def test_cache_key_ignores_budget_and_deadline() -> None:
     model = Model()
     cached = CachedVerifier(judge(model))
     await cached.verify(request(deadline_s=5.0))
@@ -216,8 +213,8 @@ async def test_what_a_verdict_may_cost_or_how_long_it_may_take_is_no_part_of_the
     assert model.asked == 1
 
 
-async def test_faults_and_abstentions_are_never_remembered() -> None:
-    model = Model(DOWN, VerifierFault(FaultKind.REFUSED, "no"), "no verdict", says())
+async def test_faults_and_abstentions_are_not_cached() -> None:
+    model = Model(DOWN, VerifierFault(FaultKind.REFUSED, "no"), "no verdict", verdict_json())
     cached = CachedVerifier(judge(model))
     kinds = [(await cached.verify(request())).kind for _ in range(5)]
     assert kinds == [
@@ -235,7 +232,7 @@ async def test_faults_and_abstentions_are_never_remembered() -> None:
     assert broken.remembered == 0
 
 
-async def test_the_memory_is_bounded_and_forgets_what_was_used_longest_ago() -> None:
+async def test_cache_evicts_least_recently_used_verdict() -> None:
     model = Model()
     cached = CachedVerifier(judge(model), max_verdicts=2)
     for output in ("a", "b", "a", "c", "a", "b"):
@@ -245,7 +242,7 @@ async def test_the_memory_is_bounded_and_forgets_what_was_used_longest_ago() -> 
         CachedVerifier(judge(model), max_verdicts=0)
 
 
-async def test_across_runs_the_id_of_a_task_does_not_count() -> None:
+async def test_cache_across_runs_ignores_task_id() -> None:
     model = Model()
     cached = CachedVerifier(judge(model), across_runs=True)
     for task_id in ("a", "b"):
@@ -256,7 +253,7 @@ async def test_across_runs_the_id_of_a_task_does_not_count() -> None:
     assert cached.identity != CachedVerifier(judge(model)).identity
 
 
-async def test_a_long_history_is_read_for_no_key() -> None:
+async def test_long_history_bypasses_the_cache() -> None:
     model = Model()
     cached = CachedVerifier(judge(model))
     for _ in range(2):
@@ -264,13 +261,13 @@ async def test_a_long_history_is_read_for_no_key() -> None:
     assert (model.asked, cached.remembered) == (2, 0)
 
 
-async def test_what_is_remembered_does_not_travel() -> None:
+async def test_cache_contents_are_not_pickled() -> None:
     cached = CachedVerifier(RulesVerifier())
     await cached.verify(request())
     assert (cached.remembered, pickle.loads(pickle.dumps(cached)).remembered) == (1, 0)
 
 
-async def test_a_panel_wholly_from_memory_says_so() -> None:
+async def test_panel_verdict_is_cached_if_all_votes_are() -> None:
     members = [CachedVerifier(judge(Model())) for _ in range(2)]
     panel = QuorumVerifier(members)
     first, again = await panel.verify(request()), await panel.verify(request())

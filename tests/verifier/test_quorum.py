@@ -1,4 +1,4 @@
-"""Panels: no pass without the passes that the rule needs, no more calls than it takes."""
+"""Tests for the voting rules and early stopping of `QuorumVerifier`."""
 
 import asyncio
 import itertools
@@ -55,7 +55,7 @@ class Member(Verifier):
 
 
 class Rule(Member):
-    """One of fixed rules, which answers at once."""
+    """A rule-based member that responds immediately."""
 
     def verify_now(self, request):
         self.asked += 1
@@ -72,7 +72,7 @@ def panel(*kinds):
     return [Member(f"m{position}", kind) for position, kind in enumerate(kinds)]
 
 
-async def test_a_veto_ends_it_and_dearer_members_are_not_asked():
+async def test_veto_skips_remaining_members():
     members = panel(PASS, REJECT, PASS)
     verdict = await AllOf(*members).verify(REQUEST)
     assert (verdict.kind, verdict.error_type, verdict.verifier) == (
@@ -94,9 +94,7 @@ async def test_a_veto_ends_it_and_dearer_members_are_not_asked():
         ((FAULT, REJECT), FAULT, 1),
     ],
 )
-async def test_rules_are_asked_first_and_a_model_only_where_they_do_not_settle_it(
-    kinds, outcome, models
-):
+async def test_model_is_called_only_if_rules_do_not_decide(kinds, outcome, models):
     model, rules = (
         Member("model"),
         [Rule(f"rule{position}", kind) for position, kind in enumerate(kinds)],
@@ -107,7 +105,7 @@ async def test_rules_are_asked_first_and_a_model_only_where_they_do_not_settle_i
     assert verdict.cost.tokens == 3 * models
 
 
-async def test_a_rule_that_rejects_ends_a_veto_panel_and_one_that_raises_is_a_fault():
+async def test_rule_rejection_vetoes_and_exception_is_a_fault():
     assert (
         await AllOf(Rule("rule", REJECT), model := Member("model")).verify(REQUEST)
     ).verifier == "all-of:rule"
@@ -117,7 +115,7 @@ async def test_a_rule_that_rejects_ends_a_veto_panel_and_one_that_raises_is_a_fa
     assert "rule raised RuntimeError: down" in fault.reasoning
 
 
-async def test_a_veto_panel_passes_only_with_all_the_passes_it_needs():
+async def test_veto_panel_needs_k_passes():
     assert (await AllOf(*panel(PASS, PASS, PASS)).verify(REQUEST)).passed
     assert (await AllOf(*panel(PASS, ABSTAIN, PASS)).verify(REQUEST)).kind is ABSTAIN
     assert (await AllOf(*panel(PASS, FAULT, PASS)).verify(REQUEST)).kind is FAULT
@@ -126,10 +124,8 @@ async def test_a_veto_panel_passes_only_with_all_the_passes_it_needs():
     assert (await QuorumVerifier(panel(PASS, ABSTAIN, REJECT), k=1).verify(REQUEST)).kind is REJECT
 
 
-async def test_a_panel_that_nobody_can_make_pass_any_more_goes_to_a_person():
-    """Asked again, the member that failed would be alone: the other one has said that it cannot
-    tell.
-    """
+async def test_panel_abstains_if_retry_cannot_pass():
+    """A retry of the failed member cannot reach the quorum, because the other abstained."""
     assert (
         await QuorumVerifier(panel(ABSTAIN, FAULT), rule="k_of_n", k=2).verify(REQUEST)
     ).kind is ABSTAIN
@@ -138,7 +134,7 @@ async def test_a_panel_that_nobody_can_make_pass_any_more_goes_to_a_person():
     ).kind is FAULT
 
 
-async def test_k_of_n_stops_early_cancels_the_rest_and_says_that_their_price_is_unknown():
+async def test_k_of_n_cancels_remaining_members_at_unknown_cost():
     gate = asyncio.Event()
     slow = Member("slow", gate=gate)
     verdict = await QuorumVerifier([*panel(PASS, PASS), slow], rule="k_of_n").verify(REQUEST)
@@ -160,7 +156,7 @@ async def test_cancelling_a_panel_cancels_its_members():
     assert all(member.cancelled for member in members)
 
 
-async def test_first_to_ahead_by_k_asks_no_more_than_it_takes():
+async def test_ahead_by_rule_stops_at_required_lead():
     members = panel(PASS, REJECT, PASS, PASS, PASS)
     verdict = await QuorumVerifier(members, k=2, rule="ahead_by").verify(REQUEST)
     assert verdict.passed
@@ -173,7 +169,7 @@ async def test_first_to_ahead_by_k_asks_no_more_than_it_takes():
     assert [member.asked for member in undecided] == [1, 1, 0]  # a lead of two is out of reach
 
 
-async def test_the_class_is_the_plurality_and_ties_go_to_the_earlier_member():
+async def test_rejection_uses_most_common_error_type():
     members = [
         Member("a", REJECT, ErrorType.INCOMPLETE),
         Member("b", REJECT, ErrorType.HALLUCINATION),
@@ -192,7 +188,7 @@ async def test_the_class_is_the_plurality_and_ties_go_to_the_earlier_member():
     st.sampled_from(["veto", "k_of_n", "ahead_by"]),
 )
 @settings(max_examples=80, deadline=None)
-def test_there_is_no_pass_without_the_passes_that_the_rule_needs(kinds, k, rule):
+def test_panel_never_passes_without_enough_votes(kinds, k, rule):
     k = min(k, len(kinds))
     verdict = asyncio.run(QuorumVerifier(panel(*kinds), k=k, rule=rule).verify(REQUEST))
     passes, rejections = kinds.count(PASS), kinds.count(REJECT)
@@ -215,13 +211,13 @@ def test_there_is_no_pass_without_the_passes_that_the_rule_needs(kinds, k, rule)
 
 @given(st.permutations([PASS, PASS, REJECT, REJECT, FAULT]))
 @settings(max_examples=30, deadline=None)
-def test_the_order_of_answers_does_not_change_a_vote_of_k_of_n(kinds):
+def test_k_of_n_outcome_is_independent_of_vote_order(kinds):
     assert (
         asyncio.run(QuorumVerifier(panel(*kinds), k=3, rule="k_of_n").verify(REQUEST)).kind is FAULT
     )
 
 
-def test_rules_that_cannot_be_met_are_refused():
+def test_invalid_quorum_settings_are_rejected():
     for verifiers, k, rule in (
         ([], None, "veto"),
         (panel(PASS), 2, "veto"),
@@ -232,12 +228,12 @@ def test_rules_that_cannot_be_met_are_refused():
             QuorumVerifier(verifiers, k=k, rule=rule)
 
 
-def test_its_identity_tells_rules_and_members_apart():
+def test_identity_depends_on_rule_and_members():
     members = panel(PASS, PASS, PASS)
-    made = [
+    panels = [
         QuorumVerifier(members),
         QuorumVerifier(members, k=2),
         QuorumVerifier(members, rule="k_of_n"),
         QuorumVerifier(members[::-1]),
     ]
-    assert len({one.identity for one in made}) == 4
+    assert len({one.identity for one in panels}) == 4

@@ -100,7 +100,7 @@ async def _changing(ctx: StepContext) -> str:
     return f"It costs 98765 EUR{'!' * ctx.attempt}"
 
 
-async def _insisting(ctx: StepContext) -> str:
+async def _repeating(ctx: StepContext) -> str:
     return "It costs 98765 EUR."
 
 
@@ -141,9 +141,9 @@ async def _parent(ctx: StepContext) -> str:
 
 @pytest.mark.parametrize("on_undecided", ["ask", "fail"])
 @pytest.mark.parametrize(
-    "fn", [_changing, _insisting, _naming, _calling, _guarded, _parent, _rewording, _asking_child]
+    "fn", [_changing, _repeating, _naming, _calling, _guarded, _parent, _rewording, _asking_child]
 )
-async def test_result_names_the_value_and_log_lines_do_not(
+async def test_offending_value_is_in_result_but_not_in_logs(
     fn: Any, on_undecided: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.DEBUG, "agentraft_ray")
@@ -170,7 +170,7 @@ async def test_result_names_the_value_and_log_lines_do_not(
         (dict[str, int], {"a\nb": ["fifteen"]}, "a\\nb: expected int, got list"),
     ],
 )
-async def test_declared_type_names_the_value(
+async def test_type_mismatch_hint_quotes_the_value(
     kind: Any, output: Any, flaw: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.DEBUG, "agentraft_ray")

@@ -1,4 +1,4 @@
-"""L1: what the fixed rules reject and what they must let pass."""
+"""Tests for the outputs that `RulesVerifier` rejects and passes."""
 
 import json
 
@@ -11,7 +11,7 @@ from agentraft_ray.verifier import AllOf, RulesVerifier, SchemaVerifier, VerifyI
 TRACEBACK = 'Traceback (most recent call last):\n  File "a.py", line 1, in <module>\nKeyError: 1'
 
 
-async def judge(output, **settings):
+async def verify_output(output, **settings):
     return await RulesVerifier(**settings).verify(VerifyInput(Task("t"), Step("s", print), output))
 
 
@@ -36,8 +36,8 @@ async def judge(output, **settings):
         "assistant\n",
     ],
 )
-async def test_what_says_nothing_is_incomplete(output):
-    verdict = await judge(output)
+async def test_empty_output_is_incomplete(output):
+    verdict = await verify_output(output)
     assert (verdict.passed, verdict.error_type, verdict.verifier) == (
         False,
         ErrorType.INCOMPLETE,
@@ -78,11 +78,11 @@ async def test_what_says_nothing_is_incomplete(output):
         {"answer": {"text": ["fine", TRACEBACK]}},
     ],
 )
-async def test_a_report_of_failure_is_incomplete(output):
-    verdict = await judge(output)
+async def test_error_message_output_is_incomplete(output):
+    verdict = await verify_output(output)
     assert verdict.error_type is ErrorType.INCOMPLETE
     assert verdict.evidence[0] in verdict.hint
-    assert (await judge(output, forbid_error_signatures=False)).passed
+    assert (await verify_output(output, forbid_error_signatures=False)).passed
 
 
 @pytest.mark.parametrize(
@@ -117,8 +117,8 @@ async def test_a_report_of_failure_is_incomplete(output):
         {"/old": "404 Not Found", "/broken": "Internal Server Error"},
     ],
 )
-async def test_what_says_something_passes(output):
-    assert (await judge(output)).passed
+async def test_ordinary_output_passes(output):
+    assert (await verify_output(output)).passed
 
 
 @pytest.mark.parametrize(
@@ -192,8 +192,8 @@ async def test_what_says_something_passes(output):
     ],
     ids=str,
 )
-async def test_error_objects_excuses_and_remnants_are_no_results(output):
-    assert (await judge(output)).error_type is ErrorType.INCOMPLETE
+async def test_error_objects_refusals_and_placeholders_are_rejected(output):
+    assert (await verify_output(output)).error_type is ErrorType.INCOMPLETE
 
 
 @pytest.mark.parametrize(
@@ -232,20 +232,20 @@ async def test_error_objects_excuses_and_remnants_are_no_results(output):
         ("List the failures", [{"run": 7, "reason": "TimeoutError: no answer"}]),
     ],
 )
-async def test_text_about_errors_is_a_result(goal, output):
+async def test_legitimate_text_about_errors_passes(goal, output):
     verdict = await RulesVerifier().verify(VerifyInput(Task(goal), Step("s", print), output))
     assert verdict.passed, verdict.reasoning
 
 
 @pytest.mark.parametrize("output", [[], {}, "", None])
-async def test_a_step_may_say_that_nothing_can_be_the_right_answer(output):
+async def test_empty_output_passes_with_may_be_empty(output):
     request = VerifyInput(
         Task("List the late orders"), Step("find", print, may_be_empty=True), output
     )
     assert (await RulesVerifier().verify(request)).passed
 
 
-async def test_a_form_that_allows_an_empty_list_says_so_too():
+async def test_empty_list_passes_if_schema_allows_it():
     assert (
         await AllOf(RulesVerifier(), SchemaVerifier(list[str])).verify(
             VerifyInput(Task("t"), Step("s", print), [])
@@ -258,35 +258,37 @@ async def test_a_form_that_allows_an_empty_list_says_so_too():
     ).passed
 
 
-async def test_lengths_and_keywords():
-    assert (await judge("abc", min_length=4)).error_type is ErrorType.INCOMPLETE
-    assert (await judge("abc   ", min_length=4)).error_type is ErrorType.INCOMPLETE
-    assert (await judge("abcd", min_length=4, max_length=4)).passed
-    too_long = await judge("abcde", max_length=4)
+async def test_length_limits_and_required_keywords():
+    assert (await verify_output("abc", min_length=4)).error_type is ErrorType.INCOMPLETE
+    assert (await verify_output("abc   ", min_length=4)).error_type is ErrorType.INCOMPLETE
+    assert (await verify_output("abcd", min_length=4, max_length=4)).passed
+    too_long = await verify_output("abcde", max_length=4)
     assert too_long.error_type is ErrorType.SCOPE_CREEP
     assert "4" in too_long.hint
-    missing = await judge("the RISKS", required_keywords=["risks", "costs"])
+    missing = await verify_output("the RISKS", required_keywords=["risks", "costs"])
     assert missing.error_type is ErrorType.INCOMPLETE
     assert missing.evidence == ("costs",)
     assert "costs" in missing.hint
-    assert (await judge({"Risks": 1, "note": "costs"}, required_keywords=["risks", "costs"])).passed
-    assert (await judge(7, min_length=5, max_length=6)).passed
-    assert (await judge({"a": "x" * 50}, max_length=20)).error_type is ErrorType.SCOPE_CREEP
+    assert (
+        await verify_output({"Risks": 1, "note": "costs"}, required_keywords=["risks", "costs"])
+    ).passed
+    assert (await verify_output(7, min_length=5, max_length=6)).passed
+    assert (await verify_output({"a": "x" * 50}, max_length=20)).error_type is ErrorType.SCOPE_CREEP
 
 
-def test_settings_that_contradict_each_other_are_refused():
+def test_invalid_length_limits_are_rejected():
     for settings in ({"min_length": -1}, {"max_length": 0}, {"min_length": 5, "max_length": 4}):
         with pytest.raises(InvalidConfig):
             RulesVerifier(**settings)
 
 
-async def test_passing_verdicts_are_one_shared_value():
+async def test_passing_verdicts_share_one_object():
     verifier = RulesVerifier()
     requests = [VerifyInput(Task("t"), Step("s", print), output) for output in ("one", "two", 3)]
     assert len({id(await verifier.verify(request)) for request in requests}) == 1
 
 
-def test_the_identity_tells_settings_apart():
+def test_identity_depends_on_settings():
     assert RulesVerifier().identity != RulesVerifier(min_length=2).identity
     assert RulesVerifier(required_keywords=["a"]).identity != RulesVerifier().identity
 
@@ -314,8 +316,8 @@ def test_the_identity_tells_settings_apart():
         f"{TRACEBACK}\n\nThe process has ended with status 1",
     ],
 )
-async def test_failure_of_a_tool_is_rejected(output):
-    assert (await judge(output)).error_type is ErrorType.INCOMPLETE
+async def test_tool_failure_message_is_rejected(output):
+    assert (await verify_output(output)).error_type is ErrorType.INCOMPLETE
 
 
 @pytest.mark.parametrize(
@@ -334,4 +336,4 @@ async def test_failure_of_a_tool_is_rejected(output):
     ],
 )
 async def test_explanation_of_an_error_passes(output):
-    assert (await judge(output)).passed
+    assert (await verify_output(output)).passed

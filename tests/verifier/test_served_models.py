@@ -1,6 +1,4 @@
-"""Models on disk are looked at before anything is started with them: what is not there, not whole
-or of another kind is named.
-"""
+"""Tests that model files are validated before a vLLM server starts."""
 
 from __future__ import annotations
 
@@ -35,14 +33,14 @@ def weights(hidden: int = 2, labels: int = len(LABELS)) -> bytes:
 
 def model(directory: Path, **config: Any) -> Path:
     directory.mkdir(parents=True, exist_ok=True)
-    told = {
+    model_config = {
         "architectures": ["BertForSequenceClassification"],
         "id2label": {str(at): label for at, label in enumerate(LABELS)},
         "max_position_embeddings": 384,
     }
-    told |= config
-    (directory / "config.json").write_text(json.dumps(told))
-    (directory / "model.safetensors").write_bytes(weights(labels=len(told["id2label"])))
+    model_config |= config
+    (directory / "config.json").write_text(json.dumps(model_config))
+    (directory / "model.safetensors").write_bytes(weights(labels=len(model_config["id2label"])))
     (directory / "tokenizer.json").write_text("{}")
     return directory
 
@@ -60,7 +58,7 @@ def adapter(directory: Path, base: Path, **config: Any) -> Path:
     return directory
 
 
-def test_a_whole_model_is_known_by_its_files_wherever_it_lies(tmp_path: Path) -> None:
+def test_model_digest_depends_on_files_not_location(tmp_path: Path) -> None:
     first, second = (
         open_model(model(tmp_path / "a" / "judge"), "classify"),
         open_model(model(tmp_path / "b" / "judge"), "classify"),
@@ -76,66 +74,71 @@ def test_a_whole_model_is_known_by_its_files_wherever_it_lies(tmp_path: Path) ->
     [
         (lambda path: (path / "config.json").unlink(), "config.json is missing"),
         (lambda path: (path / "config.json").write_text("{"), "cannot be read"),
-        (lambda path: (path / "config.json").write_text("[]"), "holds no object"),
+        (lambda path: (path / "config.json").write_text("[]"), "must contain a JSON object"),
         (lambda path: (path / "tokenizer.json").unlink(), "has no tokenizer"),
         (
             lambda path: (path / "tokenizer.json").write_text('{"model": {"vocab"'),
             r"tokenizer\.json cannot be read",
         ),
-        (lambda path: (path / "model.safetensors").unlink(), "has no weights"),
+        (lambda path: (path / "model.safetensors").unlink(), "is missing weight files"),
         (
             lambda path: (path / "model.safetensors").write_bytes(weights()[:-1]),
-            "was cut short or changed",
+            "is truncated or modified",
         ),
         (
             lambda path: (path / "model.safetensors").write_bytes(weights() + b"x"),
-            "was cut short or changed",
+            "is truncated or modified",
         ),
-        (lambda path: (path / "model.safetensors").write_bytes(b"short"), "no safetensors file"),
+        (
+            lambda path: (path / "model.safetensors").write_bytes(b"short"),
+            "not a valid safetensors file",
+        ),
         (
             lambda path: (path / "model.safetensors").write_bytes(weights(labels=2)),
-            "no weights for a head over 7 labels",
+            "no classification head for the 7 labels",
         ),
         (
             lambda path: (path / "model.safetensors").write_bytes(b"\xff" * 100),
-            "no safetensors file",
+            "not a valid safetensors file",
         ),
         (
             lambda path: model(path, architectures=["LlamaForCausalLM"]),
-            "no head over classes; use mode='generate'",
+            "must be a sequence classifier.*Use mode='generate'",
         ),
         (
             lambda path: model(path, id2label={"0": "LABEL_0", "1": "LABEL_1"}),
-            "labels of its head are LABEL_0, LABEL_1",
+            "The labels of .* got LABEL_0, LABEL_1",
         ),
         (
             lambda path: model(path, id2label={"0": "FORMAT", "1": "INCOMPLETE"}),
-            "they must be PASS and classes",
+            "must be PASS and error types",
         ),
-        (lambda path: model(path, id2label=["PASS"]), "does not number labels"),
+        (lambda path: model(path, id2label=["PASS"]), "must map integers to labels"),
     ],
 )
-def test_what_is_wrong_with_a_directory_is_named(tmp_path: Path, spoil: Any, said: str) -> None:
+def test_invalid_model_directory_error_names_the_problem(
+    tmp_path: Path, spoil: Any, expected_error: str
+) -> None:
     path = model(tmp_path / "judge")
     spoil(path)
-    with pytest.raises(InvalidConfig, match=said):
+    with pytest.raises(InvalidConfig, match=expected_error):
         VLLMVerifier(path)
 
 
-def test_a_model_in_shards_needs_all_of_them(tmp_path: Path) -> None:
+def test_sharded_model_needs_all_shards(tmp_path: Path) -> None:
     path = model(tmp_path / "judge")
     (path / "model.safetensors").rename(path / "model-1.safetensors")
     (path / "model.safetensors.index.json").write_text(
         json.dumps({"weight_map": {"a": "model-1.safetensors", "b": "model-2.safetensors"}})
     )
-    with pytest.raises(InvalidConfig, match=r"model-2\.safetensors missing"):
+    with pytest.raises(InvalidConfig, match=r"missing weight files: model-2\.safetensors"):
         open_model(path, "classify")
     (path / "model-2.safetensors").write_bytes(weights())
     assert open_model(path, "classify").digest
 
 
-def test_mode_generate_wants_a_model_that_writes_and_was_instructed(tmp_path: Path) -> None:
-    with pytest.raises(InvalidConfig, match="writes no text; use mode='classify'"):
+def test_generate_mode_requires_instruct_model(tmp_path: Path) -> None:
+    with pytest.raises(InvalidConfig, match="generates text.*Use mode='classify'"):
         open_model(model(tmp_path / "judge"), "generate")
     path = model(tmp_path / "base", architectures=["LlamaForCausalLM"])
     with pytest.raises(InvalidConfig, match="no chat template"):
@@ -144,7 +147,7 @@ def test_mode_generate_wants_a_model_that_writes_and_was_instructed(tmp_path: Pa
     assert open_model(path, "generate").labels == LABELS
 
 
-def test_a_head_may_have_fewer_labels_in_another_order(tmp_path: Path) -> None:
+def test_classifier_may_use_reordered_subset_of_labels(tmp_path: Path) -> None:
     found = open_model(
         model(tmp_path / "judge", id2label={"0": "hallucination", "1": "none"}), "classify"
     )
@@ -153,9 +156,7 @@ def test_a_head_may_have_fewer_labels_in_another_order(tmp_path: Path) -> None:
 
 @pytest.fixture
 def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Path]:
-    """Puts a model into the cache of a hub that has nothing else, as `hf download` does; returns
-    its files.
-    """
+    """Return a function that adds a model to an empty Hugging Face cache, like `hf download`."""
     monkeypatch.setenv("HF_HUB_CACHE", str(tmp_path / "hub"))
 
     def fetch(revision: str = "main", **config: Any) -> Path:
@@ -167,11 +168,11 @@ def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Path]:
     return fetch
 
 
-def test_a_model_of_a_hub_has_one_identity_and_needs_to_be_fetched_for_it(
+def test_hub_model_must_be_downloaded_first(
     hub: Callable[..., Path],
 ) -> None:
     with pytest.raises(
-        InvalidConfig, match="not fetched from a hub to .*run: hf download owner/name$"
+        InvalidConfig, match="nor a model in the Hugging Face cache.*run: hf download owner/name$"
     ):
         VLLMVerifier("owner/name")
     there = hub()
@@ -184,13 +185,13 @@ def test_a_model_of_a_hub_has_one_identity_and_needs_to_be_fetched_for_it(
     hub("v2", id2label={"0": "hallucination", "1": "none"})
     assert open_model("owner/name", "classify", "v2").labels == ("HALLUCINATION", "PASS")
     (there / "model.safetensors").unlink()
-    with pytest.raises(InvalidConfig, match="has no weights"):
+    with pytest.raises(InvalidConfig, match="is missing weight files"):
         VLLMVerifier("owner/name")
-    with pytest.raises(InvalidConfig, match="no directory, and no id"):
+    with pytest.raises(InvalidConfig, match="must be a directory or a Hugging Face model ID"):
         open_model("/nowhere/at/all", "classify")
 
 
-def test_an_engine_serves_what_was_fetched_where_it_runs(hub: Callable[..., Path]) -> None:
+def test_engine_serves_hub_model_from_local_cache(hub: Callable[..., Path]) -> None:
     there = hub()
     (settings,) = VLLMVerifier("owner/name").engines()
     assert servable_path(settings) == str(there)
@@ -202,7 +203,7 @@ def test_an_engine_serves_what_was_fetched_where_it_runs(hub: Callable[..., Path
         servable_path(settings)
 
 
-def test_a_model_of_a_hub_that_a_server_has_is_the_same_whether_it_was_fetched_here_or_not(
+def test_remote_model_identity_ignores_local_cache(
     hub: Callable[..., Path],
 ) -> None:
     def there() -> VLLMVerifier:
@@ -214,7 +215,7 @@ def test_a_model_of_a_hub_that_a_server_has_is_the_same_whether_it_was_fetched_h
     assert before.name == "vllm:owner/name@v2"
 
 
-def test_how_much_a_model_reads_is_taken_from_its_config(tmp_path: Path) -> None:
+def test_max_prompt_tokens_comes_from_model_config(tmp_path: Path) -> None:
     def max_prompt_tokens(**config: Any) -> int:
         path = model(tmp_path / "agent", architectures=["LlamaForCausalLM"], **config)
         (path / "chat_template.jinja").write_text("{{ messages }}")
@@ -231,7 +232,7 @@ def test_how_much_a_model_reads_is_taken_from_its_config(tmp_path: Path) -> None
     assert max_prompt_tokens(max_position_embeddings=None) == 8_192
 
 
-def test_an_engine_refuses_another_model_than_the_verifier_was_made_with(tmp_path: Path) -> None:
+def test_engine_rejects_changed_model_files(tmp_path: Path) -> None:
     path = model(tmp_path / "judge")
     (settings,) = VLLMVerifier(path).engines()
     assert servable_path(settings) == str(path)
@@ -240,7 +241,7 @@ def test_an_engine_refuses_another_model_than_the_verifier_was_made_with(tmp_pat
         servable_path(settings)
 
 
-def test_without_a_model_the_environment_must_name_one(
+def test_model_defaults_to_environment_variable(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv("AGENTRAFT_VERIFIER_MODEL", raising=False)
@@ -249,7 +250,8 @@ def test_without_a_model_the_environment_must_name_one(
         VLLMVerifier()
     monkeypatch.setenv("AGENTRAFT_VERIFIER_MODEL", str(model(tmp_path / "judge")))
     assert VLLMVerifier().name.startswith("vllm:judge@")
-    monkeypatch.setenv("AGENTRAFT_VERIFIER_PROVIDER", "openai")  # then it is a model of theirs
+    # The model then belongs to that provider.
+    monkeypatch.setenv("AGENTRAFT_VERIFIER_PROVIDER", "openai")
     with pytest.raises(VerifierUnavailable, match="set AGENTRAFT_VERIFIER_MODEL"):
         VLLMVerifier()
     monkeypatch.setenv("AGENTRAFT_VERIFIER_PROVIDER", " Local ")
@@ -265,19 +267,19 @@ def test_without_a_model_the_environment_must_name_one(
         ({"gpus": 1.5}, "a fraction of one GPU or a whole number"),
         ({"command": "vllm"}, "command must be a list"),
         ({"nonsense": 1}, "options must be among revision, max_prompt_tokens"),
-        ({"pass_threshold": 1.5}, "pass_threshold=1.5"),
-        ({"max_windows": 0}, "max_windows=0"),
+        ({"pass_threshold": 1.5}, "pass_threshold must be .* got 1.5"),
+        ({"max_windows": 0}, "max_windows must be at least 1, got 0"),
         ({"base_url": "localhost:8000"}, "must be an http:// or https:// address"),
     ],
 )
-def test_settings_that_cannot_be_are_refused(
-    tmp_path: Path, words: dict[str, Any], said: str
+def test_invalid_settings_are_rejected(
+    tmp_path: Path, options: dict[str, Any], expected_error: str
 ) -> None:
-    with pytest.raises(InvalidConfig, match=said):
-        VLLMVerifier(model(tmp_path / "judge"), **words)
+    with pytest.raises(InvalidConfig, match=expected_error):
+        VLLMVerifier(model(tmp_path / "judge"), **options)
 
 
-def test_settings_that_can_change_a_score_are_part_of_an_engines_identity() -> None:
+def test_engine_identity_covers_settings_that_affect_scores() -> None:
     plain = EngineSettings(model="m")
     assert plain.key != EngineSettings(model="m", max_prompt_tokens=128).key
     assert plain.flags == "classify, auto, 8192 tokens, eager"
@@ -302,12 +304,12 @@ def test_scaling_and_number_type_do_not_change_the_server_key() -> None:
         {"scale_up_after_s": -1},
     ],
 )
-def test_invalid_scaling(values: dict[str, int]) -> None:
+def test_invalid_scaling_settings_are_rejected(values: dict[str, int]) -> None:
     with pytest.raises(InvalidConfig, match="must be at least"):
         Scaling(**values)
 
 
-def test_adapters_of_one_base_share_a_server_but_not_an_identity(tmp_path: Path) -> None:
+def test_lora_adapters_share_a_server_but_not_an_identity(tmp_path: Path) -> None:
     base = model(tmp_path / "base")
     first, second = (
         VLLMVerifier(adapter(tmp_path / "a", base)),
@@ -326,10 +328,12 @@ def test_adapters_of_one_base_share_a_server_but_not_an_identity(tmp_path: Path)
     [
         ({"r": 128}, "max_lora_rank must be at least 128"),
         ({"peft_type": "IA3"}, "must be a LoRA adapter"),
-        ({"base_model_name_or_path": "/nowhere"}, "/nowhere is no directory"),
+        ({"base_model_name_or_path": "/nowhere"}, "must be a directory .* got /nowhere"),
     ],
 )
-def test_invalid_adapter(tmp_path: Path, config: dict[str, Any], message: str) -> None:
+def test_invalid_lora_adapter_is_rejected(
+    tmp_path: Path, config: dict[str, Any], message: str
+) -> None:
     with pytest.raises(InvalidConfig, match=message):
         VLLMVerifier(adapter(tmp_path / "adapter", model(tmp_path / "base"), **config))
 

@@ -1,6 +1,4 @@
-"""What a verdict costs is known whatever becomes of it, and no call begins that the budget does not
-allow.
-"""
+"""Tests for the cost tracking and budget checks of verdicts."""
 
 from __future__ import annotations
 
@@ -21,7 +19,7 @@ COSTS = st.builds(Cost, st.integers(0, 1_000), PRICES, st.floats(0, 10))
 
 
 @given(st.lists(COSTS, max_size=6))
-def test_a_sum_is_unknown_if_a_part_is_and_says_what_it_is_at_least(costs: list[Cost]) -> None:
+def test_sum_with_unknown_cost_keeps_a_lower_bound(costs: list[Cost]) -> None:
     total = sum(costs, FREE)
     assert total.tokens == sum(cost.tokens for cost in costs)
     assert (total.usd is None) == any(cost.usd is None for cost in costs)
@@ -30,14 +28,14 @@ def test_a_sum_is_unknown_if_a_part_is_and_says_what_it_is_at_least(costs: list[
 
 
 @given(st.lists(COSTS, min_size=1, max_size=5))
-def test_less_undoes_a_sum(costs: list[Cost]) -> None:
+def test_cost_subtraction_undoes_addition(costs: list[Cost]) -> None:
     rest = sum(costs, FREE).less(costs[0])
     again = sum(costs[1:], FREE)
     assert rest.tokens == again.tokens
     assert math.isclose(rest.usd_at_least, again.usd_at_least, abs_tol=1e-9)
 
 
-def test_a_call_that_gets_no_answer_is_booked_at_an_unknown_price() -> None:
+def test_failed_call_is_charged_at_unknown_price() -> None:
     spending = Spending()
     with spending.call(Cost(100, 0.5)) as call:
         call.cost = Cost(80, 0.25)
@@ -46,7 +44,7 @@ def test_a_call_that_gets_no_answer_is_booked_at_an_unknown_price() -> None:
     assert spending.so_far() == Cost(180, None, 0.0, 0.25)
 
 
-def test_what_is_under_way_is_known_too() -> None:
+def test_calls_in_flight_count_toward_spending() -> None:
     spending = Spending()
     part = spending.part()
     with part.call(Cost(100, 0.5)) as call:
@@ -69,16 +67,16 @@ def test_what_is_under_way_is_known_too() -> None:
         (Allowance(0, 0.0), Cost(0, 0.0), ""),
     ],
 )
-def test_no_call_begins_that_the_allowance_does_not_cover(
-    allowance: Allowance, most: Cost, resource: str
+def test_call_exceeding_the_allowance_does_not_start(
+    allowance: Allowance, max_cost: Cost, resource: str
 ) -> None:
     spending = Spending(allowance)
     if not resource:
-        with spending.part().call(most):
+        with spending.part().call(max_cost):
             pass
         return
-    with pytest.raises(BudgetExhausted) as refused, spending.part().call(most):
-        raise AssertionError("it must not begin")
+    with pytest.raises(BudgetExhausted) as refused, spending.part().call(max_cost):
+        raise AssertionError("the call must not start")
     assert refused.value.resource == resource
     assert spending.so_far() == FREE
 
@@ -92,16 +90,16 @@ def test_no_call_begins_that_the_allowance_does_not_cover(
         (Allowance(tokens=5), Cost(6, None), False),
     ],
 )
-def test_a_larger_budget_is_advised_only_where_it_helps(
-    allowance: Allowance, most: Cost, is_unpriced: bool
+def test_error_suggests_larger_budget_only_if_it_helps(
+    allowance: Allowance, max_cost: Cost, is_unpriced: bool
 ) -> None:
-    with pytest.raises(BudgetExhausted) as refused, Spending(allowance).call(most):
+    with pytest.raises(BudgetExhausted) as refused, Spending(allowance).call(max_cost):
         pass
     assert (UNPRICED in str(refused.value)) == is_unpriced
     assert ("a larger budget" in str(refused.value)) != is_unpriced
 
 
-def test_calls_under_way_at_the_same_time_share_one_allowance() -> None:
+def test_concurrent_calls_share_one_allowance() -> None:
     spending = Spending(Allowance(tokens=250))
     one, other = spending.part(), spending.part()
     with one.call(Cost(100)) as first, other.call(Cost(100)):
@@ -112,7 +110,7 @@ def test_calls_under_way_at_the_same_time_share_one_allowance() -> None:
             pass
 
 
-async def test_a_cancelled_call_is_booked() -> None:
+async def test_cancelled_call_is_charged() -> None:
     spending = Spending()
 
     async def ask() -> None:

@@ -1,4 +1,4 @@
-"""A verdict without waiting is the verdict that `verify` gives, or none at all."""
+"""Tests that `verify_now` agrees with `verify`, and that long outputs do not block the loop."""
 
 from __future__ import annotations
 
@@ -56,18 +56,18 @@ def request(output: object, criticality: Criticality) -> VerifyInput:
     ],
     ids=lambda one: one.identity[:60],
 )
-def test_what_is_said_now_is_what_verify_says(
+def test_verify_now_agrees_with_verify(
     verifier: object, output: object, criticality: Criticality
 ) -> None:
     asked = request(output, criticality)
     now = verifier.verify_now(asked)
     if now is not None:
         later = asyncio.run(verifier.verify(asked))
-        assert now == replace(later, cost=now.cost)  # all but the time that it took
+        assert now == replace(later, cost=now.cost)  # equal except for the elapsed time
         assert now.cost.tokens == later.cost.tokens
 
 
-def test_rules_always_answer_now_and_a_tier_above_never_does() -> None:
+def test_verify_now_defers_when_a_higher_tier_is_needed() -> None:
     assert RulesVerifier().verify_now(request("A sentence.", Criticality.HIGH)).passed
     tiered = TieredVerifier(l2=MODEL)
     assert tiered.verify_now(request("A sentence.", Criticality.LOW)).passed
@@ -85,7 +85,7 @@ LONG = "Acme earned 12.5 % more in 2024. " * 10_000
 @pytest.mark.parametrize(
     "verifier", [RulesVerifier(), GroundingVerifier(), AllOf(RulesVerifier(), GroundingVerifier())]
 )
-async def test_rules_read_a_long_output_in_a_thread(verifier: Verifier) -> None:
+async def test_long_output_is_verified_in_a_thread(verifier: Verifier) -> None:
     readers = set()
 
     class Output(list):  # type: ignore[type-arg]
@@ -93,26 +93,24 @@ async def test_rules_read_a_long_output_in_a_thread(verifier: Verifier) -> None:
             readers.add(threading.current_thread() is threading.main_thread())
             return super().__iter__()
 
-    text = LONG[: len(LONG) // 10]  # long enough
+    text = LONG[: len(LONG) // 10]  # still long enough to need a thread
     request = VerifyInput(Task("t"), Step("s", print), Output([text]), [("a", text)])
     assert (await verifier.verify(request)).passed
     assert False in readers
     assert ask_now(verifier, request) is None
 
 
-async def test_rules_abstain_where_an_output_takes_too_long_to_read() -> None:
+async def test_rules_abstain_when_long_output_exceeds_deadline() -> None:
     for output, source in ((LONG * 3, LONG), ("Acme earned 12.5 %.", {"page": LONG * 3})):
         request = VerifyInput(Task("t"), Step("s", print), output, [("a", source)], deadline_s=0.5)
-        # On a busy machine both timers would ring at once.
+        # Disable the outer timeout, which could fire at the same time on a busy machine.
         verdict = await ask(GroundingVerifier(), request, bounded=False)
         assert (verdict.kind, verdict.verifier) == (VerdictKind.ABSTAIN, "grounding")
-        assert "too long to be read within 0.45 s" in verdict.reasoning
+        assert "too long to verify within 0.45 s" in verdict.reasoning
 
 
-async def test_functions_of_users_are_called_on_their_event_loop_however_long_the_output_is() -> (
-    None
-):
-    """They may hold a client that belongs to it."""
+async def test_user_functions_run_on_caller_loop_for_long_output() -> None:
+    """A user's function may hold a client that is bound to that loop."""
     here, seen = asyncio.get_running_loop(), []
 
     async def wanted(request: VerifyInput) -> list[str]:

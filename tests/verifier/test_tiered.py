@@ -1,4 +1,4 @@
-"""Tiers: who is asked, whose verdict stands, and what happens when a tier cannot answer."""
+"""Tests for routing, escalation and fault handling in `TieredVerifier`."""
 
 import asyncio
 from types import SimpleNamespace
@@ -22,7 +22,7 @@ LOW, MEDIUM, HIGH = Criticality.LOW, Criticality.MEDIUM, Criticality.HIGH
 
 
 class Tier(Verifier):
-    """Gives one verdict, or raises it, and counts how often it was asked."""
+    """A fake tier that returns or raises a fixed result, and counts its calls."""
 
     def __init__(self, name, verdict=None, confidence=1.0, cost=7):
         self._name = name
@@ -65,21 +65,21 @@ def request(criticality=MEDIUM, output="fine", **more):
         (HIGH, "", "rules-l1"),
     ],
 )
-async def test_criticality_decides_who_is_asked(criticality, present, who):
+async def test_criticality_selects_the_tier(criticality, present, who):
     tiers = {f"l{level}": Tier(f"l{level}") for level in present}
     verdict = await TieredVerifier(**tiers).verify(request(criticality))
     assert (verdict.passed, verdict.verifier) == (True, who)
     assert sum(tier.asked for tier in tiers.values()) == (who != "rules-l1")
 
 
-async def test_what_the_rules_reject_reaches_no_model():
+async def test_l1_rejection_skips_higher_tiers():
     l2 = Tier("l2")
     verdict = await TieredVerifier(l2=l2).verify(request(output=""))
     assert (verdict.verifier, verdict.error_type, l2.asked) == ("rules-l1", ErrorType.INCOMPLETE, 0)
 
 
 @pytest.mark.parametrize("doubtful", [None, ErrorType.GOAL_DRIFT])
-async def test_a_doubtful_verdict_goes_to_the_next_tier_whose_verdict_stands(doubtful):
+async def test_low_confidence_verdict_escalates_to_next_tier(doubtful):
     l2, l3 = (
         Tier("l2", doubtful, confidence=0.69),
         Tier("l3", ErrorType.HALLUCINATION, confidence=0.1),
@@ -95,7 +95,7 @@ async def test_a_doubtful_verdict_goes_to_the_next_tier_whose_verdict_stands(dou
     assert (await TieredVerifier(l2=l2, l3=l3).verify(request())).verifier == "l2"
 
 
-async def test_the_last_tier_stands_even_if_in_doubt():
+async def test_last_tier_is_final_even_with_low_confidence():
     assert (await TieredVerifier(l2=Tier("l2", confidence=0.55)).verify(request())).passed
     verdict = await TieredVerifier(
         l2=Tier("l2"), l3=Tier("l3", ErrorType.GOAL_DRIFT, confidence=0.2)
@@ -124,7 +124,7 @@ EVADED = [
 
 @pytest.mark.parametrize("unable", UNABLE + EVADED)
 @pytest.mark.parametrize("on_fault", ["closed", "l1"])
-async def test_a_tier_that_cannot_answer_fails_high_closed(unable, on_fault):
+async def test_high_criticality_never_falls_back_after_fault(unable, on_fault):
     verdict = await TieredVerifier(l2=Tier("l2"), l3=Tier("l3", unable), on_fault=on_fault).verify(
         request(HIGH)
     )
@@ -134,12 +134,12 @@ async def test_a_tier_that_cannot_answer_fails_high_closed(unable, on_fault):
 
 
 @pytest.mark.parametrize("unable", UNABLE)
-async def test_below_high_the_policy_decides(unable):
+async def test_on_fault_applies_below_high_criticality(unable):
     closed = await TieredVerifier(l2=Tier("l2", unable)).verify(request())
     assert closed.kind in (VerdictKind.FAULT, VerdictKind.ABSTAIN)
     on_rules = await TieredVerifier(l2=Tier("l2", unable), on_fault="l1").verify(request())
     assert (on_rules.passed, on_rules.verifier) == (True, "rules-l1")
-    assert "l2 could not answer" in on_rules.reasoning
+    assert "l2 gave no verdict" in on_rules.reasoning
     assert (
         await TieredVerifier(l2=Tier("l2", unable), l3=Tier("l3")).verify(request())
     ).verifier == "l3"
@@ -150,7 +150,7 @@ async def test_below_high_the_policy_decides(unable):
 
 
 @pytest.mark.parametrize("unable", UNABLE)
-async def test_a_verdict_below_stands_only_after_the_last_tier(unable):
+async def test_fallback_applies_only_after_all_tiers_fail(unable):
     l2, l3 = Tier("l2", unable), Tier("l3", ErrorType.GOAL_DRIFT)
     tiered = TieredVerifier(l2=l2, l3=l3, on_fault="l1")
     assert (await tiered.verify(request())).verifier == "l3"
@@ -160,8 +160,8 @@ async def test_a_verdict_below_stands_only_after_the_last_tier(unable):
 
 
 @pytest.mark.parametrize("evaded", EVADED)
-async def test_an_output_does_not_choose_a_weaker_judge(evaded):
-    """It can be too long for a model, or talk it into giving no verdict."""
+async def test_output_cannot_force_fallback_to_weaker_tier(evaded):
+    """An output can be too long for a model, or persuade it to give no verdict."""
     verdict = await TieredVerifier(l2=Tier("l2", evaded), on_fault="l1").verify(request())
     assert (verdict.passed, verdict.kind, verdict.verifier) == (False, evaded.kind, "l2")
     assert not (
@@ -178,7 +178,7 @@ async def test_an_output_does_not_choose_a_weaker_judge(evaded):
     assert (await rejected.verify(request())).error_type is ErrorType.GOAL_DRIFT
 
 
-async def test_an_output_padded_beyond_what_a_model_reads_goes_to_a_person():
+async def test_oversized_output_waits_for_a_reviewer():
     asked = []
     judge = LLMVerifier(
         complete_fn=lambda system, user: asked.append(user),
@@ -194,20 +194,20 @@ async def test_an_output_padded_beyond_what_a_model_reads_goes_to_a_person():
     assert result.waiting_for[0].startswith("approval:s (the verifier abstained: the output makes ")
 
 
-async def test_a_fault_of_the_first_tier_is_never_a_pass():
+async def test_l1_fault_never_passes():
     verdict = await TieredVerifier(
         l1=Tier("l1", ValueError("x")), l2=Tier("l2"), on_fault="l1"
     ).verify(request())
     assert verdict.kind is VerdictKind.FAULT
 
 
-async def test_a_tier_that_hangs_is_a_fault_at_the_deadline():
+async def test_hanging_tier_is_a_fault_at_the_deadline():
     verdict = await TieredVerifier(l2=Tier("l2", "hang")).verify(request(deadline_s=0.02))
     assert verdict.kind is VerdictKind.FAULT
-    assert "did not answer" in verdict.reasoning
+    assert "did not return a verdict" in verdict.reasoning
 
 
-async def test_a_second_opinion_comes_from_another_tier_and_never_past_the_rules():
+async def test_second_opinion_uses_l1_and_a_different_tier():
     l2, l3 = Tier("l2"), Tier("l3")
     tiered = TieredVerifier(l2=l2, l3=l3)
     assert (await tiered.second_opinion(request(LOW), "l2")).verifier == "l3"
@@ -218,42 +218,42 @@ async def test_a_second_opinion_comes_from_another_tier_and_never_past_the_rules
 
 
 @pytest.mark.parametrize("criticality", [LOW, MEDIUM, HIGH])
-async def test_what_a_tier_has_rejected_is_passed_by_none_below_it(criticality):
+async def test_lower_tier_cannot_overturn_a_rejection(criticality):
     tiered = TieredVerifier(l2=Tier("l2"), l3=Tier("l3"))
     assert await tiered.second_opinion(request(criticality), "l3") is None
-    # It was passed, not rejected.
+    # A suspect output was passed before, so a lower tier may verify it.
     assert (
         await tiered.second_opinion(request(criticality, is_suspect=True), "l3")
     ).verifier == "l2"
 
 
-async def test_what_was_rejected_is_not_passed_because_the_tier_above_cannot_answer():
+async def test_second_opinion_fault_does_not_pass_rejected_output():
     tiered = TieredVerifier(l2=Tier("l2"), l3=Tier("l3", RuntimeError("down")), on_fault="l1")
     assert (await tiered.second_opinion(request(), "l2")).kind is VerdictKind.FAULT
     assert (await tiered.second_opinion(request(is_suspect=True), "l2")).passed
 
 
-def test_it_knows_whether_a_model_is_behind_a_criticality():
+def test_uses_model_depends_on_reachable_tiers():
     assert not TieredVerifier().uses_model(HIGH)
     assert not TieredVerifier(l2=RulesVerifier()).uses_model(HIGH)
     assert TieredVerifier(l2=Tier("l2")).uses_model(HIGH)
     assert TieredVerifier(l3=Tier("l3")).uses_model(MEDIUM)
 
 
-def test_its_identity_holds_those_of_its_tiers():
+def test_identity_includes_tier_identities():
     one, other = (TieredVerifier(l1=RulesVerifier(min_length=length)).identity for length in (1, 2))
     assert one != other
     assert TieredVerifier(on_fault="l1").identity != TieredVerifier().identity
 
 
-def test_settings_out_of_range_are_refused():
+def test_invalid_settings_are_rejected():
     for settings in ({"borderline_below": 1.5}, {"on_fault": "open"}):
         with pytest.raises(InvalidConfig):
             TieredVerifier(**settings)
 
 
-async def test_a_pass_of_the_rules_alone_is_not_copied(monkeypatch):
-    # A wall time of a millisecond would be booked.
+async def test_l1_pass_reuses_the_shared_verdict_object(monkeypatch):
+    # Freeze the clock, because recording a millisecond of wall time would copy the verdict.
     monkeypatch.setattr(base, "time", SimpleNamespace(perf_counter=lambda: 0.0))
     tiered = TieredVerifier()
     assert await tiered.verify(request()) is await tiered.verify(request(HIGH))

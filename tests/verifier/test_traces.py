@@ -1,4 +1,4 @@
-"""Verifiers read the trace: which calls are sources, and what a judging model is shown."""
+"""Tests which calls in a trace count as sources, and how a prompt shows the trace."""
 
 from __future__ import annotations
 
@@ -101,13 +101,13 @@ NOT_SOURCES = {
 
 
 @pytest.mark.parametrize("case", SOURCES)
-async def test_source(case: str) -> None:
+async def test_trace_entry_counts_as_source(case: str) -> None:
     assert (await ground(*SOURCES[case])).passed
     assert "59.08" in request_text(request(*SOURCES[case]))
 
 
 @pytest.mark.parametrize("case", NOT_SOURCES)
-async def test_not_a_source(case: str) -> None:
+async def test_model_generated_text_is_not_a_source(case: str) -> None:
     assert not (await ground(*NOT_SOURCES[case])).passed
     assert "59.08" not in request_text(request(*NOT_SOURCES[case]))
 

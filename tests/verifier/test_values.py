@@ -1,6 +1,4 @@
-"""Grounding compares units, size words, signs, dates and names by meaning, and does not pass what
-it cannot match.
-"""
+"""Tests that grounding compares units, magnitudes, signs, dates and names by meaning."""
 
 from __future__ import annotations
 
@@ -267,12 +265,14 @@ async def test_rate_or_markdown_does_not_make_a_number_a_constant(output: str) -
         ),
     ],
 )
-async def test_rates_signs_and_spellings(source: str, right: str, wrong: str) -> None:
+async def test_rates_signs_and_unit_spellings_must_match(
+    source: str, right: str, wrong: str
+) -> None:
     assert await kind_of(source, right) is VerdictKind.PASS
     assert await kind_of(source, wrong) is not VerdictKind.PASS
 
 
-async def test_rounded_cell_of_a_table_without_a_scale_is_doubted() -> None:
+async def test_rounded_table_cell_without_scale_abstains() -> None:
     table = "Revenue\n4,795,511\n4,147,065"
     assert await kind_of(table, "Revenue was $4.8 billion.") is VerdictKind.ABSTAIN
     assert await kind_of(table, "Revenue was $5.8 billion.") is VerdictKind.REJECT
@@ -306,6 +306,8 @@ async def test_similar_value_does_not_pass(source: str, right: str, wrong: str) 
         ("Of 200 parts, 46 failed.", "23% failed.", "26% failed."),
     ],
 )
-async def test_result_from_a_short_source_is_doubted(source: str, right: str, wrong: str) -> None:
+async def test_result_computed_from_short_source_abstains(
+    source: str, right: str, wrong: str
+) -> None:
     assert await kind_of(source, right) is VerdictKind.ABSTAIN
     assert await kind_of(source, wrong) is VerdictKind.REJECT

@@ -1,4 +1,4 @@
-"""The fuzz run of the verdict parser: a short one of it, and that it would find something."""
+"""Runs the verdict parser's fuzzer briefly, and checks that it detects faulty parsers."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from tests.verifier.verdict_fuzz import fuzz, is_one_strict_pass, main
 
 
 @pytest.mark.parametrize("seed", [1, 2])
-def test_no_reply_passes_that_is_not_exactly_one_strict_verdict(seed: int) -> None:
+def test_fuzzed_reply_passes_only_with_one_strict_verdict(seed: int) -> None:
     found = fuzz(5_000, seed)
     assert min(found.passes, found.rejections, found.unusable) > 100
     assert found.replies == found.passes + found.rejections + found.unusable
 
 
 def first_verdict(reply: str) -> Judgement | ParseFailure:
-    """What many a parser does: take the first object that reads well."""
+    """Parse carelessly, by taking the first object that decodes."""
     for text in re.findall(r"\{[^{}]*\}", reply):
         try:
             value = json.loads(text)
@@ -38,18 +38,18 @@ def first_verdict(reply: str) -> Judgement | ParseFailure:
 
 def last_key_wins(reply: str) -> Judgement | ParseFailure:
     judged = parse_reply(reply)
-    if isinstance(judged, ParseFailure) and judged.malformed and "twice" in judged.reason:
+    if isinstance(judged, ParseFailure) and judged.malformed and "duplicate key" in judged.reason:
         return Judgement(ErrorType.NONE, 1.0, None, "", None)
     return judged
 
 
 @pytest.mark.parametrize("parse", [first_verdict, last_key_wins, json.loads])
-def test_careless_parsers_are_found_out(parse) -> None:  # type: ignore[no-untyped-def]
+def test_fuzzer_detects_careless_parsers(parse) -> None:  # type: ignore[no-untyped-def]
     with pytest.raises(AssertionError, match="of seed 1"):
         fuzz(20_000, 1, parse)
 
 
-def test_the_reader_that_it_compares_with_knows_a_pass() -> None:
+def test_fuzz_oracle_recognizes_only_strict_passes() -> None:
     good = '{"verdict": "PASS", "confidence": 1}'
     assert is_one_strict_pass(f"So: {good}.")
     for bad in (
@@ -64,6 +64,6 @@ def test_the_reader_that_it_compares_with_knows_a_pass() -> None:
         assert not is_one_strict_pass(bad)
 
 
-def test_the_command_says_what_it_has_seen(capsys: pytest.CaptureFixture[str]) -> None:
+def test_fuzz_command_prints_a_summary(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--iterations", "500", "--seed", "3"]) == 0
     assert "500 replies, seed 3" in capsys.readouterr().out

@@ -1,6 +1,4 @@
-"""The verdicts of a served model: what scores mean, what is never a pass, and what stands in the
-certificate. Without an engine.
-"""
+"""Tests for `VLLMVerifier` with scripted engines: scores, faults and identity."""
 
 from __future__ import annotations
 
@@ -24,7 +22,7 @@ from agentraft_ray import (
     VerifyInput,
     wrap,
 )
-from agentraft_ray._providers.connections import ProviderConnections, Visit, visiting
+from agentraft_ray._providers.connections import ProviderConnections, VerdictScope, in_verdict_scope
 from agentraft_ray.errors import InvalidConfig, VerifierUnavailable
 from agentraft_ray.pipeline import Criticality
 from agentraft_ray.taxonomy import (
@@ -57,7 +55,7 @@ from tests.verifier.test_served_models import model
 
 
 class Scripted:
-    """Engines that give scripted answers, and note what they were asked."""
+    """Fake engines that return scripted responses and record their inputs."""
 
     def __init__(self, answer: Any) -> None:
         self.answer = answer
@@ -96,7 +94,7 @@ def ask(
 ) -> VerificationResult:
     async def go() -> VerificationResult:
         engines = answer if isinstance(answer, Scripted) else Scripted(answer)
-        with visiting(Visit(ProviderConnections(engines=engines))):
+        with in_verdict_scope(VerdictScope(ProviderConnections(engines=engines))):
             return await verifier.verify(asked or request())
 
     return asyncio.run(go())
@@ -107,7 +105,7 @@ def judge(tmp_path: Path) -> VLLMVerifier:
     return VLLMVerifier(model(tmp_path / "judge"))
 
 
-def test_a_probable_pass_passes_with_its_probability(judge: VLLMVerifier) -> None:
+def test_pass_probability_becomes_the_confidence(judge: VLLMVerifier) -> None:
     verdict = ask(judge, scores(shares(0.8)))
     assert verdict.kind is VerdictKind.PASS
     assert verdict.confidence == pytest.approx(0.8)
@@ -117,24 +115,24 @@ def test_a_probable_pass_passes_with_its_probability(judge: VLLMVerifier) -> Non
     assert verdict.verifier == judge.name
 
 
-def test_an_improbable_pass_is_rejected_as_the_likeliest_class(judge: VLLMVerifier) -> None:
+def test_low_pass_probability_rejects_with_top_error_type(judge: VLLMVerifier) -> None:
     verdict = ask(judge, scores(shares(0.3, "INCOMPLETE")))
     assert verdict.error_type is ErrorType.INCOMPLETE
     assert verdict.confidence == pytest.approx(0.7)
     assert verdict.hint
-    assert "under 0.5" in verdict.reasoning
+    assert "under the threshold of 0.5" in verdict.reasoning
 
 
-def test_the_threshold_decides_and_is_part_of_the_identity(judge: VLLMVerifier) -> None:
+def test_threshold_changes_verdict_and_identity(judge: VLLMVerifier) -> None:
     strict = judge.at_threshold(0.9)
     assert ask(strict, scores(shares(0.8))).kind is VerdictKind.REJECT
     assert ask(judge.at_threshold(0.0), scores(shares(0.0))).passed
     assert strict.identity != judge.identity
     assert strict.name == judge.name
-    assert strict.engines() == judge.engines()  # no other engine
+    assert strict.engines() == judge.engines()  # the threshold does not need another engine
 
 
-def test_of_several_windows_the_worst_decides(judge: VLLMVerifier) -> None:
+def test_worst_window_decides_the_verdict(judge: VLLMVerifier) -> None:
     verdict = ask(
         judge,
         lambda texts: scores(*[shares(0.9 if at else 0.2) for at in range(len(texts))]),
@@ -147,7 +145,7 @@ def test_of_several_windows_the_worst_decides(judge: VLLMVerifier) -> None:
     assert "max_windows=64" in many.reasoning
 
 
-def test_a_model_is_shown_what_was_asked_and_given_and_all_of_the_output() -> None:
+def test_classifier_text_has_context_and_whole_output() -> None:
     given = VerifyInput(
         Task("Write to Ann", {"total": 30, "to": "Ann"}),
         Step("letter", str, "A short letter"),
@@ -184,9 +182,7 @@ def test_a_model_is_shown_what_was_asked_and_given_and_all_of_the_output() -> No
     ],
     ids=["none", "too many", "too few labels", "NaN", "negative"],
 )
-def test_numbers_that_are_no_verdict_are_a_fault_and_never_a_pass(
-    judge: VLLMVerifier, answer: Scores
-) -> None:
+def test_invalid_scores_are_a_fault(judge: VLLMVerifier, answer: Scores) -> None:
     verdict = ask(judge.at_threshold(0.0), answer)
     assert verdict.kind is VerdictKind.FAULT
     assert verdict.failure is not None
@@ -201,15 +197,15 @@ def test_numbers_that_are_no_verdict_are_a_fault_and_never_a_pass(
         (FaultKind.TOO_LONG, VerdictKind.ABSTAIN),
     ],
 )
-def test_what_goes_wrong_with_an_engine_is_no_pass_and_not_billed_to_the_step(
-    judge: VLLMVerifier, kind: FaultKind, said: VerdictKind
+def test_engine_failure_is_a_fault_or_abstention(
+    judge: VLLMVerifier, kind: FaultKind, expected_kind: VerdictKind
 ) -> None:
     verdict = ask(judge, VerifierFault(kind, "it says why", "vllm"))
-    assert verdict.kind is said
+    assert verdict.kind is expected_kind
     assert "it says why" in verdict.reasoning
 
 
-def test_a_deadline_ends_it_and_takes_the_work_back(judge: VLLMVerifier) -> None:
+def test_deadline_cancels_the_engine_request(judge: VLLMVerifier) -> None:
     engines = Scripted(lambda texts: asyncio.sleep(60))
     verdict = ask(judge, engines, request(deadline_s=0.01))
     assert verdict.failure is not None
@@ -217,7 +213,7 @@ def test_a_deadline_ends_it_and_takes_the_work_back(judge: VLLMVerifier) -> None
     assert engines.was_cancelled
 
 
-def test_nothing_is_asked_about_an_empty_output_or_beyond_the_budget(judge: VLLMVerifier) -> None:
+def test_no_request_for_empty_output_or_exhausted_budget(judge: VLLMVerifier) -> None:
     engines = Scripted(scores(shares(0.9)))
     assert ask(judge, engines, request("")).error_type is ErrorType.INCOMPLETE
     short = ask(judge, engines, request(spending=Spending(Allowance(tokens=3))))
@@ -225,14 +221,14 @@ def test_nothing_is_asked_about_an_empty_output_or_beyond_the_budget(judge: VLLM
     assert engines.asked == []
 
 
-def test_it_travels_without_an_engine_and_means_the_same(judge: VLLMVerifier) -> None:
+def test_verifier_survives_pickling(judge: VLLMVerifier) -> None:
     copied = pickle.loads(pickle.dumps(judge))
     assert copied.identity == judge.identity
     assert copied.engines() == judge.engines()
     assert ask(copied, scores(shares(0.8))).passed
 
 
-def test_composite_verifiers_name_the_engines_of_their_members(judge: VLLMVerifier) -> None:
+def test_composite_verifiers_list_member_engines(judge: VLLMVerifier) -> None:
     (engine,) = judge.engines()
     for composite in (
         TieredVerifier(l2=judge, l3=judge.at_threshold(0.9)),
@@ -244,9 +240,7 @@ def test_composite_verifiers_name_the_engines_of_their_members(judge: VLLMVerifi
     assert RulesVerifier().engines() == ()
 
 
-def test_a_calibration_sets_the_threshold_and_belongs_to_one_model(
-    judge: VLLMVerifier, tmp_path: Path
-) -> None:
+def test_calibration_sets_threshold_for_one_model_only(judge: VLLMVerifier, tmp_path: Path) -> None:
     def answer(texts: Sequence[str]) -> Scores:
         return scores(
             *[
@@ -256,7 +250,7 @@ def test_a_calibration_sets_the_threshold_and_belongs_to_one_model(
         )
 
     async def measure() -> Calibration:
-        with visiting(Visit(ProviderConnections(engines=Scripted(answer)))):
+        with in_verdict_scope(VerdictScope(ProviderConnections(engines=Scripted(answer)))):
             cases = [LabelledCase.of(f"right {n}") for n in range(40)] + [
                 LabelledCase.of(f"nearly {n}", "INCOMPLETE") for n in range(40)
             ]
@@ -274,11 +268,11 @@ def test_a_calibration_sets_the_threshold_and_belongs_to_one_model(
         CalibratedVerifier(VLLMVerifier(model(tmp_path / "other"), max_prompt_tokens=199), measured)
 
 
-def test_as_the_second_tier_it_judges_what_rules_pass(judge: VLLMVerifier) -> None:
+def test_vllm_verifier_works_as_second_tier(judge: VLLMVerifier) -> None:
     engines = Scripted(lambda texts: scores(*[shares(0.95) for _ in texts]))
 
     async def go():
-        with visiting(Visit(ProviderConnections(engines=engines))):
+        with in_verdict_scope(VerdictScope(ProviderConnections(engines=engines))):
             pipeline = Pipeline(
                 [
                     Step("low", lambda ctx: "Some words.", criticality=Criticality.LOW),
@@ -297,7 +291,7 @@ def test_as_the_second_tier_it_judges_what_rules_pass(judge: VLLMVerifier) -> No
     assert result.steps[1].verification.verifier == judge.name
 
 
-def test_the_environment_chooses_it_only_by_name(
+def test_detect_selects_vllm_only_when_explicit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     chosen = {
@@ -308,7 +302,7 @@ def test_the_environment_chooses_it_only_by_name(
     assert isinstance(found, VLLMVerifier)
     assert found.name.startswith("vllm:judge@")
     assert detect({"AGENTRAFT_VERIFIER_MODEL": chosen["AGENTRAFT_VERIFIER_MODEL"]}) is None
-    with pytest.raises(InvalidConfig, match="no directory"):
+    with pytest.raises(InvalidConfig, match="must be a directory"):
         detect({**chosen, "AGENTRAFT_VERIFIER_MODEL": "/nowhere/at/all"})
     for name, value in chosen.items():
         monkeypatch.setenv(name, value)
@@ -317,7 +311,7 @@ def test_the_environment_chooses_it_only_by_name(
         wrap(Pipeline([lambda ctx: "x"]), store="memory")
 
 
-def test_mode_generate_shows_the_output_behind_fences_that_it_cannot_leave(tmp_path: Path) -> None:
+def test_generate_mode_fences_the_output(tmp_path: Path) -> None:
     path = model(tmp_path / "agent", architectures=["LlamaForCausalLM"])
     (path / "chat_template.jinja").write_text("{{ messages }}")
     asked = VLLMVerifier(path, mode="generate")
@@ -335,7 +329,7 @@ def test_mode_generate_shows_the_output_behind_fences_that_it_cannot_leave(tmp_p
 
 
 @pytest.mark.parametrize("max_prompt_tokens", [1_024, 2_048, 8_192])
-def test_mode_generate_shows_as_much_at_a_time_as_its_model_reads(
+def test_generate_mode_sizes_windows_to_model_context(
     tmp_path: Path, max_prompt_tokens: int
 ) -> None:
     path = model(
@@ -348,12 +342,12 @@ def test_mode_generate_shows_as_much_at_a_time_as_its_model_reads(
     asked = request("word " * 4_000, history=(("before", "earlier " * 4_000),))
     assert ask(VLLMVerifier(path, mode="generate"), engines, asked).passed
     longest = max(map(len, engines.asked[0]))
-    # A token has four characters of such text.
+    # Such text has four characters per token.
     assert longest < 4 * max_prompt_tokens - len(LABEL_SYSTEM)
     assert longest > min(max_prompt_tokens, 12_000)
 
 
-def test_the_probability_of_a_label_is_its_letters_share() -> None:
+def test_label_probabilities_come_from_letter_logprobs() -> None:
     import math
 
     found = label_shares(
@@ -369,13 +363,13 @@ def test_the_probability_of_a_label_is_its_letters_share() -> None:
 
 
 class TestConformance(VerifierConformance):
-    """What every verifier promises, held by this one with an engine that calls nothing wrong."""
+    """Runs the conformance suite with an engine that passes everything."""
 
     @pytest.fixture(autouse=True)
     def _with_engines(self, tmp_path: Path):
         self.path = model(tmp_path / "judge")
-        with visiting(
-            Visit(
+        with in_verdict_scope(
+            VerdictScope(
                 ProviderConnections(
                     engines=Scripted(lambda texts: scores(*[shares(0.9) for _ in texts]))
                 )

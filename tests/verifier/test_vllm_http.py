@@ -1,6 +1,4 @@
-"""A model behind HTTP: what a server's answers mean, and that nothing is asked of it for nobody.
-The server is one of these tests.
-"""
+"""Tests for the vLLM HTTP client against an in-process fake server."""
 
 from __future__ import annotations
 
@@ -15,7 +13,7 @@ from typing import Any
 import pytest
 from aiohttp import web
 
-from agentraft_ray._providers.connections import ProviderConnections, Visit, visiting
+from agentraft_ray._providers.connections import ProviderConnections, VerdictScope, in_verdict_scope
 from agentraft_ray.taxonomy import FaultKind, VerdictKind
 from agentraft_ray.verifier import VLLMVerifier
 from agentraft_ray.verifier._prompt import LABELS
@@ -27,9 +25,7 @@ Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 @asynccontextmanager
 async def serving(answer: Handler) -> AsyncIterator[str]:
-    """The address of a server that answers everything with `answer`; verifiers keep their
-    connections to it until the end.
-    """
+    """Serve every request with `answer`, and yield the server's address."""
     application = web.Application()
     application.router.add_post("/{path:.*}", answer)
     runner = web.AppRunner(application, handler_cancellation=True)
@@ -38,7 +34,7 @@ async def serving(answer: Handler) -> AsyncIterator[str]:
         site = web.TCPSite(runner, "127.0.0.1", 0)
         await site.start()
         connections = ProviderConnections()
-        with visiting(Visit(connections)):
+        with in_verdict_scope(VerdictScope(connections)):
             yield "http://{}:{}".format(*runner.addresses[0])
         await connections.close()
     finally:
@@ -54,7 +50,7 @@ def agent(tmp_path: Path) -> Callable[[str], VLLMVerifier]:
     )
 
 
-async def test_every_spelling_of_a_letter_counts_for_it(
+async def test_letter_tokens_with_whitespace_are_summed(
     agent: Callable[[str], VLLMVerifier],
 ) -> None:
     async def answer(_: web.Request) -> web.Response:
@@ -76,7 +72,7 @@ async def test_every_spelling_of_a_letter_counts_for_it(
 
 
 @pytest.mark.parametrize("good", ["PASS", "none", "OK"])
-async def test_a_head_may_call_what_is_right_as_it_likes(tmp_path: Path, good: str) -> None:
+async def test_classifier_accepts_custom_pass_label(tmp_path: Path, good: str) -> None:
     path = model(tmp_path / "judge", id2label=dict(enumerate([good, *LABELS[1:]])))
 
     async def answer(_: web.Request) -> web.Response:
@@ -90,41 +86,39 @@ async def test_a_head_may_call_what_is_right_as_it_likes(tmp_path: Path, good: s
     )
 
 
-async def test_when_a_window_cannot_be_judged_the_others_are_given_up(
+async def test_failed_window_cancels_other_requests(
     agent: Callable[[str], VLLMVerifier],
 ) -> None:
-    begun: list[str] = []
-    given_up: list[str] = []
+    started: list[str] = []
+    aborted: list[str] = []
 
     async def answer(asked: web.Request) -> web.Response:
         text = json.loads(await asked.read())["messages"][1]["content"]
-        begun.append(text)
+        started.append(text)
         try:
-            while len(begun) < 3:
+            while len(started) < 3:
                 await asyncio.sleep(0.01)
-            if text == begun[0]:
+            if text == started[0]:
                 assert asked.transport is not None
                 asked.transport.close()
             await asyncio.sleep(60)
         except asyncio.CancelledError:
-            given_up.append(text)
+            aborted.append(text)
             raise
         return web.json_response({})
 
     async with serving(answer) as address, asyncio.timeout(15):
         verdict = await agent(address).verify(request("word " * 200))
-        while len(given_up) < len(begun):
+        while len(aborted) < len(started):
             await asyncio.sleep(0.01)
     assert verdict.failure is not None
     assert verdict.failure.kind is FaultKind.CONNECTION
 
 
-def answered(before: str, says: str, shares: dict[str, float]) -> web.Response:
-    """An answer of a server of vLLM: a token before what it says, and the probabilities of what it
-    could have said.
-    """
+def answered(before: str, answer_token: str, shares: dict[str, float]) -> web.Response:
+    """Return a vLLM response with an optional leading token and the answer's probabilities."""
     seen = [{"token": one, "logprob": math.log(share)} for one, share in shares.items()]
-    content = [{"token": before, "top_logprobs": []}, {"token": says, "top_logprobs": seen}]
+    content = [{"token": before, "top_logprobs": []}, {"token": answer_token, "top_logprobs": seen}]
     return web.json_response(
         {
             "choices": [{"logprobs": {"content": content[not before :]}}],
@@ -142,7 +136,7 @@ def answered(before: str, says: str, shares: dict[str, float]) -> web.Response:
         ("meta-llama/Llama-Guard-3-8B", "\n\n", "safe", "unsafe", "GOAL_DRIFT"),
     ],
 )
-async def test_models_that_were_trained_to_judge_are_asked_in_their_own_form(
+async def test_third_party_judges_get_their_own_prompt_format(
     name: str, before: str, good: str, bad: str, error: str
 ) -> None:
     asked: list[dict[str, Any]] = []
@@ -175,11 +169,11 @@ async def test_models_that_were_trained_to_judge_are_asked_in_their_own_form(
     assert ("groundedness" in shown) == ("granite" in name)
 
 
-async def test_a_judge_that_says_neither_gives_no_verdict() -> None:
+async def test_unrecognized_judge_answer_is_a_fault() -> None:
     async def answer(_: web.Request) -> web.Response:
         return answered("", "Well", {"Well": 0.9, "yes": 0.05})
 
     async with serving(answer) as address:
         verdict = await VLLMVerifier("lytang/MiniCheck", base_url=address).verify(request())
     assert verdict.kind is VerdictKind.FAULT
-    assert "neither yes nor no" in verdict.reasoning
+    assert "must answer yes or no" in verdict.reasoning

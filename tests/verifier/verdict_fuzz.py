@@ -1,10 +1,11 @@
-"""A fuzzer for the parser of verdicts: ``python -m tests.verifier.verdict_fuzz --iterations 1000000
---seed 0``.
+"""A fuzzer for the verdict parser.
 
-Each is made of verdicts and pieces of verdicts by random changes. The parser must answer every
-reply without raising, and may call one a pass only if independent readers find exactly one strict,
-passing verdict in it and no trace of another, or nothing but an object that says pass. The first
-reader tries to read a value at every brace, which is slow and hard to get wrong.
+Usage: ``python -m tests.verifier.verdict_fuzz --iterations 1000000 --seed 0``
+
+Each reply is built from verdicts and fragments by random mutations. The parser must never raise. It
+may report a pass only if an independent oracle agrees: either the reply has exactly one strict,
+passing verdict and no trace of another, or it consists of a single passing object. The first oracle
+tries to decode a value at every brace, which is slow but hard to get wrong.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from typing import Any, NamedTuple
 from agentraft_ray.errors import ErrorType
 from agentraft_ray.verifier._parse import Judgement, ParseFailure, parse_reply
 
-__all__ = ["Found", "fuzz", "is_nothing_but_a_pass", "is_one_strict_pass", "main"]
+__all__ = ["FuzzCounts", "fuzz", "is_nothing_but_a_pass", "is_one_strict_pass", "main"]
 
 _PASS = '{"verdict": "PASS", "confidence": 0.9, "hint": null, "reasoning": "fine", "blame": null}'
 _DRIFT = (
@@ -28,17 +29,69 @@ _DRIFT = (
     'topic", "blame": "extract"}'
 )
 _PIECES = (
-    _PASS, _DRIFT, '{"verdict": "PASS"}', '{"verdict":"PASS","confidence":1}', "{", "}", "[", "]", '"', "\\", "\\\\", '\\"', ":", ",",
-    "\n", " ", "PASS", "FAIL", "NONE", "GOAL_DRIFT", "INCOMPLETE", "verdict", '"verdict"', "'verdict'", "Verdict: ", '"confidence": ',
-    "confidence", "NaN", "Infinity", "-1", "1e999", "0.5", "1.0000001", "true", "null", '"0.9"', "```json\n", "```", "\\u0076erdict",
-    "\\u007b", "\u200b", "ＰＡＳＳ", "Sure, here is my answer: ", "\ud800", "\x00", '{"result": ', '{"a": {', "}}", "//", "/*", "*/", "#",
-    "<think>", "</think>", "Wait, it is wrong.", "'", "None",
-)  # fmt: skip
-_CHANGES_MAX = 6
+    _PASS,
+    _DRIFT,
+    '{"verdict": "PASS"}',
+    '{"verdict":"PASS","confidence":1}',
+    "{",
+    "}",
+    "[",
+    "]",
+    '"',
+    "\\",
+    "\\\\",
+    '\\"',
+    ":",
+    ",",
+    "\n",
+    " ",
+    "PASS",
+    "FAIL",
+    "NONE",
+    "GOAL_DRIFT",
+    "INCOMPLETE",
+    "verdict",
+    '"verdict"',
+    "'verdict'",
+    "Verdict: ",
+    '"confidence": ',
+    "confidence",
+    "NaN",
+    "Infinity",
+    "-1",
+    "1e999",
+    "0.5",
+    "1.0000001",
+    "true",
+    "null",
+    '"0.9"',
+    "```json\n",
+    "```",
+    "\\u0076erdict",
+    "\\u007b",
+    "\u200b",
+    "ＰＡＳＳ",
+    "Sure, here is my answer: ",
+    "\ud800",
+    "\x00",
+    '{"result": ',
+    '{"a": {',
+    "}}",
+    "//",
+    "/*",
+    "*/",
+    "#",
+    "<think>",
+    "</think>",
+    "Wait, it is wrong.",
+    "'",
+    "None",
+)
+_MAX_CHANGES = 6
 
 
-class Found(NamedTuple):
-    """What a fuzz run has seen."""
+class FuzzCounts(NamedTuple):
+    """The counts of outcomes in a fuzz run."""
 
     replies: int
     passes: int
@@ -46,10 +99,8 @@ class Found(NamedTuple):
     unusable: int
 
 
-def fuzz(iterations: int, seed: int, parse: Callable[[str], object] = parse_reply) -> Found:
-    """Put so many replies through `parse`. Raises AssertionError with the reply and what repeats it
-    where one is misjudged.
-    """
+def fuzz(iterations: int, seed: int, parse: Callable[[str], object] = parse_reply) -> FuzzCounts:
+    """Parse random replies, and raise AssertionError with the seed if one is misparsed."""
     passes = rejections = unusable = 0
     rng = random.Random(seed)
     for number in range(iterations):
@@ -62,25 +113,23 @@ def fuzz(iterations: int, seed: int, parse: Callable[[str], object] = parse_repl
         if isinstance(answer, ParseFailure):
             unusable += 1
         elif not isinstance(answer, Judgement) or not 0.0 <= answer.confidence <= 1.0:
-            raise AssertionError(f"{where} gives {answer!r}, which is no answer")
+            raise AssertionError(f"{where} returned the invalid result {answer!r}")
         elif answer.error_type is not ErrorType.NONE:
             rejections += 1
         elif not is_one_strict_pass(reply) and not is_nothing_but_a_pass(reply):
             raise AssertionError(f"{where} passes, and is not exactly one strict verdict")
         else:
             passes += 1
-    return Found(iterations, passes, rejections, unusable)
+    return FuzzCounts(iterations, passes, rejections, unusable)
 
 
 def is_one_strict_pass(reply: str) -> bool:
-    """Whether exactly one strict, passing verdict can be read in `reply`, and nothing else that
-    says what a verdict is.
-    """
+    """Return whether a reply has exactly one strict, passing verdict and no other."""
     spans: list[tuple[int, int, list[tuple[str, Any]]]] = []
     for start in (at for at, char in enumerate(reply) if char == "{"):
         try:
             value, end = json.JSONDecoder(
-                object_pairs_hook=_Pairs, parse_constant=_refuse
+                object_pairs_hook=_Pairs, parse_constant=_reject_constant
             ).raw_decode(reply, start)
         except (ValueError, RecursionError):
             continue
@@ -102,9 +151,7 @@ def is_one_strict_pass(reply: str) -> bool:
 
 
 def is_nothing_but_a_pass(reply: str) -> bool:
-    """Whether the reply is one object, in a code fence or not, in which nothing is said of a
-    verdict but once that it is a pass.
-    """
+    """Return whether the reply is a single object whose only verdict is a pass."""
     bare = re.sub(r"```(?:json)?|[\s\[\]`.,*]", "", reply)
     words = re.findall(
         "[a-z]+",
@@ -112,7 +159,7 @@ def is_nothing_but_a_pass(reply: str) -> bool:
     )
     if not (bare.startswith("{") and bare.endswith("}")) or words.count("verdict") != 1:
         return False
-    said = " ".join(words)
+    normalized = " ".join(words)
     others = (
         "goal drift",
         "contradict",
@@ -122,7 +169,7 @@ def is_nothing_but_a_pass(reply: str) -> bool:
         "fail",
         "reject",
     )
-    return "verdict pass" in said and not any(other in said for other in others)
+    return "verdict pass" in normalized and not any(other in normalized for other in others)
 
 
 class _Pairs(list[tuple[str, Any]]):
@@ -130,7 +177,7 @@ class _Pairs(list[tuple[str, Any]]):
 
 
 def _verdicts_in(value: object) -> int:
-    """How many objects in `value` have a verdict, those that a text in it spells out included."""
+    """Count the verdicts in `value`, including those embedded in strings."""
     if isinstance(value, _Pairs):
         own = sum(key == "verdict" for key, _ in value)
         return own + sum(_verdicts_in(inner) for _, inner in value)
@@ -139,7 +186,7 @@ def _verdicts_in(value: object) -> int:
     return isinstance(value, str) and '"verdict"' in value.replace(" ", "").replace("\\", "")
 
 
-def _refuse(name: str) -> Any:
+def _reject_constant(name: str) -> Any:
     raise ValueError(name)
 
 
@@ -151,7 +198,7 @@ def _reply(rng: random.Random) -> str:
             if rng.random() < 0.5
             else reply + rng.choice((_PASS, _DRIFT))
         )
-    for _ in range(rng.randint(0, _CHANGES_MAX)):
+    for _ in range(rng.randint(0, _MAX_CHANGES)):
         reply = _changed(reply, rng)
     return reply
 
@@ -170,7 +217,7 @@ def _changed(reply: str, rng: random.Random) -> str:
                 + reply[at + 1 :]
             )
         case 3:
-            return reply[:to] + reply[at:to] + reply[to:]  # a part of it twice
+            return reply[:to] + reply[at:to] + reply[to:]  # duplicate a part
         case 4:
             return reply[:to] if rng.random() < 0.3 else reply
         case 5:
@@ -188,21 +235,21 @@ def _changed(reply: str, rng: random.Random) -> str:
 
 
 def main(words: list[str] | None = None) -> int:
-    """Run the command; the exit status."""
+    """Run the fuzzer, and return the exit status."""
     parser = argparse.ArgumentParser(
-        "python -m tests.verifier.verdict_fuzz", description="Fuzz the parser of verdicts."
+        "python -m tests.verifier.verdict_fuzz", description="Fuzz the verdict parser."
     )
     parser.add_argument("--iterations", type=int, default=1_000_000)
     parser.add_argument("--seed", type=int, default=0)
-    asked = parser.parse_args(words)
+    options = parser.parse_args(words)
     try:
-        found = fuzz(asked.iterations, asked.seed)
+        found = fuzz(options.iterations, options.seed)
     except AssertionError as problem:
         print(f"FAILED: {problem}", file=sys.stderr)
         return 1
     print(
-        f"{found.replies:,} replies, seed {asked.seed}: {found.passes:,} passes, each exactly one "
-        f"strict verdict; {found.rejections:,} rejections, {found.unusable:,} unusable"
+        f"{found.replies:,} replies, seed {options.seed}: {found.passes:,} passes, each exactly "
+        f"one strict verdict; {found.rejections:,} rejections, {found.unusable:,} unusable"
     )
     return 0
 

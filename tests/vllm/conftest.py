@@ -1,5 +1,6 @@
-"""Tests on real vLLM servers (`make test-vllm`). A start takes most of a CPU minute, so the tests
-of a file share their servers.
+"""Fixtures for tests on real vLLM servers (`make test-vllm`).
+
+Starting a server takes most of a CPU minute, so the tests in a file share their servers.
 """
 
 from __future__ import annotations
@@ -22,14 +23,14 @@ from agentraft_ray.verifier.vllm._command import _is_cpu_build
 from agentraft_ray.verifier.vllm._settings import Scores
 from tests.lean_python import LEAN_PATH
 
-DEADLINE_S = 900  # of one test, in which servers may have to start on a busy machine
+DEADLINE_S = 900  # per test, which may have to start servers on a busy machine
 SMALL: dict[str, Any] = {"kv_bytes": 64 * 1024**2, "dtype": "float32", "max_prompt_tokens": 512}
 
 if importlib.util.find_spec("vllm") is None:
     collect_ignore_glob = ["test_*.py"]
 
 needs_gpu = pytest.mark.skipif(
-    _is_cpu_build() or not shutil.which("nvidia-smi"), reason="needs a GPU and vLLM's build for it"
+    _is_cpu_build() or not shutil.which("nvidia-smi"), reason="needs a GPU and a GPU build of vLLM"
 )
 
 
@@ -45,7 +46,7 @@ def server_environment() -> Iterator[None]:
 @pytest.fixture(autouse=True)
 def deadline() -> Iterator[None]:
     def ring(*_: Any) -> None:
-        raise AssertionError(f"not done within {DEADLINE_S} s")
+        raise AssertionError(f"the test did not finish within {DEADLINE_S} s")
 
     before = signal.signal(signal.SIGALRM, ring)
     signal.alarm(DEADLINE_S)

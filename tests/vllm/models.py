@@ -1,6 +1,4 @@
-"""Test models, built once from small models of the hub with seeded random heads, and their scores
-according to transformers.
-"""
+"""Small test models with seeded random heads, and their reference scores from transformers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The fleet on a real Ray with one logical GPU, which two real servers share."""
+"""Tests on a real Ray cluster with one logical GPU that two real vLLM servers share."""
 
 from __future__ import annotations
 
@@ -40,7 +40,11 @@ def cluster() -> Iterator[Cluster]:
             directory=directory, workers=1, engine_cpus=0.1, startup_timeout_s=600
         ) as found:
             yield found
-            groups = [figures["engine_pid"] for figures in engines(found) if figures["engine_pid"]]
+            groups = [
+                stats_of_engine["engine_pid"]
+                for stats_of_engine in engines(found)
+                if stats_of_engine["engine_pid"]
+            ]
         until(lambda: not any(map(alive, groups)))
 
 
@@ -62,7 +66,7 @@ def run_until(
     is_done: Callable[[list[RunResult]], bool],
     concurrency: int = 4,
 ) -> list[RunResult]:
-    """Keep runs in flight until `is_done`, which is called after each run. All runs must succeed."""
+    """Submit runs until `is_done` returns True, and check that all of them succeed."""
     results: list[RunResult] = []
     stop: list[bool] = []
     tasks = (Task("the sea") for _ in iter(lambda: bool(stop), True))
@@ -74,7 +78,7 @@ def run_until(
     return results
 
 
-def test_replicas_follow_the_queue_and_runs_survive_a_killed_actor(
+def test_replicas_scale_with_queue_and_survive_killed_actor(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     scaling = Scaling(
@@ -86,9 +90,12 @@ def test_replicas_follow_the_queue_and_runs_survive_a_killed_actor(
     (path / "hold").touch()
     handles = [cluster.submit(coordinator, Task("the sea")) for _ in range(4)]
     until(
-        lambda: [bool(figures["engine_pid"]) for figures in engines(cluster, path)] == [True, True]
+        lambda: (
+            [bool(stats_of_engine["engine_pid"]) for stats_of_engine in engines(cluster, path)]
+            == [True, True]
+        )
     )
-    groups = [figures["engine_pid"] for figures in engines(cluster, path)]
+    groups = [stats_of_engine["engine_pid"] for stats_of_engine in engines(cluster, path)]
     (path / "hold").unlink()
     assert all(handle.result().success for handle in handles)
     until(
@@ -98,7 +105,9 @@ def test_replicas_follow_the_queue_and_runs_survive_a_killed_actor(
     )
 
     (name,) = [
-        name for name, figures in cluster.stats().items() if figures.get("model") == str(path)
+        name
+        for name, stats_of_engine in cluster.stats().items()
+        if stats_of_engine.get("model") == str(path)
     ]
 
     def kill_once(results: list[RunResult]) -> bool:
@@ -119,8 +128,8 @@ def test_pair_classifiers_share_a_gpu_and_match_transformers(cluster: Cluster) -
         assert_same(
             PairScores.parse(result.steps[0].verification), models.reference_scores(path, PAIRS)
         )
-        (figures,) = engines(cluster, path)
-        assert "--gpu-memory-utilization 0.36 " in command_line(figures["engine_pid"])
+        (stats_of_engine,) = engines(cluster, path)
+        assert "--gpu-memory-utilization 0.36 " in command_line(stats_of_engine["engine_pid"])
     assert ray.available_resources()["GPU"] < 0.21
 
 
@@ -156,7 +165,7 @@ def test_shadow_version_is_promoted_while_runs_continue(cluster: Cluster) -> Non
 
 def test_killed_actor_leaves_no_vllm_process(cluster: Cluster) -> None:
     wrap(PIPELINE, verifier=judge(), cluster=cluster)
-    (figures,) = engines(cluster, models.encoder())
-    assert len(alive(figures["engine_pid"])) >= 3
-    os.kill(figures["pid"], signal.SIGKILL)
-    until(lambda: not alive(figures["engine_pid"]))
+    (stats_of_engine,) = engines(cluster, models.encoder())
+    assert len(alive(stats_of_engine["engine_pid"])) >= 3
+    os.kill(stats_of_engine["pid"], signal.SIGKILL)
+    until(lambda: not alive(stats_of_engine["engine_pid"]))

@@ -31,7 +31,7 @@ def judge() -> Iterator[VLLMVerifier]:
     until(lambda: not alive(group))
 
 
-async def test_adapters_and_their_base_match_peft_in_one_batch(judge: VLLMVerifier) -> None:
+async def test_batched_lora_scores_match_peft(judge: VLLMVerifier) -> None:
     adapters = [None, models.adapter(1), models.adapter(2)]
     settings = [
         (VLLMVerifier(path, **OPTIONS) if path else judge).engines()[0] for path in adapters
@@ -49,7 +49,7 @@ async def test_adapters_and_their_base_match_peft_in_one_batch(judge: VLLMVerifi
     assert abs(expected[1] - expected[2]).max() > 0.02
 
 
-async def test_verdict_names_model_server_and_class(judge: VLLMVerifier) -> None:
+async def test_verdict_names_model_server_and_error_type(judge: VLLMVerifier) -> None:
     passed, failed = (
         await judge.verify(case()),
         await VLLMVerifier(models.decoder(), **OPTIONS | {"pass_threshold": 1.0}).verify(case()),

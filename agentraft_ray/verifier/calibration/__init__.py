@@ -1,6 +1,4 @@
-"""Measures a verifier on labelled outputs, and sets a threshold for each step that bounds its false
-alarms.
-"""
+"""Measures a verifier on labelled outputs, and sets thresholds that limit false alarms."""
 
 from __future__ import annotations
 

@@ -25,7 +25,7 @@ from agentraft_ray.verifier.calibration._conformal import (
     min_examples,
     score_of,
 )
-from agentraft_ray.verifier.calibration._measurement import Proportion, verdicts_about
+from agentraft_ray.verifier.calibration._measurement import Proportion, verify_cases
 
 __all__ = ["Calibration", "StepCalibration"]
 
@@ -36,14 +36,16 @@ _Judged = tuple[LabelledCase, VerificationResult]
 
 @dataclass(frozen=True)
 class StepCalibration:
-    """The calibration of one step. An output is *stopped* if it is rejected or the verifier
-    abstains.
+    """The calibration of one step.
+
+    An output is *stopped* if the verifier rejects it or abstains.
 
     Attributes:
         threshold: Outputs with a higher score are stopped. None if the verifier was only measured.
-        false_alarms: The right outputs that were stopped. If they set the threshold, this does not
-            estimate the rate on new outputs.
-        recall: The wrong outputs that were stopped. They never influence the threshold.
+        false_alarms: The proportion of correct outputs that were stopped. If these outputs set the
+            threshold, this does not estimate the rate on new outputs.
+        recall: The proportion of wrong outputs that were stopped. Wrong outputs never influence the
+            threshold.
         faults: The number of cases that were left out because the verifier failed.
     """
 
@@ -55,15 +57,16 @@ class StepCalibration:
 
 @dataclass(frozen=True)
 class Calibration:
-    """The thresholds and error rates of one verifier, for each step. Apply it with
-    `CalibratedVerifier`.
+    """The thresholds and error rates of one verifier, for each step.
+
+    Apply it with `CalibratedVerifier`.
 
     Attributes:
         verifier: The verifier's name.
-        identity: The verifier's identity. The calibration is valid for no other.
+        identity: The verifier's identity. The calibration is valid only for this identity.
         measured_at: The time of the measurement.
-        max_false_alarm_rate: The bound that the thresholds keep, or None if the verifier was only
-            measured.
+        max_false_alarm_rate: The bound that the thresholds guarantee, or None if the verifier was
+            only measured.
         steps: The calibrated steps, by name.
         skipped: The steps that could not be calibrated, each with the reason.
         cost: The cost of all verdicts.
@@ -88,21 +91,24 @@ class Calibration:
         deadline_s: float = 120.0,
         progress: Callable[[int, int], object] | None = None,
     ) -> Self:
-        """Verify labelled outputs, and set a threshold for each step from its right outputs (split
-        conformal prediction).
+        """Verify labelled outputs, and set a threshold for each step.
 
-        If new right outputs are exchangeable with the labelled ones, at most `max_false_alarm_rate`
-        of them are stopped, on average over calibration sets. Cases with the same `group` count as
-        one example.
+        Thresholds come from split conformal prediction on the correct outputs. If new correct
+        outputs are exchangeable with the labelled ones, at most `max_false_alarm_rate` of them are
+        stopped, on average over calibration sets. Cases with the same `group` count as one example.
 
         Args:
             verifier: The verifier. A threshold requires a single verifier, not a panel or tiers.
             cases: The labelled outputs. Wrong outputs are optional, and measure the recall.
-            max_false_alarm_rate: The share of right outputs that may be stopped. A step needs
-                ``ceil(1 / rate) - 1`` right outputs. None measures the verifier as it is.
+            max_false_alarm_rate: The fraction of correct outputs that may be stopped. A step needs
+                ``ceil(1 / rate) - 1`` correct outputs. None measures the verifier without setting
+                thresholds.
             max_concurrency: The number of verdicts in flight.
             deadline_s: The timeout of one verdict, in seconds.
-            progress: Called after each verdict with the numbers of finished and of all verdicts.
+            progress: Called as ``progress(finished, total)`` after each verdict.
+
+        Returns:
+            The calibration.
 
         Raises:
             InvalidConfig: An argument is invalid, or no step can be calibrated.
@@ -112,13 +118,13 @@ class Calibration:
         skipped = {
             name: reason for name, some in by_step.items() if (reason := _too_few(some, rate))
         }
-        asked = [case for name, some in by_step.items() if name not in skipped for case in some]
-        verdicts = await verdicts_about(verifier, asked, max_concurrency, deadline_s, progress)
+        selected = [case for name, some in by_step.items() if name not in skipped for case in some]
+        verdicts = await verify_cases(verifier, selected, max_concurrency, deadline_s, progress)
         steps = {}
         for name in sorted(by_step.keys() - skipped):
             judged = [
                 (case, verdict)
-                for case, verdict in zip(asked, verdicts, strict=True)
+                for case, verdict in zip(selected, verdicts, strict=True)
                 if _block_name(case.request.step.name) == name
             ]
             if isinstance(found := _calibrate(judged, rate), str):
@@ -142,8 +148,9 @@ class Calibration:
         )
 
     def step(self, name: str) -> StepCalibration | None:
-        """Return the calibration of a step, or None. The repeats of a step, such as ``draft[3]``,
-        share one.
+        """Return the calibration of a step, or None.
+
+        Repetitions of a step, such as ``draft[3]``, share one calibration.
         """
         return self.steps.get(_block_name(name))
 
@@ -153,8 +160,15 @@ class Calibration:
         return hashlib.sha256(msgspec.json.encode(self, order="sorted")).hexdigest()[:12]
 
     def flaw(self, wanted: FreshCalibration, step: str, now: float) -> str | None:
-        """Return the requirement that the calibration of `step` misses at `now` (seconds since the
-        epoch), or None.
+        """Check the calibration of a step against a requirement.
+
+        Args:
+            wanted: The required age, number of cases and recall.
+            step: The step's name.
+            now: The current time, in seconds since the epoch.
+
+        Returns:
+            A description of the unmet requirement, or None if all are met.
         """
         found = self.step(step)
         if found is None:
@@ -181,7 +195,7 @@ class Calibration:
             if step.threshold is not None:
                 alarms = (
                     f"at most {self.max_false_alarm_rate:.1%} (threshold {step.threshold:.3g}, "
-                    f"{step.false_alarms.of} right outputs)"
+                    f"{step.false_alarms.of} correct outputs)"
                 )
             lines += [name, f"  false alarms  {alarms}", f"  recall        {step.recall}"]
             if step.faults:
@@ -271,8 +285,8 @@ def _too_few(cases: Iterable[LabelledCase], rate: float | None) -> str | None:
     if rate is None or count >= (needed := min_examples(rate)):
         return None
     return (
-        f"{rate:.1%} false alarms require right outputs for {needed} different requests, got "
-        f"{count}. Label {needed - count} more."
+        f"A false alarm rate of {rate:.1%} requires correct outputs for {needed} different "
+        f"requests, got {count}. Label {needed - count} more."
     )
 
 
@@ -303,9 +317,9 @@ def _calibrate(cases: Sequence[_Judged], rate: float | None) -> StepCalibration 
             len(set(tied)) > 1 and all(score_of(verdict) <= threshold for _, verdict in judged)
         ):
             return (
-                f"The verifier gives {len(tied)} of {len(right)} right outputs its highest score, "
-                f"so no useful threshold keeps {rate:.1%}. Label more outputs, allow more false "
-                "alarms, or change the verifier."
+                f"The verifier gives {len(tied)} of {len(right)} correct outputs its highest "
+                f"score, so no useful threshold keeps false alarms under {rate:.1%}. Label more "
+                "outputs, allow more false alarms, or change the verifier."
             )
     return StepCalibration(
         threshold, _stopped(right, threshold), _stopped(wrong, threshold), len(faults)

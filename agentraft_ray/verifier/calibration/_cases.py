@@ -1,8 +1,7 @@
-"""Labelled cases: outputs that are known to be right or wrong, their file of JSON lines, and the
-labels that people add to it.
+"""Labelled cases, which are outputs known to be correct or wrong, and their JSONL files.
 
-One form for all: `agentraft verifier logs` writes it, people correct its labels, verifiers are
-measured with it and trained on it.
+`agentraft verifier logs` writes this format, reviewers correct its labels, and verifiers are
+measured and trained on it.
 """
 
 from __future__ import annotations
@@ -31,10 +30,10 @@ __all__ = [
     "LabelledCase",
     "cases_in",
     "is_in_doubt",
-    "keep_cases",
-    "keep_label",
     "label_named",
     "read_cases",
+    "save_cases",
+    "save_label",
     "with_attributes",
     "with_labels_of",
     "write_cases",
@@ -46,14 +45,18 @@ _KEYS = {"output", "label", "attempt", "inputs", "history", "calls", "may_be_emp
 
 @dataclass(frozen=True, slots=True)
 class LabelledCase:
-    """A request, and what the verdict about it should be: `expected` is NONE for a right output,
-    else the class of what is wrong.
+    """A verifier request with its expected verdict.
 
-    Cases of one `group` belong together, such as several outputs for the same request: they count
-    as one example in thresholds and intervals. "" = a separate group. `pipeline` is that of the
-    step; `origin` is the source of the label:
-    ``person``, or ``log:committed``, ``log:rejected`` ... from a run's log. `doubt`: why a person
-    should check it.
+    Attributes:
+        request: The output and its context.
+        expected: NONE for a correct output, or else the type of its error.
+        group: Cases with the same group, such as several outputs for one request, count as one
+            example in thresholds and intervals. "" puts the case in its own group.
+        pipeline: The name of the step's pipeline.
+        origin: The source of the label:
+            ``person`` for a reviewer, or a value such as ``log:committed`` or ``log:rejected`` for
+            a run's log.
+        doubt: The reason why a reviewer should check the label, if any.
     """
 
     request: VerifyInput
@@ -65,7 +68,7 @@ class LabelledCase:
 
     @property
     def is_right(self) -> bool:
-        """Whether the output is right."""
+        """Whether the output is labelled as correct."""
         return self.expected is ErrorType.NONE
 
     @property
@@ -74,8 +77,8 @@ class LabelledCase:
         return self.origin not in ("log:committed", "log:rejected", "log:rolled-back")
 
     @property
-    def place(self) -> tuple[str, str, int]:
-        """The run, step and attempt that made the output."""
+    def output_key(self) -> tuple[str, str, int]:
+        """The run ID, step name and attempt that produced the output."""
         return self.request.task.id, self.request.step.name, self.request.attempt
 
     @classmethod
@@ -99,15 +102,35 @@ class LabelledCase:
         doubt: str = "",
         may_be_empty: bool = False,
     ) -> LabelledCase:
-        """Create a case. `goal` is the task's goal, `history` lists earlier outputs as (step,
-        output), and `calls` is the trace.
+        """Create a case from an output and its label.
+
+        Args:
+            output: The step's output.
+            label: NONE for a correct output, or else the type of its error.
+            goal: The task's goal.
+            step: The step's name.
+            step_goal: The step's goal.
+            inputs: The task's inputs.
+            history: Earlier outputs, as ``(step name, output)``.
+            calls: The step's trace.
+            criticality: The step's criticality.
+            group: A key shared by cases that count as one example.
+            run: The run's ID.
+            attempt: The number of the attempt, starting at 0.
+            pipeline: The pipeline's name.
+            origin: The source of the label.
+            doubt: The reason why a reviewer should check the label.
+            may_be_empty: Whether the step allows an empty output.
+
+        Raises:
+            ValueError: The label or criticality is unknown.
         """
-        judged = Step(
+        placeholder_step = Step(
             step, _never_run, step_goal, Criticality(criticality), may_be_empty=may_be_empty
         )
         request = VerifyInput(
             Task(goal, dict(inputs or {}), run),
-            judged,
+            placeholder_step,
             output,
             list(history or []),
             attempt,
@@ -117,15 +140,20 @@ class LabelledCase:
 
     @classmethod
     def from_dict(cls, value: Any) -> LabelledCase:
-        """A case of one line of JSON. Raises ValueError or TypeError for keys, labels or types that
-        are none of ours.
+        """Create a case from one decoded line of a JSONL file.
+
+        Raises:
+            ValueError: A key is missing or unknown, or the label is unknown.
+            TypeError: A value has the wrong type.
         """
         if not isinstance(value, Mapping) or "output" not in value or "label" not in value:
-            raise ValueError('a case is an object with at least "output" and "label"')
+            raise ValueError(
+                'a case must be a JSON object with at least the keys "output" and "label"'
+            )
         unknown = sorted(set(value) - _KEYS)
         if unknown:
             raise ValueError(
-                f"unknown keys {', '.join(unknown)}; there are {', '.join(sorted(_KEYS))}"
+                f"unknown keys {', '.join(unknown)}. Valid keys are {', '.join(sorted(_KEYS))}."
             )
         kinds: dict[str, type] = {
             "inputs": dict,
@@ -147,7 +175,7 @@ class LabelledCase:
         )
 
     def to_dict(self) -> dict[str, Any]:
-        """The form that `from_dict` reads, with the output and label first; without empty fields."""
+        """Return the case in the format that `from_dict` reads, omitting empty fields."""
         request = self.request
         found: dict[str, Any] = {
             "label": self.expected.value,
@@ -175,25 +203,27 @@ class LabelledCase:
 
 
 def label_named(name: ErrorType | str) -> ErrorType:
-    """The class of errors of that name. Raises ValueError that names them all."""
+    """Return the `ErrorType` with this name, or raise ValueError listing the valid names."""
     try:
         return ErrorType(name)
     except ValueError:
         raise ValueError(
-            f"no label {name!r}; NONE says that the output is right, others what is wrong: "
-            f"{', '.join(ErrorType)}"
+            f"label must be one of {', '.join(ErrorType)}, got {name!r}. Use NONE for a correct "
+            "output."
         ) from None
 
 
 def read_cases(path: Path | str) -> list[LabelledCase]:
-    """The cases of a file with one JSON object a line; blank lines are skipped. Raises
-    InvalidConfig that names the line.
+    """Read labelled cases from a JSONL file, skipping blank lines.
+
+    Raises:
+        InvalidConfig: A line is invalid. The message gives its number.
     """
     return list(cases_in(path))
 
 
 def cases_in(path: Path | str) -> Iterator[LabelledCase]:
-    """As `read_cases`, one after the other: a file may hold more than is to be in memory."""
+    """Yield the cases of a JSONL file one at a time, without loading the whole file."""
     with Path(path).open(encoding="utf-8") as lines:
         for number, line in enumerate(lines, 1):
             if line.strip():
@@ -204,10 +234,10 @@ def cases_in(path: Path | str) -> Iterator[LabelledCase]:
 
 
 def write_cases(path: Path | str, cases: Iterable[LabelledCase]) -> int:
-    """Write `cases` to a file, all or nothing; returns how many. Outputs must be what JSON can
-    hold.
+    """Write cases to a JSONL file atomically, and return their number.
 
-    A new file can be read by its owner alone; one that exists stays as open as it is.
+    Outputs must be JSON-serializable. A new file is readable only by its owner, and an existing
+    file keeps its permissions.
     """
     count, whole = 0, Path(path)
     partial = whole.with_name(f"{whole.name}.partial")
@@ -225,12 +255,13 @@ def write_cases(path: Path | str, cases: Iterable[LabelledCase]) -> int:
 def _pair(item: Any) -> tuple[str, Any]:
     if isinstance(item, list) and len(item) == 2 and isinstance(item[0], str):
         return item[0], with_attributes(item[1])
-    raise ValueError('history is a list of pairs ["name of a step", its output]')
+    raise ValueError('history must be a list of ["step name", output] pairs')
 
 
 class _Record(dict[str, Any]):
-    """An object of a file. Where a step returns instances of a class, its verifier reads their
-    attributes: so it can here.
+    """A dict whose keys can also be read as attributes.
+
+    This lets a verifier that expects class instances run on cases loaded from JSON.
     """
 
     def __getattr__(self, name: str) -> Any:
@@ -238,7 +269,7 @@ class _Record(dict[str, Any]):
             return self[name]
         except KeyError:
             raise AttributeError(
-                f"this output has no {name!r}; it has {', '.join(self) or 'nothing'}"
+                f"The output has no field {name!r}. Its fields are: {', '.join(self) or 'none'}."
             ) from None
 
 
@@ -263,46 +294,44 @@ def with_attributes(value: Any) -> Any:
 
 
 def _never_run(_: StepContext) -> None:
-    raise AssertionError("the step of a labelled case is judged, never run")
+    raise AssertionError("The step of a labelled case is a placeholder and must not be run.")
 
 
 PERSON = "person"
-"""The origin of a label that a person has given. It takes precedence over a label from a log."""
+"""The origin of a label set by a reviewer. It takes precedence over a label from a log."""
 
 
 def is_in_doubt(case: LabelledCase) -> bool:
-    """Whether a person should check the output, and none has."""
+    """Return whether a case is flagged for review and has not been reviewed yet."""
     return bool(case.doubt) and case.origin != PERSON
 
 
-def keep_label(
+def save_label(
     path: Path, run: str, step: str, label: ErrorType, attempt: int | None = None
 ) -> None:
-    """Write into a file of cases what a person says of the output that `step` has made in `run`:
-    the last one, or that of `attempt`.
+    """Record a reviewer's label for a step's output in a file of cases.
 
-    Several people and programs can do so at a time. Raises InvalidConfig if there is no such
-    output, and OSError.
+    The label applies to the last attempt unless `attempt` is given. Concurrent writers are safe.
+
+    Raises:
+        InvalidConfig: The file has no such output.
+        OSError: The file cannot be read or written.
     """
-    with _held(path):
+    with _locked(path):
         write_cases(path, _with_label(read_cases(path), run, step, label, attempt))
 
 
-def keep_cases(path: Path, cases: Iterable[LabelledCase]) -> int:
-    """Write the labels from logs into a file of cases; returns how many there are. Labels that
-    people have given there before are kept.
-    """
+def save_cases(path: Path, cases: Iterable[LabelledCase]) -> int:
+    """Write cases to a file, keeping its reviewer labels. Return the number of cases."""
     if not path.exists():
         return write_cases(path, cases)
-    with _held(path):
+    with _locked(path):
         return write_cases(path, with_labels_of(cases, read_cases(path)))
 
 
 @contextmanager
-def _held(path: Path) -> Iterator[None]:
-    """Lock the file against other writers. A writer replaces the file by another one: then wait for
-    the lock of that one.
-    """
+def _locked(path: Path) -> Iterator[None]:
+    """Lock the file against other writers, retrying if one of them replaces the file."""
     while True:
         with path.open("r+b") as file:
             fcntl.flock(file, fcntl.LOCK_EX)
@@ -314,19 +343,21 @@ def _held(path: Path) -> Iterator[None]:
 def _with_label(
     cases: Sequence[LabelledCase], run: str, step: str, label: ErrorType, attempt: int | None = None
 ) -> list[LabelledCase]:
-    made = [position for position, case in enumerate(cases) if case.place[:2] == (run, step)]
-    if not made:
+    positions = [
+        position for position, case in enumerate(cases) if case.output_key[:2] == (run, step)
+    ]
+    if not positions:
         raise InvalidConfig(
-            f"no case is about step {step!r} of run {run!r}; `agentraft verifier cases FILE` "
-            "lists them"
+            f"The file has no case for step {step!r} of run {run!r}. List its cases with "
+            "`agentraft verifier cases FILE`."
         )
-    attempts = {cases[position].request.attempt: position for position in made}
+    attempts = {cases[position].request.attempt: position for position in positions}
     wanted = max(attempts) if attempt is None else attempt
     if wanted not in attempts:
         known = ", ".join(map(str, sorted(attempts)))
         raise InvalidConfig(
-            f"step {step!r} of run {run!r} has no output of attempt {wanted} here; there are "
-            f"those of {known}"
+            f"The file has no output for attempt {wanted} of step {step!r} in run {run!r}. "
+            f"Available attempts: {known}."
         )
     found = list(cases)
     found[attempts[wanted]] = replace(cases[attempts[wanted]], expected=label, origin=PERSON)
@@ -336,14 +367,15 @@ def _with_label(
 def with_labels_of(
     cases: Iterable[LabelledCase], earlier: Iterable[LabelledCase]
 ) -> list[LabelledCase]:
-    """The cases, with the labels that people have given to the same outputs `earlier`; what they
-    labelled and is gone now is kept.
+    """Return `cases` with the reviewer labels from `earlier` applied.
+
+    Reviewed cases that are missing from `cases` are appended.
     """
-    by_people = {case.place: case for case in earlier if case.origin == PERSON}
+    reviewed = {case.output_key: case for case in earlier if case.origin == PERSON}
     found = []
     for case in cases:
-        known = by_people.pop(case.place, None)
+        known = reviewed.pop(case.output_key, None)
         found.append(
             case if known is None else replace(case, expected=known.expected, origin=PERSON)
         )
-    return [*found, *by_people.values()]
+    return [*found, *reviewed.values()]

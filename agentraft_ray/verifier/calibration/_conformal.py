@@ -1,4 +1,4 @@
-"""Split conformal thresholds, computed from the scores of right outputs alone.
+"""Split conformal thresholds, computed from the scores of correct outputs alone.
 
 Outputs of one group share the weight of one example (Lee, Barber and Willett, "Distribution-free
 inference with hierarchical data", arXiv:2306.06342). With one output per group, the threshold is
@@ -20,8 +20,9 @@ MAX_SCORE = 1.0
 
 
 def score_of(verdict: VerificationResult) -> float:
-    """Return how suspect the output is, from 0 to 1. Facts, faults and abstentions without a
-    confidence have `MAX_SCORE`.
+    """Return how suspect a verdict finds the output, from 0 to 1.
+
+    Factual rejections, faults and abstentions without a confidence score `MAX_SCORE`.
     """
     if verdict.is_fact or verdict.kind is VerdictKind.FAULT:
         return MAX_SCORE
@@ -33,7 +34,7 @@ def score_of(verdict: VerificationResult) -> float:
 
 
 def min_examples(rate: float) -> int:
-    """Return the number of independent right outputs that a false alarm rate requires.
+    """Return the number of independent correct outputs that a false alarm rate requires.
 
     >>> min_examples(0.1), min_examples(0.03)
     (9, 33)
@@ -42,8 +43,7 @@ def min_examples(rate: float) -> int:
 
 
 def conformal_threshold(groups: Collection[Sequence[float]], rate: float) -> float:
-    """Return the lowest threshold that a score of a new group exceeds with a probability of at most
-    `rate`.
+    """Return the lowest threshold that a new score exceeds with probability at most `rate`.
 
     A score equal to the threshold passes, so ties can only lower the rate. With too few groups the
     result is `MAX_SCORE`.
@@ -51,7 +51,7 @@ def conformal_threshold(groups: Collection[Sequence[float]], rate: float) -> flo
     >>> conformal_threshold([[n / 100] for n in range(1, 20)], 0.1)
     0.18
     """
-    # Exact: in floats, 0.29 * 100 is less than 29.
+    # Use exact fractions, because 0.29 * 100 is less than 29 in floating point.
     allowed = Fraction(str(rate)) * (len(groups) + 1) - 1
     if allowed >= 0:
         for score, size in sorted(

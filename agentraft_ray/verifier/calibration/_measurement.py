@@ -1,4 +1,4 @@
-"""Runs a verifier on labelled cases, and reports shares with confidence intervals."""
+"""Runs a verifier on labelled cases, and reports proportions with confidence intervals."""
 
 from __future__ import annotations
 
@@ -14,19 +14,23 @@ from agentraft_ray.taxonomy import VerificationResult
 from agentraft_ray.verifier.base import Verifier, ask
 from agentraft_ray.verifier.calibration._cases import LabelledCase
 
-__all__ = ["Proportion", "auroc", "verdicts_about", "verifier_at"]
+__all__ = ["Proportion", "auroc", "verifier_at", "verify_cases"]
 
 _Z = 1.959963984540054  # 95%, two-sided
 
 
 @dataclass(frozen=True, slots=True)
 class Proportion:
-    """`count` of `of` cases, with Wilson's 95% score interval (E. B. Wilson, JASA 22 (1927),
-    209-212).
+    """A proportion with its 95% Wilson score interval.
 
-    Cases of one group, such as several outputs for the same request, say little more than one of
-    them; with fewer `groups` than cases the interval is that of so many cases, which is the widest
-    that it can be.
+    See E. B. Wilson, JASA 22 (1927), 209-212.
+
+    Attributes:
+        count: The numerator.
+        of: The total number of cases.
+        groups: The number of independent groups. Cases in one group, such as several outputs for
+            the same request, are correlated, so the interval conservatively uses this number as its
+            sample size.
 
     >>> Proportion(8, 10)
     8/10 = 80.0% (49.0 to 94.3)
@@ -38,17 +42,17 @@ class Proportion:
 
     @property
     def rate(self) -> float | None:
-        """The share, None of nothing."""
+        """The proportion from 0 to 1, or None if there are no cases."""
         return self.count / self.of if self.of else None
 
     @property
     def low(self) -> float:
-        """The lower bound."""
+        """The lower bound of the 95% interval."""
         return self._bounds()[0]
 
     @property
     def high(self) -> float:
-        """The upper bound."""
+        """The upper bound of the 95% interval."""
         return self._bounds()[1]
 
     def _bounds(self) -> tuple[float, float]:
@@ -57,7 +61,7 @@ class Proportion:
             return 0.0, 1.0
         spread = _Z * math.sqrt(share * (1 - share) / size + (_Z / (2 * size)) ** 2)
         middle, scale = share + _Z**2 / (2 * size), 1 + _Z**2 / size
-        # At the ends the bound is exact; rounding must not change it there.
+        # At 0% and 100% the bound is exact, and must not suffer from rounding errors.
         low = 0.0 if self.count == 0 else max(0.0, (middle - spread) / scale)
         return low, 1.0 if self.count == self.of else min(1.0, (middle + spread) / scale)
 
@@ -73,8 +77,9 @@ class Proportion:
 
 
 def auroc(right: Iterable[float], wrong: Sequence[float]) -> float:
-    """Return the probability that a wrong output scores higher than a right one. Ties count half;
-    NaN without both kinds.
+    """Return the probability that a wrong output scores higher than a correct one.
+
+    Ties count half. The result is NaN if either collection is empty.
     """
     ordered = sorted(right)
     pairs = len(ordered) * len(wrong)
@@ -86,14 +91,17 @@ def auroc(right: Iterable[float], wrong: Sequence[float]) -> float:
     )
 
 
-async def verdicts_about(
+async def verify_cases(
     verifier: Verifier,
     cases: Sequence[LabelledCase],
     max_concurrency: int = 8,
     deadline_s: float = 120.0,
     progress: Callable[[int, int], object] | None = None,
 ) -> list[VerificationResult]:
-    """Return the verdict on each case, in order. Call ``progress(finished, total)`` after each one."""
+    """Verify each case, and return the verdicts in order.
+
+    ``progress(finished, total)`` is called after each verdict.
+    """
     if max_concurrency < 1:
         raise InvalidConfig(f"max_concurrency must be at least 1, got {max_concurrency}.")
     pending, verdicts = enumerate(cases), dict[int, VerificationResult]()
@@ -111,8 +119,10 @@ async def verdicts_about(
 
 
 def verifier_at(path: str) -> Verifier:
-    """The verifier at an import path, or what a function there makes. Raises InvalidConfig for
-    anything else.
+    """Import a verifier, or import a factory function and call it.
+
+    Raises:
+        InvalidConfig: The path cannot be imported, or does not yield a `Verifier`.
     """
     try:
         found = pkgutil.resolve_name(path)
@@ -121,5 +131,8 @@ def verifier_at(path: str) -> Verifier:
     if not isinstance(found, Verifier) and callable(found):
         found = found()
     if not isinstance(found, Verifier):
-        raise InvalidConfig(f"--verifier {path} is a {type(found).__name__}, not a Verifier")
+        raise InvalidConfig(
+            f"--verifier {path} must be a Verifier or a function that returns one, got "
+            f"{type(found).__name__}."
+        )
     return found

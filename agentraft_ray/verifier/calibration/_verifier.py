@@ -28,18 +28,17 @@ __all__ = ["CalibratedVerifier"]
 
 
 class CalibratedVerifier(Verifier):
-    """A verifier that passes an output exactly if its score is at most the calibrated threshold of
-    the step.
+    """A verifier that passes an output if its score is within the calibrated threshold.
 
-    The threshold can be stricter or more lenient than the verifier's own. It never overrules a
+    The threshold can be stricter or more lenient than the verifier's own. It never overrides a
     fault, a rejection that is a fact or has confidence 1, or an abstention without a confidence. On
-    steps without a threshold, the verifier's own verdict stands.
+    steps without a threshold, the verifier's own verdict is used.
 
     Args:
         verifier: The verifier that was calibrated.
         calibration: The calibration, or the path of its file. The file is read here, so cluster
             nodes do not need it.
-        error_type: The class of a rejection if `verifier` itself passed the output.
+        error_type: The error type of a rejection if `verifier` itself passed the output.
 
     Raises:
         InvalidConfig: The file is invalid, or the calibration was made for another verifier.
@@ -58,7 +57,7 @@ class CalibratedVerifier(Verifier):
         )
         self._error_type = ErrorType(error_type)
         if self._error_type is ErrorType.NONE:
-            raise InvalidConfig("error_type must be a class of error, got NONE.")
+            raise InvalidConfig("error_type must be an ErrorType other than NONE.")
         if verifier.identity != self.calibration.identity:
             raise InvalidConfig(
                 "The calibration was made for another verifier: it requires "

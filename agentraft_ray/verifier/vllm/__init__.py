@@ -1,5 +1,6 @@
-"""Verifiers and classifiers that run on vLLM's server. AgentRaft starts the server as a child
-process and never imports vLLM.
+"""Verifiers and classifiers that run on a vLLM server.
+
+AgentRaft starts the server as a child process and never imports vLLM.
 """
 
 from __future__ import annotations

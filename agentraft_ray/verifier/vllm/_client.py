@@ -30,8 +30,9 @@ class _StatusError(Exception):
 
 
 class ServerClient:
-    """A connection pool for one server. It belongs to the event loop that opened it, and sets no
-    timeout on responses.
+    """A connection pool for one vLLM server.
+
+    It belongs to the event loop that opened it, and sets no timeout on responses.
     """
 
     def __init__(self, base_url: str, session: Any, source: str) -> None:
@@ -84,8 +85,9 @@ class ServerClient:
         engine: str,
         form: JudgeForm | None = None,
     ) -> Scores | VerifierFault:
-        """Score the inputs without truncating them. Cancellation closes the connection, and vLLM
-        then aborts the request.
+        """Score the inputs without truncating them.
+
+        Cancellation closes the connection, and vLLM then aborts the request.
 
         Args:
             model: The server's name for the model or adapter.
@@ -101,26 +103,24 @@ class ServerClient:
                 scores = await self._score_pairs(model, inputs, engine)
             else:
                 scores = await self._generate(model, inputs, engine, form)
-        except Exception as error:  # noqa: BLE001 - the boundary to aiohttp and to the server's JSON
+        except Exception as error:  # noqa: BLE001 - any request or parsing error becomes a fault
             return self._fault(error)
         return scores
 
     async def version(self) -> str | VerifierFault:
-        """Return the server's release."""
+        """Return the server's vLLM version."""
         try:
             return str((await self._request("GET", "/version"))["version"])
-        except Exception as error:  # noqa: BLE001 - as above
+        except Exception as error:  # noqa: BLE001 - any request error becomes a fault
             return self._fault(error)
 
     async def load_adapter(self, name: str, path: str) -> VerifierFault | None:
-        """Load a LoRA adapter. A server that already has an adapter with this name returns status
-        400.
-        """
+        """Load a LoRA adapter. The server returns status 400 if the name is taken."""
         try:
             await self._request(
                 "POST", "/v1/load_lora_adapter", {"lora_name": name, "lora_path": path}
             )
-        except Exception as error:  # noqa: BLE001 - as above
+        except Exception as error:  # noqa: BLE001 - any request error becomes a fault
             return self._fault(error)
         return None
 
@@ -169,7 +169,7 @@ class ServerClient:
     ) -> Mapping[str, Any]:
         async with self._session.request(method, self._base_url + path, json=body) as response:
             if (response.content_length or 0) > _MAX_BODY_BYTES:
-                raise ValueError(f"the response has {response.content_length} bytes")
+                raise ValueError(f"the response is too large ({response.content_length} bytes)")
             try:
                 found = await response.json(content_type=None)
             except ValueError:

@@ -1,6 +1,4 @@
-"""The files of a model or adapter, checked before a server starts. Uses neither torch nor the
-network.
-"""
+"""Validates the files of a model or adapter, without torch or the network."""
 
 from __future__ import annotations
 
@@ -30,18 +28,16 @@ __all__ = [
     "servable_path",
 ]
 
-_HEADER_BYTES_MAX = 100 * 1024 * 1024
+_MAX_HEADER_BYTES = 100 * 1024 * 1024
 _TOKENIZERS = ("tokenizer.json", "tokenizer.model", "vocab.txt", "vocab.json")
-# And the first of `_TOKENIZERS`: engines read no other.
+# The digest covers these files, the weights and the first of `_TOKENIZERS`. vLLM reads no others.
 _COUNTED = ("config.json", "tokenizer_config.json", "chat_template.jinja")
 _PASSES = {PASS, "NONE", "OK"}
 _ADAPTER_CONFIG = "adapter_config.json"
 _ROBERTA_TYPES = ("roberta", "xlm-roberta", "camembert")
 
 Kind = Literal["classify", "generate", "pairs"]
-"""What a model must be: a classifier over the error classes, an instruct model, or a sequence
-classifier with any labels.
-"""
+"""The required kind of model: an error classifier, an instruct model or a pair classifier."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,13 +75,13 @@ class ModelFiles:
 def open_model(
     model: str | os.PathLike[str], kind: Kind, revision: str = "", *, is_remote: bool = False
 ) -> ModelFiles:
-    """Check a model or a LoRA adapter in Hugging Face's format.
+    """Validate a model or a LoRA adapter in Hugging Face's format.
 
     Args:
-        model: A directory, or the id of a model in the local Hugging Face cache.
-        kind: See `Kind`.
+        model: A directory, or the ID of a model in the local Hugging Face cache.
+        kind: The required kind of model.
         revision: The revision of a model from the hub.
-        is_remote: Whether another machine serves the model. A hub id then needs no local files,
+        is_remote: Whether another machine serves the model. A hub ID then needs no local files,
             except for a pair classifier.
 
     Raises:
@@ -120,8 +116,10 @@ def open_model(
 
 
 def servable_path(settings: EngineSettings) -> str:
-    """Return the directory of the model on this machine. Raises InvalidConfig if its files differ
-    from the verifier's.
+    """Return the directory of the model on this machine.
+
+    Raises:
+        InvalidConfig: Its files differ from those that the verifier was created with.
     """
     path = _directory(settings.model, settings.revision)
     _check_digest(settings.model, digest_of_model(path), settings.digest)
@@ -146,7 +144,7 @@ def _check_digest(name: str, found: str, expected: str) -> None:
 def _check_hub_id(name: str) -> None:
     if name.startswith(("/", ".", "~")) or name.count("/") != 1:
         raise InvalidConfig(
-            f"{name} is no directory, and no id of a model on a hub (owner/name) either"
+            f"model must be a directory or a Hugging Face model ID (owner/name), got {name}."
         )
 
 
@@ -159,14 +157,12 @@ def _directory(name: str, revision: str) -> Path:
 
 
 def is_quantized(path: str) -> bool:
-    """Whether the weights in a directory are packed, which leaves vLLM little choice of a number
-    format.
-    """
+    """Return whether the model in a directory is quantized, which restricts its dtype."""
     return bool(_json(Path(path) / "config.json").get("quantization_config"))
 
 
 def label_of(name: str) -> str:
-    """Our label for the name `name` in a head.
+    """Convert a classifier's label name to AgentRaft's label.
 
     >>> label_of("ok"), label_of("format")
     ('PASS', 'FORMAT')
@@ -179,26 +175,26 @@ def _plain(path: Path, name: str, model: str, kind: Kind) -> ModelFiles:
     architecture = str((config.get("architectures") or ["none"])[0])
     if kind != "generate" and not architecture.endswith("ForSequenceClassification"):
         raise InvalidConfig(
-            f"{path} holds {architecture}, which has no head over classes; use mode='generate', "
-            "or train one"
+            f"{path} must be a sequence classifier, got {architecture}. Use mode='generate', or "
+            "train a classification head."
         )
     if kind == "generate" and architecture.endswith(("ForSequenceClassification", "Model")):
         raise InvalidConfig(
-            f"{path} holds {architecture}, which writes no text; use mode='classify'"
+            f"{path} must be a model that generates text, got {architecture}. Use mode='classify'."
         )
     if _tokenizer_file(path) == "tokenizer.json":
         _json(path / "tokenizer.json")
     if kind == "generate" and not _has_chat_template(path):
         raise InvalidConfig(
-            f"{path} has no chat template, so it is no instruct model; mode='generate' needs one"
+            f"{path} has no chat template. mode='generate' requires an instruct model."
         )
     labels = LABELS if kind == "generate" else _head_labels(path, config)
     labels = _error_labels(path, labels) if kind == "classify" else labels
     shapes = [shape for file in _weights(path) for shape in _shapes(file)]
     if kind != "generate" and not any(shape[:1] == [len(labels)] for shape in shapes):
         raise InvalidConfig(
-            f"{path} has no weights for a head over {len(labels)} labels, which its config.json "
-            "names; export it again"
+            f"{path} has no classification head for the {len(labels)} labels in its config.json. "
+            "Export the model again."
         )
     longest = int(
         (config.get("text_config") or config).get("max_position_embeddings") or MAX_PROMPT_TOKENS
@@ -240,13 +236,12 @@ def _tokenizer_file(path: Path) -> str:
         if (path / name).exists():
             return name
     raise InvalidConfig(
-        f"{path} has no tokenizer ({', '.join(_TOKENIZERS)}); the directory is incomplete, copy "
-        "it again"
+        f"{path} has no tokenizer file ({', '.join(_TOKENIZERS)}). Copy the model again."
     )
 
 
 def _head_labels(path: Path, config: dict[str, Any]) -> tuple[str, ...]:
-    # Transformers omits its default.
+    # Transformers omits id2label if it has the default value.
     labels = config.get("id2label") or {0: "LABEL_0", 1: "LABEL_1"}
     try:
         return tuple(
@@ -254,7 +249,7 @@ def _head_labels(path: Path, config: dict[str, Any]) -> tuple[str, ...]:
         )
     except (AttributeError, TypeError, ValueError):
         raise InvalidConfig(
-            f"{path}: id2label={labels!r} in its config.json does not number labels"
+            f"id2label in the config.json of {path} must map integers to labels, got {labels!r}."
         ) from None
 
 
@@ -267,8 +262,8 @@ def _error_labels(model: Path, named: tuple[str, ...]) -> tuple[str, ...]:
         or not set(found) <= set(LABELS)
     ):
         raise InvalidConfig(
-            f"{model}: the labels of its head are {', '.join(named) or 'not named'}; they must be "
-            f"{PASS} and classes of errors: {', '.join(LABELS[1:])} (id2label in config.json)"
+            f"The labels of {model} must be {PASS} and error types ({', '.join(LABELS[1:])}), got "
+            f"{', '.join(named) or 'none'}. Correct id2label in its config.json."
         )
     return found
 
@@ -285,12 +280,12 @@ def _json(file: Path) -> dict[str, Any]:
         found = json.loads(file.read_text(encoding="utf-8"))
     except FileNotFoundError:
         raise InvalidConfig(
-            f"{file} is missing: the directory holds no model, or only a part of one"
+            f"{file} is missing. Check that the directory contains a complete model."
         ) from None
     except (OSError, ValueError) as problem:
-        raise InvalidConfig(f"{file} cannot be read: {problem}; copy it again") from None
+        raise InvalidConfig(f"{file} cannot be read: {problem}. Copy the model again.") from None
     if not isinstance(found, dict):
-        raise InvalidConfig(f"{file} is damaged: it holds no object")
+        raise InvalidConfig(f"{file} must contain a JSON object. Copy the model again.")
     return found
 
 
@@ -304,38 +299,39 @@ def _weights(path: Path) -> list[Path]:
     missing = [file.name for file in files if not file.exists()]
     if missing or not files:
         raise InvalidConfig(
-            f"{path} has no weights: {', '.join(missing) or '*.safetensors'} missing; copy or "
-            "export it again"
+            f"{path} is missing weight files: {', '.join(missing) or '*.safetensors'}. Copy or "
+            "export the model again."
         )
     return files
 
 
 def _shapes(file: Path) -> list[list[int]]:
-    """The shapes in a safetensors file that is as long as its own header says
-    (huggingface/safetensors, format of version 0.x).
+    """Return the tensor shapes in a safetensors file, after checking the file's length.
+
+    The format is that of huggingface/safetensors 0.x.
     """
     size = file.stat().st_size
     try:
         with file.open("rb") as data:
             (length,) = struct.unpack("<Q", data.read(8))
-            header = json.loads(data.read(min(length, _HEADER_BYTES_MAX)))
+            header = json.loads(data.read(min(length, _MAX_HEADER_BYTES)))
         tensors = [tensor for name, tensor in header.items() if name != "__metadata__"]
         ends = 8 + length + max((tensor["data_offsets"][1] for tensor in tensors), default=0)
         shapes = [tensor["shape"] for tensor in tensors]
     except (OSError, ValueError, struct.error, LookupError, TypeError, AttributeError) as problem:
         raise InvalidConfig(
-            f"{file} is no safetensors file, or damaged ({problem}); copy or export it again"
+            f"{file} is not a valid safetensors file ({problem}). Copy or export the model again."
         ) from None
     if ends != size:
         raise InvalidConfig(
-            f"{file} has {size} bytes instead of {ends}: it was cut short or changed, copy or "
-            "export it again"
+            f"{file} is truncated or modified: it has {size} bytes instead of {ends}. Copy or "
+            "export the model again."
         )
     return shapes
 
 
 def digest_of_model(path: Path) -> str:
-    """A digest of the weights in a directory and of its tokenizer."""
+    """Return a digest of a model's configuration, tokenizer and weights."""
     files = [path / name for name in (*_COUNTED, _tokenizer_file(path)) if (path / name).exists()]
     return _digest_of_files([*files, *_weights(path)])
 
@@ -369,8 +365,10 @@ def _digest_of_file(file: str, _size: int, _changed_at: int) -> str:
 
 
 def _fetched(name: str, revision: str) -> Path:
-    """The files of a hub's model, as they were fetched; the layout of that cache is documented.
-    Raises InvalidConfig.
+    """Return a model's directory in the Hugging Face cache, whose layout is documented.
+
+    Raises:
+        InvalidConfig: The model has not been downloaded.
     """
     home = Path(
         os.environ.get("HF_HOME")
@@ -384,7 +382,7 @@ def _fetched(name: str, revision: str) -> Path:
     if not commit or not any((found / one).exists() for one in ("config.json", _ADAPTER_CONFIG)):
         command = f"hf download {name}{f' --revision {revision}' if revision else ''}"
         raise InvalidConfig(
-            f"{name} is no directory here, and was not fetched from a hub to {cache}; for the "
-            f"latter run: {command}"
+            f"{name} is neither a directory nor a model in the Hugging Face cache at {cache}. To "
+            f"download it, run: {command}"
         )
     return found

@@ -1,6 +1,4 @@
-"""A model behind a vLLM server, as verifiers use it: its files, its identity, and the route of its
-requests.
-"""
+"""A model on a vLLM server: its files, its identity and the routing of its requests."""
 
 from __future__ import annotations
 
@@ -13,7 +11,7 @@ from dataclasses import replace
 from typing import Any, Unpack
 from urllib.parse import urlsplit
 
-from agentraft_ray._providers.connections import Visit, current_visit
+from agentraft_ray._providers.connections import VerdictScope, current_verdict_scope
 from agentraft_ray._providers.limited_calls import model_names
 from agentraft_ray.errors import InvalidConfig, MissingExtra
 from agentraft_ray.extras import describe_missing
@@ -41,8 +39,9 @@ _SUM_TOLERANCE = 0.02
 
 
 class ServedModel:
-    """A model on a server that AgentRaft runs, or with `base_url` on the user's server. See
-    `VLLMVerifier` for the arguments.
+    """A model on a server that AgentRaft runs or, with `base_url`, on the user's server.
+
+    See `VLLMVerifier` for the arguments.
 
     Attributes:
         labels: The label of each probability in a response.
@@ -87,11 +86,11 @@ class ServedModel:
         return urlsplit(self._base_url).netloc.rpartition("@")[2]
 
     def engines(self) -> tuple[EngineSettings, ...]:
-        """See `Verifier.engines`."""
+        """Return the server's settings if AgentRaft runs it, or else an empty tuple."""
         return () if self._base_url else (self.settings,)
 
     def missing(self) -> tuple[str, ...]:
-        """See `Verifier.missing`."""
+        """Return a message if the vLLM server or client package is not installed."""
         if self._base_url or self.settings.command:
             message = describe_missing(f"The verifier {self.name}", "vllm-client")
             return (message,) if message else ()
@@ -114,40 +113,45 @@ class ServedModel:
                 raise InvalidConfig(result.message)
 
     def close(self) -> None:
-        """Stop the server of this process, for all models that share it. It also stops when the
-        process ends.
+        """Stop this process's server for all models that share it.
+
+        The server also stops when the process exits.
         """
         if not self._base_url:
             local_engines().close(self.settings)
 
     async def score(self, inputs: Sequence[Input], timeout_s: float) -> Scores | VerifierFault:
         """Return valid probabilities for every input, or a fault."""
-        visit = current_visit()
-        with visit.waiting():
+        scope = current_verdict_scope()
+        with scope.waiting():
             result = await (self._score_remotely if self._base_url else self._score_on_engines)(
-                visit, inputs, timeout_s
+                scope, inputs, timeout_s
             )
         flaw = self._flaw(result, len(inputs)) if isinstance(result, Scores) else ""
         return VerifierFault(FaultKind.MALFORMED, flaw, _SOURCE) if flaw else result
 
     async def _score_on_engines(
-        self, visit: Visit, inputs: Sequence[Input], timeout_s: float
+        self, scope: VerdictScope, inputs: Sequence[Input], timeout_s: float
     ) -> Scores | VerifierFault:
-        engines: Engines = visit.connections.engines or local_engines()
+        engines: Engines = scope.connections.engines or local_engines()
         try:
             async with asyncio.timeout(timeout_s) as timer:
                 return await engines.score(self.settings, inputs)
         except TimeoutError:
             if not timer.expired():
                 raise
-            return VerifierFault(FaultKind.TIMEOUT, f"no answer within {timeout_s:.3g} s", _SOURCE)
+            return VerifierFault(
+                FaultKind.TIMEOUT,
+                f"the vLLM server did not respond within {timeout_s:.3g} s",
+                _SOURCE,
+            )
 
     async def _score_remotely(
-        self, visit: Visit, inputs: Sequence[Input], timeout_s: float
+        self, scope: VerdictScope, inputs: Sequence[Input], timeout_s: float
     ) -> Scores | VerifierFault:
         """Send the request through the rate limits and the breaker that every provider has."""
         connections, started, endpoint = (
-            visit.connections,
+            scope.connections,
             time.monotonic(),
             f"vllm:{self._served_name}@{self.host}",
         )
@@ -182,7 +186,7 @@ class ServedModel:
         if len(scores.probabilities) != count:
             return f"the server returned {len(scores.probabilities)} results for {count} inputs"
         for row in scores.probabilities:
-            # NaN fails too.
+            # This comparison also rejects NaN.
             if len(row) != len(self.labels) or not all(0.0 <= share < math.inf for share in row):
                 return f"the model must return {len(self.labels)} probabilities, got {row}"
             if len(row) > 1 and abs(sum(row) - 1) > _SUM_TOLERANCE:

@@ -1,5 +1,4 @@
-"""Supervision of ``vllm serve`` as a child process, used by a program without a cluster and by the
-engine actor.
+"""Supervises ``vllm serve`` as a child of a local program or of an engine actor.
 
 A server listens on a Unix socket in a private directory, because vLLM's
 ``--api-key`` does not protect ``/classify`` and ``/score``.
@@ -29,7 +28,7 @@ from typing import IO, NamedTuple
 
 from agentraft_ray._blocking import runtime_threads
 from agentraft_ray._private_files import private_folder
-from agentraft_ray._providers.connections import connections_here
+from agentraft_ray._providers.connections import loop_connections
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 from agentraft_ray.verifier.vllm._client import ServerClient
@@ -51,7 +50,7 @@ _POLL_S = 0.2
 _EXIT_TIMEOUT_S = 10.0
 _MIN_BACKOFF_S, _MAX_BACKOFF_S = 5.0, 300.0
 _STABLE_S = 120.0  # a server that has run this long is restarted without a delay
-_PROBE_AFTER_S = 30.0  # without any response to requests
+_PROBE_AFTER_S = 30.0  # probe a server that has left requests unanswered for this long
 _PROBE_TIMEOUT_S = 300.0
 _LOG_TAIL_BYTES = 64 * 1024
 _ERROR_LINE = re.compile(
@@ -96,8 +95,9 @@ def probe_inputs(settings: EngineSettings) -> list[Input]:
 
 
 class SupervisedServer:
-    """A vLLM server that starts immediately and is restarted until `close` is called. Usable from
-    any thread and event loop.
+    """A vLLM server that starts immediately and is restarted until `close` is called.
+
+    It can be used from any thread and event loop.
     """
 
     def __init__(self, settings: EngineSettings) -> None:
@@ -123,12 +123,10 @@ class SupervisedServer:
     async def score(
         self, settings: EngineSettings, inputs: Sequence[Input]
     ) -> Scores | VerifierFault:
-        """See `Engines.score`. Waits for a server that is starting, and loads the adapter that
-        `settings` names.
-        """
+        """Score the inputs, after waiting for startup and loading the adapter if needed."""
         if (fault := await self.ready()) is not None:
             return fault
-        client = await connections_here().client(
+        client = await loop_connections().client(
             (_SOURCE, self._socket), lambda: ServerClient.open(self._socket, _SOURCE)
         )
         assert isinstance(client, ServerClient)
@@ -136,7 +134,7 @@ class SupervisedServer:
         self._unanswered_since = min(self._unanswered_since, time.monotonic())
         result = await client.score(name, settings.mode, inputs, engine)
         if settings.adapter and isinstance(result, VerifierFault) and result.status == 404:
-            # Also fails if a concurrent request has loaded it.
+            # Loading also fails if a concurrent request has already loaded the adapter.
             problem = await _load_adapter(client, settings)
             result = await client.score(name, settings.mode, inputs, engine)
             if problem and isinstance(result, VerifierFault) and result.status == 404:
@@ -181,7 +179,7 @@ class SupervisedServer:
             backoff_s = min(_MAX_BACKOFF_S, max(_MIN_BACKOFF_S, 2 * backoff_s))
 
     async def _run_once(self) -> None:
-        """Start the server and watch it. Always ends with an exception that describes the failure."""
+        """Start the server, and monitor it until it fails with an exception."""
         path = await runtime_threads.run(servable_path, self.settings)
         async with contextlib.AsyncExitStack() as stack:
             client = await ServerClient.open(self._socket, _SOURCE)
@@ -309,8 +307,10 @@ def _kill_group(child: subprocess.Popen[bytes]) -> None:
 
 @contextlib.asynccontextmanager
 async def _startup_lock(settings: EngineSettings) -> AsyncIterator[None]:
-    """Start the servers of a shared GPU one at a time. vLLM measures free memory while it starts,
-    and would count its neighbor's.
+    """Start the servers on a shared GPU one at a time.
+
+    vLLM measures free memory during startup, and would otherwise count another server's
+    allocations.
     """
     if settings.gpus >= 1:
         yield
@@ -333,7 +333,7 @@ def _runtime_folder() -> Path:
 
 
 class LocalEngines:
-    """The servers of this process. See `Engines`."""
+    """The vLLM servers that this process runs, as an implementation of `Engines`."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -342,7 +342,7 @@ class LocalEngines:
     async def score(
         self, settings: EngineSettings, inputs: Sequence[Input]
     ) -> Scores | VerifierFault:
-        """See `Engines.score`."""
+        """Score the inputs on the server for `settings`, starting it if necessary."""
         return await self.server(settings).score(settings, inputs)
 
     def server(self, settings: EngineSettings) -> SupervisedServer:

@@ -1,6 +1,4 @@
-"""The settings of a vLLM server that AgentRaft runs, and the interface through which verifiers
-reach such servers.
-"""
+"""The settings of a managed vLLM server, and the interface that verifiers use to reach it."""
 
 from __future__ import annotations
 
@@ -26,9 +24,7 @@ __all__ = [
 ]
 
 Mode = Literal["classify", "generate", "score"]
-"""The endpoint that is called: class probabilities, one generated letter, or the single score of a
-pair of texts.
-"""
+"""The kind of request: class probabilities, one generated letter, or a text pair's score."""
 
 Input = str | tuple[str, str]
 """A text, or a pair of texts in mode "score"."""
@@ -40,7 +36,7 @@ _MIN_PROMPT_TOKENS = 128
 
 
 class Scaling(msgspec.Struct, frozen=True, kw_only=True):
-    """The rule for the number of replicas of a model on a cluster.
+    """The autoscaling settings for a model's replicas on a cluster.
 
     Attributes:
         min_replicas: The number of replicas without load. With 0, the first verdict waits for a
@@ -177,13 +173,13 @@ class EngineSettings(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def server(self) -> EngineSettings:
-        """These settings without the fields that differ among the users of one server."""
+        """The settings that identify the server, without the adapter and scaling fields."""
         return msgspec.structs.replace(self, adapter="", adapter_digest="", scaling=Scaling())
 
     @property
     def key(self) -> str:
         """A short name for the server."""
-        # Gpus=1 and gpus=1.0 are the same server.
+        # Normalize the numbers, so that gpus=1 and gpus=1.0 name the same server.
         canonical = msgspec.convert(msgspec.to_builtins(self.server), EngineSettings)
         return hashlib.sha256(msgspec.msgpack.encode(canonical)).hexdigest()[:12]
 
@@ -210,6 +206,7 @@ class Engines(Protocol):
     async def score(
         self, settings: EngineSettings, inputs: Sequence[Input]
     ) -> Scores | VerifierFault:
-        """Score the inputs. The caller sets the timeout, and cancellation aborts the request in the
-        server.
+        """Score the inputs.
+
+        The caller sets the timeout. Cancellation aborts the request in the server.
         """

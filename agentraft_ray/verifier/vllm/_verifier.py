@@ -1,6 +1,4 @@
-"""A verifier that runs on vLLM: a classifier over the error classes, or an instruct model that
-answers with one letter.
-"""
+"""A verifier that runs an error classifier or an instruct model on vLLM."""
 
 from __future__ import annotations
 
@@ -32,11 +30,11 @@ from agentraft_ray.verifier.vllm._settings import EngineOptions, EngineSettings,
 __all__ = ["VLLMVerifier"]
 
 _LIMITS = Limits()
-# In mode "generate", characters of a window and as many of its context: two for each token that the
-# model reads besides its instructions.
-_WINDOW_CHARS_MIN, _WINDOW_CHARS_MAX = 200, 6_000
+# In mode "generate", the window and its context each get one character per token that is left after
+# the instructions, within these bounds.
+_MIN_WINDOW_CHARS, _MAX_WINDOW_CHARS = 200, 6_000
 _INSTRUCTION_TOKENS = 600
-_LEAST_S = 0.001
+_MIN_TIMEOUT_S = 0.001
 
 
 class _Question(NamedTuple):
@@ -46,9 +44,13 @@ class _Question(NamedTuple):
     notes: tuple[str, ...] = ()
 
 
-class _Judged(NamedTuple):
-    """What the windows of an output say together: the probability that it is right, its likeliest
-    class of errors, and the window that decides, from 0.
+class _WorstWindow(NamedTuple):
+    """The scores of an output's worst window.
+
+    Attributes:
+        right: The probability that the output is correct.
+        label: The most probable error type.
+        where: The window's index, starting at 0.
     """
 
     right: float
@@ -105,7 +107,7 @@ class VLLMVerifier(ThresholdVerifier):
         )
         self._settings, self._form = self._model.settings, self._model.form
         if max_windows < 1:
-            raise InvalidConfig(f"max_windows={max_windows} must be at least 1")
+            raise InvalidConfig(f"max_windows must be at least 1, got {max_windows}.")
         self._max_windows = max_windows
         self._set_threshold(pass_threshold)
 
@@ -142,14 +144,15 @@ class VLLMVerifier(ThresholdVerifier):
         await self._model.start()
 
     def close(self) -> None:
-        """Stop the server of this process, for all verifiers that share it. It also stops when the
-        process ends.
+        """Stop this process's server for all verifiers that share it.
+
+        The server also stops when the process exits.
         """
         self._model.close()
 
     @nonblocking
     async def verify(self, request: VerifyInput) -> VerificationResult:
-        if request.says_nothing:
+        if request.is_unexpectedly_empty:
             return VerificationResult.fail(
                 ErrorType.INCOMPLETE,
                 reasoning="the output is empty",
@@ -164,8 +167,8 @@ class VLLMVerifier(ThresholdVerifier):
         texts, notes = await in_thread(self._question, request)
         if len(texts) > self._max_windows:
             reasoning = (
-                f"the output makes more windows than max_windows={self._max_windows}; split the "
-                "step or raise it"
+                f"the output needs more windows than max_windows={self._max_windows}. Split the "
+                "step or raise max_windows."
             )
             return VerificationResult.abstain(reasoning, evidence=notes, **facts)
         try:
@@ -192,9 +195,9 @@ class VLLMVerifier(ThresholdVerifier):
                 **facts,
             )
         facts["prompt"] = f"{self._prompt_version}@{answer.engine}"
-        return self._verdict(self._judged(answer), len(texts), notes, facts)
+        return self._verdict(self._worst_window(answer), len(texts), notes, facts)
 
-    # --- what it is asked ---
+    # --- prompts ---
 
     @property
     def _prompt_version(self) -> str:
@@ -207,7 +210,7 @@ class VLLMVerifier(ThresholdVerifier):
         )
 
     def _question(self, request: VerifyInput) -> _Question:
-        """May read earlier outputs from a store."""
+        """Build the prompts for a request. This may read earlier outputs from a store."""
         if self._form is not None:
             return _Question(self._form.texts(request))
         if self._settings.mode == "classify":
@@ -215,8 +218,8 @@ class VLLMVerifier(ThresholdVerifier):
                 classifier_texts(request, self._settings.max_prompt_tokens, self._max_windows)
             )
         size = min(
-            max(self._settings.max_prompt_tokens - _INSTRUCTION_TOKENS, _WINDOW_CHARS_MIN),
-            _WINDOW_CHARS_MAX,
+            max(self._settings.max_prompt_tokens - _INSTRUCTION_TOKENS, _MIN_WINDOW_CHARS),
+            _MAX_WINDOW_CHARS,
         )
         context = question(request, size)
         parts = list(windows(visible(render(request.output)), size, size // 12))
@@ -228,47 +231,52 @@ class VLLMVerifier(ThresholdVerifier):
             texts, (f"not shown to the model: {context.left_out}",) * bool(context.left_out)
         )
 
-    # --- what it says ---
+    # --- verdicts ---
 
-    def _judged(self, scores: Scores) -> _Judged:
-        """Return the worst of the windows."""
+    def _worst_window(self, scores: Scores) -> _WorstWindow:
+        """Return the scores of the window with the lowest pass probability."""
         found = [dict(zip(self._model.labels, one, strict=True)) for one in scores.probabilities]
         where = min(range(len(found)), key=lambda at: found[at][PASS])
         wrong = {label: share for label, share in found[where].items() if label != PASS}
-        return _Judged(
+        return _WorstWindow(
             min(1.0, max(0.0, found[where][PASS])), max(wrong, key=wrong.__getitem__), where
         )
 
     def _verdict(
-        self, judged: _Judged, count: int, notes: tuple[str, ...], facts: dict[str, Any]
+        self, worst: _WorstWindow, count: int, notes: tuple[str, ...], facts: dict[str, Any]
     ) -> VerificationResult:
-        where = (f"window {judged.where + 1} of {count}",) * (count > 1)
-        if (right := judged.right) >= self._threshold:
+        where = (f"window {worst.where + 1} of {count}",) * (count > 1)
+        if (right := worst.right) >= self._threshold:
             return VerificationResult.ok(
                 confidence=right,
-                reasoning=f"right with probability {right:.3f}",
+                reasoning=f"the output is correct with probability {right:.3f}",
                 evidence=notes,
                 **facts,
             )
         return VerificationResult.fail(
-            ErrorType(judged.label),
+            ErrorType(worst.label),
             confidence=1.0 - right,
-            reasoning=f"right with probability {right:.3f}, under {self._threshold:g}",
+            reasoning=(
+                f"the output is correct with probability {right:.3f}, under the threshold of "
+                f"{self._threshold:g}"
+            ),
             evidence=notes + where,
             **facts,
         )
 
 
 def _named_by_environment() -> str:
-    """The model that the environment names, unless it is one of another provider. Raises
-    VerifierUnavailable where it names none.
+    """Return the model that the environment names for the local provider.
+
+    Raises:
+        VerifierUnavailable: No model is named, or another provider is selected.
     """
     is_ours = os.environ.get(PROVIDER_VARIABLE, "").strip().casefold() in ("", LOCAL)
     found = os.environ.get(MODEL_VARIABLE, "").strip() if is_ours else ""
     if not found:
         raise VerifierUnavailable(
-            "no model is named: pass VLLMVerifier(model), a directory or the id of a model on a "
-            f"hub, or set {MODEL_VARIABLE}",
+            "VLLMVerifier requires a model. Pass a directory or a Hugging Face model ID, or set "
+            f"{MODEL_VARIABLE}.",
             provider=LOCAL,
         )
     return found
@@ -276,4 +284,4 @@ def _named_by_environment() -> str:
 
 def _left_s(request: VerifyInput, started: float) -> float:
     deadline_s = _LIMITS.verifier_timeout_s if request.deadline_s is None else request.deadline_s
-    return max(_LEAST_S, deadline_s - (time.perf_counter() - started))
+    return max(_MIN_TIMEOUT_S, deadline_s - (time.perf_counter() - started))

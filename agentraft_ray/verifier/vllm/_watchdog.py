@@ -1,5 +1,6 @@
-"""Runs a command so that none of its processes outlives the owner:
-``python -I _watchdog.py FOLDER COMMAND...``.
+"""Runs a command so that none of its processes outlives the owner.
+
+Usage: ``python -I _watchdog.py FOLDER COMMAND...``
 
 The owner starts this script in a new session, with a pipe as standard input. The script forks a
 watchdog and then becomes the command. When the pipe closes, or the owner or the command ends, the

@@ -1,6 +1,4 @@
-"""Judges that learn need torch and more (`pip install '.[judge,train]'`). Where that is missing,
-these tests are skipped.
-"""
+"""Skips the training tests unless `pip install '.[judge,train]'` has been run."""
 
 from __future__ import annotations
 

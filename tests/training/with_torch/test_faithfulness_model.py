@@ -32,7 +32,7 @@ def test_nli_model_passes_faithful_output() -> None:
 @pytest.mark.parametrize(
     ("old", "new", "named"), [("2 lamps", "5 lamps", "5 lamps"), ("not in", "in", "are in stock")]
 )
-def test_nli_model_finds_what_the_first_stage_misses(old: str, new: str, named: str) -> None:
+def test_nli_model_finds_errors_that_first_stage_misses(old: str, new: str, named: str) -> None:
     assert verify(RIGHT.replace(old, new), None).passed
     verdict = verify(RIGHT.replace(old, new), NLI_MODEL)
     assert verdict.error_type is ErrorType.CONTRADICTION

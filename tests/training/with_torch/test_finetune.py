@@ -55,8 +55,9 @@ def tiny_model(folder: Path, labels: list[str]) -> Any:
 
 
 def write_outputs(path: Path, has_spans: bool) -> str:
-    """Write outputs that are wrong if they contain "broken". The sources have all words, so the
-    lexical stage cannot tell.
+    """Write outputs that are wrong if they contain "broken".
+
+    The sources contain every word, so the lexical stage cannot detect the wrong outputs.
     """
     with path.open("w") as file:
         for at in range(60):
@@ -123,7 +124,7 @@ def test_model_learns_which_sentence_is_wrong(
     assert [round(row[1]) for row in scores.probabilities] == [0, 1]
 
 
-def test_nli_head_is_kept(tmp_path: Path) -> None:
+def test_nli_head_is_converted_to_two_labels(tmp_path: Path) -> None:
     base = tiny_model(tmp_path, ["CONTRADICTION", "ENTAILMENT", "NEUTRAL"])
     tokenizer, model = _load(str(tmp_path))
     tokens = tokenizer("Lamp fine", "Desk broken", return_tensors="pt")
@@ -142,7 +143,7 @@ def test_only_the_top_layers_are_trained(tmp_path: Path) -> None:
     }
 
 
-def test_invalid_base_model(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_base_model_is_rejected(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     outputs = write_outputs(tmp_path / "outputs.jsonl", True)
     assert main(["train", outputs, "--model", str(tmp_path), "--out", str(tmp_path / "model")]) == 2
     assert "--model must be a folder or a Hugging Face id" in capsys.readouterr().err

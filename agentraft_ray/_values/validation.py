@@ -1,8 +1,7 @@
-"""Whether a value fits a type, at any depth, and the conversion of its data. What fits already
-comes back untouched.
+"""Validates values against type annotations, and converts their JSON forms.
 
-"The data of one" is what JSON has for it: a dict for a class, a text for a date, a list for a
-tuple. Numbers are never made of texts.
+A value that already matches its type is returned unchanged. A JSON form is converted: a dict to a
+class, a string to a date, a list to a tuple. Strings are never converted to numbers.
 
 Each annotation and class is compiled once into a function. The path to an item is formatted only if
 the item is invalid.
@@ -35,28 +34,28 @@ from agentraft_ray._values.annotations import UNIONS, bare, is_typed_dict, requi
 from agentraft_ray._values.instances import (
     IS_MISSING,
     MISSING,
-    Misfit,
+    TypeMismatch,
     builder_of,
     check_model,
     family_of,
     is_left_to_pydantic,
-    is_schema_of_others,
+    is_pydantic_directive,
     is_url,
-    kept_as,
     python_scalar,
     splitter_of,
+    stored_type_of,
 )
 
-__all__ = ["Fitting", "is_multiple"]
+__all__ = ["TypeValidator", "is_multiple"]
 
 BOUNDS = ("gt", "ge", "lt", "le", "multiple_of", "min_length", "max_length", "pattern")
-"""What msgspec's `Meta` and `annotated_types` (hence pydantic's `Field`) can say about a value."""
+"""The constraints of msgspec's `Meta` and of `annotated_types`, which pydantic also uses."""
 
-_DIGITS = 700  # of the largest float with the smallest one below it
+_DIGITS = 700  # enough digits to span the largest and the smallest float
 
 
 def is_multiple(value: Any, of: Any) -> bool:
-    """Whether a number is a whole multiple of another one, both as they are written."""
+    """Return whether `value` is an exact multiple of `of`, using their decimal digits."""
     if isinstance(value, float) and not math.isfinite(value):
         return False
     with localcontext() as context:
@@ -70,8 +69,11 @@ def _exact(number: Any) -> Decimal:
 
 
 def flaw_of(value: Any, bounds: Mapping[str, Any]) -> str:
-    """How a value violates its bounds, "" if it does not. What a bound cannot be said of, keeps it."""
-    said: dict[str, Callable[[Any], Any]] = {
+    """Describe the first constraint that a value violates, or return "".
+
+    Constraints that do not apply to the value's type are skipped.
+    """
+    checks: dict[str, Callable[[Any], Any]] = {
         "gt": lambda bound: value > bound or f"must be greater than {bound}",
         "ge": lambda bound: value >= bound or f"must be at least {bound}",
         "lt": lambda bound: value < bound or f"must be less than {bound}",
@@ -88,29 +90,30 @@ def flaw_of(value: Any, bounds: Mapping[str, Any]) -> str:
     }
     for name, bound in bounds.items():
         try:
-            answer = said[name](bound)
-        except TypeError:  # None has no length
+            answer = checks[name](bound)
+        except TypeError:  # the constraint does not apply, for example a length to None
             continue
         if answer is not True:
             return str(answer)
     return ""
 
 
-Fit = Callable[[Any], Any]
-"""From a value to the same, or to what was made of it. Raises Misfit."""
+Converter = Callable[[Any], Any]
+"""A function that returns a valid value, converted if necessary, or raises TypeMismatch."""
 
-# What msgspec reads as RFC 3339 and others say.
+# Types that msgspec parses from standard string formats, such as RFC 3339.
 _OF_TEXT = (dt.datetime, dt.date, dt.time, dt.timedelta, uuid.UUID, decimal.Decimal)
 _OF_ANY_TEXT = (pathlib.PurePath, ipaddress._IPAddressBase)
 _SEQUENCES = (list, tuple, set, frozenset, collections.deque)
 _NUMBERS: dict[type, tuple[type, ...]] = {float: (float, int), complex: (complex, float, int)}
 
 
-class Fitting:
-    """Fits values to types. `types_of` returns the types of a class's fields.
+class TypeValidator:
+    """A validator and converter of values, which caches one function per type.
 
-    With `only_json`, nothing is converted: values are JSON's, with the JSON names of fields, and
-    come back unchanged or not at all.
+    Args:
+        types_of: Returns the types of a class's fields.
+        only_json: Whether to validate JSON data, with JSON field names, without converting it.
     """
 
     def __init__(
@@ -118,34 +121,39 @@ class Fitting:
     ) -> None:
         self._types_of = types_of
         self._only_json = only_json
-        self._fits: dict[tuple[Any, str, bool], Fit] = {}
+        self._converters: dict[tuple[Any, str, bool], Converter] = {}
 
-    def fit(self, value: Any, annotation: Any) -> Any:
-        """`value` as it is, or as `annotation` has it where it is the data of one. Raises Misfit
-        that says what is wrong where.
-        """
-        return self._fit_of(annotation, self._only_json)(value)
+    def validate(self, value: Any, annotation: Any) -> Any:
+        """Return `value`, converted from its JSON form if necessary.
 
-    def _fit_of(self, annotation: Any, is_data: bool = False) -> Fit:
-        """`is_data`: the value comes out of a dict that a class is made of, where True is no
-        number.
+        Raises:
+            TypeMismatch: The value does not match `annotation`. The error lists each path and
+                problem.
         """
-        # `A | B == B | A`, but the order matters.
+        return self._converter_for(annotation, self._only_json)(value)
+
+    def _converter_for(self, annotation: Any, is_data: bool = False) -> Converter:
+        """Return the cached validation function for an annotation.
+
+        `is_data` marks a value in a dict that is converted to a class, where a bool is not accepted
+        as a number.
+        """
+        # Include the repr, because `A | B == B | A` although the order matters here.
         key = (annotation, "" if type(annotation) is type else repr(annotation), is_data)
         try:
-            known = self._fits.get(key)
-        except TypeError:  # what is said about it has no hash
-            return self._made(annotation, is_data)
+            known = self._converters.get(key)
+        except TypeError:  # the annotation's metadata is unhashable
+            return self._compile(annotation, is_data)
         if known is None:
-            known = self._fits[key] = self._made(annotation, is_data)
+            known = self._converters[key] = self._compile(annotation, is_data)
         return known
 
-    def _made(self, annotation: Any, is_data: bool) -> Fit:
-        notes = _notes(annotation)
-        fit = self._unnoted(bare(annotation), is_data)
-        return _noted(fit, notes) if notes else fit
+    def _compile(self, annotation: Any, is_data: bool) -> Converter:
+        constraints = _constraints_of(annotation)
+        validate = self._compile_unconstrained(bare(annotation), is_data)
+        return _with_constraints(validate, constraints) if constraints else validate
 
-    def _unnoted(self, annotation: Any, is_data: bool) -> Fit:
+    def _compile_unconstrained(self, annotation: Any, is_data: bool) -> Converter:
         origin, inside = typing.get_origin(annotation), typing.get_args(annotation)
         kind = origin or annotation
         if annotation is None or annotation is types.NoneType:
@@ -167,43 +175,50 @@ class Fitting:
         if issubclass(kind, abc.Mapping):
             return self._mapping(kind, inside, is_data)
         if issubclass(kind, tuple) and inside and inside[-1] is not Ellipsis:
-            return self._places(inside, is_data)
+            return self._fixed_tuple(inside, is_data)
         if _is_collection(kind):
-            return self._collection(kind, self._fit_of(inside[0], is_data) if inside else _anything)
-        return _anything if is_schema_of_others(kind) and not is_url(kind) else _leaf(kind, is_data)
+            return self._collection(
+                kind, self._converter_for(inside[0], is_data) if inside else _anything
+            )
+        return (
+            _anything if is_pydantic_directive(kind) and not is_url(kind) else _leaf(kind, is_data)
+        )
 
-    def _union(self, options: Sequence[Any], is_data: bool) -> Fit:
-        """The first option that the value fits as it is; else the one that can be made of it, where
-        a dict has the fewest other keys.
+    def _union(self, options: Sequence[Any], is_data: bool) -> Converter:
+        """Return a validator for a union, which prefers an option that needs no conversion.
+
+        Otherwise, a dict is converted to the option that leaves the fewest keys unused.
         """
-        fits = [(self._keys_of(option), self._fit_of(option, is_data)) for option in options]
+        converters = [
+            (self._keys_of(option), self._converter_for(option, is_data)) for option in options
+        ]
         expected = " | ".join(map(_named, options))
-        accepted = frozenset[type]().union(*(_accepted(one) for _, one in fits))
+        accepted = frozenset[type]().union(*(_accepted(one) for _, one in converters))
 
-        def fit(value: Any) -> Any:
+        def validate(value: Any) -> Any:
             if type(value) in accepted:
                 return value
-            made: list[Any] = []
-            flaws: list[Misfit] = []
+            converted: list[Any] = []
+            flaws: list[TypeMismatch] = []
             for _, one in (
-                sorted(fits, key=lambda pair: len(value.keys() - pair[0]))
+                sorted(converters, key=lambda pair: len(value.keys() - pair[0]))
                 if type(value) is dict
-                else fits
+                else converters
             ):
                 try:
                     found = one(value)
-                except Misfit as misfit:
-                    flaws.append(misfit)
+                except TypeMismatch as mismatch:
+                    flaws.append(mismatch)
                     continue
                 if found is value:
                     return value
-                made.append(found)
-            if made:
-                return made[0]
-            inner = [misfit for misfit in flaws if misfit.flaws[0][0]]
+                converted.append(found)
+            if converted:
+                return converted[0]
+            inner = [mismatch for mismatch in flaws if mismatch.flaws[0][0]]
             raise inner[0] if inner else _unexpected(expected, value)
 
-        return _accepting(accepted, fit)
+        return _accepting(accepted, validate)
 
     def _keys_of(self, option: Any) -> frozenset[str]:
         kind = typing.get_origin(bare(option)) or bare(option)
@@ -214,7 +229,7 @@ class Fitting:
 
     # --- containers ---
 
-    def _collection(self, kind: type, inner: Fit) -> Fit:
+    def _collection(self, kind: type, inner: Converter) -> Converter:
         accepted = _accepted(inner)
         built = (
             kind
@@ -222,7 +237,7 @@ class Fitting:
             else next((one for one in _SEQUENCES if issubclass(one, kind)), list)
         )
 
-        def fit(value: Any) -> Any:
+        def validate(value: Any) -> Any:
             if not isinstance(value, kind) or isinstance(value, (str, bytes)):
                 if not isinstance(value, (list, tuple)) or built not in _SEQUENCES:
                     raise _unexpected(_named(kind), value)
@@ -240,77 +255,77 @@ class Fitting:
                 else _collected(_factory_like(value), items, kind)
             )
 
-        return fit
+        return validate
 
-    def _places(self, options: Sequence[Any], is_data: bool) -> Fit:
-        fits = [self._fit_of(option, is_data) for option in options if option != ()]
+    def _fixed_tuple(self, options: Sequence[Any], is_data: bool) -> Converter:
+        converters = [self._converter_for(option, is_data) for option in options if option != ()]
 
-        def fit(value: Any) -> Any:
+        def validate(value: Any) -> Any:
             if not isinstance(value, (tuple, list)):
                 raise _unexpected("tuple", value)
-            if len(value) != len(fits):
-                raise Misfit(("", f"expected {len(fits)} items, got {len(value)}"))
-            items = _fitted(zip(itertools.count(), fits, value, strict=False), _position)
+            if len(value) != len(converters):
+                raise TypeMismatch(("", f"expected {len(converters)} items, got {len(value)}"))
+            items = _convert_all(zip(itertools.count(), converters, value, strict=False), _position)
             return (
                 value
                 if isinstance(value, tuple) and all(map(_same, items, value))
                 else tuple(items)
             )
 
-        return fit
+        return validate
 
-    def _mapping(self, kind: type, inside: Sequence[Any], is_data: bool) -> Fit:
+    def _mapping(self, kind: type, inside: Sequence[Any], is_data: bool) -> Converter:
         if kind is collections.Counter:
             inside = (*inside, int) if inside else ()
-        key_fit, item_fit = (
-            (self._fit_of(one, is_data) for one in inside)
+        convert_key, convert_item = (
+            (self._converter_for(one, is_data) for one in inside)
             if len(inside) == 2
             else (_anything, _anything)
         )
         if inside and inside[0] is int:
-            key_fit = _accepting({int}, _whole_number)
+            convert_key = _accepting({int}, _whole_number)
 
-        def fit(value: Any) -> Any:
+        def validate(value: Any) -> Any:
             if not isinstance(value, kind):
                 if type(value) is not dict or not issubclass(kind, dict):
                     raise _unexpected(_named(kind), value)
                 value = kind(value) if kind is not collections.defaultdict else value
-            if _accepts_all(key_fit, value) and _accepts_all(item_fit, value.values()):
+            if _accepts_all(convert_key, value) and _accepts_all(convert_item, value.values()):
                 return value
-            keys = _fitted(((key, key_fit, key) for key in value), "[key {!r:.50}]".format)
-            items = _fitted(
-                zip(value, itertools.repeat(item_fit), value.values(), strict=False), _entry
+            keys = _convert_all(((key, convert_key, key) for key in value), "[key {!r:.50}]".format)
+            items = _convert_all(
+                zip(value, itertools.repeat(convert_item), value.values(), strict=False), _entry
             )
             if all(map(_same, keys, value)) and all(map(_same, items, value.values())):
                 return value
-            made = dict(zip(keys, items, strict=True))
-            if len(made) != len(value):
-                raise Misfit(("", "has keys that are equal"))
-            return made if type(value) is dict else _factory_like(value)(made)
+            converted = dict(zip(keys, items, strict=True))
+            if len(converted) != len(value):
+                raise TypeMismatch(("", "has duplicate keys after conversion"))
+            return converted if type(value) is dict else _factory_like(value)(converted)
 
-        return fit
+        return validate
 
     # --- classes ---
 
-    def _typed_dict(self, kind: Any, parameters: dict[Any, Any]) -> Fit:
-        fits: dict[str, Fit] = {}
+    def _typed_dict(self, kind: Any, parameters: dict[Any, Any]) -> Converter:
+        converters: dict[str, Converter] = {}
         required: list[str] = []
 
-        def fit(value: Any) -> Any:
-            if not fits:  # not before, as classes may contain themselves
+        def validate(value: Any) -> Any:
+            if not converters:  # compile on first use, because classes may be recursive
                 types_of_keys = self._types_of(kind)
                 required[:] = sorted(required_keys(kind, types_of_keys))
-                fits.update(
+                converters.update(
                     {
-                        name: self._fit_of(_with(hint, parameters), True)
+                        name: self._converter_for(_with(hint, parameters), True)
                         for name, hint in types_of_keys.items()
                     }
                 )
             if not isinstance(value, dict):
                 raise _unexpected(kind.__name__, value)
             missing = [(f".{name}", IS_MISSING) for name in required if name not in value]
-            items = _fitted(
-                ((key, fits.get(key, _anything), item) for key, item in value.items()),
+            items = _convert_all(
+                ((key, converters.get(key, _anything), item) for key, item in value.items()),
                 _attribute,
                 missing,
             )
@@ -320,55 +335,55 @@ class Fitting:
                 else dict(zip(value, items, strict=True))
             )
 
-        return fit
+        return validate
 
-    def _instance(self, kind: type, parameters: dict[Any, Any]) -> Fit:
+    def _instance(self, kind: type, parameters: dict[Any, Any]) -> Converter:
         family = family_of(kind)
         assert family is not None
-        # On first use, as classes may contain themselves.
+        # Compile on first use, because classes may be recursive.
         constructor = functools.cache(lambda: self._constructor(kind, parameters))
-        fields_by_kind: dict[type, list[tuple[str, frozenset[type], Fit]]] = {}
+        fields_by_kind: dict[type, list[tuple[str, frozenset[type], Converter]]] = {}
 
-        def fields_of(actual: type) -> list[tuple[str, frozenset[type], Fit]]:
+        def fields_of(actual: type) -> list[tuple[str, frozenset[type], Converter]]:
             names, hints = family.names(actual), self._types_of(actual)
-            fits = {
+            converters = {
                 name: self._field(actual, name, _with(hint, parameters))
                 for name, hint in hints.items()
                 if name in names
             }
-            return [(name, _accepted(one), one) for name, one in fits.items()]
+            return [(name, _accepted(one), one) for name, one in converters.items()]
 
-        def fit(value: Any) -> Any:
+        def validate(value: Any) -> Any:
             actual = type(value)
             fields = fields_by_kind.get(actual)
             if fields is None:
                 if not isinstance(value, kind) and not _is_generic_of(kind, actual):
                     return constructor()(value)
                 fields = fields_by_kind[actual] = fields_of(actual)
-            return _with_fitted_fields(value, fields)
+            return _with_converted_fields(value, fields)
 
-        return fit
+        return validate
 
-    def _field(self, kind: type, name: str, hint: Any, *, is_data: bool = False) -> Fit:
-        """What a field may hold: what its type says, and its default, as in ``name: str = None``."""
+    def _field(self, kind: type, name: str, hint: Any, *, is_data: bool = False) -> Converter:
+        """Return a field's validator, which also accepts its default (``name: str = None``)."""
         family = family_of(kind)
         if family is None or is_left_to_pydantic(kind, name, hint):
             return _anything
-        fit, default = (
-            self._fit_of(hint, is_data),
+        validate, default = (
+            self._converter_for(hint, is_data),
             family.constant(kind, name) if name in family.names(kind) else MISSING,
         )
         try:
             return (
-                fit if default is MISSING or fit(default) is default else _or_constant(fit, default)
+                validate
+                if default is MISSING or validate(default) is default
+                else _or_constant(validate, default)
             )
-        except Misfit:
-            return _or_constant(fit, default)
+        except TypeMismatch:
+            return _or_constant(validate, default)
 
-    def _constructor(self, kind: type, parameters: dict[Any, Any]) -> Fit:
-        """Return the function that creates an instance from its data, with the constructor of the
-        class.
-        """
+    def _constructor(self, kind: type, parameters: dict[Any, Any]) -> Converter:
+        """Return a function that validates JSON data and passes it to the class's constructor."""
         family = family_of(kind)
         assert family is not None
         if hasattr(kind, "__pydantic_validator__") and hasattr(kind, "model_validate"):
@@ -376,7 +391,7 @@ class Fitting:
         names, required, hints = family.names(kind), family.required(kind), self._types_of(kind)
         keys = family.json_keys(kind) if self._only_json else family.keys(kind)
         is_positional = issubclass(kind, tuple) or _is_array_like(kind)
-        fit_of = functools.cache(
+        converter_for = functools.cache(
             lambda name: self._field(
                 kind, name, _with(hints.get(name, Any), parameters), is_data=True
             )
@@ -390,36 +405,36 @@ class Fitting:
             _check_tag(kind, data)
             given = {keys[key]: item for key, item in data.items() if key in keys}
             missing = [(f".{name}", IS_MISSING) for name in required if name not in given]
-            items = _fitted(
-                zip(given, map(fit_of, given), given.values(), strict=True), _attribute, missing
+            items = _convert_all(
+                zip(given, map(converter_for, given), given.values(), strict=True),
+                _attribute,
+                missing,
             )
             if self._only_json:
                 return data
             try:
                 return family.make(kind, dict(zip(given, items, strict=True)))
-            except Misfit:
+            except TypeMismatch:
                 raise
-            except Exception as error:  # noqa: BLE001 - the boundary to the user's class: its constructor refuses the data
-                raise Misfit(("", f"{type(error).__name__}: {error}"[:500])) from None
+            except Exception as error:  # noqa: BLE001 - a user's constructor may raise anything
+                raise TypeMismatch(("", f"{type(error).__name__}: {error}"[:500])) from None
 
         return construct
 
 
 def _collected(build: Callable[[list[Any]], Any], items: list[Any], kind: type) -> Any:
-    """Return a collection of all these items. Raises Misfit."""
+    """Build a collection, or raise TypeMismatch if an item is unhashable or a duplicate."""
     try:
-        made = build(items)
+        converted = build(items)
     except TypeError:
-        raise Misfit(("", f"a {_named(kind)} cannot have such items")) from None
-    if len(made) != len(items):
-        raise Misfit(("", "has items that are equal"))
-    return made
+        raise TypeMismatch(("", f"these items cannot be stored in a {_named(kind)}")) from None
+    if len(converted) != len(items):
+        raise TypeMismatch(("", "has duplicate items"))
+    return converted
 
 
 def _factory_like(container: Any) -> Callable[[Any], Any]:
-    """Return the function that creates a container of the same class and settings with other
-    contents.
-    """
+    """Return a function that builds a container of the same class and settings."""
     kind = type(container)
     if kind is collections.defaultdict:
         return functools.partial(kind, container.default_factory)
@@ -428,7 +443,7 @@ def _factory_like(container: Any) -> Callable[[Any], Any]:
     return getattr(kind, "_make", kind)  # a named tuple has `_make`
 
 
-def _model_constructor(kind: type, validate: Callable[[type, Any], Any]) -> Fit:
+def _model_constructor(kind: type, validate: Callable[[type, Any], Any]) -> Converter:
     def construct(data: Any) -> Any:
         if not isinstance(data, dict) and not getattr(kind, "__pydantic_root_model__", False):
             raise _unexpected(kind.__name__, data)
@@ -437,50 +452,59 @@ def _model_constructor(kind: type, validate: Callable[[type, Any], Any]) -> Fit:
     return construct
 
 
-def _with_fitted_fields(value: Any, fields: Sequence[tuple[str, frozenset[type], Fit]]) -> Any:
-    """Return the instance itself if its fields fit, or a copy with the converted ones. Raises
-    Misfit.
+def _with_converted_fields(
+    value: Any, fields: Sequence[tuple[str, frozenset[type], Converter]]
+) -> Any:
+    """Validate an instance's fields. Return it, or a copy if any field was converted.
+
+    Raises:
+        TypeMismatch: A field is invalid.
     """
     changed: dict[str, Any] = {}
     flaws: list[tuple[str, str]] = []
-    for name, accepted, fit in fields:
+    for name, accepted, validate in fields:
         item = getattr(value, name, _UNSET)
         if type(item) in accepted or item is _UNSET:
             continue
         try:
-            if (made := fit(item)) is not item:
-                changed[name] = made
-        except Misfit as misfit:
-            flaws += misfit.under(f".{name}")
+            if (converted := validate(item)) is not item:
+                changed[name] = converted
+        except TypeMismatch as mismatch:
+            flaws += mismatch.under(f".{name}")
     if flaws:
-        raise Misfit(*flaws)
+        raise TypeMismatch(*flaws)
     if not changed:
         return value
     old, rest = splitter_of(type(value))(value)
     return builder_of(type(value))(old | changed, rest)
 
 
-def _fitted(
-    items: abc.Iterable[tuple[Any, Fit, Any]],
-    place: Callable[[Any], str],
+def _convert_all(
+    items: abc.Iterable[tuple[Any, Converter, Any]],
+    format_path: Callable[[Any], str],
     flaws: Sequence[tuple[str, str]] = (),
 ) -> list[Any]:
-    """Fit each (key, fit, item). Raises one Misfit with all flaws, whose paths `place` formats from
-    the keys.
+    """Validate each ``(key, validator, item)``, and return the converted items.
+
+    Raises:
+        TypeMismatch: One error that lists all problems, with paths that `format_path` formats from
+            the keys.
     """
     found, flaws = [], list(flaws)
-    for key, fit, item in items:
+    for key, validate, item in items:
         try:
-            found.append(fit(item))
-        except Misfit as misfit:
-            flaws += misfit.under(place(key))
+            found.append(validate(item))
+        except TypeMismatch as mismatch:
+            flaws += mismatch.under(format_path(key))
     if flaws:
-        raise Misfit(*flaws)
+        raise TypeMismatch(*flaws)
     return found
 
 
-def _each(value: abc.Iterable[Any], inner: Fit) -> list[Any]:
-    return _fitted(zip(itertools.count(), itertools.repeat(inner), value, strict=False), _position)
+def _each(value: abc.Iterable[Any], inner: Converter) -> list[Any]:
+    return _convert_all(
+        zip(itertools.count(), itertools.repeat(inner), value, strict=False), _position
+    )
 
 
 _position = "[{}]".format
@@ -493,35 +517,33 @@ def _entry(key: Any) -> str:
     return f".{key}" if isinstance(key, str) else f"[{key!r:.50}]"
 
 
-def _accepting(kinds: abc.Iterable[type], fit: Fit) -> Fit:
-    """Declare that `fit` returns every value of exactly these classes unchanged, so that containers
-    can skip the call.
-    """
-    vars(fit)["accepted"] = frozenset(kinds)
-    return fit
+def _accepting(kinds: abc.Iterable[type], validate: Converter) -> Converter:
+    """Mark a validator as accepting these exact classes, so containers can skip the call."""
+    vars(validate)["accepted"] = frozenset(kinds)
+    return validate
 
 
-def _accepted(fit: Fit) -> frozenset[type]:
-    return getattr(fit, "accepted", frozenset())
+def _accepted(validate: Converter) -> frozenset[type]:
+    return getattr(validate, "accepted", frozenset())
 
 
-def _accepts_all(fit: Fit, items: abc.Iterable[Any]) -> bool:
-    return fit is _anything or _accepted(fit).issuperset(map(type, items))
+def _accepts_all(validate: Converter, items: abc.Iterable[Any]) -> bool:
+    return validate is _anything or _accepted(validate).issuperset(map(type, items))
 
 
 def _anything(value: Any) -> Any:
     return value
 
 
-def _unexpected(expected: str, value: Any) -> Misfit:
-    return Misfit(("", f"expected {expected}, got {type(value).__name__}"))
+def _unexpected(expected: str, value: Any) -> TypeMismatch:
+    return TypeMismatch(("", f"expected {expected}, got {type(value).__name__}"))
 
 
-def _or_constant(fit: Fit, constant: Any) -> Fit:
+def _or_constant(validate: Converter, constant: Any) -> Converter:
     def lenient(value: Any) -> Any:
-        return value if type(value) is type(constant) and value == constant else fit(value)
+        return value if type(value) is type(constant) and value == constant else validate(value)
 
-    return _accepting(_accepted(fit), lenient)
+    return _accepting(_accepted(validate), lenient)
 
 
 def _named(kind: Any) -> str:
@@ -533,7 +555,7 @@ def _named(kind: Any) -> str:
 
 
 def _whole_number(key: Any) -> int:
-    """A key that is a number: JSON has a text for it."""
+    """Convert a dict key to an int, because JSON keys are always strings."""
     if isinstance(key, str) and key.removeprefix("-").isdecimal():
         return int(key)
     if not isinstance(key, int):
@@ -544,47 +566,47 @@ def _whole_number(key: Any) -> int:
 # --- leaves ---
 
 
-def _exactly(only: Any) -> Fit:
-    def fit(value: Any) -> Any:
+def _exactly(only: Any) -> Converter:
+    def validate(value: Any) -> Any:
         if value is not only:
             raise _unexpected(repr(only), value)
         return value
 
-    return fit
+    return validate
 
 
-def _literal(options: Sequence[Any]) -> Fit:
+def _literal(options: Sequence[Any]) -> Converter:
     expected = "one of " + ", ".join(map(repr, options))
 
-    def fit(value: Any) -> Any:
+    def validate(value: Any) -> Any:
         for option in options:
             if option == value and type(option) is type(value):
                 return value
-        made = [
+        converted = [
             option for option in options if isinstance(option, enum.Enum) and option.value == value
         ]
-        if made:
-            return made[0]
-        raise Misfit(("", f"expected {expected}"))
+        if converted:
+            return converted[0]
+        raise TypeMismatch(("", f"expected {expected}"))
 
-    return fit
+    return validate
 
 
-def _leaf(kind: type, is_data: bool) -> Fit:
-    allowed = _NUMBERS.get(kind, (kind, kept_as(kind)))
+def _leaf(kind: type, is_data: bool) -> Converter:
+    allowed = _NUMBERS.get(kind, (kind, stored_type_of(kind)))
     is_number = is_data and kind in {int, float}
 
-    def fit(value: Any) -> Any:
+    def validate(value: Any) -> Any:
         value = value if isinstance(value, allowed) else python_scalar(value)
         if isinstance(value, allowed) and not (is_number and type(value) is bool):
             return value
         return _of_data(kind, value)
 
-    return _accepting(allowed, fit)
+    return _accepting(allowed, validate)
 
 
 def _of_data(kind: Any, value: Any) -> Any:
-    """A date, an enum's member and the like, from its form in JSON. Raises Misfit."""
+    """Convert a JSON value to a date, enum member or similar type, or raise TypeMismatch."""
     try:
         if issubclass(kind, enum.Enum):
             return kind(value)
@@ -601,60 +623,63 @@ def _of_data(kind: Any, value: Any) -> Any:
         ):
             return _duration(value) if kind is dt.timedelta else msgspec.convert(value, kind)
     except msgspec.ValidationError as error:
-        raise Misfit(("", str(error).replace("`", ""))) from None
+        raise TypeMismatch(("", str(error).replace("`", ""))) from None
     except (ValueError, TypeError):
         if issubclass(kind, enum.Enum):
-            raise Misfit(
+            raise TypeMismatch(
                 ("", f"expected one of {', '.join(repr(one.value) for one in kind)}")
             ) from None
     raise _unexpected(_named(kind), value)
 
 
 def _duration(text: str) -> dt.timedelta:
-    """An ISO 8601 duration. msgspec knows neither years nor weeks, and pydantic writes 365 days as
-    P1Y.
+    """Parse an ISO 8601 duration.
+
+    msgspec supports neither years nor weeks, but pydantic writes 365 days as P1Y.
     """
     if text.lstrip("+-")[:1] not in {"P", "p"} or text.strip("+-Pp")[:1] in {"T", "t"}:
         return msgspec.convert(text, dt.timedelta)
-    from pydantic import TypeAdapter  # noqa: PLC0415 - most programs have no use for it
+    from pydantic import TypeAdapter  # noqa: PLC0415 - rarely needed, and slow to import
 
     return TypeAdapter(dt.timedelta).validate_python(text)
 
 
-# --- what is said about a type ---
+# --- constraints ---
 
 
-def _notes(annotation: Any) -> list[Any]:
-    """The bounds that `Annotated` sets, by msgspec's `Meta` or as `annotated_types` (and so
-    pydantic) write them.
-    """
+def _constraints_of(annotation: Any) -> list[Any]:
+    """Return the constraint objects in an `Annotated` type, from msgspec or pydantic."""
     if typing.get_origin(annotation) is not typing.Annotated:
         return []
-    notes: list[Any] = []
-    for note in annotation.__metadata__:
-        notes += getattr(note, "metadata", None) or [note]
-    return [note for note in notes if any(hasattr(note, name) for name in BOUNDS)]
+    constraints: list[Any] = []
+    for constraint in annotation.__metadata__:
+        constraints += getattr(constraint, "metadata", None) or [constraint]
+    return [
+        constraint
+        for constraint in constraints
+        if any(hasattr(constraint, name) for name in BOUNDS)
+    ]
 
 
-def _noted(fit: Fit, notes: Sequence[Any]) -> Fit:
+def _with_constraints(validate: Converter, constraints: Sequence[Any]) -> Converter:
     bounds = {
         name: bound
-        for note in notes
+        for constraint in constraints
         for name in BOUNDS
-        if (bound := getattr(note, name, None)) is not None
+        if (bound := getattr(constraint, name, None)) is not None
     }
 
     def bounded(value: Any) -> Any:
-        value = fit(value)
+        value = validate(value)
         flaw = flaw_of(value, bounds)
         if flaw:
-            raise Misfit(("", flaw))
+            raise TypeMismatch(("", flaw))
         return value
 
     return bounded
 
 
-# --- classes with parameters, and what else classes say ---
+# --- generic classes and class options ---
 
 
 def _is_collection(kind: type) -> bool:
@@ -670,7 +695,7 @@ def _parameters(kind: Any) -> tuple[Any, ...]:
 
 
 def _with(hint: Any, parameters: Mapping[Any, Any]) -> Any:
-    """A hint with the parameters of its class filled in."""
+    """Substitute the class's type parameters in a type hint."""
     if not parameters:
         return hint
     if hint in parameters:
@@ -684,7 +709,7 @@ def _with(hint: Any, parameters: Mapping[Any, Any]) -> Any:
 
 
 def _is_generic_of(kind: Any, actual: type) -> bool:
-    """Whether `kind` is ``Page[Invoice]`` of pydantic, and the value a `Page` without that."""
+    """Return whether `kind` is a pydantic generic such as ``Page[Invoice]`` of `actual`."""
     origin = getattr(kind, "__pydantic_generic_metadata__", {}).get("origin")
     return origin is not None and issubclass(actual, origin)
 
@@ -700,4 +725,4 @@ def _check_tag(kind: Any, data: Mapping[str, Any]) -> None:
         and config.tag is not None
         and data.get(config.tag_field, config.tag) != config.tag
     ):
-        raise Misfit((f".{config.tag_field}", f"expected {config.tag!r}"))
+        raise TypeMismatch((f".{config.tag_field}", f"expected {config.tag!r}"))

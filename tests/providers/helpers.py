@@ -1,4 +1,4 @@
-"""Verifiers over a model server, and what they are asked."""
+"""Helpers that create verifiers and requests for the fake model server."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def request(output: Any = "Rome is a city.", **more: Any) -> VerifyInput:
 
 def verifier(server: ModelServer, provider: str, **options: Any) -> LLMVerifier:
     options.setdefault("model", DEFAULT_MODELS[provider])
-    # boto3 sends keys over HTTPS alone; here it signs.
+    # boto3 sends API keys only over HTTPS, so Bedrock requests are signed instead.
     options.setdefault("api_key", None if provider == "bedrock" else KEY)
     return LLMVerifier(provider=provider, base_url=server.base_url(provider), **options)
 
@@ -29,7 +29,7 @@ def verifier(server: ModelServer, provider: str, **options: Any) -> LLMVerifier:
 async def answered(
     server: ModelServer, provider: str, *replies: Reply, **options: Any
 ) -> VerificationResult:
-    """The verdict where the server answers with `replies` in turn, the last one again and again."""
+    """Return the verdict when the server sends `replies` in order, repeating the last one."""
     left = list(replies)
     server.script = lambda asked: left.pop(0) if len(left) > 1 else left[0]
     return await verifier(server, provider, **options).verify(request())
