@@ -1,9 +1,11 @@
-"""The actors of a cluster. They host library code and decide nothing themselves. Imported only as
-``agentraft_ray.actors``, so that no class ever exists twice.
+"""The Ray actors of a cluster.
+
+The actors host library code and contain no protocol logic. Import this package only as
+`agentraft_ray.actors`, so that each class is defined once.
 """
 
 if not __name__.startswith("agentraft_ray."):
     raise ImportError(
-        "import agentraft_ray.actors instead of actors: under two names every class in it would "
-        "exist twice"
+        "Import agentraft_ray.actors instead of actors. Importing the package under both names "
+        "would define each of its classes twice."
     )

@@ -1,10 +1,11 @@
-"""The store of a cluster. Every process reads and writes logs on the server (`ClusterStore`);
-leases, documents and deletions go through the store actor.
+"""The store actor and the store client that every process of a cluster uses.
 
-Coordinators write to logs themselves, so a run does not wait for this actor. It also moves finished
-runs to the archive, as every store object that renews leases does. It has no state: the store gives
-every guarantee (`checkpoint/`), and after a crash its callers send the same bytes again. It returns
-our errors as values.
+Processes read and write run logs directly on the server through `ClusterStore`, so runs never wait
+for the actor. Leases, documents and deletions go through the actor, which also archives finished
+runs, as does every store object that renews leases.
+
+The actor is stateless. All guarantees come from the store (`checkpoint/`), and callers resend their
+requests after a crash. The actor returns AgentRaft errors as values instead of raising them.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ import msgspec
 
 from agentraft_ray import errors
 from agentraft_ray._identity import check_run_id
-from agentraft_ray.actors.control import ControlledActor, Figures
+from agentraft_ray.actors.control import ControlledActor, Statistics
 from agentraft_ray.actors.rpc.messages import decode, encode
 from agentraft_ray.actors.rpc.peer import Peer, PeerLost
 from agentraft_ray.checkpoint._redis_url import redact
@@ -41,34 +42,36 @@ __all__ = [
     "ErrorValue",
     "StoreSpec",
     "error_from",
+    "error_value_of",
     "limits_of",
     "open_store",
-    "refusal_of",
 ]
 
 
 class CheckpointStoreActor(ControlledActor):
-    """Work: `put_document`, `delete_run`. Control: the lease calls, which must not wait behind
-    work, and what every actor can be asked. A draining one finishes its calls and releases the
-    server; leases are still served.
+    """The actor that serves lease, document and deletion requests for a cluster.
+
+    `put_document` and `delete_run` run on the work loop. Lease calls run in the control group so
+    that they never queue behind work. A draining actor finishes its calls and releases the server,
+    but keeps serving leases.
     """
 
     def __init__(self, spec: bytes, *, observing: bytes | None = None) -> None:
-        """`spec` = an encoded `StoreSpec`; nothing is opened yet."""
+        """Initialize the actor from an encoded `StoreSpec`, without opening the store."""
         super().__init__(observing)
         self._spec = spec
         self._store: RedisCheckpointStore | None = None
-        self._making = threading.Lock()
+        self._create_lock = threading.Lock()
         self._opening: asyncio.Task[None] | None = None
-        self._leaving: asyncio.Task[None] | None = None
+        self._closing: asyncio.Task[None] | None = None
         self._in_flight = 0
         self._calls = self._refused = self._received_bytes = 0
         self._calls_s = 0.0
 
-    # --- work ---
+    # --- Work ---
 
     async def put_document(self, name: str, data: bytes) -> bytes:
-        """A `CallResult`."""
+        """Store a document and return an encoded `CallResult`."""
 
         async def work(store: RedisCheckpointStore) -> bytes:
             await store.put_document(name, data)
@@ -77,7 +80,10 @@ class CheckpointStoreActor(ControlledActor):
         return await self._work(len(data), work)
 
     async def delete_run(self, run_id: str) -> bytes:
-        """A `CallResult` with the bytes freed; 0 when sent again after it was done."""
+        """Delete a run and return an encoded `CallResult` with the bytes freed.
+
+        The count is 0 if the run was already deleted.
+        """
 
         async def work(store: RedisCheckpointStore) -> bytes:
             return encode(CallResult(await store.delete_run(run_id)))
@@ -87,29 +93,30 @@ class CheckpointStoreActor(ControlledActor):
     async def _work(
         self, size: int, work: Callable[[RedisCheckpointStore], Awaitable[bytes]]
     ) -> bytes:
-        self.at_work()
+        self.bind_work_loop()
         if self.is_draining:
             return DRAINING
         self._calls += 1
         self._received_bytes += size
         self._in_flight += 1
-        began_at = time.monotonic()
+        started_at = time.monotonic()
         try:
-            return await work(await self._opened())
+            return await work(await self._open_store())
         except AgentRaftError as error:
             self._refused += 1
             return _refused(error)
         finally:
             self._in_flight -= 1
-            self._calls_s += time.monotonic() - began_at
+            self._calls_s += time.monotonic() - started_at
             if self.is_draining:
                 self._begin_drain()
 
-    async def _opened(self) -> RedisCheckpointStore:
-        """The store, once it has been opened; all calls wait for the same opening, and one after a
-        failure tries again.
+    async def _open_store(self) -> RedisCheckpointStore:
+        """Open the store if necessary and return it.
+
+        Concurrent calls share one attempt to open it. After a failure, the next call tries again.
         """
-        store = self._made()
+        store = self._get_store()
         if self._opening is None:
             self._opening = asyncio.create_task(store.open(), name="opening the store")
         opening = self._opening
@@ -121,46 +128,50 @@ class CheckpointStoreActor(ControlledActor):
             raise
         return store
 
-    def _made(self) -> RedisCheckpointStore:
-        with self._making:  # a lease call may be the first one, in its thread
+    def _get_store(self) -> RedisCheckpointStore:
+        with self._create_lock:  # A lease call may get here first, from the control thread.
             if self._store is None:
                 self._store = open_store(decode(self._spec, StoreSpec))
             return self._store
 
     def _begin_drain(self) -> None:
-        if not self._in_flight and self._store is not None and self._leaving is None:
-            self._leaving = asyncio.get_running_loop().create_task(
-                self._store.close(), name="leaving the store"
+        if not self._in_flight and self._store is not None and self._closing is None:
+            self._closing = asyncio.get_running_loop().create_task(
+                self._store.close(), name="closing the store"
             )
 
-    # --- control: another thread, another event loop ---
+    # --- Control calls, which run on another thread and event loop ---
 
     async def renew_lease(self, owner: str, ttl_s: float) -> bytes:
-        """A `CallResult`; refused with OwnershipLost where the lease was revoked."""
+        """Renew a lease and return an encoded `CallResult`.
+
+        The result contains `OwnershipLost` if the lease was revoked.
+        """
         return await self._control(lambda store: store.renew_lease(owner, ttl_s))
 
     async def release_lease(self, owner: str) -> bytes:
-        """A `CallResult`."""
+        """Release a lease and return an encoded `CallResult`."""
         return await self._control(lambda store: store.release_lease(owner))
 
     async def revoke_lease(self, owner: str) -> bytes:
-        """A `CallResult`."""
+        """Revoke a lease and return an encoded `CallResult`."""
         return await self._control(lambda store: store.revoke_lease(owner))
 
     async def _control(self, call: Callable[[RedisCheckpointStore], Awaitable[None]]) -> bytes:
-        # The store has its own connections for this thread's loop; they start an embedded server
-        # that does not run.
+        # The store keeps separate connections for this thread's loop. They start the embedded
+        # server if it is not running.
         try:
-            await call(self._made())
+            await call(self._get_store())
         except AgentRaftError as error:
             return _refused(error)
         return encode(CallResult())
 
-    def _figures(self) -> Figures:
-        """`calls` = messages from coordinators, `calls_s` = their total time; the rest = what
-        happened to them on the way to the server (`CommitTally`).
+    def _statistics(self) -> Statistics:
+        """Return the call counters of this actor and the commit counters of its store.
+
+        `calls` is the number of work calls received, and `calls_s` is their total duration.
         """
-        own: Figures = {
+        own: Statistics = {
             "calls": self._calls,
             "refused": self._refused,
             "received_bytes": self._received_bytes,
@@ -168,19 +179,15 @@ class CheckpointStoreActor(ControlledActor):
             "calls_s": self._calls_s,
         }
         if self._store is not None:
-            own |= self._store.tally.figures()
+            own |= self._store.tally.statistics()
         return own
 
 
 def _refused(error: AgentRaftError) -> bytes:
-    return encode(CallResult(0, refusal_of(error)))
+    return encode(CallResult(0, error_value_of(error)))
 
 
-# The store as a process of the cluster sees it: run logs directly on their server, the rest through
-# the store actor.
-#
-# Any process may write to a log: the server's script checks the write. Leases, documents and
-# deletions are the actor's; they are idempotent, so a call that was lost is sent again.
+# A draining actor returns this value instead of a `CallResult`, and the caller retries.
 
 DRAINING = b""
 
@@ -192,7 +199,7 @@ _KINDS: dict[str, type[AgentRaftError]] = {
 
 
 class ErrorValue(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """An error of ours as a value: its class, text, and those of its fields that are plain data."""
+    """A serializable `AgentRaftError`: its class name, message and plain-data fields."""
 
     kind: str
     message: str
@@ -200,16 +207,14 @@ class ErrorValue(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class CallResult(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The answer to a call: a number where there is one to give (bytes freed), or why it was
-    refused.
-    """
+    """The result of a store actor call: a number (such as bytes freed) or an error."""
 
     value: int = 0
     refusal: ErrorValue | None = None
 
 
-def refusal_of(error: AgentRaftError) -> ErrorValue:
-    """An error for its way over the wire."""
+def error_value_of(error: AgentRaftError) -> ErrorValue:
+    """Convert an error to its serializable form."""
     plain = {
         name: value
         for name, value in error.fields.items()
@@ -219,18 +224,29 @@ def refusal_of(error: AgentRaftError) -> ErrorValue:
 
 
 def error_from(refusal: ErrorValue) -> AgentRaftError:
-    """The error for a refusal; an unknown class, from another version, becomes a StoreError."""
+    """Rebuild an error from its serializable form.
+
+    An unknown class, for example from another release, becomes a `StoreError`.
+    """
     return _KINDS.get(refusal.kind, StoreError)(refusal.message, **refusal.fields)
 
 
-# Of a process and event loop: a cluster has many of them, and a server its limit.
-_CONNECTIONS_MAX = 8
+# Per process and event loop. A cluster has many of those, and the server limits its total
+# connections.
+_MAX_CONNECTIONS = 8
 
 
 class StoreSpec(msgspec.Struct, frozen=True):
-    """Where the logs are: an embedded server's data directory (absolute, on `machine`) or a
-    server's URL. `limits` = what differs from the defaults of `Limits`. Made by `embedded` and
-    `server`.
+    """A serializable description of a store. Create one with `embedded` or `server`.
+
+    Attributes:
+        kind: Whether the store is an embedded server or an external one.
+        place: The absolute data directory of an embedded server, or the URL of an external one.
+        prefix: The prefix of all keys.
+        durability: The durability mode of writes.
+        limits: The fields of `Limits` that differ from their defaults.
+        machine: The host that has the embedded server's data directory.
+        archive: The location of the archive, or "" for none.
     """
 
     kind: Literal["embedded", "server"]
@@ -243,21 +259,24 @@ class StoreSpec(msgspec.Struct, frozen=True):
 
     @classmethod
     def embedded(
-        cls, directory: Path | str | None = None, *, limits: Limits | None = None, **words: Any
+        cls, directory: Path | str | None = None, *, limits: Limits | None = None, **kwargs: Any
     ) -> StoreSpec:
-        """The server of a data directory on this machine; default as in `EmbeddedServer`."""
+        """Describe an embedded server on this machine.
+
+        The default directory is the same as for `EmbeddedServer`.
+        """
         return cls(
             "embedded",
             str(data_directory(directory)),
             limits=plain_limits(limits),
             machine=_this_machine(),
-            **words,
+            **kwargs,
         )
 
     @classmethod
-    def server(cls, url: str, *, limits: Limits | None = None, **words: Any) -> StoreSpec:
-        """A server that every machine of the cluster reaches under `url`."""
-        return cls("server", url, limits=plain_limits(limits), **words)
+    def server(cls, url: str, *, limits: Limits | None = None, **kwargs: Any) -> StoreSpec:
+        """Describe an external server that every machine of the cluster can reach at `url`."""
+        return cls("server", url, limits=plain_limits(limits), **kwargs)
 
     def __repr__(self) -> str:
         return (
@@ -266,48 +285,53 @@ class StoreSpec(msgspec.Struct, frozen=True):
 
 
 def plain_limits(limits: Limits | None) -> dict[str, int | float] | None:
-    """Limits as plain data: what differs from the defaults."""
+    """Return the limits that differ from their defaults, as plain data."""
     return None if limits is None else changed_limits(limits)
 
 
 def limits_of(spec: StoreSpec) -> Limits:
-    """The limits that the store is to keep. Raises InvalidConfig for one that does not exist here."""
+    """Return the `Limits` of a store spec.
+
+    Raises:
+        InvalidConfig: The spec contains a limit that this release does not know.
+    """
     try:
-        return Limits(**(spec.limits or {}))  # type: ignore[arg-type]  # an int where it takes one: they come from `plain_limits`
+        return Limits(**(spec.limits or {}))  # type: ignore[arg-type]  # `plain_limits` keeps each type
     except TypeError as error:
         raise InvalidConfig(
-            f"the store's limits {sorted(spec.limits or {})} are not all known here: {error}; use "
-            "one version"
+            f"The store limits {sorted(spec.limits or {})} include one that this process does not "
+            f"know: {error}. Run the same AgentRaft version on every machine."
         ) from None
 
 
 def open_store(spec: StoreSpec) -> RedisCheckpointStore:
-    """The store of `spec` for this process; it connects at its first call.
+    """Create the store that `spec` describes. The store connects on first use.
 
-    Raises InvalidConfig, also for an embedded store of another machine: a server started here would
-    be another, empty one.
+    Raises:
+        InvalidConfig: The spec is invalid or names an embedded store on another machine. A server
+            started on this machine would be a different, empty store.
     """
     return RedisCheckpointStore(**_arguments(spec))
 
 
 def _arguments(spec: StoreSpec) -> dict[str, Any]:
-    words = {
+    kwargs = {
         "prefix": spec.prefix,
         "durability": spec.durability,
         "limits": limits_of(spec),
-        "max_connections": _CONNECTIONS_MAX,
+        "max_connections": _MAX_CONNECTIONS,
     }
-    words["archive"] = spec.archive
+    kwargs["archive"] = spec.archive
     if spec.kind == "server":
-        return {"url": spec.place, **words}
+        return {"url": spec.place, **kwargs}
     if spec.machine != _this_machine():
         raise InvalidConfig(
-            f"the embedded store {spec.place} is on machine {spec.machine!r} and cannot be used "
-            f"from {_this_machine()!r}; give a cluster of several machines the URL of a server: "
-            "store='redis://host:6379'"
+            f"The embedded store {spec.place} is on machine {spec.machine!r} and cannot be used "
+            f"from {_this_machine()!r}. For a cluster with several machines, pass a server URL: "
+            "store='redis://host:6379'."
         )
     server = EmbeddedServer(spec.place)
-    return {"url": server.url, "server": server, **words}
+    return {"url": server.url, "server": server, **kwargs}
 
 
 def _this_machine() -> str:
@@ -316,25 +340,33 @@ def _this_machine() -> str:
 
 _FIRST_PAUSE_S = 0.05
 _LONGEST_PAUSE_S = 1.0
-# The actor gives up after two `store_wait_s`: one to open the store, one to write.
+# The actor times out after twice `store_wait_s` (once to open the store and once to write), so a
+# longer silence means that it hangs.
 _HANGS_AFTER_WAITS = 3
 
 
 class ClusterStore(RedisCheckpointStore):
-    """A run store on a server that others use as well, with what concerns all of them left to a
-    store actor.
+    """A run store that sends lease, document and deletion calls to the store actor.
 
-    `peer` = the store actor; while it is lost, runs continue for as long as leases last.
+    Run logs are read and written directly on the server, whose scripts validate every write. Calls
+    to the actor (`peer`) are idempotent and are retried if they are lost. While the actor is down,
+    runs continue until their leases expire.
     """
 
     def __init__(self, spec: StoreSpec, peer: Peer) -> None:
-        """No I/O. Raises InvalidConfig for a spec that this process cannot use."""
+        """Initialize the store without doing any I/O.
+
+        Raises:
+            InvalidConfig: This process cannot use the spec.
+        """
         super().__init__(**_arguments(spec))
         self._peer = peer
 
     async def _call(self, method: str, *args: object) -> bytes:
-        """Call the store actor; repeat the call, with growing pauses, while the actor is lost.
-        Raises StoreUnavailable.
+        """Call the store actor, retrying with backoff while it is lost or draining.
+
+        Raises:
+            StoreUnavailable: The actor hangs or stays unavailable for `store_wait_s`.
         """
         since, pause_s = time.monotonic(), _FIRST_PAUSE_S
         while True:
@@ -342,25 +374,24 @@ class ClusterStore(RedisCheckpointStore):
                 async with asyncio.timeout(_HANGS_AFTER_WAITS * self.limits.store_wait_s):
                     reply: bytes = await self._peer.call(method, *args)
             except PeerLost as lost:
-                trouble = str(lost)
+                reason = str(lost)
             except TimeoutError:
-                raise self._unavailable("it does not answer", since) from None
+                raise self._unavailable("it does not respond", since) from None
             else:
                 if reply != DRAINING:
                     return reply
-                trouble = "it drains, and no other one has taken its place"
+                reason = "it is draining and has not been replaced"
             if time.monotonic() - since >= self.limits.store_wait_s:
-                raise self._unavailable(trouble, since)
+                raise self._unavailable(reason, since)
             await asyncio.sleep(pause_s * random.uniform(0.5, 1.0))  # noqa: S311 - jitter
             pause_s = min(_LONGEST_PAUSE_S, pause_s * 2)
 
-    def _unavailable(self, trouble: str, since: float) -> StoreUnavailable:
+    def _unavailable(self, reason: str, since: float) -> StoreUnavailable:
         waited_s = time.monotonic() - since
         name = self._peer.name
-        advice = "when it is back, resume the run or submit it again"
+        advice = "Once it is available, resume the run or submit it again."
         message = (
-            f"the store actor {name} could not be reached for {waited_s:.1f} s ({trouble}); "
-            f"{advice}"
+            f"The store actor {name} could not be reached for {waited_s:.1f} s ({reason}). {advice}"
         )
         return StoreUnavailable(message, url=name, waited_s=waited_s)
 
@@ -375,17 +406,20 @@ class ClusterStore(RedisCheckpointStore):
         await self._outcome("put_document", name, data)
 
     async def delete_run(self, run_id: str) -> int:
-        """See `RunStore.delete_run`; 0 also when it was done by a first call whose answer was lost."""
+        """Delete a run through the store actor and return the number of bytes freed.
+
+        Returns 0 if the run was deleted by an earlier attempt whose response was lost.
+        """
         return await self._outcome("delete_run", check_run_id(run_id))
 
     async def renew_lease(self, owner: str, ttl_s: float) -> None:
-        """See `RunStore.renew_lease`."""
+        """Renew a lease through the store actor."""
         await self._outcome("renew_lease", owner, ttl_s)
 
     async def release_lease(self, owner: str) -> None:
-        """See `RunStore.release_lease`."""
+        """Release a lease through the store actor."""
         await self._outcome("release_lease", owner)
 
     async def revoke_lease(self, owner: str) -> None:
-        """See `RunStore.revoke_lease`."""
+        """Revoke a lease through the store actor."""
         await self._outcome("revoke_lease", owner)

@@ -1,8 +1,7 @@
-"""What every actor answers besides its work: pings, drain requests and requests for its figures.
-Also its logs and metrics.
+"""The control interface that every actor shares: health checks, draining and telemetry.
 
-Calls of the control group run in another thread, on another event loop than the work. Here is all
-that both sides touch.
+Control calls run on a different thread and event loop than the actor's work. This module holds all
+state that both threads use.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ from agentraft_ray.actors.rpc.tls import CertificateAuthority
 from agentraft_ray.telemetry._logs import JsonFormatter
 from agentraft_ray.telemetry.metrics import FIGURES, Meter, Metric, collect, collecting
 
-__all__ = ["ControlledActor", "Figures", "Observer", "Observing", "RayMeter"]
+__all__ = ["ControlledActor", "Observer", "RayMeter", "Statistics", "TelemetrySettings"]
 
 
 _log = logging.getLogger("agentraft_ray")
@@ -38,9 +37,10 @@ _PROVIDERS = {
 }
 
 
-class Observing(msgspec.Struct, frozen=True):
-    """What an actor is to show. `setup` = the import path of a function that is called once in its
-    process, "" for none.
+class TelemetrySettings(msgspec.Struct, frozen=True):
+    """The telemetry settings of one actor.
+
+    `setup` is the import path of a function to call once in the actor's process, or "" for none.
     """
 
     deployment: str
@@ -52,57 +52,60 @@ class Observing(msgspec.Struct, frozen=True):
 
 
 class Observer:
-    """`figures` = the actor's own, read at every report. `make_meter` makes the meter of a
-    deployment; without one nothing is counted.
+    """The logging and metrics exporter of one actor.
+
+    The actor's statistics are read through a callback on every report. `make_meter` creates the
+    meter for a deployment and defaults to `RayMeter`.
     """
 
     def __init__(
         self,
         observing: bytes,
-        figures: Callable[[], Mapping[str, Any]],
+        statistics: Callable[[], Mapping[str, Any]],
         make_meter: Callable[[str], Meter] | None = None,
     ) -> None:
-        self._what: Observing = decode(observing, Observing)
-        self._figures = figures
+        self._settings: TelemetrySettings = decode(observing, TelemetrySettings)
+        self._statistics = statistics
         self._make_meter = make_meter or RayMeter
         self._meter: Meter | None = None
-        self._shown = [metric for metric in FIGURES if self._what.role in metric.roles]
-        self._has_begun = False
+        self._shown = [metric for metric in FIGURES if self._settings.role in metric.roles]
+        self._has_started = False
 
     def begin(self) -> None:
-        """Set up logs and telemetry of this process. What the user's function raises is logged: an
-        actor works without it as well.
+        """Set up logging and telemetry for this process.
+
+        An exception from the user's setup function is logged, and the actor continues without it.
         """
-        if self._has_begun:
+        if self._has_started:
             return
-        self._has_begun = True
-        if self._what.json_logs:
-            _log_as_json(self._what.name)
-        if self._what.setup:
+        self._has_started = True
+        if self._settings.json_logs:
+            _log_as_json(self._settings.name)
+        if self._settings.setup:
             try:
-                import_object(self._what.setup)()
-            except Exception:  # noqa: BLE001 - the boundary to the user's code
+                import_object(self._settings.setup)()
+            except Exception:  # noqa: BLE001 - user code can raise anything
                 _log.exception(
-                    "the telemetry function %s failed in actor %s",
-                    self._what.setup,
-                    self._what.name,
+                    "The telemetry setup function %s failed in actor %s.",
+                    self._settings.setup,
+                    self._settings.name,
                 )
-        if self._what.metrics:
-            self._meter = collecting() or collect(self._make_meter(self._what.deployment))
+        if self._settings.metrics:
+            self._meter = collecting() or collect(self._make_meter(self._settings.deployment))
 
     def flush(self) -> None:
-        """Export everything that is pending. Blocks."""
+        """Export all pending metrics, spans and logs, and block until they are sent."""
         self.report()
         _flush_providers()
 
     def report(self) -> None:
-        """Put the actor's figures into its metrics, and have them taken on."""
+        """Copy the actor's statistics into its metrics and export them."""
         meter = self._meter
         if meter is None:
             return
-        figures = self._figures()
+        statistics = self._statistics()
         for metric in self._shown:
-            value = figures.get(metric.figure)
+            value = statistics.get(metric.figure)
             if isinstance(value, (int, float)):
                 meter.set(metric, value)
         if isinstance(meter, RayMeter):
@@ -112,15 +115,15 @@ class Observer:
 def _flush_providers() -> None:
     """Flush OpenTelemetry's providers in this process. Blocks until the exporters return."""
     for module, getter in _PROVIDERS.items():
-        api = sys.modules.get(module)  # who has not imported it has no provider
-        # A proxy has none.
+        api = sys.modules.get(module)  # A module that was never imported has no provider.
+        # A proxy provider has no `force_flush`.
         flush = None if api is None else getattr(getattr(api, getter)(), "force_flush", None)
         if flush is None:
             continue
         try:
             flush()
-        except Exception:  # noqa: BLE001 - the boundary to the user's exporters
-            _log.exception("spans or metrics of this process were not exported")
+        except Exception:  # noqa: BLE001 - user exporters can raise anything
+            _log.exception("Failed to export the spans or metrics of this process.")
 
 
 def _log_as_json(actor: str) -> None:
@@ -134,21 +137,21 @@ def _log_as_json(actor: str) -> None:
 
 
 class RayMeter(Meter):
-    """See `Meter`; `deployment` becomes a label of everything.
+    """A `Meter` that exports to Ray's metrics, with a `deployment` label on every series.
 
-    A histogram goes to Ray as gauges with the names of its series. Ray's own takes the values one
-    by one, replays each of them in the node's agent, and estimates their sum from the buckets
-    (decision 0021).
+    Histograms are exported as gauges named after their series. Ray's own histogram takes values one
+    at a time, replays each in the node agent, and estimates the sum from the buckets (decision
+    0021).
     """
 
     def __init__(self, deployment: str) -> None:
         super().__init__()
         self._deployment = deployment
-        self._made: dict[str, Any] = {}
+        self._ray_metrics: dict[str, Any] = {}
         self._reported: dict[tuple[str, tuple[str, ...]], float] = {}
 
     def report(self) -> None:
-        """Export histograms and gauges, and the growth of counters."""
+        """Export the current histograms and gauges, and the increase of each counter."""
         for distribution in list(self._distributions.values()):
             for name, tags, value in distribution.samples():
                 self._ray(name, distribution.metric, tags).set(value, tags=tags)
@@ -162,38 +165,42 @@ class RayMeter(Meter):
                 self._ray(metric.name, metric, tags).inc(grown, tags=tags)
 
     def _ray(self, name: str, metric: Metric, labels: Iterable[str]) -> Any:
-        made = self._made.get(name)
-        if made is None:
-            from ray.util.metrics import Counter, Gauge  # noqa: PLC0415 - commands load this file before they have told Ray its token
+        instrument = self._ray_metrics.get(name)
+        if instrument is None:
+            from ray.util.metrics import Counter, Gauge  # noqa: PLC0415 - the CLI must set Ray's token before importing Ray
 
-            made = self._made[name] = (Counter if metric.kind == "counter" else Gauge)(
+            instrument = self._ray_metrics[name] = (Counter if metric.kind == "counter" else Gauge)(
                 name, metric.about, (*labels, "deployment")
             )
-            made.set_default_tags({"deployment": self._deployment})
-        return made
+            instrument.set_default_tags({"deployment": self._deployment})
+        return instrument
 
 
-Figures = dict[str, float | int | str]
+Statistics = dict[str, float | int | str]
 
 _HEARTBEAT_S = 1.0
-_HEARTBEATS_PER_REPORT = 5  # of figures for metrics, which Ray takes on every ten seconds
+_HEARTBEATS_PER_REPORT = 5  # Ray collects metrics only every ten seconds.
 
 
 class ControlledActor:
-    """The base of an actor class. Work methods call `at_work()` first; `ping`, `drain`, `stats` and
-    `flush` are for the control group.
+    """The base class of all actors.
 
-    `incarnation` is random for each start of the actor: if it changes, the actor has lost its
-    memory. `observing` = encoded `Observing`, None to observe nothing.
+    Work methods call `bind_work_loop()` first. `ping`, `drain`, `stats` and `flush` run in the
+    control concurrency group. `observing` holds the encoded telemetry settings, or None to disable
+    telemetry.
+
+    Attributes:
+        incarnation: A random id for each start of the actor. A new id means that the actor has lost
+            its in-memory state.
     """
 
-    # Of the deployment; set by the Ray actor that holds this object.
+    # The deployment's certificate authority, set by the Ray actor that holds this object.
     authority: CertificateAuthority
 
     def __init__(self, observing: bytes | None = None) -> None:
         self.incarnation = secrets.token_hex(8)
-        self._born_at = time.monotonic()
-        self._due_at = self._born_at
+        self._started_at = time.monotonic()
+        self._due_at = self._started_at
         self._draining = False
         self._work_loop: asyncio.AbstractEventLoop | None = None
         self._observer = None if observing is None else Observer(observing, self._shown)
@@ -202,7 +209,7 @@ class ControlledActor:
         self._listener: Listener | None = None
         try:
             self._heartbeat(asyncio.get_running_loop())
-        except RuntimeError:  # not made inside a loop: the first work call brings one
+        except RuntimeError:  # No loop is running yet. The first work call provides one.
             return
 
     @property
@@ -210,19 +217,21 @@ class ControlledActor:
         """Whether this actor is draining."""
         return self._draining
 
-    def at_work(self) -> None:
-        """Register the running event loop as the work loop. Every work method that may be the first
-        to be called begins with it.
+    def bind_work_loop(self) -> None:
+        """Register the running event loop as the work loop.
+
+        Every work method that may be the first one called must call this method first.
         """
         loop = asyncio.get_running_loop()
         if loop is not self._work_loop:
             self._heartbeat(loop)
 
     async def listen(self, public_key: bytes) -> bytes:
-        """Return this actor's encoded `Address`. A caller on another machine passes its public key,
-        and receives a certificate for it.
+        """Start listening and return this actor's encoded `Address`.
+
+        A caller on another machine passes its public key and receives a certificate for it.
         """
-        self.at_work()
+        self.bind_work_loop()
         if self._listener is None:
             self._listener = Listener(self, self.incarnation)
         if not public_key:
@@ -230,62 +239,69 @@ class ControlledActor:
         return encode(self._listener.remote_address(_own_address(), self.authority, public_key))
 
     def on_work_loop(self, call: Callable[[], object]) -> None:
-        """Schedule `call` on the work loop, from any thread; does nothing if there is no work loop
-        yet.
+        """Schedule `call` on the work loop from any thread.
+
+        Does nothing if there is no work loop yet.
         """
         if self._work_loop is not None and not self._work_loop.is_closed():
             self._work_loop.call_soon_threadsafe(call)
 
-    # --- the control group ---
+    # --- Control group ---
 
     async def ping(self) -> bytes:
-        """A `Pong`; it comes even while the work loop is blocked, and says for how long it has
-        been.
+        """Return an encoded `Pong`, even while the work loop is blocked.
+
+        The pong reports how long the loop has been blocked.
         """
         return encode(Pong(self.incarnation, os.getpid(), self._lag_s()))
 
     async def wait_forever(self) -> None:
-        """Never return. Ray fails the call when this process ends, so the caller learns of that
-        without polling.
+        """Wait forever, so that a caller can detect this process's exit without polling.
+
+        Ray fails the pending call when the process ends.
         """
         await self._never.wait()
 
     async def drain(self) -> None:
-        """Accept nothing new from now on; work in progress continues."""
+        """Stop accepting new work, and let work in progress finish."""
         if not self._draining:
             self._draining = True
             self.on_work_loop(self._begin_drain)
 
-    async def stats(self) -> Figures:
-        """The figures of this actor since its start."""
-        own: Figures = {
+    async def stats(self) -> Statistics:
+        """Return this actor's statistics since it started."""
+        own: Statistics = {
             "incarnation": self.incarnation,
             "pid": os.getpid(),
-            "age_s": time.monotonic() - self._born_at,
+            "age_s": time.monotonic() - self._started_at,
             "draining": int(self._draining),
         }
         return own | self._shown()
 
     async def flush(self) -> None:
-        """Export the pending spans and metrics of this process, which is about to end: Ray gives
-        actors no shutdown hook.
+        """Export pending spans and metrics before this process is terminated.
+
+        Ray gives actors no shutdown hook, so the caller must request this explicitly.
         """
         if self._observer is not None:
             await runtime_threads.run(self._observer.flush)
 
-    # --- for subclasses ---
+    # --- Hooks for subclasses ---
 
     def _begin_drain(self) -> None:
-        """Called once on the work loop when draining begins."""
+        """Handle the start of draining. Called once, on the work loop."""
 
-    def _figures(self) -> Figures:
-        """The figures of this kind of actor. Called in the control thread: read, do not change."""
+    def _statistics(self) -> Statistics:
+        """Return the statistics specific to this actor class.
+
+        This method runs on the control thread and must not modify any state.
+        """
         return {}
 
-    # --- the heartbeat ---
+    # --- Heartbeat ---
 
-    def _shown(self) -> Figures:
-        return {"lag_s": self._lag_s(), **self._figures()}
+    def _shown(self) -> Statistics:
+        return {"lag_s": self._lag_s(), **self._statistics()}
 
     def _heartbeat(self, loop: asyncio.AbstractEventLoop) -> None:
         if self._observer is not None and self._work_loop is None:
@@ -308,7 +324,7 @@ class ControlledActor:
 
 
 def _own_address() -> str:
-    """The address of this node, as Ray knows it."""
+    """Return the IP address of this node according to Ray."""
     from ray.util import get_node_ip_address  # noqa: PLC0415 - only actors on Ray are called from other machines
 
     return str(get_node_ip_address())

@@ -1,6 +1,4 @@
-"""The coordinator actor, which hosts a `RunManager` with a remote executor and serves the programs
-that use the cluster.
-"""
+"""The coordinator actor, which hosts a `RunManager` and serves client programs."""
 
 from __future__ import annotations
 
@@ -26,7 +24,7 @@ from agentraft_ray._runtime.rate_limits import warn_unused
 from agentraft_ray._runtime.run_log import RunLogs
 from agentraft_ray.actors.breaker.client import ClusterBreakers
 from agentraft_ray.actors.checkpoint_store import ClusterStore, StoreSpec
-from agentraft_ray.actors.control import ControlledActor, Figures
+from agentraft_ray.actors.control import ControlledActor, Statistics
 from agentraft_ray.actors.pipelines import LoadedPipeline, LoadedPipelines, load_at_workers
 from agentraft_ray.actors.remote_executor import RemoteExecutor
 from agentraft_ray.actors.rpc import names
@@ -61,8 +59,9 @@ __all__ = ["CoordinatorActor", "CoordinatorSettings"]
 
 
 class LeaseWatch:
-    """Watches the lease of the coordinator `index`; `poll_s` = how often an unreachable store is
-    asked.
+    """A monitor of one coordinator's own lease.
+
+    `poll_s` is the retry interval, in seconds, while the store is unreachable.
     """
 
     def __init__(self, owner: Owner, index: int, poll_s: float) -> None:
@@ -72,20 +71,18 @@ class LeaseWatch:
         self._lapses_seen = 0
 
     def is_late(self) -> bool:
-        """Whether others may own our runs by now: then nothing of them may be started."""
+        """Return True if others may now own this coordinator's runs, so no step may start."""
         return (
             self._owner.is_late or self._owner.is_revoked or self._owner.lapses != self._lapses_seen
         )
 
     @property
     def has_lapsed(self) -> bool:
-        """Whether the lease is back after it had expired, and the runs that are left are not known
-        yet.
-        """
+        """Whether the lease was renewed after expiring and run ownership is not yet rechecked."""
         return self._owner.lapses != self._lapses_seen and not self._owner.is_late
 
     async def confirm(self) -> None:
-        """Wait until the store has answered whether this coordinator was replaced."""
+        """Wait until the store confirms whether this coordinator has been replaced."""
         while not self._owner.is_revoked:
             try:
                 await self._owner.confirm()
@@ -94,26 +91,28 @@ class LeaseWatch:
                 return
             except StoreError as error:
                 _log.debug(
-                    "coordinator %d does not know yet whether it was replaced: %s",
+                    "Coordinator %d cannot yet check whether it was replaced: %s",
                     self._index,
                     error,
                 )
                 await asyncio.sleep(self._poll_s)
 
     async def check_ownership(self, drop_taken_over: Callable[[], Awaitable[int]]) -> None:
-        """The lease had ended before it was renewed, as after a stop of this process: see which
-        runs are still ours.
+        """Drop the runs that other owners took over while the lease was expired.
+
+        A lease can expire before it is renewed, for example when this process is suspended.
         """
         lapses = self._owner.lapses
         try:
             lost = await drop_taken_over()
         except StoreError as error:
-            _log.debug("cannot read the owners of the runs yet: %s", error)
+            _log.debug("Cannot read the owners of the runs yet: %s", error)
             return
         self._lapses_seen = lapses
         if lost:
             _log.warning(
-                "coordinator %d had lost its lease; %d of its runs continue elsewhere",
+                "The lease of coordinator %d expired, and %d of its runs were taken over by other "
+                "owners.",
                 self._index,
                 lost,
             )
@@ -121,17 +120,20 @@ class LeaseWatch:
 
 _log = logging.getLogger("agentraft_ray")
 
-_CREDITS_MAX = 50_000  # requests that this coordinator has at one worker
-# The same for one that does one step at a time, so that the next step goes to the first free
-# worker.
-_RESERVED_CREDITS_MAX = 1
-_IDLE_TICKS = 20  # a coordinator without runs checks its lease this many times less often
-_GC_THRESHOLD = 50_000  # a coordinator holds many live objects, which every collection would visit
+_MAX_CREDITS = 50_000  # Open requests from this coordinator to one worker.
+# A worker with reserved resources gets one request at a time, so that the next step goes to the
+# first free worker.
+_MAX_RESERVED_CREDITS = 1
+_IDLE_TICKS = 20  # A coordinator without runs checks its lease this many times less often.
+# A coordinator holds many live objects, and every collection visits them all.
+_GC_THRESHOLD = 50_000
 
 
 class CoordinatorSettings(msgspec.Struct, frozen=True):
-    """What a coordinator is started with. `cluster` is random per launch; `groups` = the names of
-    the workers of each group.
+    """The startup settings of a coordinator actor.
+
+    `cluster` is a random id for each launch, and `groups` maps each worker group to the names of
+    its workers.
     """
 
     deployment: str
@@ -144,14 +146,14 @@ class CoordinatorSettings(msgspec.Struct, frozen=True):
     max_runs: int = 50_000
     encryption_key: str = ""
     limits: Limits = Limits()
-    launched_with: dict[str, str] = {}  # see `ClusterSettings.as_text`
+    launched_with: dict[str, str] = {}  # See `ClusterSettings.as_text`.
 
 
 class CoordinatorActor(ControlledActor):
-    """Thousands of runs in one process. Its memory may be lost at any time: what counts is in the
-    log, and a restart reads it.
+    """The actor that drives one shard of a cluster's runs.
 
-    `peer` makes a way to call an actor by its name; `leave` ends the process.
+    The actor may lose its in-memory state at any time, because a restart recovers every run from
+    its log. `peer` returns a client for the actor with a given name, and `leave` exits the process.
     """
 
     def __init__(
@@ -167,7 +169,7 @@ class CoordinatorActor(ControlledActor):
         self.timings = timings or Timings()
         spec: CoordinatorSettings = decode(settings, CoordinatorSettings)
         self.settings = spec
-        self._client = _client_stem(spec, spec.index) + self.incarnation
+        self._client = _client_prefix(spec, spec.index) + self.incarnation
         self._make_peer = peer or ray_peer
         self._leave = leave
         self._tasks: set[asyncio.Task[None]] = set()
@@ -182,9 +184,9 @@ class CoordinatorActor(ControlledActor):
         self.owner = Owner(self.store, spec.limits.lease_ttl_s, f"{spec.cluster}.{spec.index}.")
         self.lease = LeaseWatch(self.owner, spec.index, self.timings.others_poll_s)
         self.pipelines = LoadedPipelines(self.store)
-        self.judges = self._pool("", spec.verifiers)
+        self.verifier_pool = self._pool("", spec.verifiers)
         self.pools = {group: self._pool(group, workers) for group, workers in spec.groups.items()}
-        self.executor = RemoteExecutor(self._pool_of, self.judges)
+        self.executor = RemoteExecutor(self._pool_of, self.verifier_pool)
         self.manager: RunManager[LoadedPipeline] = RunManager(
             RunLogs(self.store, cipher),
             self.owner,
@@ -192,24 +194,34 @@ class CoordinatorActor(ControlledActor):
             self.pipelines.find,
             persistent=True,
             max_runs=spec.max_runs,
-            capacity_wait_s=self.timings.room_wait_s,
+            capacity_wait_s=self.timings.capacity_wait_s,
         )
         self.scheduler = self.manager.scheduler
         self.executor.on_answer = self.scheduler.feed
         self.shards = ShardWatch(
-            self.manager, spec.deployment, spec.cluster, spec.index, spec.coordinators, self._disown, self.lease.is_late,
-            spec.limits.lease_ttl_s, self.timings.others_poll_s,
-        )  # fmt: skip
+            self.manager,
+            spec.deployment,
+            spec.cluster,
+            spec.index,
+            spec.coordinators,
+            self._disown,
+            self.lease.is_late,
+            spec.limits.lease_ttl_s,
+            self.timings.others_poll_s,
+        )
         self._breakers: dict[BreakerPolicy, ClusterBreakers] = {}
         self.pipelines.on_loaded = self._host
-        if self._work_loop is not None:  # a restarted actor resumes its runs before its first call
+        # A restarted actor resumes its runs without waiting for a call.
+        if self._work_loop is not None:
             self._spawn(self._ready())
 
-    # --- for clients ---
+    # --- Client interface ---
 
     async def register(self, definition: bytes) -> bytes:
-        """Load a definition here and at one worker of each of its groups; `Loaded` with its
-        identity, or what is wrong.
+        """Load a pipeline definition here and on one worker of each group that it uses.
+
+        Returns:
+            An encoded `Loaded` with the pipeline's identity, or with the error.
         """
         await self._ready()
         try:
@@ -217,17 +229,20 @@ class CoordinatorActor(ControlledActor):
             loaded = await load_at_workers(
                 hosted, lambda group: self._pool_of(group).actors, self.timings
             )
-            if not loaded.error:  # else no caller gets its identity, and nothing was written
+            # After an error, no caller learns the identity, so nothing is stored.
+            if not loaded.error:
                 await self.pipelines.keep(hosted)
             return encode(loaded)
         except AgentRaftError as error:
             return encode(Loaded(b"", type(error).__name__, str(error)))
-        except Exception as error:  # noqa: BLE001 - the boundary to the user's modules
+        except Exception as error:  # noqa: BLE001 - importing user modules can raise anything
             return encode(Loaded(b"", "InvalidConfig", f"{type(error).__name__}: {error}"))
 
     async def submit(self, client: str, batch: bytes) -> bytes:
-        """Admit tasks; list[RunSubmission] -> list[SubmissionAccepted]. Accepted submissions are
-        stored.
+        """Submit an encoded list of `RunSubmission`.
+
+        Returns:
+            An encoded list of `SubmissionAccepted`. Accepted submissions are already durable.
         """
         await self._ready()
         follower = _RemoteFollower(self.subscriptions, client)
@@ -243,7 +258,7 @@ class CoordinatorActor(ControlledActor):
     def _submission(
         self, request: RunSubmission, follower: _RemoteFollower
     ) -> RunRequest[LoadedPipeline] | None:
-        """Return the submission for a request, or None if its definition must be registered first."""
+        """Convert a submission to a `RunRequest`, or None if its definition is not registered."""
         hosted = self.pipelines.use(request.definition)
         is_needed = request.task is not None or (
             request.definition and request.run_id not in self.manager.runs
@@ -262,32 +277,34 @@ class CoordinatorActor(ControlledActor):
         )
 
     def open_channel(self, channel: Channel, client: str) -> Receiver:
-        """Accept the channel on which a client is notified about the runs that it submits from now
-        on.
-        """
-        self.at_work()
+        """Accept the channel on which a client is notified about the runs that it submits."""
+        self.bind_work_loop()
         return self.subscriptions.connect(channel, client)
 
     async def describe(self) -> bytes:
-        """The settings of this coordinator, with the groups of workers that there are by now: all
-        that a program must know.
-        """
+        """Return this coordinator's encoded settings, including the current worker groups."""
         groups = {group: pool.peers for group, pool in self.pools.items() if pool.peers}
         return encode(msgspec.structs.replace(self.settings, groups=groups))
 
     async def committed(self, run_id: str, step: int) -> bytes:
-        """The encoded output of a committed step of a run that is driven here, or (-1) its task:
-        for steps that may not read the store.
+        """Return the encoded output of a committed step, or the task if `step` is -1.
+
+        Isolated steps use this call because they have no access to the store.
         """
         await self._ready()
         live = self.scheduler.runs.get(run_id)
         if live is None:
-            raise AgentRaftError(f"run {run_id} no longer runs here", run_id=run_id)
+            raise AgentRaftError(
+                f"Run {run_id} is no longer active on this coordinator.", run_id=run_id
+            )
         return encode(live.state.task) if step < 0 else (await live.outputs.fetch([step]))[step]
 
     async def record(self, run_id: str, called: bytes) -> bytes:
-        """Append an inner call of a running step (`StepCalled`) to the log of its run. Returns
-        `CallAcknowledged` when it is stored, None if the step is no longer awaited.
+        """Append a running step's calls (an encoded `StepCalled`) to the run's log.
+
+        Returns:
+            An encoded `CallAcknowledged` once the calls are durable, or an encoded None if the run
+            is no longer waiting for the step.
         """
         await self._ready()
         live = self.scheduler.runs.get(run_id)
@@ -298,16 +315,24 @@ class CoordinatorActor(ControlledActor):
         return encode(await done)
 
     async def recorded(self, run_id: str, position: int) -> bytes:
-        """The inner call at a position of a run's log, with the bytes of its output, for a step
-        that restarts. None where the run no longer runs here.
+        """Return the recorded call at a log position, including its output, for replay.
+
+        Returns an encoded None if the run is no longer active on this coordinator.
         """
         await self._ready()
         live = self.scheduler.runs.get(run_id)
         return encode(None if live is None else await live.outputs.fetch_call(position))
 
     async def resume(self, run_ids: list[str], definition: bytes = b"") -> bool:
-        """Begin a new epoch of runs that wait here, or recover them. `definition` = identity of the
-        pipeline to resume with, b"" for their own; False: register it first.
+        """Resume waiting runs in a new epoch, recovering them from the store if necessary.
+
+        Args:
+            run_ids: The runs to resume.
+            definition: The identity of the pipeline to resume with, or b"" for each run's own
+                pipeline.
+
+        Returns:
+            False if the definition must be registered first, otherwise True.
         """
         await self._ready()
         hosted = self.pipelines.use(definition)
@@ -317,23 +342,24 @@ class CoordinatorActor(ControlledActor):
         return True
 
     async def resume_all(self, fingerprints: list[bytes] | None = None) -> int:
-        """Recover every run of this coordinator's shard that has no owner, or only those of the
-        given pipelines; how many.
+        """Recover the orphaned runs of this coordinator's shard and return their number.
+
+        If `fingerprints` is given, only runs of those pipelines are recovered.
         """
         await self._ready()
         return await self.shards.sweep(
-            self.settings.index, anybodys=True, fingerprints=fingerprints
+            self.settings.index, any_cluster=True, fingerprints=fingerprints
         )
 
     async def configure(self, groups: dict[str, list[str]], verifiers: list[str]) -> None:
-        """These are the workers and verifiers from now on."""
+        """Replace the sets of workers and verifiers that this coordinator uses."""
         await self._ready()
-        self._know_workers(groups)
-        await self.shards.note_groups(groups)
-        self.judges.replace_peers([self._make_peer(name) for name in verifiers])
+        self._set_workers(groups)
+        await self.shards.save_groups(groups)
+        self.verifier_pool.replace_peers([self._make_peer(name) for name in verifiers])
 
     async def shut_down(self) -> int:
-        """Release all runs and the lease; how many runs could not be released."""
+        """Release all runs and the lease, and return the number of runs left unreleased."""
         self._draining = True
         left = 0
         if self._is_open:
@@ -344,27 +370,27 @@ class CoordinatorActor(ControlledActor):
             for task in list(self._tasks):
                 if task is not asyncio.current_task():
                     task.cancel()
-            for pool in (self.judges, *self.pools.values()):
+            for pool in (self.verifier_pool, *self.pools.values()):
                 pool.close()
         return left
 
-    def _know_workers(self, groups: dict[str, list[str]]) -> None:
+    def _set_workers(self, groups: dict[str, list[str]]) -> None:
         for group, workers in groups.items():
             self._pool_of(group).replace_peers([self._make_peer(name) for name in workers])
 
-    # --- start ---
+    # --- Startup ---
 
     async def _ready(self) -> None:
         if self._is_open:
             return
-        self.at_work()
+        self.bind_work_loop()
         async with self._opening:
             if self._is_open:
                 return
             gc.set_threshold(_GC_THRESHOLD)
             is_restart = await self._open()
-            # Before any run resumes: steps queued at a worker must not start after others have
-            # committed them.
+            # Cancel the predecessor's requests before any run resumes. Otherwise a step queued at
+            # one worker could start after another worker has committed it.
             if is_restart:
                 await self._disown(self.settings.index)
             self._is_open = True
@@ -374,72 +400,90 @@ class CoordinatorActor(ControlledActor):
                 self._spawn(self._recover_own())
 
     async def _open(self) -> bool:
-        """Whether a predecessor of this coordinator was found. Waits for a store that is
-        unreachable or full; so does the caller.
+        """Open the store, acquire the lease, and return True if there was a predecessor.
+
+        Retries for as long as the store is unreachable or full.
         """
         while True:
             try:
                 await self.store.open()
                 is_restart = await self.shards.begin(self.owner.id)
-                self._know_workers(await self.shards.noted_groups())
+                self._set_workers(await self.shards.load_groups())
                 await self.owner.enter()
             except OUTAGES as error:
-                _log.warning("coordinator %d cannot start yet: %s", self.settings.index, error)
+                _log.warning(
+                    "Coordinator %d cannot start yet and will retry: %s", self.settings.index, error
+                )
                 await asyncio.sleep(self.timings.others_poll_s)
             else:
                 return is_restart
 
     async def _recover_own(self) -> None:
-        """Resume the runs of this coordinator's last incarnation."""
+        """Resume the runs of this coordinator's previous incarnation."""
         while True:
             try:
                 found = await self.shards.sweep(self.settings.index)
                 _log.warning(
-                    "coordinator %d is back; it resumes %d runs", self.settings.index, found
+                    "Coordinator %d has restarted and is resuming %d runs.",
+                    self.settings.index,
+                    found,
                 )
                 return
             except StoreError as error:
                 _log.warning(
-                    "coordinator %d cannot list its runs yet: %s", self.settings.index, error
+                    "Coordinator %d cannot list its runs yet and will retry: %s",
+                    self.settings.index,
+                    error,
                 )
                 await asyncio.sleep(self.timings.others_poll_s)
 
     async def _disown(self, index: int) -> None:
-        """Cancel the requests of a dead coordinator on the workers and verifiers that can be
-        reached at once.
-        """
-        stem = _client_stem(self.settings, index)
+        """Cancel a dead coordinator's requests on all reachable workers and verifiers."""
+        prefix = _client_prefix(self.settings, index)
 
-        async def ask(name: str) -> None:
-            # What is gone itself has nothing left to end.
+        async def cancel_on(name: str) -> None:
+            # An actor that is gone has no requests left to cancel.
             with contextlib.suppress(PeerLost, TimeoutError):
                 async with asyncio.timeout(self.timings.disown_s):
-                    await self._make_peer(name).call("disown", stem, self._client)
+                    await self._make_peer(name).call("disown", prefix, self._client)
 
         await asyncio.gather(
-            *(ask(name) for pool in (self.judges, *self.pools.values()) for name in pool.peers)
+            *(
+                cancel_on(name)
+                for pool in (self.verifier_pool, *self.pools.values())
+                for name in pool.peers
+            )
         )
 
     def _pool(self, group: str, workers: list[str]) -> Pool:
         peers = [self._make_peer(name) for name in workers]
-        max_credits = _RESERVED_CREDITS_MAX if group else _CREDITS_MAX
+        max_credits = _MAX_RESERVED_CREDITS if group else _MAX_CREDITS
         advice = (
             "Raise the cluster setting max_group_workers."
             if group
             else "Raise the cluster setting workers or verifiers."
         )
         return Pool(
-            self._client, peers, self.pipelines.definition, self._replied, self._lost, max_credits=max_credits, advice=advice,
-            timings=self.timings, is_late=self.lease.is_late, good_for_s=self.settings.limits.lease_ttl_s / 2, confirm=self.lease.confirm,
-        )  # fmt: skip
+            self._client,
+            peers,
+            self.pipelines.definition,
+            self._on_replies,
+            self._lost,
+            max_credits=max_credits,
+            advice=advice,
+            timings=self.timings,
+            is_late=self.lease.is_late,
+            good_for_s=self.settings.limits.lease_ttl_s / 2,
+            confirm=self.lease.confirm,
+        )
 
     def _pool_of(self, group: str) -> Pool:
         pool = self.pools.get(group)
-        if pool is None:  # its workers are made known by `configure`; until then its steps wait
+        if pool is None:  # Steps of this group wait until `configure` supplies its workers.
             pool = self.pools[group] = self._pool(group, [])
         return pool
 
-    def _replied(self, replies: Sequence[Reply]) -> None:
+    def _on_replies(self, replies: Sequence[Reply]) -> None:
         self.executor.replied(replies)
         self.scheduler.advance()
 
@@ -448,7 +492,7 @@ class CoordinatorActor(ControlledActor):
         self.scheduler.advance()
 
     def _host(self, hosted: LoadedPipeline) -> None:
-        """Give a pipeline its breakers."""
+        """Attach circuit breakers to a newly loaded pipeline."""
         policy = hosted.compiled.policy
         breakers = self._breakers.get(policy)
         if breakers is None:
@@ -471,7 +515,7 @@ class CoordinatorActor(ControlledActor):
                 ),
             )
 
-    # --- time ---
+    # --- Periodic work ---
 
     async def _tick(self) -> None:
         was_late = False
@@ -481,7 +525,7 @@ class CoordinatorActor(ControlledActor):
             )
             if self.owner.is_revoked:
                 _log.error(
-                    "coordinator %d was replaced while it did not answer; it exits",
+                    "Coordinator %d was replaced while it was unresponsive and is exiting.",
                     self.settings.index,
                 )
                 self._leave(1)
@@ -491,31 +535,34 @@ class CoordinatorActor(ControlledActor):
             is_late = self.lease.is_late()
             if is_late != was_late:
                 was_late = is_late
-                self._tell_of_lease(is_late)
-            for pool in (self.judges, *self.pools.values()):
+                self._log_lease_change(is_late)
+            for pool in (self.verifier_pool, *self.pools.values()):
                 if pool.is_held != is_late:
                     pool.hold(is_late)
             self.scheduler.tick()
             self.subscriptions.forget_silent()
 
-    def _tell_of_lease(self, is_late: bool) -> None:
+    def _log_lease_change(self, is_late: bool) -> None:
         index, runs = self.settings.index, len(self.scheduler.runs)
         if is_late:
-            why = "the store does not answer, or this process was suspended"
+            why = "the store does not respond, or this process was suspended"
             _log.warning(
-                "coordinator %d could not renew its lease: %s. Its %d runs wait", index, why, runs
+                "Coordinator %d could not renew its lease: %s. Its %d runs are paused.",
+                index,
+                why,
+                runs,
             )
         else:
-            _log.warning("coordinator %d has a lease again; its runs continue", index)
+            _log.warning("Coordinator %d has renewed its lease, and its runs continue.", index)
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
         task = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
         task.add_done_callback(partial(_report, self._tasks))
 
-    def _figures(self) -> Figures:
-        pools = [self.judges, *self.pools.values()]
-        figures: Figures = {
+    def _statistics(self) -> Statistics:
+        pools = [self.verifier_pool, *self.pools.values()]
+        statistics: Statistics = {
             "runs": len(self.scheduler.runs),
             "waiting": sum(
                 live.state.parked is not None for live in list(self.scheduler.runs.values())
@@ -529,26 +576,29 @@ class CoordinatorActor(ControlledActor):
             "waiting_appends": len(self.scheduler.appends),
             "cpu_s": time.process_time(),
         }
-        figures |= self.store.tally.figures()
-        figures.update((f"waiting:{group}", pool.waiting) for group, pool in self.pools.items())
-        return figures
+        statistics |= self.store.tally.statistics()
+        statistics.update((f"waiting:{group}", pool.waiting) for group, pool in self.pools.items())
+        return statistics
 
 
-def _client_stem(settings: CoordinatorSettings, index: int) -> str:
-    """Prefix of the names under which workers know all incarnations of a coordinator."""
+def _client_prefix(settings: CoordinatorSettings, index: int) -> str:
+    """Return the client name prefix that all incarnations of a coordinator share."""
     return f"{settings.deployment}/{index}:"
 
 
 def _report(tasks: set[asyncio.Task[None]], task: asyncio.Task[None]) -> None:
     tasks.discard(task)
     if not task.cancelled() and task.exception() is not None:
-        _log.error("a task of the coordinator failed", exc_info=task.exception())
+        _log.error("A background task of the coordinator failed.", exc_info=task.exception())
 
 
 def _reply(run_id: str, answer: bool | AgentRaftError | None) -> SubmissionAccepted:
     if answer is None:
         return SubmissionAccepted(
-            run_id, False, UNKNOWN_DEFINITION, "register the definition first"
+            run_id,
+            False,
+            UNKNOWN_DEFINITION,
+            "The pipeline definition must be registered before its runs are submitted.",
         )
     if isinstance(answer, bool):
         return SubmissionAccepted(run_id, answer)

@@ -1,8 +1,8 @@
-"""How a wrapped pipeline travels between processes: by import path, or by value if it has none.
+"""Serialization of wrapped pipelines: by import path if possible, otherwise by value.
 
-A definition by path is plain data and can be stored, so that another cluster can resume its runs.
-One by value holds pickled code: it goes from process to process and never into the store, and is
-gone with the last process that knows it.
+A definition by path is plain data and can be stored, so that another cluster can resume its runs. A
+definition by value contains pickled code. It is sent between processes but never stored, so it is
+lost when the last process that holds it exits.
 """
 
 from __future__ import annotations
@@ -31,48 +31,48 @@ __all__ = ["definition_of", "load_compiled", "pickled"]
 
 _IDENTITIES: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
 _STRUCTS: WeakValueDictionary[str, Any] = WeakValueDictionary()
-"""Struct classes by their identities, which are the same in every process."""
+"""Struct classes keyed by an id that is the same in every process."""
 
 _MISSING = type(dataclasses.MISSING)
-_GIVEN_BY_MSGSPEC = frozenset(
+_SET_BY_MSGSPEC = frozenset(
     {"__annotations__", "__dict__", "__module__", "__msgspec_cache__", "__slots__", "__weakref__"}
 )
 
 
 def pickled(value: Any) -> bytes:
-    """`value` with all that another process cannot import. Raises any error of pickling it."""
-    from ray import cloudpickle  # noqa: PLC0415 - the library's own pickling lacks functions of the main program
+    """Pickle a value together with any code that another process cannot import."""
+    from ray import cloudpickle  # noqa: PLC0415 - Ray is an optional dependency
 
     class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         def reducer_override(self, obj: Any) -> Any:
-            if type(obj) is _MISSING:  # it is known by its identity
+            if type(obj) is _MISSING:  # This sentinel is compared by identity.
                 return "MISSING"
             if type(obj).__module__.startswith("pydantic_core") and type(obj).__name__ in {
                 "SchemaValidator",
                 "SchemaSerializer",
             }:
                 make, (schema, *rest) = obj.__reduce__()
-                return make, (_apart(schema, {}), *rest)
-            # Cannot be pickled; created again on demand.
+                return make, (_copy_schema(schema, {}), *rest)
+            # The cache cannot be pickled, and msgspec rebuilds it on demand.
             if isinstance(obj, type) and "__msgspec_cache__" in vars(obj):
                 del obj.__msgspec_cache__  # type: ignore[attr-defined]
             reduced = super().reducer_override(obj)
             if not isinstance(reduced, tuple) or len(reduced) < 3:
-                return reduced  # it can be imported, or made of nothing
+                return reduced  # The object is importable or has no state.
             if isinstance(obj, msgspec.StructMeta):
                 return (
                     _make_struct,
-                    _struct_made_of(obj),
+                    _struct_arguments(obj),
                     _methods_of(obj),
                     None,
                     None,
                     _add_methods,
                 )
             if isinstance(obj, type):
-                # Else a class within a function gets another name.
+                # Otherwise a class defined in a function would lose its qualified name.
                 reduced[2][0]["__qualname__"] = obj.__qualname__
                 if "__pydantic_core_schema__" in reduced[2][0]:
-                    reduced[2][0]["__pydantic_core_schema__"] = _apart(
+                    reduced[2][0]["__pydantic_core_schema__"] = _copy_schema(
                         obj.__pydantic_core_schema__, {}
                     )  # type: ignore[attr-defined]
             if hasattr(obj, "__annotations__"):
@@ -86,25 +86,27 @@ def pickled(value: Any) -> bytes:
     return data.getvalue()
 
 
-def _apart(schema: Any, copies: dict[int, Any]) -> Any:
-    """A copy of what pydantic says about a model. The original holds parts of the schemas of other
-    models, which another process would need whole while it is still reading them.
+def _copy_schema(schema: Any, copies: dict[int, Any]) -> Any:
+    """Return a deep copy of a pydantic schema.
+
+    The original shares parts with the schemas of other models, and unpickling would need those
+    parts before they are fully restored.
     """
     if not isinstance(schema, (dict, list, tuple)):
         return schema
     if id(schema) not in copies:
         if isinstance(schema, dict):
-            copies[id(schema)] = made = {}
-            made.update({key: _apart(item, copies) for key, item in schema.items()})
+            copies[id(schema)] = created = {}
+            created.update({key: _copy_schema(item, copies) for key, item in schema.items()})
         else:
-            copies[id(schema)] = type(schema)([_apart(item, copies) for item in schema])
+            copies[id(schema)] = type(schema)([_copy_schema(item, copies) for item in schema])
     return copies[id(schema)]
 
 
-def _struct_made_of(kind: Any) -> tuple[Any, ...]:
-    """Everything that msgspec needs at once to make a Struct class."""
+def _struct_arguments(kind: Any) -> tuple[Any, ...]:
+    """Return the arguments that `_make_struct` needs to recreate a Struct class."""
     own = [name for name in vars(kind).get("__annotations__", ()) if name in kind.__struct_fields__]
-    given = kind.__struct_defaults__  # of the last fields
+    given = kind.__struct_defaults__  # These belong to the last fields.
     defaults: dict[str, Any] = dict(
         zip(reversed(kind.__struct_fields__), reversed(given), strict=False)
     )
@@ -129,7 +131,7 @@ def _struct_made_of(kind: Any) -> tuple[Any, ...]:
         "__qualname__": kind.__qualname__,
         "__doc__": kind.__doc__,
     }
-    if "__orig_bases__" in vars(kind):  # a generic class is refused without it
+    if "__orig_bases__" in vars(kind):  # A generic class cannot be created without it.
         names["__orig_bases__"] = kind.__orig_bases__
     values = {name: value for name, value in values.items() if name not in factories}
     identity = _IDENTITIES.setdefault(kind, uuid.uuid4().hex)
@@ -147,7 +149,7 @@ def _make_struct(
     factories: dict[str, Callable[[], Any]],
     config: dict[str, Any],
 ) -> Any:
-    if identity in _STRUCTS:  # it comes back to the program that has it
+    if identity in _STRUCTS:  # The class was sent back to a process that already has it.
         return _STRUCTS[identity]
     defaults = values | {
         field: msgspec.field(default_factory=factory) for field, factory in factories.items()
@@ -158,27 +160,31 @@ def _make_struct(
         **defaults,
         "__post_init__": _post_init,
     }
-    made = _STRUCTS[identity] = msgspec.StructMeta(name, bases, inside, **config)
-    _IDENTITIES[made] = identity
-    return made
+    created = _STRUCTS[identity] = msgspec.StructMeta(name, bases, inside, **config)
+    _IDENTITIES[created] = identity
+    return created
 
 
-def _post_init(made: Any) -> None:
-    """Msgspec looks for this method when it makes a class, before the class has its own methods."""
-    own = getattr(type(made), "__post_init__", _post_init)
+def _post_init(created: Any) -> None:
+    """Call the class's real `__post_init__`, if it has one.
+
+    msgspec looks for the method when it creates a class, which is before the class's methods are
+    restored.
+    """
+    own = getattr(type(created), "__post_init__", _post_init)
     if own is not _post_init:
-        own(made)
+        own(created)
 
 
 def _methods_of(kind: Any) -> dict[str, Any]:
-    left_out = _GIVEN_BY_MSGSPEC | set(kind.__struct_fields__)
+    left_out = _SET_BY_MSGSPEC | set(kind.__struct_fields__)
     return {name: value for name, value in vars(kind).items() if name not in left_out} | {
         "__annotations__": with_types(kind)
     }
 
 
 def _add_methods(kind: Any, methods: dict[str, Any]) -> None:
-    if vars(kind).get("__post_init__") is not _post_init:  # it has them
+    if vars(kind).get("__post_init__") is not _post_init:  # The methods are already in place.
         return
     if "__post_init__" not in methods:
         del kind.__post_init__
@@ -189,10 +195,13 @@ def _add_methods(kind: Any, methods: dict[str, Any]) -> None:
 def definition_of(
     pipeline: Pipeline | str, verifier: Verifier | str | None, settings: RunSettings
 ) -> Definition:
-    """The definition of what `wrap` was given; objects that are variables of importable modules
-    travel by path.
+    """Build the `Definition` for the arguments of `wrap`.
 
-    Raises InvalidConfig for what is no pipeline, and for what has no path and cannot be pickled.
+    Objects that are variables of importable modules are referenced by path. All others are pickled.
+
+    Raises:
+        InvalidConfig: `pipeline` is not a pipeline, or an object has no import path and cannot be
+            pickled.
     """
     found: Pipeline = import_object(pipeline) if isinstance(pipeline, str) else pipeline
     _check_kind(found, Pipeline, pipeline)
@@ -207,38 +216,42 @@ def definition_of(
         if verifier is None
         else path_of(verifier, modules)
     )
-    carried: dict[str, Any] = {}
+    by_value: dict[str, Any] = {}
     if not pipeline_path:
-        carried["pipeline"] = found
+        by_value["pipeline"] = found
     if verifier is not None and not verifier_path:
-        carried["verifier"] = verifier
+        by_value["verifier"] = verifier
     encodable = with_redact_path(settings, modules)
     if encodable is None:
-        carried["redact"], encodable = settings.redact, replace(settings, redact=None)
+        by_value["redact"], encodable = settings.redact, replace(settings, redact=None)
     return Definition(
-        pipeline_path, verifier_path, encodable, _pickled(carried, found.name) if carried else b""
+        pipeline_path, verifier_path, encodable, _pickled(by_value, found.name) if by_value else b""
     )
 
 
 def load_compiled(data: bytes) -> CompiledPipeline:
-    """The compiled pipeline of an encoded definition, in this process. Raises InvalidConfig,
-    InvalidPipeline, VerifierUnavailable.
+    """Load and compile an encoded definition in this process.
+
+    Raises:
+        InvalidConfig: The pipeline or verifier cannot be imported or unpickled.
+        InvalidPipeline: The pipeline does not compile.
+        VerifierUnavailable: The verifier cannot be used in this process.
     """
     definition: Definition = decode(data, Definition)
-    carried = _unpickled(definition.value) if definition.value else {}
-    pipeline = carried.get("pipeline") or import_object(definition.pipeline)
-    verifier = carried.get("verifier")
+    by_value = _unpickled(definition.value) if definition.value else {}
+    pipeline = by_value.get("pipeline") or import_object(definition.pipeline)
+    verifier = by_value.get("verifier")
     if verifier is None and definition.verifier:
         verifier = import_object(definition.verifier)
     elif verifier is None:
-        from agentraft_ray._api import default_verifier  # noqa: PLC0415 - a worker starts sooner without what only few definitions need
+        from agentraft_ray._api import default_verifier  # noqa: PLC0415 - rarely needed, and slows worker startup
 
         verifier = default_verifier()
     _check_kind(pipeline, Pipeline, definition.pipeline)
     _check_kind(verifier, Verifier, definition.verifier)
     settings = (
-        replace(definition.settings, redact=carried["redact"])
-        if "redact" in carried
+        replace(definition.settings, redact=by_value["redact"])
+        if "redact" in by_value
         else definition.settings
     )
     return replace(compile_pipeline(pipeline, verifier, settings), definition=data)
@@ -246,17 +259,19 @@ def load_compiled(data: bytes) -> CompiledPipeline:
 
 def _check_kind(found: object, kind: type, name: object) -> None:
     if not isinstance(found, kind):
-        raise InvalidConfig(f"{name!r:.200} names a {type(found).__name__}, not a {kind.__name__}")
+        raise InvalidConfig(
+            f"{name!r:.200} must refer to a {kind.__name__}, got {type(found).__name__}."
+        )
 
 
-def _pickled(carried: dict[str, Any], name: str) -> bytes:
+def _pickled(by_value: dict[str, Any], name: str) -> bytes:
     try:
-        return pickled(carried)
+        return pickled(by_value)
     except Exception as error:
         raise InvalidConfig(
-            f"pipeline {name!r} is no variable of an importable module, and cannot travel by "
-            f"value: {type(error).__name__}: {error}; put the pipeline (and its verifier) into a "
-            "module, and name it by 'package.module:attribute'"
+            f"Pipeline {name!r} is not a variable of an importable module and cannot be pickled: "
+            f"{type(error).__name__}: {error}. Move the pipeline and its verifier into a module, "
+            "and refer to it as 'package.module:attribute'."
         ) from error
 
 
@@ -264,10 +279,11 @@ def _unpickled(value: bytes) -> dict[str, Any]:
     from ray import cloudpickle  # noqa: PLC0415
 
     try:
-        carried: dict[str, Any] = cloudpickle.loads(value)
-        return carried
+        by_value: dict[str, Any] = cloudpickle.loads(value)
+        return by_value
     except Exception as error:
         raise InvalidConfig(
-            f"a pipeline that travels by value does not load here: {type(error).__name__}: "
-            f"{error}; its modules must be importable in every process, and Python the same"
+            f"Cannot unpickle the pipeline in this process: {type(error).__name__}: {error}. "
+            "Every process must be able to import its modules and must use the same Python "
+            "version."
         ) from error

@@ -1,5 +1,7 @@
-"""Common parts of workers and verifiers: definitions, requests, draining, and the outputs that they
-read from logs.
+"""Code shared by worker and verifier actors.
+
+It covers pipeline definitions, request handling, draining, and reading committed outputs from run
+logs.
 """
 
 from __future__ import annotations
@@ -32,7 +34,7 @@ from agentraft_ray._runtime.step_runner import Job, TaskPool
 from agentraft_ray._runtime.traces import CallReader
 from agentraft_ray.actors.breaker.rate_limits import ClusterPermits
 from agentraft_ray.actors.checkpoint_store import StoreSpec, open_store
-from agentraft_ray.actors.control import ControlledActor, Figures
+from agentraft_ray.actors.control import ControlledActor, Statistics
 from agentraft_ray.actors.pipelines import forget_oldest
 from agentraft_ray.actors.rpc.messages import (
     DefinitionMissing,
@@ -63,28 +65,31 @@ T = TypeVar("T")
 LoadDefinition = Callable[[bytes], CompiledPipeline]
 OpenStore = Callable[[bytes], RunStore]
 
-# Pipelines that a process knows at a time; the one that was not used for longest goes first.
-DEFINITIONS_MAX = 256
-DEFINITIONS_BYTES_MAX = 256 * 1024 * 1024  # their definitions together
-# Time to read the inputs of a request; after it the request is returned, and the read continues for
-# the next one.
-READ_S_MAX = 5.0
-REQUESTS_MAX = 100_000  # without a reply, of one client; more are handed back
+# Pipelines loaded in one process. The least recently used one is evicted first.
+MAX_DEFINITIONS = 256
+MAX_DEFINITIONS_BYTES = 256 * 1024 * 1024  # The total size of their definitions.
+# The timeout for reading a request's inputs. After it, the request is returned to the client while
+# the read continues for the next request.
+READ_TIMEOUT_S = 5.0
+MAX_OPEN_REQUESTS = 100_000  # Open requests per client. Further requests are returned.
 
 
-# Records in one reply of the server: at most 32 MiB of outputs that are not blobs.
-_READ_RECORDS_MAX = 500
-_STATE_BYTES = 41  # of a folded state, for every step of the plan
+# Records per server response, which is at most 32 MiB of inline outputs.
+_MAX_READ_RECORDS = 500
+_STATE_BYTES = 41  # The size of a run's state per step of its plan.
 
 
 class _LoggedRun:
-    """The fold of one log as far as it was read. Only the holder of `lock` may read on."""
+    """The state of one run, rebuilt from the part of its log that has been read.
+
+    Hold `lock` while reading further records.
+    """
 
     __slots__ = ("before", "lock", "outputs", "used_at")
 
     def __init__(self, outputs: RunOutputs, now: float) -> None:
         self.outputs = outputs
-        self.before = b""  # head hash before the last record
+        self.before = b""  # The head hash before the last record.
         self.lock = threading.Lock()
         self.used_at = now
 
@@ -97,11 +102,11 @@ class _LoggedRun:
 
 
 class LoggedRuns:
-    """The folds of the logs that were read: the last `max_runs` of them, within `max_bytes`, none
-    unused for `max_age_s`.
+    """A thread-safe LRU cache of run states that were rebuilt from their logs.
 
-    Safe from any thread. The store is opened at the first access. `max_outputs_bytes` = what is
-    kept of the outputs of one run.
+    The cache holds at most `max_runs` runs and `max_bytes` bytes, and evicts runs that were unused
+    for `max_age_s` seconds. `max_outputs_bytes` limits the cached outputs of each run. The store is
+    opened on first access.
     """
 
     def __init__(
@@ -123,7 +128,7 @@ class LoggedRuns:
         self._max_outputs_bytes = max_outputs_bytes
         self._max_age_s = max_age_s
         self._clock = clock
-        self._runs: OrderedDict[str, _LoggedRun] = OrderedDict()  # the one used last at the end
+        self._runs: OrderedDict[str, _LoggedRun] = OrderedDict()  # Least recently used first.
         self._lock = threading.Lock()
 
     def __len__(self) -> int:
@@ -131,35 +136,44 @@ class LoggedRuns:
 
     @property
     def store(self) -> RunStore:
-        """The store that the logs are in."""
+        """The store that holds the logs, opened on first access."""
         with self._lock:
             if self._store is None:
                 self._store = self._open_store()
             return self._store
 
     def current(self, run_id: str, types: Sequence[Any]) -> RunOutputs:
-        """The outputs of a run as its log has them now. Raises LogCorrupted, StoreUnavailable."""
+        """Read a run's log to its end and return the committed outputs.
+
+        Raises:
+            LogCorrupted: The log is missing or invalid.
+            StoreUnavailable: The store cannot be reached.
+        """
         for _ in range(2):
-            run = self._found(run_id, types)
+            run = self._get_or_create(run_id, types)
             with run.lock:
                 is_new = not run.outputs.state.index
                 try:
                     if is_new or self._has_same_prefix(run):
-                        self._read_on(run)
-                        self._make_room()
+                        self._read_new_records(run)
+                        self._evict()
                         return run.outputs
                     self._forget(run)
                 except LogCorrupted:
                     self._forget(run)
                     if is_new:
                         raise
-            # Read from the begin it may well make sense: a failover can replace the end of a log.
+            # A failover can replace the end of a log, so retry from the beginning.
         raise _missing(run_id)
 
     def task(self, run_id: str) -> TaskRecord:
-        """Read the task of a run; a cached fold may belong to an earlier run with this id.
+        """Read the task of a run from the store.
 
-        Raises LogCorrupted, StoreUnavailable.
+        The cache is bypassed because it may hold an earlier run with the same id.
+
+        Raises:
+            LogCorrupted: The log is missing or invalid.
+            StoreUnavailable: The store cannot be reached.
         """
         stored = self.store.read_blocking(run_id, 0)
         record = None if stored is None else decode_record(self.cipher.decrypt(run_id, 0, stored))
@@ -167,7 +181,7 @@ class LoggedRuns:
             raise _missing(run_id)
         return record.task
 
-    def _found(self, run_id: str, types: Sequence[Any]) -> _LoggedRun:
+    def _get_or_create(self, run_id: str, types: Sequence[Any]) -> _LoggedRun:
         now, store = self._clock(), self.store
         with self._lock:
             run = self._runs.get(run_id)
@@ -188,8 +202,8 @@ class LoggedRuns:
             if self._runs.get(run.outputs.state.run_id) is run:
                 del self._runs[run.outputs.state.run_id]
 
-    def _make_room(self) -> None:
-        """Evict what is too old or too large; the run used last always stays."""
+    def _evict(self) -> None:
+        """Evict runs that exceed the age or size limits, except the most recently used one."""
         before = self._clock() - self._max_age_s
         with self._lock:
             size = sum(run.size_bytes for run in self._runs.values())
@@ -205,8 +219,9 @@ class LoggedRuns:
                 self._runs.popitem(last=False)
 
     def _has_same_prefix(self, run: _LoggedRun) -> bool:
-        """Whether the log still has, at its place, the last record that was read; False for a run
-        that was not read yet.
+        """Return True if the last record that was read is still at its position in the log.
+
+        Returns False for a run that has not been read yet.
         """
         state = run.outputs.state
         if not state.index:
@@ -214,10 +229,10 @@ class LoggedRuns:
         last = self.store.read_blocking(state.run_id, state.index - 1)
         return last is not None and chain(run.before, last) == state.head
 
-    def _read_on(self, run: _LoggedRun) -> None:
+    def _read_new_records(self, run: _LoggedRun) -> None:
         state = run.outputs.state
         while True:
-            batch = self.store.read_many_blocking(state.run_id, state.index, _READ_RECORDS_MAX)
+            batch = self.store.read_many_blocking(state.run_id, state.index, _MAX_READ_RECORDS)
             for stored in batch:
                 position, before = state.index, state.head
                 record = decode_record(self.cipher.decrypt(state.run_id, position, stored, before))
@@ -225,15 +240,16 @@ class LoggedRuns:
                 run.before = before
                 if type(record) is StepCommitted and record.output.data is not None:
                     run.outputs.keep(record.certificate.step, position, record.output.data)
-            if len(batch) < _READ_RECORDS_MAX:
+            if len(batch) < _MAX_READ_RECORDS:
                 break
         if not state.index:
             raise _missing(state.run_id)
 
 
 class LoggedOutputs:
-    """The committed outputs of one run, for one step or verdict. The log is read up to its end
-    once, when an output is not cached.
+    """The committed outputs of one run, as seen by one step or verification.
+
+    The log is read once, on the first access to an output that is not cached.
     """
 
     __slots__ = ("_cached", "_current", "_run_id", "_runs", "_types", "plan")
@@ -246,7 +262,7 @@ class LoggedOutputs:
         runs: LoggedRuns,
         cached: Mapping[int, bytes] | None = None,
     ) -> None:
-        """`types` as for `RunOutputs`. `cached` holds encoded outputs by step."""
+        """Initialize the view with each step's output type and any cached encoded outputs."""
         self._cached = cached
         self.plan = plan
         self._run_id = run_id
@@ -255,40 +271,47 @@ class LoggedOutputs:
         self._current: RunOutputs | None = None
 
     def value(self, step: int) -> Any:
-        """The committed output of a step, decoded; an isolated copy."""
+        """Return a freshly decoded copy of a step's committed output."""
         return self.decode(step, self.data(step))
 
     def decode(self, step: int, data: bytes) -> Any:
-        """An output of a step as everyone sees it, through the type that the step function
-        declares.
-        """
+        """Decode a step's output as the type that the step function declares."""
         return decode_output(data, self._types[step % len(self._types)])
 
-    def judged(self, step: int, data: bytes) -> Any:
-        """An output as its verifier sees it. Raises OutputMismatch where it does not fit what the
-        step declares.
+    def decode_for_verifier(self, step: int, data: bytes) -> Any:
+        """Decode and validate a new output for its verifier.
+
+        Raises:
+            OutputMismatch: The output does not match the step's declared type.
         """
         return self._types[step % len(self._types)].decode(data, is_new=True)
 
     def data(self, step: int) -> bytes:
-        """The encoded bytes of a committed output. Raises LogCorrupted, StoreUnavailable."""
+        """Return the encoded bytes of a committed output.
+
+        Raises:
+            LogCorrupted: The log is missing or invalid.
+            StoreUnavailable: The store cannot be reached.
+        """
         data = None if self._cached is None else self._cached.get(step)
         return self._read().data(step) if data is None else data
 
     @property
     def calls(self) -> CallReader:
-        """The reader of the run's calls."""
+        """A reader for the calls recorded in the run's log."""
         return CallReader(self._runs.store, self._runs.cipher, self._run_id)
 
     def task(self) -> TaskRecord:
-        """The task of the run."""
+        """Read the task of the run from the store."""
         return self._runs.task(self._run_id)
 
-    def judged_data(self, payload: Payload, position: int) -> tuple[bytes, str]:
-        """The stored bytes of a payload; with `position` those of the commit there, and the
-        verifier that passed it.
+    def data_to_verify(self, payload: Payload, position: int) -> tuple[bytes, str]:
+        """Return the bytes of an output to verify, and the verifier that passed it before.
+
+        If `position` is negative, `payload` is read and the verifier name is "". Otherwise both
+        come from the commit record at that log position.
         """
-        # No log is needed for that.
+        # This lookup does not need the run's state.
         outputs = RunOutputs(
             RunState(self._run_id), self._types, self._runs.store, self._runs.cipher, 0
         )
@@ -305,51 +328,51 @@ class LoggedOutputs:
 
 def _missing(run_id: str) -> LogCorrupted:
     return LogCorrupted(
-        f"run {run_id}: its log is not in the store any more; restore the store",
+        f"The log of run {run_id} is no longer in the store. Restore the store from a backup.",
         run_id=run_id,
         index=0,
     )
 
 
 class Request(Job):
-    """A client's request in progress at `actor`. `ask` is its message, `definition` what this
-    process needs for it.
+    """A client's request that is in progress at a worker or verifier actor.
 
-    `cached` is the cache entry of its run, if it has one.
+    It holds the request message, the compiled pipeline (`definition`), and the cache entry of its
+    run, if any (`cached`).
     """
 
-    __slots__ = ("actor", "ask", "cached", "client_queue", "definition")
+    __slots__ = ("actor", "cached", "client_queue", "definition", "message")
 
     def __init__(
         self,
         actor: Any,
         client_queue: ClientQueue[Request],
-        ask: Any,
+        message: Any,
         definition: Any,
         cached: CachedRun | None,
     ) -> None:
-        Job.__init__(self, is_batch=is_batch_run(ask.run_id))
+        Job.__init__(self, is_batch=is_batch_run(message.run_id))
         self.actor = actor
         self.client_queue = client_queue
-        self.ask = ask
+        self.message = message
         self.definition = definition
         self.cached = cached
 
     def answered(self, answer: Reply) -> None:
-        """See `Job`."""
-        self.client_queue.open.pop(self.ask.ticket, None)
+        """Close the request and queue the reply for the client."""
+        self.client_queue.open.pop(self.message.ticket, None)
         self.client_queue.put(answer)
 
 
 class RequestActor(ControlledActor):
-    """The base of the actors that do requests in batches. Subclasses process the requests.
+    """The base class of actors that process batches of requests.
 
-    `load` compiles a definition, and `open_store` opens the store that a spec describes; tests pass
-    their own. `limiter` returns the breaker actor; without it, rate limits apply to this process
+    `load` compiles a definition, and `open_store` opens the store that a spec describes. Tests
+    replace both. `limiter` returns the breaker actor. Without it, rate limits apply to this process
     alone.
     """
 
-    message_class: type[Any]  # of the requests that clients send
+    message_class: type[Any]  # The type of the requests that clients send.
     request_class = Request
 
     def __init__(
@@ -370,7 +393,7 @@ class RequestActor(ControlledActor):
         )
         self._jobs = TaskPool(self, slots)
         self._definitions: dict[bytes, CompiledPipeline] = {}
-        # Of the same definitions, where this process collects metrics.
+        # One counter per loaded definition, if this process collects metrics.
         self._counters: dict[bytes, PipelineCounter] = {}
         self._store = store
         self._encryption_key = encryption_key
@@ -380,51 +403,53 @@ class RequestActor(ControlledActor):
         self._runs: LoggedRuns | None = None
 
     async def load(self, definition: bytes) -> bytes:
-        """Load a definition; returns a `Loaded`."""
-        self.at_work()
+        """Load a pipeline definition and return an encoded `Loaded`."""
+        self.bind_work_loop()
         async with self._loading:
             try:
-                # It imports, which may take its time.
+                # Loading imports modules, which can be slow.
                 compiled = await runtime_threads.run(self._load, definition)
             except AgentRaftError as error:
                 return encode(Loaded(b"", type(error).__name__, str(error)))
-            except Exception as error:  # noqa: BLE001 - the boundary to the user's code: importing it runs it
+            except Exception as error:  # noqa: BLE001 - importing user code can raise anything
                 return encode(
                     Loaded(
                         b"",
                         InvalidPipeline.__name__,
-                        f"a definition does not load here: {described(error)}",
+                        f"Cannot load the pipeline definition in this process: {described(error)}",
                     )
                 )
         identity = compiled.identity
         counter = counter_of(compiled.plan)
         if counter is not None:
             self._counters[identity] = counter
-        # Marked here, because it would cost more per request.
-        in_use = {request.ask.definition for request in self._server.open}
+        # Definitions are marked as recently used here, which is cheaper than on every request.
+        in_use = {request.message.definition for request in self._server.open}
         for known in in_use & self._definitions.keys():
             self._definitions[known] = self._definitions.pop(known)
         self._definitions.pop(identity, None)
         self._definitions[identity] = compiled
-        for gone in forget_oldest(self._definitions, DEFINITIONS_MAX, DEFINITIONS_BYTES_MAX):
+        for gone in forget_oldest(self._definitions, MAX_DEFINITIONS, MAX_DEFINITIONS_BYTES):
             self._counters.pop(gone, None)
         return encode(Loaded(identity))
 
     async def cancel(self, client: str, tickets: list[int]) -> None:
-        """End requests of a client. Each is answered, with what it has cost so far; those that are
-        not here are ignored.
+        """Cancel requests of a client.
+
+        Each cancelled request still gets a reply with its cost so far. Unknown tickets are ignored.
         """
         self.on_work_loop(lambda: self._cancel(client, tickets))
 
-    async def disown(self, stem: str, heir: str) -> None:
-        """Cancel the requests of coordinators whose names begin with `stem`, except `heir`: another
-        one resumes their runs, and a step that is queued here must not start after another worker
-        has committed it.
-        """
-        self.at_work()
-        self._server.disown(stem, heir)
+    async def disown(self, prefix: str, successor: str) -> None:
+        """Cancel the requests of all clients whose names start with `prefix`, except `successor`.
 
-    # --- requests ---
+        Another coordinator is resuming their runs, and a step queued here must not start after
+        another worker has committed it.
+        """
+        self.bind_work_loop()
+        self._server.disown(prefix, successor)
+
+    # --- Requests ---
 
     def open_channel(
         self, channel: Channel, client: str, opened_at: float, max_age_s: float
@@ -438,39 +463,44 @@ class RequestActor(ControlledActor):
             max_age_s: Requests that arrive later than this after they were sent are returned. 0
                 means no limit.
         """
-        self.at_work()
+        self.bind_work_loop()
         return self._server.connect(channel, client, opened_at, max_age_s)
 
-    def _accept(self, client_queue: ClientQueue[Request], asks: list[Any], is_stale: bool) -> None:
-        """Start a batch of requests, or return them."""
+    def _accept(
+        self, client_queue: ClientQueue[Request], messages: list[Any], is_stale: bool
+    ) -> None:
+        """Start a batch of requests, or return them to the client if they cannot be accepted."""
         accepts = not is_stale and self._accepts()
-        for ask in asks:
-            # Also for a request that is returned: the client counts its data as sent.
-            cached = client_queue.cache.update(ask)
+        for message in messages:
+            # Update the cache even for a returned request, because the client counts its data as
+            # sent.
+            cached = client_queue.cache.update(message)
             if accepts:
-                self._admit(client_queue, ask if cached is None else cached.complete(ask), cached)
+                self._admit(
+                    client_queue, message if cached is None else cached.complete(message), cached
+                )
             else:
-                client_queue.put(Returning(ask.ticket))
+                client_queue.put(Returning(message.ticket))
         self._jobs.go()
 
     def _accepts(self) -> bool:
-        """Whether this process takes new requests."""
+        """Return True if this process accepts new requests."""
         return not self._draining
 
     def _admit(
-        self, client_queue: ClientQueue[Request], ask: Any, cached: CachedRun | None
+        self, client_queue: ClientQueue[Request], message: Any, cached: CachedRun | None
     ) -> None:
-        ticket = ask.ticket
-        if len(client_queue.open) >= REQUESTS_MAX:
+        ticket = message.ticket
+        if len(client_queue.open) >= MAX_OPEN_REQUESTS:
             client_queue.put(Returning(ticket))
             return
-        definition = self._definitions.get(ask.definition)
+        definition = self._definitions.get(message.definition)
         if definition is None:
             client_queue.put(DefinitionMissing(ticket))
             return
-        request = self.request_class(self, client_queue, ask, definition, cached)
+        request = self.request_class(self, client_queue, message, definition, cached)
         if client_queue.was_cancelled(ticket):
-            client_queue.put(self._called_off(request))
+            client_queue.put(self._cancelled_reply(request))
             return
         client_queue.open[ticket] = request
         self._jobs.add(request)
@@ -484,81 +514,86 @@ class RequestActor(ControlledActor):
             if request is None:
                 client_queue.note_early(ticket)
             else:
-                self._end(request, self._called_off(request))
+                self._end(request, self._cancelled_reply(request))
 
     def _end(self, request: Request, reply: Reply) -> None:
-        """Answer a request and stop it, if that is still to be done."""
+        """Reply to a request and stop its work, unless it already has a reply."""
         if not request.is_settled:
             request.settle(reply)
             self._jobs.stop(request)
 
     def _forget(self, requests: Iterable[Request]) -> None:
         for request in requests:
-            # Closes a step's journal, which would take the cancellation for one made by step code.
-            self._called_off(request)
-            self._end(request, Returning(request.ask.ticket))
+            # Close the step's journal first. Otherwise it would record the cancellation as coming
+            # from step code.
+            self._cancelled_reply(request)
+            self._end(request, Returning(request.message.ticket))
 
     @cached_property
     def _permits(self) -> Permits:
-        """The source of permits under rate limits. First read it on the work loop."""
+        """The source of rate limit permits. The first access must be on the work loop."""
         return (
             process_permits
             if self._limiter is None
             else ClusterPermits(self._limiter, asyncio.get_running_loop())
         )
 
-    # --- for subclasses: see `JobHost` ---
+    # --- Hooks for subclasses (see `JobHost`) ---
 
     def begin(self, request: Request) -> Awaitable[Any]:
-        """Accept a request; await the result to process it."""
+        """Start a request and return an awaitable that processes it."""
         raise NotImplementedError
 
     def _in_span(
         self, name: str, request: Request, work: Awaitable[T], flaw: Callable[[T], str]
     ) -> Awaitable[T]:
-        """`work` in its own span, if the request has a trace and this process is traced."""
-        ask = request.ask
-        spans = tracing() if ask.trace else None
+        """Wrap `work` in a span if the request has a trace context and tracing is enabled."""
+        message = request.message
+        spans = tracing() if message.trace else None
         if spans is None:
             return work
         plan = request.definition.plan
         attributes = {
-            semantics.RUN_ID: ask.run_id,
-            semantics.STEP_NAME: plan.name(ask.command.step),
-            semantics.ATTEMPT_NUMBER: ask.command.attempt,
+            semantics.RUN_ID: message.run_id,
+            semantics.STEP_NAME: plan.name(message.command.step),
+            semantics.ATTEMPT_NUMBER: message.command.attempt,
         }
         return spans.within(
-            name.format(step=plan.step(ask.command.step).name), ask.trace, attributes, work, flaw
+            name.format(step=plan.step(message.command.step).name),
+            message.trace,
+            attributes,
+            work,
+            flaw,
         )
 
     def waits(self, request: Request) -> None:
-        """A request has started and takes a while."""
+        """Handle a request that has started but did not finish immediately."""
 
     def reply(self, request: Request, done: Any) -> Reply:
-        """The reply that says what came of it."""
+        """Build the reply for a request that completed."""
         raise NotImplementedError
 
     def failed(self, request: Request, error: BaseException) -> Reply:
-        """The reply that says what was raised instead."""
+        """Build the reply for a request that raised an exception."""
         raise NotImplementedError
 
     def name(self, request: Request) -> str:
-        """See `JobHost`."""
-        ask = request.ask
-        step = request.definition.plan.name(ask.command.step)
+        """Describe a request for log messages."""
+        message = request.message
+        step = request.definition.plan.name(message.command.step)
         return (
-            f"{'step' if isinstance(ask, StepRequest) else 'the verifier at step'} {step!r} of "
-            f"run {ask.run_id}"
+            f"{'step' if isinstance(message, StepRequest) else 'the verifier at step'} {step!r} of "
+            f"run {message.run_id}"
         )
 
     def _begin_drain(self) -> None:
         self._forget(self._jobs.take_back())
 
-    def _called_off(self, request: Request) -> Reply:
-        """The reply to a request that was cancelled."""
+    def _cancelled_reply(self, request: Request) -> Reply:
+        """Build the reply for a cancelled request."""
         raise NotImplementedError
 
-    def _figures(self) -> Figures:
+    def _statistics(self) -> Statistics:
         jobs = self._jobs
         return {
             "cached_bytes": self._server.cached_bytes,
@@ -569,10 +604,10 @@ class RequestActor(ControlledActor):
             "running": jobs.busy,
         }
 
-    # --- stored data ---
+    # --- Stored data ---
 
     def _outputs(self, request: Request) -> LoggedOutputs:
-        """The committed outputs of a request's run, from the cache or else from the log."""
+        """Return the committed outputs of a request's run, backed by the cache and the log."""
         if self._runs is None:
             cipher = (
                 NoCipher()
@@ -585,25 +620,23 @@ class RequestActor(ControlledActor):
             None if request.cached is None else request.cached.committed,
         )
         return LoggedOutputs(
-            request.ask.run_id, compiled.plan, compiled.output_types, self._runs, cached
+            request.message.run_id, compiled.plan, compiled.output_types, self._runs, cached
         )
 
     def _opened(self) -> RunStore:
-        # Without a store there is nothing to read back, which is what an empty one says.
+        # Without a configured store, use an empty one so that reads find nothing.
         return InMemoryCheckpointStore() if self._store is None else self._open_store(self._store)
 
     async def _fetched(
         self, request: Request, outputs: LoggedOutputs
     ) -> tuple[TaskRecord, dict[int, bytes]]:
-        """The task and the direct parents' outputs of a request, read from the store where they did
-        not travel along.
-        """
-        ask = request.ask
+        """Return a request's task and parent outputs, reading missing ones from the store."""
+        message = request.message
 
         def read() -> tuple[TaskRecord, dict[int, bytes]]:
-            task = outputs.task() if ask.task is None else ask.task
+            task = outputs.task() if message.task is None else message.task
             return task, {
-                step: outputs.data(step) if data is None else data for step, data in ask.parents
+                step: outputs.data(step) if data is None else data for step, data in message.parents
             }
 
         task, parents = await self._read(read)
@@ -612,27 +645,31 @@ class RequestActor(ControlledActor):
         return task, parents
 
     async def _read(self, read: Callable[[], T]) -> T:
-        """Read from the store in a thread. Raises StoreUnavailable after some seconds: it may
-        answer others, who can do the request.
-        """
-        return await self._in_time(runtime_threads.run(read))
+        """Run a blocking store read in a thread, with a timeout of a few seconds.
 
-    async def _in_time(self, read: Awaitable[T], records: int = 1) -> T:
-        """Await a read of this many records and their blobs. Raises StoreUnavailable if it takes
-        too long.
+        The timeout raises `StoreUnavailable`, so that the request can go to an actor that can reach
+        the store.
         """
-        timeout_s = READ_S_MAX * (1 + records // 50)
+        return await self._with_timeout(runtime_threads.run(read))
+
+    async def _with_timeout(self, read: Awaitable[T], records: int = 1) -> T:
+        """Await a store read, with a timeout that grows with the number of records.
+
+        Raises:
+            StoreUnavailable: The read timed out.
+        """
+        timeout_s = READ_TIMEOUT_S * (1 + records // 50)
         try:
             async with asyncio.timeout(timeout_s):
                 return await read
         except TimeoutError:
             raise StoreUnavailable(
-                f"the store has not answered this process for {timeout_s:g} s"
+                f"The store did not respond to this process within {timeout_s:g} s."
             ) from None
 
 
 def _load_definition(definition: bytes) -> CompiledPipeline:
-    from agentraft_ray.actors.definitions import load_compiled  # noqa: PLC0415 - hosts with their own definitions do not need it
+    from agentraft_ray.actors.definitions import load_compiled  # noqa: PLC0415 - not needed with a custom loader
 
     return load_compiled(definition)
 

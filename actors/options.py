@@ -1,4 +1,4 @@
-"""Which classes become Ray actors, and with which options: the only file that calls `ray.remote`."""
+"""The Ray actor classes and their options. No other module calls `ray.remote`."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ __all__ = ["create"]
 
 
 def facade(actor_class: type[Any], *, has_own_loop: bool) -> type[Any]:
-    """The class that Ray gets: it holds an actor, and passes on the calls of its public async
-    methods.
+    """Build the class given to Ray, which forwards public async calls to `actor_class`.
 
-    Ray wraps every method of its class for tracing, private ones too; an actor would pay for that
-    whenever it calls itself. With `has_own_loop`, all but the control calls run on an event loop in
-    another thread. The arguments come as `split` has made them.
+    Ray wraps every method of an actor class for tracing, including private ones, which would slow
+    down an actor's calls to itself. With `has_own_loop`, all calls except control calls run on an
+    event loop in another thread. The constructor takes its arguments in the form that `split`
+    returns.
     """
 
     def init(self: Any, half: bytes, other: bytes, *, observing: bytes | None = None) -> None:
@@ -53,8 +53,10 @@ def facade(actor_class: type[Any], *, has_own_loop: bool) -> type[Any]:
 
 
 def _lower_priority() -> None:
-    """On Linux this applies to the calling thread and to those that it starts: pings are answered
-    at the old priority.
+    """Lower the scheduling priority of the calling thread.
+
+    On Linux this affects only the calling thread and the threads that it starts, so pings keep
+    their priority.
     """
     os.nice(max(0, _USERS_NICENESS - os.nice(0)))
 
@@ -71,35 +73,37 @@ def _forwarding(name: str) -> Callable[..., Awaitable[Any]]:
 
 
 def split(args: tuple[Any, ...]) -> tuple[bytes, bytes]:
-    """The arguments of an actor as half of their bytes, and a reference to the other half; either
-    half alone is random.
+    """Split an actor's arguments into two shares, each of which is random on its own.
 
-    Ray writes the arguments of an actor to its own server, and so to a disk. Passwords and keys
-    must not be there: so the actor gets one half of them, and the other half stays in the memory of
-    Ray's object store, which may also spill to a disk when it is full. A restarted actor joins them
-    again. Both are gone with this program, as its actors are.
+    Ray writes actor arguments to its own server, and therefore to disk, where passwords and keys
+    must not appear. One share is passed as an argument. The other stays in Ray's object store,
+    which spills to disk only when it is full. A restarted actor joins the shares again. Both
+    disappear when this program exits, as do its actors.
+
+    Returns:
+        The first share, and a pickled reference to the second share.
     """
     here = ray.get_runtime_context()
-    # The first program of each Ray has one id.
+    # The worker id alone is not unique: the first driver of every Ray cluster has the same one.
     return _split(here.get_node_id() + here.get_worker_id(), pickle.dumps(args))
 
 
 @functools.lru_cache(maxsize=1_024)
-def _split(program: str, plain: bytes) -> tuple[bytes, bytes]:  # noqa: ARG001 - another connection to Ray has other objects
+def _split(program: str, plain: bytes) -> tuple[bytes, bytes]:  # noqa: ARG001 - `program` keys the cache by Ray connection
     pad = secrets.token_bytes(len(plain))
-    # Pickled by us: Ray keeps such an object until this program leaves it, and takes no copy of it
-    # for a part of the arguments.
-    return pad, ray.cloudpickle.dumps(ray.put(_combined(plain, pad)))
+    # Pickle the reference explicitly, so that Ray keeps the object until this program exits and
+    # does not inline it into the arguments.
+    return pad, ray.cloudpickle.dumps(ray.put(_xor(plain, pad)))
 
 
 def joined(half: bytes, other: bytes) -> tuple[Any, ...]:
-    """The inverse of `split`."""
+    """Reconstruct an actor's arguments from the two shares that `split` returned."""
     found = pickle.loads(other).future().result(_FETCH_S)  # noqa: S301 - Ray pickles arguments itself
-    args: tuple[Any, ...] = pickle.loads(_combined(found, half))  # noqa: S301
+    args: tuple[Any, ...] = pickle.loads(_xor(found, half))  # noqa: S301
     return args
 
 
-def _combined(data: bytes, pad: bytes) -> bytes:
+def _xor(data: bytes, pad: bytes) -> bytes:
     return (int.from_bytes(data) ^ int.from_bytes(pad)).to_bytes(len(data))
 
 
@@ -111,7 +115,7 @@ CLASSES = {
     "verifier": "agentraft_ray.actors.verifier:VerifierActor",
     "vllm": "agentraft_ray.actors.vllm:VLLMVerifierActor",
 }
-"""Role -> class. All of them are plain classes; only this file knows that they are actors."""
+"""The import path of each role's class. They are plain classes that do not depend on Ray."""
 
 _FETCH_S = 60.0
 _CONTROL = (
@@ -125,17 +129,17 @@ _CONTROL = (
     "revoke_lease",
     "wait_forever",
 )
-_BLOCKED_BY_USERS = ("worker", "verifier")  # they run users' code
-# At least, so that steps do not take the core from a coordinator; see decision 0033.
+_USER_CODE_ROLES = ("worker", "verifier")  # These roles run user code.
+# The minimum niceness of user code, so that steps do not starve a coordinator. See decision 0033.
 _USERS_NICENESS = 5
-_CONTROL_CALLS_MAX = 16
-_WORK_CALLS_MAX = 10_000  # the actors limit their own work
+_MAX_CONTROL_CALLS = 16
+_MAX_WORK_CALLS = 10_000  # The actors limit their own concurrency.
 
 
 @cache
 def _remote(role: str) -> Any:
-    actor_class = facade(import_object(CLASSES[role]), has_own_loop=role in _BLOCKED_BY_USERS)
-    return ray.remote(concurrency_groups={"control": _CONTROL_CALLS_MAX})(actor_class)
+    actor_class = facade(import_object(CLASSES[role]), has_own_loop=role in _USER_CODE_ROLES)
+    return ray.remote(concurrency_groups={"control": _MAX_CONTROL_CALLS})(actor_class)
 
 
 def create(
@@ -151,14 +155,14 @@ def create(
     detached: bool = False,
     observing: bytes | None = None,
 ) -> Any:
-    """Start an actor; its handle, which must be kept: without `detached` the actor ends with it.
-    `node_id`: on that node or nowhere; without it, actors are spread over the nodes, so that a node
-    that is lost takes few of them along.
+    """Start an actor and return its handle.
 
-    It restarts by itself when its process dies, with the same arguments and no memory.
+    Keep the handle: unless `detached` is set, the actor ends when the handle is dropped. With
+    `node_id`, the actor runs only on that node. Otherwise actors are spread over the nodes, so that
+    losing a node affects few of them.
 
-    Calls are never repeated by Ray (`max_task_retries=0`): whether a lost call did its work is
-    decided by the log.
+    Ray restarts a crashed actor with the same arguments and no state. Ray never retries calls
+    (`max_task_retries=0`), because only the run's log can show whether a lost call took effect.
     """
     options: dict[str, Any] = {
         "name": name,
@@ -167,14 +171,14 @@ def create(
         "num_gpus": num_gpus,
         "max_restarts": -1,
         "max_task_retries": 0,
-        "max_concurrency": _WORK_CALLS_MAX,
+        "max_concurrency": _MAX_WORK_CALLS,
         "scheduling_strategy": "SPREAD",
     }
     if resources:
         options["resources"] = dict(resources)
     if node_id is not None:
-        # Not soft=True: Ray 2.60 was seen to put half of such actors without CPUs elsewhere
-        # although the node was there.
+        # With soft=True, Ray 2.60 placed half of the zero-CPU actors elsewhere even though the node
+        # was available.
         options["scheduling_strategy"] = NodeAffinitySchedulingStrategy(node_id, soft=False)
     if detached:
         options["lifetime"] = "detached"

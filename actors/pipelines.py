@@ -1,5 +1,6 @@
-"""The pipelines of a coordinator: registered by clients or read from the store, and loaded by
-workers before a run starts.
+"""The pipelines that a coordinator has loaded.
+
+Pipelines are registered by clients or read from the store. Workers load them before a run starts.
 """
 
 from __future__ import annotations
@@ -28,10 +29,10 @@ __all__ = ["LoadedPipeline", "LoadedPipelines", "forget_oldest", "load_at_worker
 
 
 class LoadedPipeline(HostedPipeline):
-    """A definition as this process hosts it, with the group of workers of each step of its block."""
+    """A pipeline loaded in this process, with the worker group of each step."""
 
     def __init__(self, definition: bytes) -> None:
-        """Raises what loading the definition raises."""
+        """Load and compile an encoded definition, propagating any error."""
         super().__init__(load_compiled(definition))
         self.definition = definition
         self.groups = tuple(
@@ -44,8 +45,13 @@ class LoadedPipeline(HostedPipeline):
 async def load_at_workers(
     hosted: LoadedPipeline, workers_of: Callable[[str], Sequence[Peer]], timings: Timings
 ) -> Loaded:
-    """Load the pipeline on one worker of each of its groups; its identity, or what is wrong. Raises
-    StoreUnavailable.
+    """Load the pipeline on one worker of each group that it uses.
+
+    Returns:
+        The pipeline's identity, or the first error.
+
+    Raises:
+        StoreUnavailable: No worker of a group responds in time.
     """
     for group in sorted(set(hosted.groups)):
         loaded = await _load_at_one(group, hosted, workers_of, timings)
@@ -60,60 +66,65 @@ async def _load_at_one(
     workers_of: Callable[[str], Sequence[Peer]],
     timings: Timings,
 ) -> Loaded:
-    """Load a pipeline on the first worker of a group that answers. If all are restarting, wait for
-    one.
+    """Load a pipeline on the first worker of a group that responds.
+
+    If all workers are restarting, wait for one.
     """
     deadline = time.monotonic() + timings.load_wait_s
     while True:
         workers = workers_of(group)
-        if not workers:  # its steps wait until there are some
+        if not workers:  # The group's steps wait until it has workers.
             return Loaded(hosted.identity)
         try:
-            name, loaded = await _first_answer(hosted, workers, timings.stall_s)
+            name, loaded = await _first_response(hosted, workers, timings.stall_s)
         except PeerLost as lost:
             if time.monotonic() >= deadline:
                 why = (
-                    f"no worker of group {group!r} answers, so it is unknown whether they can "
-                    f"load the pipeline: {lost}"
+                    f"Cannot check that the pipeline loads, because no worker of group {group!r} "
+                    f"responds: {lost}"
                 )
                 raise StoreUnavailable(why) from None
             await asyncio.sleep(timings.tick_s)
             continue
         if not loaded.error and loaded.identity != hosted.identity:
             why = (
-                f"worker {name} imports another pipeline under that name than this program has; "
-                "its files differ"
+                f"Worker {name} imports a different pipeline under this name than the submitting "
+                "program does. Deploy the same source files to every machine."
             )
             return Loaded(loaded.identity, "FingerprintMismatch", why)
         return loaded
 
 
-async def _first_answer(
+async def _first_response(
     hosted: LoadedPipeline, workers: Sequence[Peer], stall_s: float
 ) -> tuple[str, Loaded]:
-    """Who was the first to load a pipeline, and what came of it. The next worker is asked as well
-    when the last one has said nothing for `stall_s`: a step may block it. Raises PeerLost where all
-    are gone.
+    """Return the name of the first worker to load the pipeline, and its result.
+
+    A step may be blocking a worker, so the next worker is also tried after `stall_s` seconds
+    without a response.
+
+    Raises:
+        PeerLost: All workers are gone.
     """
-    asked: dict[asyncio.Task[bytes], str] = {}
+    calls: dict[asyncio.Task[bytes], str] = {}
     left = list(workers)
     try:
         while True:
             if left:
                 worker = left.pop(0)
-                asked[asyncio.ensure_future(worker.call("load", hosted.definition))] = worker.name
+                calls[asyncio.ensure_future(worker.call("load", hosted.definition))] = worker.name
             done, _ = await asyncio.wait(
-                asked, timeout=stall_s if left else None, return_when=asyncio.FIRST_COMPLETED
+                calls, timeout=stall_s if left else None, return_when=asyncio.FIRST_COMPLETED
             )
             for call in done:
-                name = asked.pop(call)
+                name = calls.pop(call)
                 try:
                     return name, decode(call.result(), Loaded)
                 except PeerLost:
-                    if not asked and not left:
+                    if not calls and not left:
                         raise
     finally:
-        for call in asked:
+        for call in calls:
             call.cancel()
 
 
@@ -126,8 +137,9 @@ T = TypeVar("T", bound=_Loaded)
 
 
 def forget_oldest(loaded: dict[bytes, T], max_count: int, max_bytes: int) -> list[bytes]:
-    """Remove the oldest loaded ones until no more than this is left, but never the last one;
-    returns their keys.
+    """Evict the oldest entries until the limits are met, and return their keys.
+
+    The newest entry is never evicted.
     """
     size = sum(len(one.definition) for one in loaded.values())
     gone: list[bytes] = []
@@ -139,55 +151,61 @@ def forget_oldest(loaded: dict[bytes, T], max_count: int, max_bytes: int) -> lis
     return gone
 
 
-PIPELINES_MAX = 1_000  # that are kept without a run
-PIPELINES_BYTES_MAX = 256 * 1024 * 1024  # their definitions together
+MAX_PIPELINES = 1_000  # Pipelines kept loaded without an active run.
+MAX_PIPELINES_BYTES = 256 * 1024 * 1024  # The total size of their definitions.
 
 
 class LoadedPipelines:
-    """Identity -> compiled pipeline. One that travels by path is also stored, so that another
-    process or cluster can resume its runs.
+    """A cache of compiled pipelines, keyed by identity.
 
-    A pipeline is kept while a run uses it, and while it is among the most recently used ones,
-    within the limits above.
+    A pipeline that has an import path is also saved in the store, so that another process or
+    cluster can resume its runs. A pipeline stays loaded while a run uses it or while it is among
+    the most recently used.
     """
 
     def __init__(self, store: RunStore) -> None:
         self._store = store
         self._known: WeakValueDictionary[bytes, LoadedPipeline] = WeakValueDictionary()
-        self._recent: dict[bytes, LoadedPipeline] = {}  # the one that was used last comes last
+        self._recent: dict[bytes, LoadedPipeline] = {}  # Least recently used first.
         self.on_loaded: Callable[[LoadedPipeline], None] = _nothing
 
     def use(self, identity: bytes) -> LoadedPipeline | None:
-        """A pipeline that is loaded here, for a new run."""
+        """Return a loaded pipeline and mark it as recently used, or None if it is not loaded."""
         found = self._known.get(identity)
         return None if found is None else self._used(found)
 
     def latest(self, fingerprint: bytes) -> LoadedPipeline | None:
-        """Of the pipelines with this fingerprint that are loaded here, the one that was used last."""
+        """Return the most recently used pipeline with this fingerprint, or None."""
         known = chain(reversed(self._recent.values()), list(self._known.values()))
         return next((hosted for hosted in known if hosted.fingerprint == fingerprint), None)
 
     def definition(self, identity: bytes) -> bytes | None:
-        """The encoded definition of a pipeline that is loaded here."""
+        """Return the encoded definition of a loaded pipeline, or None if it is not loaded."""
         found = self._known.get(identity)
         return None if found is None else found.definition
 
     async def load(self, definition: bytes) -> LoadedPipeline:
-        """Load a definition, and keep nothing of it yet. Raises what loading it raises."""
+        """Load a definition without caching or storing it, propagating any error."""
         hosted = await runtime_threads.run(LoadedPipeline, definition)
         return self._known.get(hosted.identity, hosted)
 
     async def keep(self, hosted: LoadedPipeline) -> None:
-        """Host a pipeline from now on. Raises StoreError."""
+        """Cache a pipeline, and save its definition in the store if it has an import path.
+
+        Raises:
+            StoreError: The definition could not be saved.
+        """
         if hosted.identity not in self._known and _decoded(hosted.definition).is_by_path:
             await self._store.put_document(document_name(hosted.fingerprint), hosted.definition)
         self._add(hosted)
 
     async def find(self, admitted: Plan) -> LoadedPipeline:
-        """The pipeline for a run of which only the log is known: the latest one with the plan it
-        was `admitted` with, from the store if need be.
+        """Return the latest pipeline that matches the plan in a run's log.
 
-        Raises FingerprintMismatch if it is unknown here, or its path leads to another pipeline.
+        The definition is read from the store if no matching pipeline is loaded.
+
+        Raises:
+            FingerprintMismatch: The pipeline is unknown, cannot be loaded, or has changed.
         """
         fingerprint = admitted.fingerprint
         found = self.latest(fingerprint)
@@ -196,9 +214,9 @@ class LoadedPipelines:
         definition = await definition_in(self._store, admitted)
         if definition is None:
             raise FingerprintMismatch(
-                "its pipeline travelled by value and is no longer known here; submit the run "
-                "again from a program that has the pipeline, or put that into a module and name "
-                "it by 'package.module:attribute'"
+                "The run's pipeline has no import path and is no longer loaded on the cluster. "
+                "Submit the run again from a program that has the pipeline, or move the pipeline "
+                "into a module and refer to it as 'package.module:attribute'."
             )
         path = _decoded(definition).pipeline
         try:
@@ -207,19 +225,20 @@ class LoadedPipelines:
             raise
         except Exception as error:
             raise FingerprintMismatch(
-                f"its pipeline {path!r} cannot be loaded here: {type(error).__name__}: {error}"
+                f"The run's pipeline {path!r} cannot be loaded on the cluster: "
+                f"{type(error).__name__}: {error}"
             ) from error
         if hosted.fingerprint != fingerprint:
             changed = changed_between(admitted, hosted.plan)
             raise FingerprintMismatch(
-                f"{path!r} has changed since the run was admitted: {changed}; restore it, or fork "
-                "the run"
+                f"Pipeline {path!r} has changed since the run was created: {changed}. Restore the "
+                "original pipeline, or fork the run."
             )
         return self._add(hosted)
 
     def _add(self, hosted: LoadedPipeline) -> LoadedPipeline:
         known = self._known.get(hosted.identity)
-        if known is None:  # else two who needed it have loaded it at the same time
+        if known is None:  # Otherwise a concurrent call has already loaded it.
             self.on_loaded(hosted)
             known = self._known[hosted.identity] = hosted
         return self._used(known)
@@ -228,12 +247,12 @@ class LoadedPipelines:
         is_new = self._recent.pop(hosted.identity, None) is None
         self._recent[hosted.identity] = hosted
         if is_new:
-            forget_oldest(self._recent, PIPELINES_MAX, PIPELINES_BYTES_MAX)
+            forget_oldest(self._recent, MAX_PIPELINES, MAX_PIPELINES_BYTES)
         return hosted
 
 
 def _nothing(hosted: LoadedPipeline) -> None:
-    """The default hook: does nothing."""
+    """Do nothing. This is the default `on_loaded` hook."""
 
 
 def _decoded(definition: bytes) -> Definition:

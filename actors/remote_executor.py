@@ -1,5 +1,6 @@
-"""The executor of a cluster: calls of runs become requests to workers and verifiers, and replies
-become the protocol's events.
+"""The cluster executor, which sends steps to workers and outputs to verifiers.
+
+Their replies are converted to protocol events.
 """
 
 from __future__ import annotations
@@ -24,19 +25,21 @@ from agentraft_ray.taxonomy import FREE, Cost, VerificationResult
 __all__ = ["LiveRun", "RemoteExecutor", "Requests"]
 
 
-_JUDGES_LOST_MAX = 3
-_MAX_SENT_BYTES = 256 * 1024  # the receiver reads a larger task or output from the store
-# Of a task and the parents' outputs together; less is cheaper to send again.
+_MAX_VERIFIER_LOSSES = 3
+_MAX_SENT_BYTES = 256 * 1024  # The receiver reads a larger task or output from the store.
+# If the task and the parent outputs together are smaller than this, resending is cheaper than
+# caching.
 _MIN_CACHED_BYTES = 1024
-_QUICK_S = 0.0002  # steps that take less are sent to one worker together; see decision 0033
+_QUICK_S = 0.0002  # Faster steps are sent to one worker together. See decision 0033.
 _UNKNOWN = Cost(0, None, 0.0)
 
 LiveRun = ManagedRun[LoadedPipeline]
 
 
 class Requests(Protocol):
-    """A pool of workers or verifiers. True from `cancel`: it was never sent; else its reply still
-    comes.
+    """The interface of a pool of workers or verifiers.
+
+    `cancel` returns True if the request was never sent. Otherwise its reply still arrives.
     """
 
     def send(
@@ -49,29 +52,29 @@ class Requests(Protocol):
 
 
 class RemoteExecutor:
-    """Runs steps on the pool of their group, and asks the pool of verifiers. Set `on_answer` before
-    the first run comes.
+    """An executor that runs steps on worker pools and verifications on the verifier pool.
 
-    A *ticket* numbers each request; a verdict that is asked for again gets a new one.
+    Set `on_answer` before the first run starts. Each request is numbered with a *ticket*, and a
+    retried verification gets a new ticket.
     """
 
     on_answer: Callable[[LiveRun, AnyEvent, int], None]
 
-    def __init__(self, pool_of: Callable[[str], Requests], judges: Requests) -> None:
+    def __init__(self, pool_of: Callable[[str], Requests], verifiers: Requests) -> None:
         self._pool_of = pool_of
-        self._judges = judges
-        # Ticket -> (run, command, times that it was lost).
+        self._verifiers = verifiers
+        # Maps each ticket to its run, its command, and the number of times it was lost.
         self._open: dict[int, tuple[LiveRun, RunStep | Verify, int]] = {}
         self._last_ticket = 0
         self._caching_pools: set[Requests] = set()
 
-    # --- the port ---
+    # --- Executor interface ---
 
     def run_step(self, run: LiveRun, command: RunStep) -> None:
-        """See `Executor`."""
+        """Send a step to the worker pool of its group."""
         hosted, trace = run.hosted, "" if run.trace is None else run.trace.dispatched(command)
-        place = command.step % hosted.width
-        pool, is_isolated = self._pool_of(hosted.groups[place]), hosted.isolated[place]
+        position = command.step % hosted.width
+        pool, is_isolated = self._pool_of(hosted.groups[position]), hosted.isolated[position]
         # An isolated step sees no other run's data.
         task, parents, caching = self._inputs(run, command.step, None if is_isolated else pool)
         request = StepRequest(
@@ -85,28 +88,28 @@ class RemoteExecutor:
             caching,
         )
         pool.send(
-            request, alone=command.fresh_worker, is_quick=hosted.block[place].seconds < _QUICK_S
+            request, alone=command.fresh_worker, is_quick=hosted.block[position].seconds < _QUICK_S
         )
 
     def verify(self, run: LiveRun, command: Verify) -> None:
-        """See `Executor`."""
-        self._ask(run, command, 0)
+        """Send an output to the verifier pool."""
+        self._request_verdict(run, command, 0)
 
     def cancel(self, run: LiveRun, number: int) -> None:
-        """See `Executor`. What was sent is still answered, with its cost."""
+        """Cancel a call. A request that was already sent still gets a reply with its cost."""
         ticket = run.calls.pop(number, None)
         found = None if ticket is None else self._open.get(ticket)
         if found is not None and self._pool(run, found[1]).cancel(ticket):
             del self._open[ticket]
 
     def spent(self, run: LiveRun) -> Cost:
-        """See `Executor`. Only the workers know."""
+        """Return zero, because only the workers know the cost of calls in flight."""
         return FREE
 
-    # --- what comes back ---
+    # --- Replies ---
 
     def replied(self, replies: Iterable[Reply]) -> None:
-        """Workers and verifiers have answered."""
+        """Convert replies from workers and verifiers to events and deliver them to their runs."""
         for reply in replies:
             found = self._open.pop(reply.ticket, None)
             if found is not None:
@@ -123,7 +126,7 @@ class RemoteExecutor:
                 self.on_answer(run, event, command.step)
 
     def lost(self, requests: Iterable[StepRequest | VerdictRequest]) -> None:
-        """The process that had these requests is gone; whether it did them is unknown."""
+        """Handle requests whose process was lost. They may or may not have been executed."""
         for request in requests:
             found = self._open.pop(request.ticket, None)
             if found is not None:
@@ -142,24 +145,25 @@ class RemoteExecutor:
         if compiled.verifier_of(command.step).uses_model(
             compiled.pipeline.step_at(command.step).criticality
         ):
-            run.machine.late = run.machine.late + _UNKNOWN  # it may have asked its model
-        if not run.machine.waits_for(command.call):  # cancelled meanwhile
+            # The verifier may already have called its model.
+            run.machine.late = run.machine.late + _UNKNOWN
+        if not run.machine.waits_for(command.call):  # The call was cancelled in the meantime.
             return
-        if losses < _JUDGES_LOST_MAX:
-            self._ask(run, command, losses + 1)
+        if losses < _MAX_VERIFIER_LOSSES:
+            self._request_verdict(run, command, losses + 1)
         else:
             fault = VerificationResult.fault(
-                f"{losses + 1} verifiers were lost while they judged it", verifier="cluster"
+                f"{losses + 1} verifiers were lost while verifying this output", verifier="cluster"
             )
             self.on_answer(run, VerdictReturned(command.call, fault), command.step)
 
-    def _ask(self, run: LiveRun, command: Verify, losses: int) -> None:
+    def _request_verdict(self, run: LiveRun, command: Verify, losses: int) -> None:
         ticket, trace = (
             self._ticket(run, command, losses),
             "" if run.trace is None else run.trace.asked(command),
         )
-        task, parents, caching = self._inputs(run, command.step, self._judges)
-        self._judges.send(
+        task, parents, caching = self._inputs(run, command.step, self._verifiers)
+        self._verifiers.send(
             VerdictRequest(
                 ticket, run.hosted.identity, run.run_id, command, task, parents, trace, caching
             )
@@ -176,15 +180,13 @@ class RemoteExecutor:
         return (
             self._pool_of(hosted.groups[command.step % hosted.width])
             if isinstance(command, RunStep)
-            else self._judges
+            else self._verifiers
         )
 
     def _inputs(
         self, run: LiveRun, step: int, caching_pool: Requests | None
     ) -> tuple[TaskRecord | None, tuple[tuple[int, bytes | None], ...], Caching | None]:
-        """Return the task and the parents' outputs that a request can carry, and the instruction to
-        cache them at the peers of a pool.
-        """
+        """Return the task, parent outputs and caching instruction to send with a request."""
         state, parents = run.state, []
         size = task_bytes = len(state.task.inputs) + len(state.task.goal)
         for parent in run.hosted.plan.parents(step):
@@ -209,7 +211,10 @@ class RemoteExecutor:
 
 
 def _is_answer_to(command: RunStep | Verify, reply: Answered) -> bool:
-    """Return whether a reply belongs to its request. A step could make its worker send a verdict."""
+    """Return True if a reply matches its request's call and kind.
+
+    The check prevents step code from making its worker send a verdict.
+    """
     return reply.event.call == command.call and (type(reply.event) is VerdictReturned) == (
         type(command) is Verify
     )

@@ -1,6 +1,4 @@
-"""The shards of a deployment: which owner serves each shard, and when to adopt the runs of a
-coordinator that has died.
-"""
+"""Shard ownership, and takeover of the runs of dead coordinators."""
 
 from __future__ import annotations
 
@@ -21,22 +19,23 @@ __all__ = ["ShardWatch"]
 
 _log = logging.getLogger("agentraft_ray")
 
-_ENDED_TURNS = 10  # checks of the other coordinators for each check of runs that have ended
-# Or two leases, if these last longer: by then the lease of a lost cluster has expired.
+# Ended runs are checked once per this many checks of the other coordinators.
+_ENDED_CHECK_ROUNDS = 10
+# How long owners in other clusters are watched. It is raised to twice the lease TTL if that is
+# longer, so that the lease of a lost cluster expires within it.
 _OTHERS_WATCHED_S = 60.0
 
 
 class ShardWatch:
-    """Records the owner of shard `index` in the store, watches the leases of the other shards, and
-    has `manager` adopt their runs.
+    """A monitor that registers one shard's owner and adopts the runs of dead shards.
 
-    `disown` makes the workers drop the requests of a lost coordinator, before its runs are taken
-    over. `is_late` = whether this coordinator's own lease is late: then the store may be
-    unreachable, and other leases prove nothing. `lease_ttl_s` = how long leases last, those of
-    other clusters too.
+    Ownership is decided only by the claim in the store, never by this class. An owner's id starts
+    with the id of its cluster.
 
-    Nothing here decides about ownership: that does the claim, in the store. An owner's id begins
-    with its cluster's.
+    `disown` makes the workers drop a lost coordinator's requests before its runs are taken over.
+    `is_late` returns True if this coordinator's own lease renewal is overdue. The store may then be
+    unreachable, so other expired leases prove nothing. `lease_ttl_s` is the lease duration, which
+    is assumed for other clusters too.
     """
 
     def __init__(
@@ -61,62 +60,73 @@ class ShardWatch:
         self._coordinators = coordinators
         self._lease_ttl_s = lease_ttl_s
         self._poll_s = poll_s
-        self._former = ""
-        # Owners in other clusters whose leases were alive -> until when they are watched.
+        self._predecessor = ""
+        # Maps each live owner in another cluster to the time at which watching it ends.
         self._other_owners: dict[str, float] = {}
-        self._gone_since: dict[str, float] = {}  # those of them whose leases have ended
-        # The pipelines whose runs are taken over from them; None means all.
+        # When each of their leases was first found expired.
+        self._gone_since: dict[str, float] = {}
+        # The fingerprints of the pipelines whose runs are taken over from them. None means all.
         self._wanted: set[bytes] | None = set()
 
     async def begin(self, owner: str) -> bool:
-        """Record the owner of this coordinator, and revoke the lease of its predecessor. Returns
-        whether there was one.
+        """Register this shard's owner, revoke its predecessor, and return True if one existed.
 
-        A predecessor that still runs is a zombie: Ray has given its name to us. Its lease cannot
-        come back, and its appends are refused as soon as its runs are claimed.
+        Ray has given the predecessor's name to this actor, so a predecessor that still runs is a
+        zombie. It cannot renew its lease, and its appends are rejected once its runs are claimed.
         """
-        noted = (await self._store.document(self._note(self._index)) or b"").decode()
-        if noted != owner:  # else the store failed during an earlier call
-            self._former = noted
-        if self._former:
-            await self._store.revoke_lease(self._former)
-        if noted != owner:
-            await self._store.put_document(self._note(self._index), owner.encode())
-        return bool(self._former)
+        stored = (await self._store.document(self._owner_document(self._index)) or b"").decode()
+        if stored != owner:  # Otherwise this is a retry after a store failure.
+            self._predecessor = stored
+        if self._predecessor:
+            await self._store.revoke_lease(self._predecessor)
+        if stored != owner:
+            await self._store.put_document(self._owner_document(self._index), owner.encode())
+        return bool(self._predecessor)
 
-    async def note_groups(self, groups: dict[str, list[str]]) -> None:
-        """Store the workers of each group for the next incarnation: Ray restarts a coordinator with
-        its first arguments.
+    async def save_groups(self, groups: dict[str, list[str]]) -> None:
+        """Save the workers of each group for the next incarnation.
+
+        Ray restarts a coordinator with its original arguments, which may be out of date.
         """
-        await self._store.put_document(self._groups_note, encode(groups))
+        await self._store.put_document(self._groups_document, encode(groups))
 
-    async def noted_groups(self) -> dict[str, list[str]]:
-        """The stored groups; none if there are no stored ones."""
-        noted = await self._store.document(self._groups_note)
-        groups: dict[str, list[str]] = {} if noted is None else decode(noted, dict[str, list[str]])
+    async def load_groups(self) -> dict[str, list[str]]:
+        """Return the saved worker groups, or an empty dict if none were saved."""
+        stored = await self._store.document(self._groups_document)
+        groups: dict[str, list[str]] = (
+            {} if stored is None else decode(stored, dict[str, list[str]])
+        )
         return groups
 
     async def sweep(
-        self, index: int, *, anybodys: bool = False, fingerprints: Collection[bytes] | None = None
+        self,
+        index: int,
+        *,
+        any_cluster: bool = False,
+        fingerprints: Collection[bytes] | None = None,
     ) -> int:
-        """Recover the open runs of coordinator `index` whose owner is gone; how many. Without
-        `anybodys`, only those of this cluster. Runs that are parked for a person are skipped.
+        """Recover the orphaned runs of coordinator `index` and return their number.
 
-        With it, runs of a cluster that was just lost follow after its lease has expired, as long as
-        `watch_others` runs. With `fingerprints`, only runs of these pipelines are recovered.
+        A coordinator's runs are the runs of its shard and any runs that it took over. Runs that are
+        waiting for a human are skipped.
 
-        Its runs are those that its number is for, and those that it had taken over from other
-        coordinators.
+        Args:
+            index: The index of the coordinator.
+            any_cluster: Also recover runs of other clusters. Runs of a cluster that was just lost
+                are recovered by `watch_others` after its lease expires.
+            fingerprints: If given, recover only runs of these pipelines.
         """
-        its_own = f"{self._cluster}.{index}."
+        owner_prefix = f"{self._cluster}.{index}."
 
         def is_wanted(run_id: str, meta: RunMeta) -> bool:
             owner = meta.token.owner
-            is_its = shard_of(run_id, self._coordinators) == index or owner.startswith(its_own)
-            return is_its and (anybodys or not owner or self._is_of_this_cluster(owner))
+            is_in_scope = shard_of(run_id, self._coordinators) == index or owner.startswith(
+                owner_prefix
+            )
+            return is_in_scope and (any_cluster or not owner or self._is_of_this_cluster(owner))
 
         adoption = await self._manager.adopt_orphans(is_wanted, fingerprints=fingerprints)
-        if anybodys:
+        if any_cluster:
             earlier = self._wanted if self._other_owners else set()
             self._wanted = (
                 None if earlier is None or fingerprints is None else {*earlier, *fingerprints}
@@ -128,7 +138,7 @@ class ShardWatch:
         return adoption.adopted
 
     async def watch_others(self) -> None:
-        """Loop: take over the runs of other coordinators whose leases have been gone for a while."""
+        """Poll the other coordinators' leases forever, and take over when one stays expired."""
         missing: dict[int, str] = {}
         for turn in itertools.count():
             await asyncio.sleep(self._poll_s)
@@ -137,37 +147,38 @@ class ShardWatch:
                 self._gone_since.clear()
                 continue
             try:
-                if turn % _ENDED_TURNS == 0:
+                if turn % _ENDED_CHECK_ROUNDS == 0:
                     await self._manager.resume_lost()
                 await self._follow_other_clusters()
             except StoreError as error:
-                _log.debug("the leases of other clusters cannot be checked now: %s", error)
+                _log.debug("Cannot check the leases of other clusters: %s", error)
             for index in range(self._coordinators):
                 if index == self._index:
                     continue
                 try:
-                    owner = (await self._store.document(self._note(index)) or b"").decode()
+                    owner = (
+                        await self._store.document(self._owner_document(index)) or b""
+                    ).decode()
                     if not owner or await self._store.lease_alive(owner):
                         missing.pop(index, None)
                     elif missing.get(index) != owner:
-                        missing[index] = owner  # its restart may be about to take over by itself
+                        # Wait one round, because it may be about to restart.
+                        missing[index] = owner
                     else:
                         await self._disown(index)
                         found = await self.sweep(index)
                         if found:
                             _log.warning(
-                                "the lease of coordinator %d has expired; %d of its runs resume "
-                                "here",
+                                "The lease of coordinator %d has expired. This coordinator is "
+                                "resuming %d of its runs.",
                                 index,
                                 found,
                             )
                 except StoreError as error:
-                    _log.debug("the leases of other coordinators cannot be checked now: %s", error)
+                    _log.debug("Cannot check the leases of other coordinators: %s", error)
 
     async def _follow_other_clusters(self) -> None:
-        """Resume the runs of coordinators of other clusters, unless these return within the time of
-        a lease.
-        """
+        """Take over the runs of other clusters whose leases stay expired for one lease TTL."""
         now = time.monotonic()
         for owner, until in list(self._other_owners.items()):
             if not await self._store.lease_alive(owner):
@@ -180,10 +191,10 @@ class ShardWatch:
             owner for owner, since in self._gone_since.items() if now - since >= self._lease_ttl_s
         ]
         if gone:
-            found = await self.sweep(self._index, anybodys=True, fingerprints=self._wanted)
+            found = await self.sweep(self._index, any_cluster=True, fingerprints=self._wanted)
             _log.info(
-                "the leases of %d coordinators of other clusters have expired; %d of their runs "
-                "resume here",
+                "The leases of %d coordinators of other clusters have expired. This coordinator "
+                "is resuming %d of their runs.",
                 len(gone),
                 found,
             )
@@ -193,10 +204,10 @@ class ShardWatch:
     # Two clusters may share a name and a store, so each has its own documents.
 
     @property
-    def _groups_note(self) -> str:
+    def _groups_document(self) -> str:
         return f"groups:{self._deployment}:{self._cluster}"
 
-    def _note(self, index: int) -> str:
+    def _owner_document(self, index: int) -> str:
         return f"shard:{self._deployment}:{self._cluster}:{index}"
 
     def _is_of_this_cluster(self, owner: str) -> bool:

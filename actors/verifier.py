@@ -1,5 +1,7 @@
-"""The verifier: judges outputs for coordinators, and asks the engines of served models. A verdict
-or a fault comes back within its time.
+"""The verifier actor, which verifies outputs for coordinators.
+
+Every request receives a verdict or a fault within its timeout. Requests for served models are
+forwarded to engine actors.
 """
 
 from __future__ import annotations
@@ -12,10 +14,10 @@ import msgspec
 
 from agentraft_ray._protocol.messages import VerdictReturned
 from agentraft_ray._protocol.records import Payload, TaskRecord
-from agentraft_ray._providers.connections import ProviderConnections, Visit, visiting
+from agentraft_ray._providers.connections import ProviderConnections, VerdictScope, in_verdict_scope
 from agentraft_ray._providers.endpoint import EndpointGuard
 from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline
-from agentraft_ray._runtime.judging import RunningVerdict, verdict_about
+from agentraft_ray._runtime.judging import RunningVerdict, verify_output
 from agentraft_ray._runtime.outputs import History, task_copy
 from agentraft_ray._runtime.provider_guard import ProcessGuard
 from agentraft_ray._runtime.sanitize import checked_verdict, described
@@ -50,17 +52,22 @@ from agentraft_ray.verifier.base import Spending, VerifyInput
 
 __all__ = ["VerifierActor", "VerifierSettings"]
 
-_SUSPECT = Payload(b"", 0, None)  # its commit says which output it is
-_GRACE_S = 0.25  # a verifier that keeps its own deadline returns its own verdict, with its cost
+# A placeholder for a committed output, which is read from the log.
+_SUSPECT = Payload(b"", 0, None)
+_GRACE_S = 0.25  # Lets a verifier that enforces its own deadline return its verdict and cost.
 
 
 class VerifierSettings(msgspec.Struct, frozen=True):
-    """How a verifier is made; `slots` = verdicts at a time, without those that wait for a provider;
-    the others as for a worker.
+    """The startup settings of a verifier actor.
 
-    `breaker` = the name of the breaker actor; without one, this process has its own breakers for
-    providers. With `has_fleet`, models are served by engine actors; otherwise by child processes of
-    this one.
+    Attributes:
+        store: The encoded `StoreSpec` of the store to read from, or None.
+        slots: The maximum number of concurrent verifications, not counting those that are waiting
+            for a provider.
+        encryption_key: The key of the logs, or None if they are not encrypted.
+        breaker: The name of the breaker actor. If empty, this process keeps its own provider
+            breakers.
+        has_fleet: Whether models are served by engine actors instead of child processes.
     """
 
     store: bytes | None = None
@@ -71,8 +78,10 @@ class VerifierSettings(msgspec.Struct, frozen=True):
 
 
 class VerifierActor(RequestActor):
-    """Judges outputs. `settings` = encoded `VerifierSettings`. `peer` makes a way to call an actor
-    by its name.
+    """The actor that verifies step outputs.
+
+    `settings` is an encoded `VerifierSettings`, and `peer` returns a client for the actor with a
+    given name.
     """
 
     message_class = VerdictRequest
@@ -87,62 +96,72 @@ class VerifierActor(RequestActor):
         timings: BreakerTimings | None = None,
         observing: bytes | None = None,
     ) -> None:
-        chosen: VerifierSettings = decode(settings, VerifierSettings)
+        config: VerifierSettings = decode(settings, VerifierSettings)
         super().__init__(
-            slots=chosen.slots,
-            store=chosen.store,
-            encryption_key=chosen.encryption_key,
+            slots=config.slots,
+            store=config.store,
+            encryption_key=config.encryption_key,
             load=load,
             open_store=open_store,
-            limiter=partial(peer or ray_peer, chosen.breaker) if chosen.breaker else None,
+            limiter=partial(peer or ray_peer, config.breaker) if config.breaker else None,
             observing=observing,
         )
         message = (
             "Verdicts are waiting because a verifier actor already works on %d of them. Raise the "
             "cluster setting verifiers."
         )
-        self._jobs.on_full = partial(ThrottledWarning().log, message, chosen.slots)
-        self._chosen = chosen
+        self._jobs.on_full = partial(ThrottledWarning().log, message, config.slots)
+        self._settings = config
         self._peer = peer or ray_peer
         self._fleet = FleetMember(self._peer)
-        self._pace = timings
+        self._breaker_timings = timings
         self._connections: ProviderConnections | None = None
 
-    # --- one verdict ---
+    # --- Processing one request ---
 
     def begin(self, request: Request) -> Awaitable[VerificationResult | None]:
-        """Accept a request; the result gives its verdict."""
-        return self._in_span(semantics.JUDGE, request, self._judge(request), _flaw)
+        """Start a verification and return an awaitable for its verdict."""
+        return self._in_span(semantics.JUDGE, request, self._verify(request), _span_error)
 
-    async def _judge(self, request: Request) -> VerificationResult | None:
-        ask: VerdictRequest = request.ask
+    async def _verify(self, request: Request) -> VerificationResult | None:
+        message: VerdictRequest = request.message
         compiled: CompiledPipeline = request.definition
         outputs = self._outputs(request)
-        command, output = ask.command, ask.command.output or _SUSPECT
+        command, output = message.command, message.command.output or _SUSPECT
         running = request.running = RunningVerdict(command.call, command.allowance)
-        task, near, data, previous = ask.task, dict(ask.parents), output.data, command.previous
-        if task is None or data is None or None in near.values():
-            task, near = await self._fetched(request, outputs)  # type: ignore[assignment]
+        task, parent_outputs, data, previous = (
+            message.task,
+            dict(message.parents),
+            output.data,
+            command.previous,
+        )
+        if task is None or data is None or None in parent_outputs.values():
+            task, parent_outputs = await self._fetched(request, outputs)  # type: ignore[assignment]
             if data is None:
                 data, passed_by = await self._read(
-                    partial(outputs.judged_data, output, command.position)
+                    partial(outputs.data_to_verify, output, command.position)
                 )
-                # Only the commit itself says who has passed a suspect.
+                # When a committed output is rechecked, only its commit record names the verifier
+                # that passed it.
                 previous = previous or passed_by
         assert data is not None
         if request.cached is not None and command.output is not None:
-            # Once committed, it is a parent in the run's next request.
+            # Once committed, this output is a parent in the run's next request.
             request.cached.add(output.digest, data)
         calls = (
-            await self._in_time(outputs.calls.trace(command.trace), len(command.trace))
+            await self._with_timeout(outputs.calls.trace(command.trace), len(command.trace))
             if command.trace
             else ()
         )
-        make = partial(_input, ask, compiled, outputs, task, near, data, calls, running.spending)  # type: ignore[arg-type]
+        make = partial(
+            _input, message, compiled, outputs, task, parent_outputs, data, calls, running.spending
+        )  # type: ignore[arg-type]
         checked, is_suspect = partial(_checked, compiled), command.position >= 0
-        with visiting(Visit(self._to_providers(), self._jobs.leave_slot, self._jobs.take_slot)):
-            limits = compiled.limit_scope(ask.run_id, self._permits)
-            return await verdict_about(
+        with in_verdict_scope(
+            VerdictScope(self._provider_connections(), self._jobs.leave_slot, self._jobs.take_slot)
+        ):
+            limits = compiled.limit_scope(message.run_id, self._permits)
+            return await verify_output(
                 compiled,
                 command.step,
                 make,
@@ -152,81 +171,81 @@ class VerifierActor(RequestActor):
                 limits=limits,
             )
 
-    def _to_providers(self) -> ProviderConnections:
-        """The connections of this actor: it shares neither clients nor what it knows of providers
-        with others in its process.
-        """
+    def _provider_connections(self) -> ProviderConnections:
+        """Return this actor's own provider clients and breakers, creating them on first use."""
         if self._connections is None:
             guard: EndpointGuard
-            if self._chosen.breaker:
+            if self._settings.breaker:
                 guard = ClusterGuard(
-                    self._peer(self._chosen.breaker),
+                    self._peer(self._settings.breaker),
                     f"verifier.{self.incarnation}",
-                    timings=self._pace,
+                    timings=self._breaker_timings,
                 )
             else:
                 guard = ProcessGuard()
             self._connections = ProviderConnections(
-                guard, self._fleet if self._chosen.has_fleet else None
+                guard, self._fleet if self._settings.has_fleet else None
             )
         return self._connections
 
     async def load(self, definition: bytes) -> bytes:
-        """See `RequestActor.load`. Also records the models that the pipeline's verifiers need."""
+        """Load a pipeline definition and record the models that its verifiers need."""
         loaded = await super().load(definition)
         if compiled := self._definitions.get(decode(loaded, Loaded).identity):
             self._fleet.require(compiled.engines)
         return loaded
 
     async def exchange_fleet(self, update: bytes) -> bytes:
-        """Answer the controller's `FleetUpdate` with a `FleetReport`."""
-        self.at_work()
+        """Apply the controller's `FleetUpdate` and return an encoded `FleetReport`."""
+        self.bind_work_loop()
         return encode(self._fleet.exchange(decode(update, FleetUpdate)))
 
     async def forward_fleet_command(self, command: bytes) -> bytes:
-        """Answer the `FleetCommand` of a program that joined the cluster with the controller's
-        `CommandReply`.
+        """Forward a `FleetCommand` to the controller and return its encoded `CommandReply`.
+
+        Programs that joined the cluster use this call.
         """
-        self.at_work()
+        self.bind_work_loop()
         return encode(await self._fleet.forward(decode(command, FleetCommand)))
 
     def waits(self, request: Request) -> None:
-        """This limits the time of a verdict, whatever the verifier does; most rules return sooner."""
-        left_s = request.ask.command.timeout_s + _GRACE_S - self._seconds(request)
-        request.timer = asyncio.get_running_loop().call_later(left_s, self._overdue, request)
+        """Start the timeout of a verification that did not finish immediately."""
+        left_s = request.message.command.timeout_s + _GRACE_S - self._seconds(request)
+        request.timer = asyncio.get_running_loop().call_later(left_s, self._on_timeout, request)
 
     def reply(self, request: Request, done: VerificationResult | None) -> Reply:
-        """A verdict with its wall time."""
+        """Build the reply that contains a verdict and its wall-clock duration."""
         seconds = self._seconds(request)
-        counter = self._counters.get(request.ask.definition)
+        counter = self._counters.get(request.message.definition)
         if counter is not None:
-            counter.took(request.ask.command.step, seconds)
+            counter.took(request.message.command.step, seconds)
         return Answered(
-            request.ask.ticket, VerdictReturned(request.ask.command.call, done, seconds)
+            request.message.ticket, VerdictReturned(request.message.command.call, done, seconds)
         )
 
     def failed(self, request: Request, error: BaseException) -> Reply:
-        """A missing verdict: the output cannot be read, or the verifier ended its own task."""
+        """Build the reply for an unreadable output or a verifier that aborted its own task."""
         if isinstance(error, StoreUnavailable):
-            return Returning(request.ask.ticket, str(error))
+            return Returning(request.message.ticket, str(error))
         return self._fault(request, described(error))
 
-    def _called_off(self, request: Request) -> Reply:
+    def _cancelled_reply(self, request: Request) -> Reply:
         return self._fault(request, "it was cancelled")
 
-    def _overdue(self, request: Request) -> None:
+    def _on_timeout(self, request: Request) -> None:
         self._end(
             request,
-            self._fault(request, f"no verdict within {request.ask.command.timeout_s:.3g} s"),
+            self._fault(request, f"no verdict within {request.message.command.timeout_s:.3g} s"),
         )
 
     def _fault(self, request: Request, why: str) -> Answered:
-        name = request.definition.verifier_of(request.ask.command.step).name
+        name = request.definition.verifier_of(request.message.command.step).name
         running: RunningVerdict | None = request.running
         cost = running.bill() if running is not None else FREE
         fault = VerificationResult.fault(why, verifier=name, cost=cost)
         return Answered(
-            request.ask.ticket, VerdictReturned(request.ask.command.call, fault, cost.seconds)
+            request.message.ticket,
+            VerdictReturned(request.message.command.call, fault, cost.seconds),
         )
 
     def _seconds(self, request: Request) -> float:
@@ -234,28 +253,28 @@ class VerifierActor(RequestActor):
         return running.seconds if running is not None else 0.0
 
 
-def _flaw(result: VerificationResult | None) -> str:
+def _span_error(result: VerificationResult | None) -> str:
     return "verifier_fault" if result is not None and result.kind is VerdictKind.FAULT else ""
 
 
 def _input(
-    ask: VerdictRequest,
+    message: VerdictRequest,
     compiled: CompiledPipeline,
     outputs: LoggedOutputs,
     task: TaskRecord,
-    near: Mapping[int, bytes],
+    parent_outputs: Mapping[int, bytes],
     data: bytes,
     calls: Sequence[TracedCall],
     spending: Spending,
 ) -> VerifyInput:
-    step = ask.command.step
+    step = message.command.step
     return VerifyInput(
         task=task_copy(task),
         step=compiled.pipeline.steps[step],
-        output=outputs.judged(step, data),
-        history=History(outputs, step, near),
-        attempt=ask.command.attempt,
-        deadline_s=ask.command.timeout_s,
+        output=outputs.decode_for_verifier(step, data),
+        history=History(outputs, step, parent_outputs),
+        attempt=message.command.attempt,
+        deadline_s=message.command.timeout_s,
         spending=spending,
         calls=calls,
         output_bytes=len(data),

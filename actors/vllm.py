@@ -1,8 +1,7 @@
-"""The engine actor: one replica of a model. It supervises a vLLM server and forwards the requests
-of verifier actors to it.
+"""The engine actor, which serves one replica of a model.
 
-Only the actor can reach the server's socket, so requests between machines use the cluster's
-authenticated connections.
+It supervises a vLLM server and forwards requests from verifier actors to it. Only the actor can
+reach the server's socket, so requests between machines use the cluster's authenticated connections.
 """
 
 from __future__ import annotations
@@ -10,7 +9,7 @@ from __future__ import annotations
 import asyncio
 
 from agentraft_ray._blocking import runtime_threads
-from agentraft_ray.actors.control import ControlledActor, Figures
+from agentraft_ray.actors.control import ControlledActor, Statistics
 from agentraft_ray.actors.fleet.messages import ScoreReply, ScoreRequest
 from agentraft_ray.actors.rpc.messages import decode, encode
 from agentraft_ray.taxonomy import VerifierFault
@@ -21,7 +20,7 @@ __all__ = ["VLLMVerifierActor"]
 
 
 class VLLMVerifierActor(ControlledActor):
-    """A replica. `settings` is an encoded `EngineSettings`."""
+    """The actor for one model replica. `settings` is an encoded `EngineSettings`."""
 
     def __init__(self, settings: bytes, *, observing: bytes | None = None) -> None:
         self._server = SupervisedServer(decode(settings, EngineSettings))
@@ -30,10 +29,11 @@ class VLLMVerifierActor(ControlledActor):
         super().__init__(observing)
 
     async def score(self, request_id: str, request: bytes) -> bytes:
-        """Answer a `ScoreRequest` with a `ScoreReply`, which is empty if the replica is draining or
-        not ready.
+        """Execute a `ScoreRequest` and return an encoded `ScoreReply`.
+
+        The reply is empty if the replica is draining or not ready.
         """
-        self.at_work()
+        self.bind_work_loop()
         if self._draining or not self._server.state.engine:
             return encode(ScoreReply())
         message: ScoreRequest = decode(request, ScoreRequest)
@@ -59,11 +59,11 @@ class VLLMVerifierActor(ControlledActor):
             task.cancel()
 
     async def shut_down(self) -> None:
-        """Stop the server."""
+        """Stop accepting requests and shut down the vLLM server."""
         self._draining = True
         await runtime_threads.run(self._server.close)
 
-    def _figures(self) -> Figures:
+    def _statistics(self) -> Statistics:
         state = self._server.state
         return {
             "model": self._server.settings.model,

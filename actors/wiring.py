@@ -1,6 +1,4 @@
-"""How a process of a cluster reaches the others over Ray; separate from the actors, so that those
-work without it.
-"""
+"""Ray-specific wiring, kept separate so that the actor classes work without Ray."""
 
 from __future__ import annotations
 
@@ -13,9 +11,7 @@ __all__ = ["cluster_store"]
 
 
 def cluster_store(spec: StoreSpec, deployment: str, encryption_key: str) -> ClusterStore:
-    """The store of a deployment: its server, and its store actor. Nothing is connected before the
-    first call.
-    """
+    """Create the store client for a deployment. It connects on first use."""
     store = ClusterStore(spec, RayPeer(names.store(deployment)))
     store.own_cipher = EncryptingCipher(encryption_key) if encryption_key else None
     return store

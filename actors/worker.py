@@ -1,5 +1,6 @@
-"""The worker: runs step functions for coordinators. It decides nothing and owns nothing; when it
-dies, its steps run elsewhere.
+"""The worker actor, which runs step functions for coordinators.
+
+A worker owns no run state. If it dies, its steps run on another worker.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ from agentraft_ray._runtime.lending import lenders
 from agentraft_ray._runtime.sanitize import described, traceback_of
 from agentraft_ray._runtime.step_runner import RunningStep, StepRunner, TaskPool
 from agentraft_ray._runtime.step_threads import StepThreads
-from agentraft_ray.actors.control import Figures
+from agentraft_ray.actors.control import Statistics
 from agentraft_ray.actors.hosting import (
     LoadDefinition,
     LoggedOutputs,
@@ -68,7 +69,10 @@ __all__ = ["WorkerActor", "WorkerSettings"]
 
 
 class LentSlots:
-    """Belongs to the worker's loop."""
+    """The slots that steps have released while they wait for child runs.
+
+    Use it only from the worker's event loop.
+    """
 
     def __init__(self, jobs: TaskPool, runner_of: Callable[[CompiledPipeline], StepRunner]) -> None:
         self._jobs = jobs
@@ -77,32 +81,33 @@ class LentSlots:
         self._lent: dict[Request, StepThreads | None] = {}
 
     def lend(self, request: Request) -> None:
-        """The step of this request waits for another run: the next one may begin."""
+        """Release the slot of a step that is waiting for another run."""
         running = request.running
         has_thread = isinstance(running, RunningStep) and not running.is_async
         threads = self._lent[request] = (
             self._runner_of(request.definition).threads if has_thread else None
         )
         if threads is not None:
-            threads.lend_room()
-        request.client_queue.put(StepWaits(request.ask.ticket, True))
+            threads.release_slot()
+        request.client_queue.put(StepWaits(request.message.ticket, True))
         self._jobs.leave_slot()
 
     def take_back(self, request: Request) -> None:
-        """It continues or has ended; does nothing if it has released nothing."""
+        """Reacquire the slot of a step that has resumed or ended, if it was released."""
         if request not in self._lent:
             return
         if (threads := self._lent.pop(request)) is not None:
-            threads.take_room_back()
+            threads.reclaim_slot()
         self._jobs.take_slot()
         if not request.is_settled:
-            request.client_queue.put(StepWaits(request.ask.ticket, False))
+            request.client_queue.put(StepWaits(request.message.ticket, False))
 
 
 class CoordinatorRecorder:
-    """The way from a step of a worker to the coordinator of its run; see `Recorder`. An unanswered
-    call is repeated until the step is cancelled: a successor cancels it before it starts the step
-    again.
+    """A `Recorder` that sends a step's calls to the coordinator of its run.
+
+    Lost calls are retried until the step is cancelled. A successor coordinator cancels the step
+    before it restarts it.
     """
 
     __slots__ = ("_call", "_children", "_peer", "_run_id")
@@ -116,19 +121,21 @@ class CoordinatorRecorder:
         self._call = call
 
     async def record(
-        self, made: tuple[InnerCall, ...], cost: Cost, sequence: int
+        self, events: tuple[InnerCall, ...], cost: Cost, sequence: int
     ) -> CallAcknowledged | None:
-        """See `Recorder`."""
+        """Record calls in the run's log, and return None if the step is no longer wanted."""
         answer: CallAcknowledged | None = decode(
-            await self._ask("record", encode(StepCalled(self._call, 0, made, cost, sequence))),
+            await self._request(
+                "record", encode(StepCalled(self._call, 0, events, cost, sequence))
+            ),
             CallAcknowledged | None,
         )
         return answer
 
     async def recorded(self, position: int) -> CallRecorded | None:
-        """See `Recorder`."""
+        """Fetch the recorded call at a log position from the coordinator."""
         record: CallRecorded | None = decode(
-            await self._ask("recorded", position), CallRecorded | None
+            await self._request("recorded", position), CallRecorded | None
         )
         return record
 
@@ -140,14 +147,14 @@ class CoordinatorRecorder:
         budget: BudgetSpec | None,
         mode: ChildMode,
     ) -> RunResult:
-        """See `Recorder`."""
+        """Run a pipeline as a child run and return its result."""
         return await self._children().run(pipeline, task, run_id, budget, self._run_id, mode)
 
     async def child_result(self, pipeline: Pipeline, run_id: str) -> RunResult:
-        """See `Recorder`."""
+        """Return the result of an existing child run."""
         return await self._children().result(pipeline, run_id)
 
-    async def _ask(self, method: str, what: bytes | int) -> bytes:
+    async def _request(self, method: str, what: bytes | int) -> bytes:
         pause_s = _PAUSE_S
         while True:
             try:
@@ -155,18 +162,18 @@ class CoordinatorRecorder:
                 return answer
             except PeerLost as error:
                 _log.debug(
-                    "a step of run %s cannot record its call yet: %s",
+                    "A step of run %s cannot record its call yet and will retry: %s",
                     self._run_id,
                     error,
                     extra={"run_id": self._run_id},
                 )
             await asyncio.sleep(pause_s)
-            pause_s = min(2 * pause_s, _PAUSE_S_MAX)
+            pause_s = min(2 * pause_s, _MAX_PAUSE_S)
 
 
 _log = logging.getLogger("agentraft_ray")
-_PAUSE_S, _PAUSE_S_MAX = 0.05, 1.0
-_ASK_S = 60.0
+_PAUSE_S, _MAX_PAUSE_S = 0.05, 1.0
+_FETCH_TIMEOUT_S = 60.0
 _SECRET_NAME = re.compile(
     r"(^|_)(API)?(KEY|TOKEN|SECRET|CREDENTIAL)S?(_|$)|PASSW|^AGENTRAFT_(STORE|CONFIG)$|^REDIS_URL$",
     re.IGNORECASE,
@@ -175,13 +182,20 @@ _SECRET_VALUE = re.compile(r"://[^/@\s]*:[^/@\s]+@")
 
 
 class WorkerSettings(msgspec.Struct, frozen=True):
-    """How a worker is made. `store` describes the store that it reads from, None for none; `slots`
-    = steps at a time, None for as many as come. `ends_after_s` = the process of a worker for
-    isolated steps ends so long after the time-out of a step that has not stopped by then; None:
-    such a step is only abandoned. A worker that `asks` has neither store nor key: coordinators send
-    it the outputs that its steps read. It forgets the secrets of its environment but `keeps`.
-    `wrap` = ``module:function`` that makes a coordinator of a pipeline that a step runs, "" where
-    none may. `breaker` = the name of the breaker actor, which holds the rate limits.
+    """The startup settings of a worker actor.
+
+    Attributes:
+        store: The encoded `StoreSpec` of the store to read from, or None.
+        slots: The maximum number of concurrent steps, or None for no limit.
+        encryption_key: The key of the logs, or None if they are not encrypted.
+        ends_after_s: For isolated steps, the process exits if a step is still running this long
+            after its timeout. If None, such a step is only abandoned.
+        asks: Whether the worker has no store or key and fetches outputs from coordinators instead.
+            Such a worker also removes secrets from its environment.
+        keeps: The secret environment variables that are not removed.
+        wrap: The `module:function` that creates a coordinator for a child pipeline, or "" if child
+            runs are not allowed.
+        breaker: The name of the breaker actor, which holds the rate limits.
     """
 
     store: bytes | None = None
@@ -195,23 +209,25 @@ class WorkerSettings(msgspec.Struct, frozen=True):
 
 
 class OpenStep(Request):
-    """A request to run a step; see `StepHost`."""
+    """A step request in progress, which implements `StepHost`."""
 
     __slots__ = ()
     actor: WorkerActor
 
     def recorder(self) -> CoordinatorRecorder:
-        """See `StepHost`."""
+        """Return a recorder that sends this step's calls to its coordinator."""
         return self.actor.recorder(self)
 
     def stop(self, running: RunningStep) -> None:
-        """See `StepHost`."""
+        """Stop the step after a timeout or suspension, and notify the coordinator."""
         self.actor.end_step(self, running)
 
 
 class WorkerActor(RequestActor):
-    """Runs steps. `settings` = encoded `WorkerSettings`; `leave` ends the process, `peer` makes a
-    way to call an actor by its name.
+    """The actor that runs step functions.
+
+    `settings` is an encoded `WorkerSettings`, `leave` exits the process, and `peer` returns a
+    client for the actor with a given name.
     """
 
     message_class = StepRequest
@@ -227,56 +243,61 @@ class WorkerActor(RequestActor):
         peer: Callable[[str], Peer] | None = None,
         observing: bytes | None = None,
     ) -> None:
-        chosen: WorkerSettings = decode(settings, WorkerSettings)
+        config: WorkerSettings = decode(settings, WorkerSettings)
         super().__init__(
-            slots=chosen.slots,
-            store=chosen.store,
-            encryption_key=chosen.encryption_key,
+            slots=config.slots,
+            store=config.store,
+            encryption_key=config.encryption_key,
             load=load,
             open_store=open_store,
-            limiter=partial(peer or ray_peer, chosen.breaker) if chosen.breaker else None,
+            limiter=partial(peer or ray_peer, config.breaker) if config.breaker else None,
             observing=observing,
         )
-        self._asking: EventLoopThread | None = None
-        if chosen.asks:
-            self._asking = EventLoopThread("agentraft asks")
-            forget_secrets(chosen.keeps)
+        self._fetch_loop: EventLoopThread | None = None
+        if config.asks:
+            self._fetch_loop = EventLoopThread("agentraft asks")
+            forget_secrets(config.keeps)
         self._make_peer = peer or ray_peer
-        self._wrap = chosen.wrap
+        self._wrap = config.wrap
         self._child_runs: dict[bytes, ChildRuns] = {}
         self._coordinators: dict[str, Peer] = {}
         self._child_definitions = ChildDefinitions()
-        # By definition, because each has its own limits.
+        # One runner per definition, because each has its own limits.
         self._runners: dict[bytes, StepRunner] = {}
-        self._ends_after_s = chosen.ends_after_s
+        self._ends_after_s = config.ends_after_s
         self._leave = leave
         self._lent = LentSlots(self._jobs, self._runner_of)
         lenders.add(self)
-        self._is_doomed = False  # a step has overrun its time, and may not have stopped
+        self._is_doomed = False  # True if a step has timed out and may still be running.
 
-    # --- one step ---
+    # --- Processing one step ---
 
     def begin(self, request: Any) -> Awaitable[StepReturned | StepRaised]:
-        """Accept a step; the result runs it."""
-        work = self._begun(request)
-        return self._in_span(semantics.EXECUTE, request, work, _flaw) if request.ask.trace else work
+        """Start a step request and return an awaitable that runs the step."""
+        work = self._start_step(request)
+        return (
+            self._in_span(semantics.EXECUTE, request, work, _span_error)
+            if request.message.trace
+            else work
+        )
 
-    def _begun(self, request: OpenStep) -> Awaitable[StepReturned | StepRaised]:
-        work: StepRequest = request.ask
-        if self._asking is None:
+    def _start_step(self, request: OpenStep) -> Awaitable[StepReturned | StepRaised]:
+        work: StepRequest = request.message
+        if self._fetch_loop is None:
             outputs = self._outputs(request)
         else:
-            outputs = AskedOutputs(
-                work.run_id, request.definition, partial(self._ask, request.client_queue.client)
+            outputs = CoordinatorOutputs(
+                work.run_id, request.definition, partial(self._request, request.client_queue.client)
             )
-        near = dict(work.parents)
-        if work.task is None or None in near.values():
+        parent_outputs = dict(work.parents)
+        if work.task is None or None in parent_outputs.values():
             return self._run_with_fetched(request, outputs)
-        return self._run(request, work.task, near, outputs)  # type: ignore[arg-type]
+        return self._run(request, work.task, parent_outputs, outputs)  # type: ignore[arg-type]
 
     def _runner_of(self, compiled: CompiledPipeline) -> StepRunner:
-        """Return the runner of a definition. Creating one drops the unused runners of definitions
-        that have been evicted.
+        """Return the step runner for a definition, creating it if necessary.
+
+        Creating a runner drops the idle runners of evicted definitions.
         """
         runner = self._runners.get(compiled.identity)
         if runner is None:
@@ -294,23 +315,25 @@ class WorkerActor(RequestActor):
     def _overdue_threads(self) -> int:
         return sum(runner.threads.overdue for runner in list(self._runners.values()))
 
-    def _ask(self, client: str, run_id: str, step: int) -> bytes:
-        """Get an output of the run from the coordinator of a request; blocks."""
-        assert self._asking is not None
+    def _request(self, client: str, run_id: str, step: int) -> bytes:
+        """Fetch a committed output from the request's coordinator. This call blocks."""
+        assert self._fetch_loop is not None
         peer = self._coordinator(client)
         try:
-            found: bytes = self._asking.run(peer.call("committed", run_id, step), _ASK_S)
+            found: bytes = self._fetch_loop.run(
+                peer.call("committed", run_id, step), _FETCH_TIMEOUT_S
+            )
         except (AgentRaftError, TimeoutError) as error:
             raise StoreUnavailable(
                 f"run {run_id}: coordinator {peer.name} did not return an output: {error}",
                 url=peer.name,
-                waited_s=_ASK_S,
+                waited_s=_FETCH_TIMEOUT_S,
             ) from None
         return found
 
     def recorder(self, request: Request) -> CoordinatorRecorder:
-        """The way from a step to the coordinator of its run."""
-        work: StepRequest = request.ask
+        """Return a recorder that sends a step's calls to the coordinator of its run."""
+        work: StepRequest = request.message
         coordinator, children = (
             partial(self._coordinator, request.client_queue.client),
             partial(self._children, request),
@@ -318,13 +341,14 @@ class WorkerActor(RequestActor):
         return CoordinatorRecorder(coordinator, work.run_id, work.command.call, children)
 
     def _children(self, request: Request) -> ChildRuns:
-        """What runs the pipelines that steps of the same definition run."""
+        """Return the `ChildRuns` object that all steps of the request's pipeline share."""
         compiled: CompiledPipeline = request.definition
         known = self._child_runs.get(compiled.identity)
         if known is None:
             if not self._wrap:
                 raise InvalidPipeline(
-                    "a step with isolate= cannot run other pipelines: do that in another step"
+                    "A step with isolate= cannot run other pipelines. Start the child run from a "
+                    "step without isolate=."
                 )
             deployment = request.client_queue.client.partition(":")[0].rpartition("/")[0]
             wrap = import_object(self._wrap)
@@ -334,7 +358,7 @@ class WorkerActor(RequestActor):
         return known
 
     def _coordinator(self, client: str) -> Peer:
-        """Who sends requests under the name `client`."""
+        """Return the peer for the coordinator whose client name is `client`."""
         deployment, _, index = client.partition(":")[0].rpartition("/")
         name = names.coordinator(deployment, int(index))
         known = self._coordinators.get(name)
@@ -345,23 +369,30 @@ class WorkerActor(RequestActor):
     async def _run_with_fetched(
         self, request: OpenStep, outputs: LoggedOutputs
     ) -> StepReturned | StepRaised:
-        task, near = await self._fetched(request, outputs)
-        return await self._run(request, task, near, outputs)
+        task, parent_outputs = await self._fetched(request, outputs)
+        return await self._run(request, task, parent_outputs, outputs)
 
     def _run(
-        self, request: OpenStep, task: TaskRecord, near: dict[int, bytes], outputs: LoggedOutputs
+        self,
+        request: OpenStep,
+        task: TaskRecord,
+        parent_outputs: dict[int, bytes],
+        outputs: LoggedOutputs,
     ) -> Awaitable[StepReturned | StepRaised]:
-        work: StepRequest = request.ask
+        work: StepRequest = request.message
         running = request.running = self._runner_of(request.definition).prepare(
-            work.command, request.definition, work.run_id, task, outputs, near, request
+            work.command, request.definition, work.run_id, task, outputs, parent_outputs, request
         )
         if self._ends_after_s is None or running.timeout_s is None:
             return running.run()
-        return self._watched(running, self._ends_after_s)
+        return self._run_with_watchdog(running, self._ends_after_s)
 
-    async def _watched(self, running: RunningStep, grace_s: float) -> StepReturned | StepRaised:
-        """Run a step under a watchdog that ends this process if it has not stopped: it may block
-        this loop, or hang in its thread.
+    async def _run_with_watchdog(
+        self, running: RunningStep, grace_s: float
+    ) -> StepReturned | StepRaised:
+        """Run a step under a watchdog that exits this process if the step outlives its timeout.
+
+        The watchdog is a thread because the step may block the event loop.
         """
         stopped, returned = threading.Event(), threading.Event()
 
@@ -370,8 +401,8 @@ class WorkerActor(RequestActor):
             while (left_s := (running.left_s() or 0.0) + grace_s) > 0.0:
                 if stopped.wait(left_s):
                     return
-            # The thread of a suspended or cancelled step usually ends soon after it. By now,
-            # another step may be running here.
+            # The thread of a suspended or cancelled step usually ends shortly afterwards. Another
+            # step may already be running here, so exit only if a thread is still stuck.
             if not returned.is_set() or self._overdue_threads() or self._is_doomed:
                 self._leave(1)
 
@@ -388,13 +419,13 @@ class WorkerActor(RequestActor):
         return not self._is_doomed and super()._accepts()
 
     def waits(self, request: Request) -> None:
-        """The clock of an async step rings from here on; most are done before they would need one."""
+        """Start the timeout timer of an async step that did not finish immediately."""
         running: RunningStep | None = request.running
         if isinstance(running, RunningStep) and running.is_async:
             running.watch_timeout()
 
     def lends(self, step: object, waits: bool) -> None:
-        """See `Lender`."""
+        """Release or reacquire a step's slot as it starts or stops waiting for a child run."""
         self.on_work_loop(lambda: self._lend(step, waits))
 
     def _lend(self, step: object, waits: bool) -> None:
@@ -408,25 +439,25 @@ class WorkerActor(RequestActor):
         super()._end(request, reply)
 
     def reply(self, request: Request, done: StepReturned | StepRaised) -> Reply:
-        """The outcome of a step, as the coordinator gets it."""
+        """Build the reply that reports a step's outcome to the coordinator."""
         self._lent.take_back(request)
-        ask = request.ask
-        counter = self._counters.get(ask.definition)
+        message = request.message
+        counter = self._counters.get(message.definition)
         if counter is not None:
-            counter.ran(ask.command.step, done.cost.seconds)
+            counter.ran(message.command.step, done.cost.seconds)
         if (
             request.cached is not None
             and isinstance(done, StepReturned)
             and request.cached.add(key := digest(done.data), done.data)
         ):
-            return Answered(ask.ticket, done, key)
-        return Answered(ask.ticket, done)
+            return Answered(message.ticket, done, key)
+        return Answered(message.ticket, done)
 
     def failed(self, request: Request, error: BaseException) -> Reply:
-        """A step that could not start, or that ended its own task."""
+        """Build the reply for a step that could not start or that aborted its own task."""
         self._lent.take_back(request)
         running: RunningStep | None = request.running
-        ticket = request.ask.ticket
+        ticket = request.message.ticket
         if running is not None:
             return Answered(ticket, running.raised(error))
         if isinstance(error, StoreUnavailable):
@@ -434,50 +465,48 @@ class WorkerActor(RequestActor):
         return Answered(
             ticket,
             StepRaised(
-                request.ask.command.call,
+                request.message.command.call,
                 FailureCause.RAISED,
                 described(error),
                 traceback=traceback_of(error),
             ),
         )
 
-    def _called_off(self, request: Request) -> Reply:
+    def _cancelled_reply(self, request: Request) -> Reply:
         running: RunningStep | None = request.running
         if running is None:
             event = StepRaised(
-                request.ask.command.call, FailureCause.RAISED, "it was cancelled before it started"
+                request.message.command.call,
+                FailureCause.RAISED,
+                "it was cancelled before it started",
             )
-            return Answered(request.ask.ticket, event)
-        return Answered(request.ask.ticket, running.called_off())
+            return Answered(request.message.ticket, event)
+        return Answered(request.message.ticket, running.cancelled_event())
 
     def end_step(self, request: Request, running: RunningStep) -> None:
-        """The step has timed out, or waits for people: tell the coordinator, and stop the step if
-        possible.
-        """
+        """Report a timed-out or suspended step to the coordinator, and stop it if possible."""
         if (
             self._ends_after_s is not None and not running.is_suspended
-        ):  # this process may be about to end: what waits here is better off elsewhere
+        ):  # This process may exit soon, so return its queued requests.
             self._is_doomed = True
             self._forget(self._jobs.take_back())
-        self._end(request, Answered(request.ask.ticket, running.ended()))
+        self._end(request, Answered(request.message.ticket, running.ended()))
 
-    def _figures(self) -> Figures:
+    def _statistics(self) -> Statistics:
         active = sum(runner.threads.active for runner in list(self._runners.values()))
-        return super()._figures() | {
+        return super()._statistics() | {
             "overdue_threads": self._overdue_threads(),
             "step_threads": active,
         }
 
 
-class AskedOutputs(LoggedOutputs):
-    """The committed outputs of one run, for a step without access to the store: `ask` is a call to
-    the run's coordinator.
-    """
+class CoordinatorOutputs(LoggedOutputs):
+    """The committed outputs of one run, fetched from its coordinator instead of the store."""
 
-    __slots__ = ("_ask",)
+    __slots__ = ("_request",)
 
     def __init__(
-        self, run_id: str, compiled: CompiledPipeline, ask: Callable[[str, int], bytes]
+        self, run_id: str, compiled: CompiledPipeline, fetch: Callable[[str, int], bytes]
     ) -> None:
         super().__init__(
             run_id,
@@ -485,21 +514,22 @@ class AskedOutputs(LoggedOutputs):
             compiled.output_types,
             LoggedRuns(InMemoryCheckpointStore, NoCipher()),
         )
-        self._ask = ask
+        self._request = fetch
 
     def data(self, step: int) -> bytes:
-        """See `LoggedOutputs`."""
-        return self._ask(self._run_id, step)
+        """Fetch the encoded bytes of a committed output from the coordinator."""
+        return self._request(self._run_id, step)
 
     def task(self) -> TaskRecord:
-        """See `LoggedOutputs`."""
-        found: TaskRecord = decode(self._ask(self._run_id, -1), TaskRecord)
+        """Fetch the task of the run from the coordinator."""
+        found: TaskRecord = decode(self._request(self._run_id, -1), TaskRecord)
         return found
 
 
 def forget_secrets(keeps: Collection[str]) -> None:
-    """Remove everything that looks like a secret from the environment of this process, also in
-    /proc. Ray needs its own.
+    """Erase environment variables that look like secrets, including their copies in /proc.
+
+    Variables in `keeps` and Ray's own variables are preserved.
     """
     libc = ctypes.CDLL(None)
     libc.getenv.restype = ctypes.c_void_p
@@ -509,11 +539,11 @@ def forget_secrets(keeps: Collection[str]) -> None:
             and not name.startswith("RAY_")
             and (_SECRET_NAME.search(name) or _SECRET_VALUE.search(value))
         ):
-            place = libc.getenv(os.fsencode(name))
-            if place:
-                ctypes.memset(place, ord("*"), len(os.fsencode(value)))
+            address = libc.getenv(os.fsencode(name))
+            if address:
+                ctypes.memset(address, ord("*"), len(os.fsencode(value)))
             del os.environ[name]
 
 
-def _flaw(done: StepReturned | StepRaised) -> str:
+def _span_error(done: StepReturned | StepRaised) -> str:
     return done.cause.value if isinstance(done, StepRaised) else ""

@@ -1,11 +1,12 @@
-"""Start, join and use a cluster; imported only as ``agentraft_ray.cluster``, so that no class ever
-exists twice.
+"""Starting, joining and using a cluster.
+
+Import this package only as `agentraft_ray.cluster`, so that each class is defined once.
 """
 
 if not __name__.startswith("agentraft_ray."):
     raise ImportError(
-        "import agentraft_ray.cluster instead of cluster: under two names every class in it would "
-        "exist twice"
+        "Import agentraft_ray.cluster instead of cluster. Importing the package under both names "
+        "would define each of its classes twice."
     )
 
 from importlib import import_module
@@ -33,7 +34,7 @@ _FILES = {
 
 
 def __getattr__(name: str) -> Any:
-    """Loads Ray on first use: most commands of the command line do not need it."""
+    """Import a public class on first use, because most CLI commands do not need Ray."""
     if name not in _FILES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     if name not in {"ClusterSettings", "Progress"}:

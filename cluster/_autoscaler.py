@@ -1,4 +1,4 @@
-"""Workers for steps with resources of their own: created on demand, and scaled with the queue."""
+"""Autoscaling of the worker groups for steps that request their own resources."""
 
 from __future__ import annotations
 
@@ -19,9 +19,7 @@ __all__ = ["Demand", "GroupSize", "Groups", "resize"]
 
 @dataclass(frozen=True, slots=True)
 class Demand:
-    """What a group has to do now: requests that no worker has room for, and workers that have
-    something to do.
-    """
+    """The current load of a worker group: its waiting requests and its busy workers."""
 
     waiting: int
     busy: int
@@ -29,78 +27,81 @@ class Demand:
 
 @dataclass(frozen=True, slots=True)
 class GroupSize:
-    """Workers of a group, those included that are still to come. `spare_since_s`: since when not
-    all of them have had work at a time; `busiest` = the most that had since then.
+    """The size of a worker group, including workers that are still starting.
+
+    `spare_since_s` is the time since which the group has had idle workers, and `busiest` is the
+    peak number of busy workers since then.
     """
 
     count: int
-    count_min: int
+    min_count: int
     max_count: int
     spare_since_s: float | None = None
     busiest: int = 0
 
 
 def resize(size: GroupSize, demand: Demand, now_s: float, idle_s: float) -> GroupSize:
-    """The size after this round. One worker more for every request that waits; those go that were
-    not needed for `idle_s`.
+    """Return the new size of a worker group for the current demand.
+
+    One worker is added per waiting request. Workers that were not needed for `idle_s` seconds are
+    removed.
     """
     if demand.waiting:
         count = min(size.max_count, size.count + demand.waiting)
         return replace(size, count=count, spare_since_s=None, busiest=0)
-    if demand.busy >= size.count or size.count <= size.count_min:
+    if demand.busy >= size.count or size.count <= size.min_count:
         return replace(size, spare_since_s=None, busiest=0)
     since = now_s if size.spare_since_s is None else size.spare_since_s
     busiest = max(size.busiest, demand.busy)
     if now_s - since < idle_s:
         return replace(size, spare_since_s=since, busiest=busiest)
-    return replace(size, count=max(size.count_min, busiest), spare_since_s=None, busiest=0)
+    return replace(size, count=max(size.min_count, busiest), spare_since_s=None, busiest=0)
 
 
 _log = logging.getLogger("agentraft_ray")
 _EVERY_S = 1.0
-# Prefix of the figures in which a coordinator reports the requests that wait for a group.
+# The prefix of the coordinator statistics that count the requests waiting for each group.
 _WAITING = "waiting:"
 
-Figures = Mapping[str, float | int | str]
+Statistics = Mapping[str, float | int | str]
 
 
 class ActorOperations(Protocol):
-    """The autoscaler's operations on actors; `cluster.deployment` implements them on Ray."""
+    """The autoscaler's operations on actors, which `_deployment.py` implements on Ray."""
 
     async def start_worker(self, name: str, group: str) -> None:
-        """Start a worker for the steps of a group, unless it is there; it may take its time to
-        come.
-        """
+        """Request a worker for a group, unless it exists. Do not wait for it to start."""
 
     async def stop_actor(self, name: str) -> None:
-        """End a worker that has nothing to do."""
+        """Stop an idle worker."""
 
     async def answers(self, name: str) -> bool:
-        """Whether a worker is there."""
+        """Return True if the worker responds to a ping."""
 
-    async def figures(self, name: str) -> Figures | None:
-        """What a worker or coordinator counts; None if it does not answer."""
+    async def statistics(self, name: str) -> Statistics | None:
+        """Return the statistics of a worker or coordinator, or None if it does not respond."""
 
     async def tell(self, groups: Mapping[str, list[str]]) -> bool:
-        """Tell every coordinator the workers of each group; whether all have confirmed."""
+        """Send the workers of each group to all coordinators, and return True if all confirm."""
 
 
 @dataclass
 class _Group:
     size: GroupSize
-    coming: set[str]
-    here: list[str] = field(default_factory=list)  # coordinators know them
-    # Coordinators do not know them any more; they finish what they have.
-    leaving: set[str] = field(default_factory=set)
+    starting: set[str]
+    active: list[str] = field(default_factory=list)  # The workers that coordinators use.
+    # Workers that get no new requests and are finishing their current ones.
+    draining: set[str] = field(default_factory=set)
 
 
 class Groups:
-    """The groups of one deployment. `plain` = the workers for steps without resources of their own;
-    their number is fixed.
+    """The worker groups of one deployment.
 
-    A group has `count_min` workers at first, and up to `max_count` while requests wait for one. A
-    program that wraps a pipeline here waits until they have started; where runs came another way
-    (by `resume_all`), their steps wait, which `look` sees.
+    `plain` lists the fixed set of workers for steps without their own resources. Every other group
+    starts with `min_count` workers and grows to `max_count` while requests are waiting.
+
+    Wrapping a pipeline in this program waits until its groups have started. Runs that arrive
+    another way, such as through `resume_all`, wait until the autoscaler sees their requests.
     """
 
     def __init__(
@@ -110,7 +111,7 @@ class Groups:
         coordinators: list[str],
         operations: ActorOperations,
         *,
-        count_min: int,
+        min_count: int,
         max_count: int,
         idle_s: float,
         clock: Callable[[], float] = time.monotonic,
@@ -120,27 +121,27 @@ class Groups:
         self._plain = plain
         self._coordinators = coordinators
         self._operations = operations
-        self._count_min, self._max_count = count_min, max_count
+        self._min_count, self._max_count = min_count, max_count
         self._idle_s = idle_s
         self._clock, self._sleep = clock, sleep
         self._groups: dict[str, _Group] = {}
         self._published = self.workers
-        self._turn = asyncio.Lock()
+        self._lock = asyncio.Lock()
 
     @property
     def workers(self) -> dict[str, list[str]]:
-        """The workers that coordinators are to know, by group."""
+        """The workers that coordinators should use, by group."""
         return {"": self._plain} | {
-            name: list(group.here) for name, group in self._groups.items() if group.here
+            name: list(group.active) for name, group in self._groups.items() if group.active
         }
 
     async def make(
         self, steps: list[Step], has_started: Callable[[Step, list[str]], Awaitable[None]]
     ) -> None:
-        """Start the groups that these steps need and that are not there; `has_started` returns when
-        the first workers of one have.
+        """Start the missing worker groups for these steps.
 
-        Raises what `has_started` raises; the group is not made then.
+        `has_started` must return once a group's first workers are running. If it raises, the group
+        is not created and the error propagates.
         """
         wanted: dict[str, Step] = {}
         for step in steps:
@@ -150,148 +151,158 @@ class Groups:
                 ),
                 step,
             )
-        if wanted.keys() <= self.workers.keys():  # without waiting for those that start others
+        if wanted.keys() <= self.workers.keys():  # Return without waiting for the lock.
             return
-        async with self._turn:
+        async with self._lock:
             try:
                 for name, step in wanted.items():
                     if name not in self.workers:
-                        await self._make(name, step, has_started)
+                        await self._create_group(name, step, has_started)
             finally:
-                await self._tell()
+                await self._publish()
 
-    async def _make(
+    async def _create_group(
         self, name: str, step: Step, has_started: Callable[[Step, list[str]], Awaitable[None]]
     ) -> None:
-        group = self._groups.get(name) or await self._begin(name)
+        group = self._groups.get(name) or await self._start_group(name)
         try:
             await has_started(step, self._first(name))
         except InvalidConfig:
             del self._groups[name]
-            for worker in group.coming:
+            for worker in group.starting:
                 await self._operations.stop_actor(worker)
             raise
         await self._add_started(group)
 
-    async def _begin(self, name: str) -> _Group:
+    async def _start_group(self, name: str) -> _Group:
         workers = self._first(name)
         group = self._groups[name] = _Group(
-            GroupSize(len(workers), self._count_min, self._max_count), set(workers)
+            GroupSize(len(workers), self._min_count, self._max_count), set(workers)
         )
         for worker in workers:
             await self._operations.start_worker(worker, name)
         return group
 
     async def run(self) -> None:
-        """Follow the demand until cancelled."""
+        """Scale the groups until cancelled."""
         while True:
             await self._sleep(_EVERY_S)
             try:
-                await self.look()
+                await self.check_once()
             except AgentRaftError as error:
-                _log.warning("the worker groups cannot be scaled now: %s", error)
+                _log.warning("Cannot scale the worker groups, will retry: %s", error)
 
-    async def look(self) -> None:
-        """One round: who has come, who is done, and how many there should be."""
-        async with self._turn:
+    async def check_once(self) -> None:
+        """Add started workers, stop drained ones, and resize each group once."""
+        async with self._lock:
             waiting = await self._waiting()
             for name in waiting.keys() - self._groups.keys():
                 _log.info(
-                    "steps wait for workers %r and there are none; starting %d",
+                    "Steps are waiting for worker group %r, which has no workers. Starting %d.",
                     name,
-                    self._count_min,
+                    self._min_count,
                 )
-                await self._begin(name)
+                await self._start_group(name)
             for name, group in self._groups.items():
                 await self._add_started(group)
-                if self._max_count > self._count_min:
+                if self._max_count > self._min_count:
                     await self._stop_drained(group)
                     await self._resize(name, group, waiting[name])
-            await self._tell()
+            await self._publish()
 
     async def _waiting(self) -> Counter[str]:
-        """How many requests wait for a worker of each group; without the groups for which none
-        does.
-        """
+        """Return the number of waiting requests for each group that has any."""
         waiting: Counter[str] = Counter()
         for name in self._coordinators:
-            for figure, count in (await self._operations.figures(name) or {}).items():
+            for figure, count in (await self._operations.statistics(name) or {}).items():
                 if figure.startswith(_WAITING):
                     waiting[figure.removeprefix(_WAITING)] += int(count)
-        del waiting[""]  # the plain ones are fixed
+        del waiting[""]  # The default group has a fixed size.
         return +waiting
 
-    async def _tell(self) -> None:
+    async def _publish(self) -> None:
         """Send the current workers to the coordinators, if they have changed."""
         workers = self.workers
         if workers != self._published and await self._operations.tell(workers):
             self._published = workers
 
     async def _add_started(self, group: _Group) -> None:
-        for name in sorted(group.coming):
+        for name in sorted(group.starting):
             if await self._operations.answers(name):
-                group.coming.discard(name)
-                group.here.append(name)
+                group.starting.discard(name)
+                group.active.append(name)
 
     async def _stop_drained(self, group: _Group) -> None:
-        for name in sorted(group.leaving):
-            figures = await self._operations.figures(name)
-            if figures is None or _has_work(figures):
+        for name in sorted(group.draining):
+            statistics = await self._operations.statistics(name)
+            if statistics is None or _has_work(statistics):
                 continue
-            group.leaving.discard(name)
+            group.draining.discard(name)
             await self._operations.stop_actor(name)
 
     async def _resize(self, name: str, group: _Group, waiting: int) -> None:
-        busy = sum([_has_work(await self._operations.figures(worker)) for worker in group.here])
+        busy = sum(
+            [_has_work(await self._operations.statistics(worker)) for worker in group.active]
+        )
         size = resize(
             group.size,
-            Demand(max(0, waiting - len(group.coming)), busy),
+            Demand(max(0, waiting - len(group.starting)), busy),
             self._clock(),
             self._idle_s,
         )
         more = size.count - group.size.count
         group.size = size
         if more > 0:
-            _log.info("%d requests wait for workers %r; starting %d more", waiting, name, more)
+            _log.info(
+                "%d requests are waiting for worker group %r. Starting %d more workers.",
+                waiting,
+                name,
+                more,
+            )
             await self._grow(name, group, more)
         elif more < 0:
-            _log.info("stopping %d of the workers %r, idle for %.0f s", -more, name, self._idle_s)
+            _log.info(
+                "Stopping %d workers of group %r that were idle for %.0f s.",
+                -more,
+                name,
+                self._idle_s,
+            )
             await self._shrink(group, -more)
 
     async def _grow(self, name: str, group: _Group, more: int) -> None:
-        back = sorted(group.leaving)[:more]
-        group.leaving.difference_update(back)
-        group.here += back
+        back = sorted(group.draining)[:more]
+        group.draining.difference_update(back)
+        group.active += back
         number = 0
         while more > len(back):
             worker = self._name(name, number)
             if (
-                worker not in group.here
-                and worker not in group.coming
-                and worker not in group.leaving
+                worker not in group.active
+                and worker not in group.starting
+                and worker not in group.draining
             ):
-                group.coming.add(worker)
+                group.starting.add(worker)
                 await self._operations.start_worker(worker, name)
                 more -= 1
             number += 1
 
     async def _shrink(self, group: _Group, fewer: int) -> None:
-        for name in sorted(group.coming, reverse=True)[:fewer]:
-            group.coming.discard(name)
+        for name in sorted(group.starting, reverse=True)[:fewer]:
+            group.starting.discard(name)
             await self._operations.stop_actor(name)
             fewer -= 1
         for _ in range(fewer):
-            group.leaving.add(group.here.pop())
+            group.draining.add(group.active.pop())
 
     def _first(self, group: str) -> list[str]:
-        return [self._name(group, number) for number in range(self._count_min)]
+        return [self._name(group, number) for number in range(self._min_count)]
 
     def _name(self, group: str, number: int) -> str:
         return names.worker(self._deployment, group, number)
 
 
-def _has_work(figures: Figures | None) -> bool:
+def _has_work(statistics: Statistics | None) -> bool:
     return (
-        figures is not None
-        and float(figures.get("running", 0)) + float(figures.get("queued", 0)) > 0
+        statistics is not None
+        and float(statistics.get("running", 0)) + float(statistics.get("queued", 0)) > 0
     )

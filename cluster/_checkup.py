@@ -1,5 +1,6 @@
-"""Checks of what a run needs on this machine. Each check says what it found and, if that is not
-well, what to do.
+"""The environment checks behind `agentraft doctor`.
+
+Each check reports what it found and, if there is a problem, how to fix it.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from agentraft_ray.checkpoint.directories import data_directory
 from agentraft_ray.checkpoint.embedded import find_server
 from agentraft_ray.checkpoint.redis import RedisCheckpointStore
 from agentraft_ray.cluster._settings import ClusterSettings
-from agentraft_ray.cluster._stores import LOOK_S, store_of
+from agentraft_ray.cluster._stores import READ_WAIT_S, store_of
 from agentraft_ray.errors import AgentRaftError, DurabilityUnverified, InvalidConfig
 from agentraft_ray.extras import EXTRAS, describe_missing, install_command, missing_modules
 
@@ -35,16 +36,16 @@ __all__ = ["Check", "checkup"]
 State = Literal["ok", "warning", "missing"]
 
 _PYTHON = (3, 11)
-_CLOCK_S_MAX = 1.0
-_DISK_BYTES_MIN = 1_000_000_000
-_FSYNC_MS_SLOW = 20.0
-_LOOKED_AT_MAX = 5_000  # unfinished runs
+_MAX_CLOCK_OFFSET_S = 1.0
+_MIN_DISK_BYTES = 1_000_000_000
+_SLOW_FSYNC_MS = 20.0
+_MAX_RUNS_CHECKED = 5_000  # Unfinished runs.
 _SMI = ("nvidia-smi", "--query-gpu=name,memory.total", "--format=csv,noheader")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Check:
-    """One thing that was looked at. `fix` = what to do about it, "" where it is well."""
+    """The result of one check. `fix` is "" if there is no problem."""
 
     what: str
     state: State
@@ -53,7 +54,7 @@ class Check:
 
 
 async def checkup(settings: ClusterSettings) -> list[Check]:
-    """Run all checks. Never raises for what it finds."""
+    """Run all checks. Problems are returned as results and never raised."""
     found = [_versions(), *_disk(settings)]
     found += await _store(settings)
     found += [*_credentials(), _gpus(), _ray(), _extras()]
@@ -73,18 +74,18 @@ def _disk(settings: ClusterSettings) -> Iterator[Check]:
     if settings.store != "embedded":
         return
     directory = data_directory(settings.directory)
-    there = next(one for one in (directory, *directory.parents) if one.exists())
-    free = shutil.disk_usage(there).free
+    existing = next(one for one in (directory, *directory.parents) if one.exists())
+    free = shutil.disk_usage(existing).free
     text = f"{directory}, {free / 1e9:,.1f} GB free"
-    if not os.access(there, os.W_OK):
-        fix = "give this user the directory, or name another one: --directory, AGENTRAFT_HOME"
-        yield Check(what="data", state="missing", found=f"{directory} cannot be written", fix=fix)
-    elif free < _DISK_BYTES_MIN:
+    if not os.access(existing, os.W_OK):
+        fix = "make the directory writable, or choose another with --directory or AGENTRAFT_HOME"
+        yield Check(what="data", state="missing", found=f"{directory} is not writable", fix=fix)
+    elif free < _MIN_DISK_BYTES:
         yield Check(
             what="data",
             state="warning",
             found=text,
-            fix="make room: `agentraft prune` removes logs of finished runs",
+            fix="free disk space, for example by deleting finished runs with `agentraft prune`",
         )
     else:
         yield Check(what="data", state="ok", found=text)
@@ -92,14 +93,14 @@ def _disk(settings: ClusterSettings) -> Iterator[Check]:
         binary = find_server(directory)
     except InvalidConfig as error:
         yield Check(
-            what="server", state="missing", found="no Redis or Valkey program", fix=str(error)
+            what="server", state="missing", found="no Redis or Valkey executable", fix=str(error)
         )
     else:
         yield Check(what="server", state="ok", found=str(binary))
 
 
 async def _store(settings: ClusterSettings) -> list[Check]:
-    store = store_of(settings, wait_s=LOOK_S)
+    store = store_of(settings, wait_s=READ_WAIT_S)
     try:
         started = time.perf_counter()
         await store.open()
@@ -109,7 +110,7 @@ async def _store(settings: ClusterSettings) -> list[Check]:
                 what="store",
                 state="ok",
                 found=(
-                    f"{redact(store.url)} answers ({opened_ms:.0f} ms), durability "
+                    f"{redact(store.url)} responds ({opened_ms:.0f} ms), durability "
                     f"{store.durability!r}"
                 ),
             )
@@ -121,24 +122,24 @@ async def _store(settings: ClusterSettings) -> list[Check]:
             Check(
                 what="store",
                 state="missing",
-                found=f"{redact(store.url)} does not keep its promise",
+                found=f"{redact(store.url)} does not provide the configured durability",
                 fix=str(error),
             )
         ]
     except AgentRaftError as error:
-        fix = "start it, or name another one: --store, AGENTRAFT_STORE, REDIS_URL"
+        fix = "start the server, or choose another with --store, AGENTRAFT_STORE or REDIS_URL"
         if isinstance(error, InvalidConfig):
-            fix = "name a store that can be: --store, AGENTRAFT_STORE, REDIS_URL"
+            fix = "set a valid store with --store, AGENTRAFT_STORE or REDIS_URL"
         return [Check(what="store", state="missing", found=str(error), fix=fix)]
     finally:
         await store.close()
 
 
 def _server(store: RedisCheckpointStore) -> Iterator[Check]:
-    """What the server says of itself; what it forbids to ask is left out."""
+    """Check the server's version, settings and clock, skipping commands that it denies."""
     client: Any = connect(store.url, blocking=True)
     try:
-        info = _asked(client.info) or {}
+        info = _try_command(client.info) or {}
         version = info.get("valkey_version") or info.get("redis_version") or "unknown"
         name = "Valkey" if "valkey_version" in info else "Redis"
         role = info.get("role", "unknown")
@@ -148,8 +149,8 @@ def _server(store: RedisCheckpointStore) -> Iterator[Check]:
             found=f"{name} {version}, role {role}, {info.get('connected_clients', '?')} clients",
         )
         yield from _memory(info)
-        yield from _appendonly(_asked(lambda: client.config_get("append*")) or {})
-        clock = _asked(client.time)
+        yield from _appendonly(_try_command(lambda: client.config_get("append*")) or {})
+        clock = _try_command(client.time)
         if clock is not None:
             yield _clock(clock[0] + clock[1] / 1e6 - time.time())
     finally:
@@ -163,15 +164,15 @@ def _memory(info: dict[str, Any]) -> Iterator[Check]:
         info.get("used_memory", 0),
     )
     if policy not in {None, "noeviction"}:
-        fix = "CONFIG SET maxmemory-policy noeviction, or use a separate server for AgentRaft"
+        fix = "run `CONFIG SET maxmemory-policy noeviction`, or use a separate server for AgentRaft"
         yield Check(
             what="eviction",
             state="missing",
-            found=f"maxmemory-policy {policy}: it may delete logs",
+            found=f"maxmemory-policy {policy} may delete run logs",
             fix=fix,
         )
     elif limit and used > 0.8 * limit:
-        fix = "raise maxmemory, or `agentraft prune`"
+        fix = "raise maxmemory, or run `agentraft prune`"
         yield Check(
             what="memory",
             state="warning",
@@ -189,10 +190,10 @@ def _appendonly(settings: dict[str, str]) -> Iterator[Check]:
     if (aof, fsync) == ("yes", "always"):
         yield Check(what="durability", state="ok", found="appendonly yes, appendfsync always")
     else:
-        loses = "everything since its last snapshot" if aof != "yes" else "the last second"
+        loses = "everything since the last snapshot" if aof != "yes" else "the last second"
         fix = (
-            "set appendonly yes and appendfsync always; docs/concepts/guarantees.md says what each level "
-            "can lose"
+            "set appendonly yes and appendfsync always (see docs/concepts/guarantees.md for what "
+            "each level can lose)"
         )
         yield Check(
             what="durability",
@@ -203,37 +204,39 @@ def _appendonly(settings: dict[str, str]) -> Iterator[Check]:
 
 
 def _clock(offset_s: float) -> Check:
-    if abs(offset_s) <= _CLOCK_S_MAX:
+    if abs(offset_s) <= _MAX_CLOCK_OFFSET_S:
         return Check(
-            what="clock", state="ok", found=f"within {abs(offset_s) * 1e3:.0f} ms of the store's"
+            what="clock",
+            state="ok",
+            found=f"within {abs(offset_s) * 1e3:.0f} ms of the store's clock",
         )
     fix = (
-        "run a time service (chrony, systemd-timesyncd) on both machines; leases go by the "
-        "store's clock, budgets by this one"
+        "synchronize both machines with chrony or systemd-timesyncd, because leases use the "
+        "store's clock and budgets use this machine's"
     )
     return Check(
-        what="clock", state="warning", found=f"{offset_s:+.1f} s from the store's", fix=fix
+        what="clock", state="warning", found=f"{offset_s:+.1f} s from the store's clock", fix=fix
     )
 
 
 async def _speed(store: RedisCheckpointStore) -> Check:
-    """How long a durable write takes; writes one small document."""
+    """Measure the median latency of a durable write, using one small document."""
     taken = []
     for _ in range(10):
         started = time.perf_counter()
         await store.put_document("doctor", b"")
         taken.append((time.perf_counter() - started) * 1e3)
-    middle = sorted(taken)[len(taken) // 2]
-    if middle <= _FSYNC_MS_SLOW:
-        return Check(what="writes", state="ok", found=f"a durable write takes {middle:.1f} ms")
-    fix = "every step waits for one; move the store's files to a faster disk"
+    median = sorted(taken)[len(taken) // 2]
+    if median <= _SLOW_FSYNC_MS:
+        return Check(what="writes", state="ok", found=f"a durable write takes {median:.1f} ms")
+    fix = "move the store's files to a faster disk, because every step waits for a write"
     return Check(
-        what="writes", state="warning", found=f"a durable write takes {middle:.0f} ms", fix=fix
+        what="writes", state="warning", found=f"a durable write takes {median:.0f} ms", fix=fix
     )
 
 
 async def _runs(store: RedisCheckpointStore) -> list[Check]:
-    places = await store.list_runs("unfinished", _LOOKED_AT_MAX)
+    places = await store.list_runs("unfinished", _MAX_RUNS_CHECKED)
     metas = [
         meta
         for meta in await store.metas([place.run_id for place in places])
@@ -244,16 +247,16 @@ async def _runs(store: RedisCheckpointStore) -> list[Check]:
     owners = {
         owner: await store.lease_alive(owner) for owner in {meta.token.owner for meta in working}
     }
-    alone = sum(not owners[meta.token.owner] for meta in working)
+    orphaned = sum(not owners[meta.token.owner] for meta in working)
     text = f"{len(working)} running, {parked} waiting"
-    if not alone:
+    if not orphaned:
         return [Check(what="runs", state="ok", found=text)]
-    fix = "`agentraft resume RUN` or `agentraft serve` resumes them"
+    fix = "resume them with `agentraft resume RUN` or `agentraft serve`"
     return [
         Check(
             what="runs",
             state="warning",
-            found=f"{text}; {alone} of the running ones have no owner",
+            found=f"{text}; {orphaned} running runs have no owner",
             fix=fix,
         )
     ]
@@ -267,24 +270,26 @@ def _credentials() -> Iterator[Check]:
             yield Check(
                 what="model",
                 state="ok",
-                found=f"credentials of {name} and its package {provider.package}",
+                found=f"credentials for {name} and the package {provider.package}",
             )
         else:
             yield Check(
                 what="model",
                 state="warning",
-                found=f"credentials of {name}, no package {provider.package}",
+                found=(
+                    f"credentials for {name}, but the package {provider.package} is not installed"
+                ),
                 fix=provider.install_hint(),
             )
     if not found:
         fix = (
-            "set OPENAI_API_KEY, ANTHROPIC_API_KEY, GOOGLE_API_KEY or AWS credentials if a model "
-            "is to judge as well"
+            "to verify with a model, set OPENAI_API_KEY, ANTHROPIC_API_KEY, GOOGLE_API_KEY or AWS "
+            "credentials"
         )
         yield Check(
             what="model",
             state="warning",
-            found="no credentials of a model provider: rules judge alone",
+            found="no model provider credentials, so only rule-based verifiers run",
             fix=fix,
         )
 
@@ -302,8 +307,8 @@ def _gpus() -> Check:
         return Check(
             what="gpu",
             state="warning",
-            found=f"nvidia-smi fails: {error}",
-            fix="check the driver: nvidia-smi",
+            found=f"nvidia-smi failed: {error}",
+            fix="check the NVIDIA driver by running nvidia-smi",
         )
     names = [line.strip() for line in listed.splitlines() if line.strip()]
     return Check(what="gpu", state="ok", found=f"{len(names)}: {'; '.join(dict.fromkeys(names))}")
@@ -312,7 +317,7 @@ def _gpus() -> Check:
 def _ray() -> Check:
     address = os.environ.get("RAY_ADDRESS", "")
     if fix := describe_missing("A cluster", "cluster"):
-        if address:  # commands then use a cluster by default
+        if address:  # With RAY_ADDRESS set, commands use a cluster by default.
             return Check(
                 what="ray",
                 state="missing",
@@ -329,7 +334,7 @@ def _ray() -> Check:
         return Check(
             what="ray",
             state="warning",
-            found=f"RAY_ADDRESS={address} is a Ray Client address, which is refused",
+            found=f"RAY_ADDRESS={address} is a Ray Client address, which is not supported",
             fix=fix,
         )
     cpus = os.cpu_count()
@@ -358,8 +363,8 @@ def _version(package: str) -> str:
         return "missing"
 
 
-def _asked(call: Callable[[], Any]) -> Any:
+def _try_command(call: Callable[[], Any]) -> Any:
     try:
         return call()
-    except redis.RedisError:  # forbidden, renamed or unknown
+    except redis.RedisError:  # The command is forbidden, renamed or unknown.
         return None

@@ -1,4 +1,4 @@
-"""Connects a worker to its own cluster, for the runs that its steps start."""
+"""A worker's connection to its own cluster, used to start child runs."""
 
 from __future__ import annotations
 
@@ -11,12 +11,15 @@ from agentraft_ray.pipeline import Pipeline
 
 __all__ = ["wrap_on"]
 
-_clusters: dict[str, Cluster] = {}  # by the names of their deployments
+_clusters: dict[str, Cluster] = {}  # Keyed by deployment name.
 _joining = threading.Lock()
 
 
 def wrap_on(deployment: str, pipeline: Pipeline, parent: CompiledPipeline) -> Coordinator:
-    """A coordinator for a pipeline that a step of `parent` runs, judged as that is. Blocks."""
+    """Create a coordinator for a child pipeline, with the verifier of `parent`.
+
+    This call blocks while it connects to the cluster.
+    """
     with _joining:
         cluster = _clusters.get(deployment)
         if cluster is None:

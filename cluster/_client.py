@@ -1,10 +1,10 @@
-"""A program's client of a deployment: it submits tasks in batches, gets notifications, and submits
-again when a coordinator dies.
+"""The client through which a program submits runs to a deployment and follows them.
 
-Everything here runs on one event loop. Submissions are idempotent, so that after a loss all that is
-unfinished is simply submitted again: what has finished meanwhile is answered from its log.
-Coordinators push notifications over a channel; when that channel breaks, notifications may have
-been lost, and the same recovery applies.
+Everything here runs on one event loop. Tasks are submitted in batches, and coordinators push
+notifications over a channel.
+
+Submissions are idempotent. If a coordinator dies or its channel breaks, the client resubmits all
+unfinished runs, and runs that finished in the meantime return the result from their log.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ import uvloop
 
 from agentraft_ray._identity import check_run_id
 from agentraft_ray._in_evaluation import reject_in_evaluation
-from agentraft_ray._protocol.records import decode_record, needs_people
+from agentraft_ray._protocol.records import decode_record, needs_human
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline, budget_spec
 from agentraft_ray._runtime.event_loop import EventLoopThread
@@ -66,27 +66,33 @@ __all__ = ["CLOSED", "ClusterClient", "CoordinatorClient", "Subscriber", "Subscr
 
 _log = logging.getLogger("agentraft_ray")
 
-_BATCH_MAX = 500
+_MAX_BATCH = 500
 _ACKNOWLEDGEMENT = b""
 _NOTIFICATIONS = list[Notification]
 _PAUSES_S = (0.05, 0.1, 0.2, 0.4, 0.8)
-_LOST_S_MAX = 120.0  # a coordinator that is gone for longer than this is not coming back
+_MAX_LOST_S = 120.0  # A coordinator that is unavailable for longer is considered dead.
 CLOSED = (
-    "the cluster was closed in this program; continue with resume_all, or the same tasks, on "
-    "another one over the same store"
+    "The cluster was closed in this program. To continue, start another cluster on the same store "
+    "and call resume_all or submit the same tasks again."
 )
 
 
 @dataclass(eq=False)
 class Subscription:
-    """A run that this program follows. `ended` becomes its outcome; `waiting` is called whenever it
-    is parked.
+    """This program's subscription to one run.
 
-    `definition` = what its pipeline was loaded from, for a coordinator that does not know it.
-    `on_event` and `on_attached` get the notifications about its events. `is_submitted` = its
-    notifications come on the current channel. `is_unknown` = the coordinator has asked for the
-    definition, also where the run exists. `is_attached` = the coordinator sends this program the
-    events of the run: it will repeat any earlier notification of its end.
+    Attributes:
+        submission: The request that starts or attaches to the run.
+        ended: Resolves to the run's final outcome.
+        definition: The encoded pipeline definition, in case the coordinator lacks it.
+        on_waiting: Called whenever the run starts waiting.
+        on_event: Called with each event of the run.
+        on_attached: Called when the coordinator starts sending events.
+        accepted: Resolves when the run is durably stored.
+        is_submitted: Whether the run's notifications arrive on the current channel.
+        is_unknown: Whether the coordinator has requested the definition, even for an existing run.
+        is_attached: Whether the coordinator is sending the run's events. It then repeats any
+            earlier outcome.
     """
 
     submission: RunSubmission
@@ -102,9 +108,10 @@ class Subscription:
     is_unknown: bool = False
     is_attached: bool = False
 
-    def hears(self, notification: Notification) -> bool:
-        """Whether a notification is for this one: subscribers to events get no event, end or pause
-        before they are attached.
+    def wants(self, notification: Notification) -> bool:
+        """Return True if a notification should be delivered to this subscription.
+
+        An event subscriber ignores events and outcomes until it is attached.
         """
         return (
             self.is_attached
@@ -114,10 +121,10 @@ class Subscription:
 
 
 class CoordinatorClient:
-    """One coordinator, as seen from a program.
+    """A program's client for one coordinator actor.
 
-    `pauses_s` = between calls to a lost coordinator, the last one repeats; after `max_lost_s` it is
-    given up.
+    `pauses_s` lists the delays between calls to a lost coordinator, and its last value repeats. The
+    client gives up after `max_lost_s` seconds.
     """
 
     def __init__(
@@ -126,7 +133,7 @@ class CoordinatorClient:
         peer: Peer,
         *,
         pauses_s: Sequence[float] = _PAUSES_S,
-        max_lost_s: float = _LOST_S_MAX,
+        max_lost_s: float = _MAX_LOST_S,
     ) -> None:
         self._client = client
         self._peer = peer
@@ -139,11 +146,12 @@ class CoordinatorClient:
         self._flusher: asyncio.Task[None] | None = None
         self._is_closed = False
 
-    # --- what a cluster does ---
+    # --- Interface for the cluster ---
 
     def follow(self, subscription: Subscription) -> None:
-        """Submit a task and follow its run, or follow one that exists. Fails at once if the client
-        is closed.
+        """Submit a task and follow its run, or follow an existing run.
+
+        The subscription fails immediately if the client is closed.
         """
         if self._is_closed:
             self._fail(subscription, StoreUnavailable(CLOSED))
@@ -155,7 +163,7 @@ class CoordinatorClient:
         self._send(subscription)
 
     def forget(self, subscription: Subscription) -> None:
-        """This caller no longer waits for its run; the run continues."""
+        """Stop following a run. The run itself continues."""
         run_id = subscription.submission.run_id
         left = [one for one in self._subscriptions.get(run_id, ()) if one is not subscription]
         if left:
@@ -164,8 +172,10 @@ class CoordinatorClient:
             self._subscriptions.pop(run_id, None)
 
     async def call(self, method: str, *args: Any) -> Any:
-        """Call the coordinator; one that is being restarted is waited for. Only for calls that may
-        be made twice. Raises StoreUnavailable.
+        """Call an idempotent coordinator method, retrying while the coordinator restarts.
+
+        Raises:
+            StoreUnavailable: The coordinator stays unavailable for `max_lost_s` seconds.
         """
         return await self._with_retries(lambda: self._peer.call(method, *args))
 
@@ -176,16 +186,17 @@ class CoordinatorClient:
             return loaded
         if loaded.identity != identity:
             why = (
-                "the cluster imports another pipeline under that name than this program has; its "
-                "files differ"
+                "The cluster imports a different pipeline under this name than this program does. "
+                "Deploy the same source files to every machine."
             )
             return Loaded(loaded.identity, "FingerprintMismatch", why)
         self._registered.add(identity)
         return loaded
 
     async def close(self) -> None:
-        """Stop listening; the runs continue. The futures of all that is still followed fail with
-        StoreUnavailable.
+        """Close the channel and fail all subscriptions with `StoreUnavailable`.
+
+        The runs themselves continue.
         """
         self._is_closed = True
         if self._channel is not None:
@@ -193,10 +204,10 @@ class CoordinatorClient:
         if self._flusher is not None:
             self._flusher.cancel()
             await asyncio.gather(self._flusher, return_exceptions=True)
-        for subscription in self._everyone():
+        for subscription in self._all_subscriptions():
             self._fail(subscription, StoreUnavailable(CLOSED))
 
-    # --- going out ---
+    # --- Submissions ---
 
     def _send(self, *subscriptions: Subscription) -> None:
         self._queue += subscriptions
@@ -205,28 +216,30 @@ class CoordinatorClient:
 
     async def _flush(self) -> None:
         while self._queue:
-            batch, self._queue = self._queue[:_BATCH_MAX], self._queue[_BATCH_MAX:]
+            batch, self._queue = self._queue[:_MAX_BATCH], self._queue[_MAX_BATCH:]
             try:
                 await self._submit(
                     [one for one in await self._with_definitions(batch) if self._is_followed(one)]
                 )
             except AgentRaftError as error:
-                # The coordinator is unreachable, so the other batches would only wait as long
-                # again.
+                # The coordinator is unreachable, so fail the other batches now instead of timing
+                # out on each.
                 if self._channel is None:
-                    batch, self._queue = self._everyone(), []
+                    batch, self._queue = self._all_subscriptions(), []
                 for one in batch:
                     self._fail(one, error)
 
     def _is_followed(self, subscription: Subscription) -> bool:
         return subscription in self._subscriptions.get(subscription.submission.run_id, ())
 
-    def _everyone(self) -> list[Subscription]:
+    def _all_subscriptions(self) -> list[Subscription]:
         return [one for others in self._subscriptions.values() for one in others]
 
     async def _with_definitions(self, batch: Sequence[Subscription]) -> Sequence[Subscription]:
-        """A batch, once the coordinator knows its pipelines. Tasks of a refused pipeline fail; runs
-        that exist may do without it.
+        """Register any missing pipelines of a batch with the coordinator, and return the batch.
+
+        If a pipeline is rejected, its new tasks fail. Existing runs are submitted without a
+        definition.
         """
         wanted = {
             one.submission.definition: one.definition
@@ -251,10 +264,10 @@ class CoordinatorClient:
         if not batch:
             return
         data = encode([one.submission for one in batch])
-        channel, answers = await self._with_retries(lambda: self._call_submit(data))
+        channel, responses = await self._with_retries(lambda: self._call_submit(data))
         again: list[Subscription] = []
-        for one, accepted in zip(batch, answers, strict=True):
-            # Never registered, or before the coordinator restarted.
+        for one, accepted in zip(batch, responses, strict=True):
+            # The definition was never registered, or the coordinator has restarted since.
             if accepted.error == UNKNOWN_DEFINITION:
                 self._registered.discard(one.submission.definition)
                 one.is_unknown = True
@@ -265,7 +278,7 @@ class CoordinatorClient:
                 self._fail(one, error_of(accepted.error, accepted.message, dict(accepted.fields)))
             else:
                 one.is_submitted = channel is self._channel
-                if not one.is_submitted:  # the channel broke during the call
+                if not one.is_submitted:  # The channel broke during the call.
                     again.append(one)
                 if not one.accepted.done():
                     one.accepted.set_result(accepted)
@@ -274,11 +287,11 @@ class CoordinatorClient:
             await asyncio.sleep(self._pauses_s[0])
 
     async def _call_submit(self, data: bytes) -> tuple[Channel, list[SubmissionAccepted]]:
-        """Submit a batch. Return the channel that was open when the call started, and the answers."""
+        """Submit a batch, and return the channel that was open at the start with the responses."""
         channel = self._channel
         if channel is None:
             channel = self._channel = await self._peer.open_channel(self, self._client)
-            # Of the notifications that arrived while it was being opened.
+            # Acknowledge the notifications that arrived while the channel was opening.
             channel.send(_ACKNOWLEDGEMENT)
         return channel, decode(
             await self._peer.call("submit", self._client, data), list[SubmissionAccepted]
@@ -288,40 +301,42 @@ class CoordinatorClient:
         self.forget(subscription)
         for future in (subscription.accepted, subscription.ended):
             if not future.done():
-                # Each caller raises its own.
+                # Each future gets its own exception object.
                 future.set_exception(type(error)(str(error), **error.fields))
-                future.exception()  # raised where one of them is awaited
+                future.exception()  # Mark it as retrieved, because only one future may be awaited.
 
-    # --- coming in ---
+    # --- Notifications ---
 
     @property
     def is_waiting(self) -> bool:
-        """Whether any run is followed."""
+        """Whether this client is following any run."""
         return bool(self._subscriptions)
 
     def message_received(self, message: bytes) -> None:
         """Deliver a batch of notifications."""
         notifications: list[Notification] = decode(message, _NOTIFICATIONS)
         for notification in notifications:
-            self._take(notification)
+            self._deliver(notification)
         if self._channel is not None:
             self._channel.send(_ACKNOWLEDGEMENT)
 
     def channel_closed(self, error: PeerLost) -> None:
         """Submit all followed runs again, on a new channel."""
         self._channel = None
-        again = [one for one in self._everyone() if one.is_submitted]
-        for one in self._everyone():
+        again = [one for one in self._all_subscriptions() if one.is_submitted]
+        for one in self._all_subscriptions():
             one.is_submitted = one.is_attached = False
         if again:
-            _log.warning("%s; %d of its runs are submitted again", error, len(again))
+            _log.warning(
+                "Resubmitting runs after losing their coordinator: %s (%d runs)", error, len(again)
+            )
             self._send(*again)
 
-    def _take(self, notification: Notification) -> None:
+    def _deliver(self, notification: Notification) -> None:
         for subscription in [
             one
             for one in self._subscriptions.get(notification.run_id, ())
-            if one.hears(notification)
+            if one.wants(notification)
         ]:
             match notification:
                 case EventNotification():
@@ -346,13 +361,14 @@ class CoordinatorClient:
                             future.set_result(value)  # type: ignore[arg-type]
 
     def _failed(self, subscription: Subscription, notification: Failed) -> None:
-        """A coordinator cannot continue a run. A task whose run the store has lost, as after a
-        failover, is submitted again.
+        """Handle a notification that the coordinator cannot continue a run.
+
+        If the store has lost the run, for example in a failover, its task is submitted again.
         """
         if notification.error == "RunNotFound" and subscription.submission.task is not None:
             run_id = notification.run_id
             _log.warning(
-                "run %s: the store has lost it; it is submitted again",
+                "The store has lost run %s, so its task is being submitted again.",
                 run_id,
                 extra={"run_id": run_id},
             )
@@ -376,16 +392,16 @@ class CoordinatorClient:
                 lost_s = loop.time() - lost_since
                 if lost_s > self._max_lost_s:
                     message = (
-                        f"{self._peer.name} has been gone for {lost_s:.0f} s ({error}); runs can "
-                        "be resumed on another cluster"
+                        f"{self._peer.name} has been unavailable for {lost_s:.0f} s ({error}). "
+                        "Its runs can be resumed on another cluster."
                     )
                     raise StoreUnavailable(message) from None
                 await asyncio.sleep(next(pauses, self._pauses_s[-1]))
 
 
 def error_of(name: str, message: str, fields: dict[str, Any]) -> AgentRaftError:
-    """An error that came as a value, as its class."""
-    from agentraft_ray import errors  # noqa: PLC0415 - by name
+    """Rebuild an AgentRaft error from its class name, message and fields."""
+    from agentraft_ray import errors  # noqa: PLC0415 - looked up by name
 
     found = getattr(errors, name, None)
     kind = (
@@ -394,12 +410,14 @@ def error_of(name: str, message: str, fields: dict[str, Any]) -> AgentRaftError:
     return kind(message, **fields)
 
 
-_READ_RECORDS_MAX = 5_000
+_MAX_READ_RECORDS = 5_000
 
 
 class Subscriber:
-    """Follows one run on the cluster's loop. `until_waiting`: a parked run counts as ended here, or
-    is reported to `on_waiting`.
+    """A follower of one run, used on the cluster's event loop.
+
+    With `until_waiting`, a waiting run is reported to `on_waiting`, or produces a result if there
+    is no such callback.
     """
 
     def __init__(
@@ -433,7 +451,7 @@ class Subscriber:
             self.subscription.on_attached = lambda notification: events.attached(notification.index)
 
     async def accepted(self, client: CoordinatorClient) -> SubmissionAccepted:
-        """Submit; returns when the run is stored. Raises what refused it."""
+        """Submit the run and wait until it is stored, or raise the reason for its rejection."""
         client.follow(self.subscription)
         try:
             return await self.subscription.accepted
@@ -442,8 +460,11 @@ class Subscriber:
             raise
 
     async def result(self, client: CoordinatorClient) -> RunResult:
-        """The result, when the run has ended or (with `until_waiting`) waits. Raises RunIdConflict,
-        StoreUnavailable ...
+        """Wait until the run ends, or waits if `until_waiting` is set, and return its result.
+
+        Raises:
+            AgentRaftError: The run cannot be followed, for example `RunIdConflict` or
+                `StoreUnavailable`.
         """
         try:
             await asyncio.wait(
@@ -466,9 +487,9 @@ class Subscriber:
         return result
 
     def _result_from(self, outcome: Outcome) -> RunResult:
-        """The public result of an outcome; its steps are read from the log on first access."""
+        """Convert an outcome to a `RunResult` whose steps are read from the log on first access."""
         elapsed_ms = (time.perf_counter() - self._started) * 1000.0
-        # The pipeline may have changed since.
+        # Match by name, because the pipeline may have changed since the run ended.
         declared = next(
             (one for one in reversed(self._compiled.output_types) if one.step == outcome.last_step),
             None,
@@ -476,25 +497,25 @@ class Subscriber:
         return result_of(outcome, PastType(declared), StepsOnDemand(self._steps), elapsed_ms)
 
     def _outcome(self) -> Outcome:
-        """How the run has ended or, if it is not resumed here, what it waits for."""
+        """Return the run's final outcome if there is one, and otherwise its waiting outcome."""
         ended = self.subscription.ended
         if self._parked.done() and (not ended.done() or ended.exception() is not None):
             return self._parked.result()
         return ended.result()
 
     def _steps(self) -> Sequence[StepRun]:
-        """How each step went, read from the log; blocks."""
+        """Read the result of each step from the log. This call blocks."""
         state = RunState(self.run_id)
         commits = Commits()
         while True:
-            batch = self._store.read_many_blocking(self.run_id, state.index, _READ_RECORDS_MAX)
+            batch = self._store.read_many_blocking(self.run_id, state.index, _MAX_READ_RECORDS)
             for stored in batch:
                 record = decode_record(
                     self._cipher.decrypt(self.run_id, state.index, stored, state.head)
                 )
                 state.apply(record, stored)
                 commits.note(record)
-            if len(batch) < _READ_RECORDS_MAX:
+            if len(batch) < _MAX_READ_RECORDS:
                 break
         outputs = RunOutputs(
             state, types_in_log(state, self._compiled.output_types), self._store, self._cipher
@@ -508,7 +529,7 @@ def _note_wait(
     if on_waiting is not None:
         stop = (
             partial(_note_wait, parked, None, outcome)
-            if needs_people(outcome.waits, outcome.resume_at)
+            if needs_human(outcome.waits, outcome.resume_at)
             else None
         )
         on_waiting(RunWait(tuple(outcome.waits), outcome.resume_at, stop))
@@ -517,15 +538,16 @@ def _note_wait(
 
 
 class ClusterClient:
-    """A deployment as the coordinators, runs and results of this program use it. All but
-    `background` belongs to its event loop.
+    """This program's connection to the coordinators of a deployment.
+
+    Unless noted otherwise, the async methods must run on the `background` event loop.
     """
 
     def __init__(self, spec: CoordinatorSettings) -> None:
         self.name = spec.deployment
         self.coordinators = spec.coordinators
         self.background = EventLoopThread(f"agentraft {self.name}", CLOSED, uvloop.new_event_loop())
-        self.is_closed = False  # nor being closed
+        self.is_closed = False  # Set as soon as closing starts.
         self._spec = spec
         self._client = secrets.token_hex(8)
         self._cipher: Cipher = (
@@ -548,8 +570,14 @@ class ClusterClient:
         budget: Budget | None = None,
         on_waiting: OnWaiting | None = None,
     ) -> Subscriber:
-        """Submit a task (None: follow an existing run); returns when it is stored. Raises
-        RunIdConflict, StoreError ...
+        """Submit a task, or attach to an existing run if `task` is None.
+
+        Returns:
+            A subscriber for the run, once the run is stored.
+
+        Raises:
+            RunIdConflict: The run id belongs to a different task.
+            StoreError: The run could not be stored.
         """
         reject_in_evaluation("submit a run to a cluster, where its effects would be real")
         check_run_id(run_id)
@@ -572,25 +600,24 @@ class ClusterClient:
         return subscriber
 
     async def accept(self, compiled: CompiledPipeline, run_id: str, task: Task) -> bool:
-        """Submit a task and follow nothing; whether its run is a new one. Returns when it is
-        stored.
-        """
+        """Store a run for a task without following it, and return True if the run is new."""
         subscriber = await self.begin(compiled, run_id, task, None)
         self._client_for(run_id).forget(subscriber.subscription)
         return subscriber.subscription.accepted.result().created
 
     async def adopt(self, fingerprints: list[bytes]) -> int:
-        """Resume the runs of these pipelines that have no owner, and return their number. May be
-        called on any event loop.
+        """Resume the orphaned runs of these pipelines, and return their number.
+
+        This method may be called on any event loop.
         """
         return sum(await self.background.wait(self._call_all("resume_all", fingerprints)))
 
     async def wake(self, run_id: str) -> None:
-        """Resume a run that waits, or has no owner."""
+        """Resume a run that is waiting or has no owner."""
         await self._client_for(run_id).call("resume", [run_id])
 
     async def end(self, subscriber: Subscriber) -> RunResult:
-        """The result of a run that is followed."""
+        """Wait for the result of a followed run."""
         return await subscriber.result(self._client_for(subscriber.run_id))
 
     async def restart(self, compiled: CompiledPipeline, run_id: str) -> None:
@@ -606,12 +633,12 @@ class ClusterClient:
         return clients[names.shard_of(run_id, len(clients))]
 
     def new_store(self) -> ClusterStore:
-        """A store object for another event loop; the caller opens and closes it there."""
+        """Create a store client for another event loop, where the caller must open and close it."""
         return self._new_store()
 
     @property
     def cipher(self) -> Cipher:
-        """What opens the logs of this deployment."""
+        """The cipher for this deployment's logs."""
         return self._cipher
 
     def _new_store(self) -> ClusterStore:

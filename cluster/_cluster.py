@@ -1,4 +1,4 @@
-"""A cluster as a program sees it: launch or join one, run pipelines on it, and close it."""
+"""The `Cluster` class, which launches or joins a deployment and runs pipelines on it."""
 
 from __future__ import annotations
 
@@ -44,57 +44,74 @@ _log = logging.getLogger("agentraft_ray")
 
 
 class Cluster(ClusterClient):
-    """A deployment of AgentRaft on a Ray cluster. Made by `launch`, `connect` or `auto`; a context
-    manager, sync or async.
+    """A deployment of AgentRaft on a Ray cluster.
 
-    with Cluster.launch() as cluster:
-        for result in cluster.map(pipeline, tasks):
-            print(result.summary())
+    Create one with `launch`, `connect` or `auto`, and use it as a sync or async context manager:
 
-    Closing a cluster that was launched here drains it: every run in progress is suspended, and
-    `resume_all` resumes it on another cluster over the same store.
+        with Cluster.launch() as cluster:
+            for result in cluster.map(pipeline, tasks):
+                print(result.summary())
+
+    Closing a cluster that this program launched suspends every run in progress. Call `resume_all`
+    on another cluster with the same store to continue them.
     """
 
     def __init__(
         self, spec: CoordinatorSettings, deployed: Deployment | None, *, owns_ray: bool
     ) -> None:
-        """For `launch` and `connect`. `deployed` = the actors that live and end with this object."""
+        """Initialize the cluster object. Use `launch`, `connect` or `auto` instead.
+
+        Args:
+            spec: The settings of the deployment's coordinators.
+            deployed: The actors that this object owns, or None if it joined a deployment.
+            owns_ray: Whether closing this object also disconnects from Ray.
+        """
         super().__init__(spec)
         ray_session.keep_sigterm_graceful()
         self._deployed = deployed
         self._owns_ray = owns_ray
         self._closing = threading.RLock()
-        # Fingerprint -> the definition that was wrapped last.
+        # The most recently wrapped definition for each fingerprint.
         self._definitions: dict[bytes, bytes] = {}
 
-    # --- start and end ---
+    # --- Lifecycle ---
 
     @classmethod
     def launch(cls, *, address: str | None = None, **settings: Unpack[ClusterOptions]) -> Self:
-        """Start a deployment: on the Ray cluster at `address`, on the one that this process or
-        RAY_ADDRESS names, else on a Ray that is started here. With the default store everything is
-        on this machine.
+        """Start a new deployment.
 
-        `settings` are those of `ClusterSettings`. Raises InvalidConfig for settings that cannot be,
-        a store that is not reachable from every node, more demand than resources, or a name that is
-        taken; StoreError where the store cannot be opened.
+        With the default settings, Ray and the store both run on this machine.
+
+        Args:
+            address: The address of a Ray cluster. Defaults to this process's Ray connection or
+                `RAY_ADDRESS`. Without either, a local Ray instance is started.
+            **settings: Fields of `ClusterSettings`.
+
+        Returns:
+            The running cluster. Its actors end when it is closed or this program exits.
+
+        Raises:
+            InvalidConfig: A setting is invalid, the store is not reachable from every node, Ray
+                lacks the required resources, or the name is in use.
+            StoreError: The store cannot be opened.
         """
-        chosen = settings_of(**settings)
-        names.check_deployment(chosen.name)
-        if chosen.telemetry:
-            import_object(chosen.telemetry)  # here, where a wrong path is the caller's mistake
-        store_of(chosen)  # a wrong URL or key is refused before Ray starts, which takes seconds
-        owns_ray = ray_session.start_or_join(chosen, address)
+        config = settings_of(**settings)
+        names.check_deployment(config.name)
+        if config.telemetry:
+            # Report a wrong import path to the caller, not in an actor's log.
+            import_object(config.telemetry)
+        store_of(config)  # Reject a wrong URL or key before the slow start of Ray.
+        owns_ray = ray_session.start_or_join(config, address)
         deployed: Deployment | None = None
         cluster: Self | None = None
         try:
-            chosen = ray_session.sized(chosen)
-            spec = coordinator_settings(chosen)
-            ray_session.check_room(chosen, spec)
-            deployed = Deployment(chosen, spec)
+            config = ray_session.sized(config)
+            spec = coordinator_settings(config)
+            ray_session.check_capacity(config, spec)
+            deployed = Deployment(config, spec)
             cluster = cls(spec, deployed, owns_ray=owns_ray)
             cluster.background.run(cluster._open())
-            if chosen.resume_all:
+            if config.resume_all:
                 cluster.resume_all()
         except BaseException:
             if cluster is not None:
@@ -107,10 +124,15 @@ class Cluster(ClusterClient):
 
     @classmethod
     def connect(cls, address: str | None = None, name: str = "default") -> Self:
-        """Join a deployment that runs on the Ray cluster at `address` (default: RAY_ADDRESS, else
-        the one on this machine).
+        """Join a running deployment.
 
-        Raises InvalidConfig if there is none of that name.
+        Args:
+            address: The address of the Ray cluster. Defaults to `RAY_ADDRESS`, or to the Ray
+                cluster on this machine.
+            name: The name of the deployment.
+
+        Raises:
+            InvalidConfig: Ray cannot be reached, or it has no deployment with this name.
         """
         owns_ray = ray_session.join(address)
         try:
@@ -125,15 +147,18 @@ class Cluster(ClusterClient):
 
     @classmethod
     def auto(cls, **settings: Unpack[ClusterOptions]) -> Self:
-        """Join the deployment with this name if it is running, and launch it otherwise.
+        """Join the named deployment if it is running, and launch it otherwise.
+
+        Args:
+            **settings: Fields of `ClusterSettings`, including `name`.
 
         Raises:
-            InvalidConfig: The running deployment was launched with another value of a given
-                setting. See also `launch`.
+            InvalidConfig: The running deployment was launched with a different value for one of
+                `settings`. See also `launch`.
         """
-        chosen = settings_of(**settings)
-        name = chosen.name
-        owns_ray = ray_session.join_named(log_to_driver=chosen.log_to_driver)
+        config = settings_of(**settings)
+        name = config.name
+        owns_ray = ray_session.join_named(log_to_driver=config.log_to_driver)
         try:
             cluster = (
                 cls.connect(name=name)
@@ -147,19 +172,19 @@ class Cluster(ClusterClient):
         cluster._owns_ray = cluster._owns_ray or owns_ray
         if cluster._deployed is None:
             try:
-                cluster._apply_to_running(chosen)
+                cluster._apply_to_running(config)
             except BaseException:
                 cluster.close()
                 raise
         return cluster
 
-    def _apply_to_running(self, chosen: ClusterSettings) -> None:
-        if differing := chosen.differing(self._spec.launched_with):
+    def _apply_to_running(self, config: ClusterSettings) -> None:
+        if differing := config.differing(self._spec.launched_with):
             raise InvalidConfig(
                 f"settings must match the running deployment {self.name!r}, got other values for "
                 f"{', '.join(differing)}. Omit them, restart the deployment, or use another name."
             )
-        if chosen.resume_all:
+        if config.resume_all:
             self.resume_all()
 
     @classmethod
@@ -169,7 +194,7 @@ class Cluster(ClusterClient):
         except InvalidConfig:
             if not ray_session.is_running(name):
                 raise
-            return cls.connect(name=name)  # another program was faster
+            return cls.connect(name=name)  # Another program launched it first.
 
     async def _open(self) -> None:
         await self._store.open()
@@ -178,17 +203,19 @@ class Cluster(ClusterClient):
         try:
             await self._deployed.start()
         except NameTaken:
-            self._deployed = None  # the actors of that name are another program's to end
+            self._deployed = None  # The actors with this name belong to the other program.
             raise InvalidConfig(
-                f"another program is launching a cluster named {self.name!r} here; join it with "
-                "Cluster.connect(), or give name="
+                f"Another program is launching a cluster named {self.name!r}. Join it with "
+                "Cluster.connect(), or choose another name=."
             ) from None
 
     def close(self) -> None:
-        """Leave the cluster. One that was launched here is drained and ended, with its Ray if that
-        was started here too.
+        """Disconnect from the cluster.
+
+        If this program launched the deployment, it is drained and stopped, together with any Ray
+        instance that was started for it.
         """
-        with self._closing:  # the second caller returns when it is done
+        with self._closing:  # A concurrent caller waits until closing is complete.
             if self.is_closed:
                 return
             self.is_closed = True
@@ -232,7 +259,7 @@ class Cluster(ClusterClient):
     ) -> None:
         self.close()
 
-    # --- running ---
+    # --- Running pipelines ---
 
     def coordinator(
         self,
@@ -241,7 +268,14 @@ class Cluster(ClusterClient):
         settings: RunSettings,
         on_event: EventHook | None,
     ) -> Coordinator:
-        """What `wrap(pipeline, cluster=cluster)` gives."""
+        """Create the coordinator that `wrap(pipeline, cluster=cluster)` returns.
+
+        Args:
+            pipeline: The pipeline, or its import path.
+            verifier: The default verifier, its import path, or None for the built-in default.
+            settings: The policies for the pipeline's runs.
+            on_event: A hook that receives the events of runs, or None.
+        """
         rewrap = partial(self.coordinator, verifier=verifier, settings=settings, on_event=on_event)
         return self.background.run(
             self._hosted(encode(definition_of(pipeline, verifier, settings)), on_event, rewrap)
@@ -256,7 +290,7 @@ class Cluster(ClusterClient):
             await self._deployed.make_groups(compiled)
             await self._deployed.fleet.require(compiled.engines)
         else:
-            await self._tell_what_waits(compiled)
+            await self._warn_about_missing_workers(compiled)
         return self._coordinator(compiled, on_event, rewrap)
 
     def _coordinator(
@@ -271,11 +305,9 @@ class Cluster(ClusterClient):
             compiled, client, ClusterConnection(self, compiled, client, join), on_event, rewrap
         )
 
-    async def _tell_what_waits(self, compiled: CompiledPipeline) -> None:
-        """Log which steps wait for workers that the program that launched this deployment has yet
-        to start.
-        """
-        there: CoordinatorSettings = decode(
+    async def _warn_about_missing_workers(self, compiled: CompiledPipeline) -> None:
+        """Warn about steps whose worker group the launching program has not started yet."""
+        current: CoordinatorSettings = decode(
             await self._coordinator_clients[0].call("describe"), CoordinatorSettings
         )
         for step in compiled.pipeline.block:
@@ -283,13 +315,13 @@ class Cluster(ClusterClient):
                 names.group_of(
                     step.num_cpus, step.num_gpus, dict(step.resources or {}), step.isolate
                 )
-                not in there.groups
+                not in current.groups
             ):
                 missing = ray_session.missing_resources(step)
-                why = f"; no node has {missing} now" if missing else ""
+                why = f" No node currently has {missing}." if missing else ""
                 _log.warning(
-                    "step %r waits for workers of its own: the program that launched this cluster "
-                    "starts them%s",
+                    "Step %r is waiting for dedicated workers, which the program that launched "
+                    "this cluster will start.%s",
                     step.name,
                     why,
                 )
@@ -303,15 +335,24 @@ class Cluster(ClusterClient):
         progress: bool | Callable[[Progress], None] = False,
         **settings: Unpack[PolicyOptions],
     ) -> Results:
-        """Run a pipeline on many tasks; their results as they come, in a for loop or an async one.
+        """Run a pipeline on many tasks, and iterate over the results as the runs finish.
 
-        `max_concurrency` tasks run at once; further ones are taken from `tasks` as these end.
-        `progress`: a line on standard error, or a function of `Progress`. `settings` are those of
-        `wrap` but for `on_event`. Runs that wait for a person come last, as results that wait,
-        unless they were decided by then; they do not count towards `max_concurrency`. By default
-        `max_concurrency` is 1,000, and reaching it logs a warning. `map` waits through transient
-        failures. Tasks with their own ids can be mapped again after a crash: finished runs are
-        answered from their logs, the rest resume.
+        `map` waits through transient failures such as provider outages. Runs that are still waiting
+        for a human at the end are yielded last, as waiting results. After a crash, tasks with
+        explicit ids can be mapped again: finished runs return their stored results, and the others
+        resume.
+
+        Args:
+            pipeline: A pipeline, its import path, or a coordinator of this cluster.
+            tasks: The tasks, which are consumed as earlier runs finish.
+            max_concurrency: The maximum number of concurrent runs, not counting runs that are
+                waiting for a human. Defaults to 1,000, with a warning if that is reached.
+            progress: True to show a progress line on standard error, or a function that receives
+                `Progress` updates.
+            **settings: The policy arguments of `wrap`.
+
+        Returns:
+            An iterable for use with `for` or `async for`.
         """
         return Results(
             self, self._without_hook(pipeline, settings), tasks, max_concurrency, progress
@@ -325,8 +366,15 @@ class Cluster(ClusterClient):
         run_id: str | None = None,
         **settings: Unpack[PolicyOptions],
     ) -> BlockingRunHandle:
-        """Start a run; returns when it is stored. It continues when this program ends, unless the
-        program launched the cluster.
+        """Start a run, and return its handle once the run is durably stored.
+
+        The run continues after this program exits, unless this program launched the cluster.
+
+        Args:
+            pipeline: A pipeline, its import path, or a coordinator of this cluster.
+            task: The task to run.
+            run_id: The id of the run. Defaults to the task's id.
+            **settings: The policy arguments of `wrap`.
         """
         coordinator = self._without_hook(pipeline, settings)
         return BlockingRunHandle(
@@ -334,25 +382,34 @@ class Cluster(ClusterClient):
         )
 
     def handle(self, run_id: str) -> BlockingRunHandle:
-        """The handle of a run that this or another program has submitted. Raises RunNotFound, and
-        FingerprintMismatch for a pipeline that travelled by value.
+        """Return the handle of a run that this or another program has submitted.
+
+        Args:
+            run_id: The id of the run.
+
+        Raises:
+            RunNotFound: The run does not exist.
+            FingerprintMismatch: The run's pipeline has no import path and was not wrapped in this
+                program.
         """
         return BlockingRunHandle(
             self.background.run(self._coordinator_of(run_id)).handle(run_id), self.background
         )
 
     def resume_all(self) -> int:
-        """Resume every unfinished run of the store that has no owner, on whichever cluster it
-        started; how many.
+        """Resume every unfinished run in the store that has no owner.
 
-        Runs whose pipelines travelled by value stay as they are (`stats` counts them as stuck)
-        until they are submitted again, and those that are parked as rewound or poisoned until they
-        are resumed.
+        This includes runs that started on another cluster. A run whose pipeline has no import path
+        must be submitted again, and `stats` counts it as stuck until then. A run that is waiting as
+        rewound or poisoned must be resumed explicitly.
+
+        Returns:
+            The number of runs that were resumed.
         """
         return sum(self.background.run(self._call_all("resume_all")))
 
     def stats(self) -> dict[str, dict[str, Any]]:
-        """The figures of every actor that answers, by its name."""
+        """Return the statistics of every responsive actor, by actor name."""
         return self.background.run(self._stats())
 
     @property
@@ -360,49 +417,51 @@ class Cluster(ClusterClient):
         """The model servers and deployed verifiers of this cluster."""
         return Fleet(lambda command: self.background.run(self._execute_in_fleet(command)))
 
-    # --- on the cluster's loop ---
+    # --- Helpers ---
 
     def _without_hook(
         self, pipeline: Pipeline | str | Coordinator, settings: PolicyOptions
     ) -> Coordinator:
-        """The coordinator for runs without an `on_event` hook. Raises InvalidConfig for one that
-        has a hook.
+        """Return a coordinator of this cluster that has no `on_event` hook.
+
+        Raises:
+            InvalidConfig: The given coordinator has a hook or belongs elsewhere.
         """
         if isinstance(pipeline, Coordinator) and settings:
             raise InvalidConfig(
                 f"settings must be omitted with a coordinator, got {', '.join(settings)}. Pass "
                 "them to wrap() instead."
             )
-        made = (
+        coordinator = (
             pipeline
             if isinstance(pipeline, Coordinator)
             else wrap(pipeline, cluster=self, **settings)
         )
-        if not isinstance(made.connection, ClusterConnection):
+        if not isinstance(coordinator.connection, ClusterConnection):
             raise InvalidConfig(
                 "the coordinator must run on a cluster, got a local coordinator. Create it with "
                 "wrap(..., cluster=cluster)."
             )
-        if made.connection.cluster is not self:
+        if coordinator.connection.cluster is not self:
             raise InvalidConfig(
                 "the coordinator must belong to this Cluster object, got a coordinator of another "
-                f"one ({made.connection.cluster.name!r}). Create it with wrap(..., "
+                f"one ({coordinator.connection.cluster.name!r}). Create it with wrap(..., "
                 "cluster=cluster)."
             )
-        if made.on_event is not None:
+        if coordinator.on_event is not None:
             raise InvalidConfig(
-                "a cluster's map and submit send no events; leave on_event out, or call run or "
-                "submit of wrap(pipeline, cluster=cluster, on_event=...)"
+                "Cluster.map and Cluster.submit do not deliver events. Omit on_event, or call run "
+                "or submit on wrap(pipeline, cluster=cluster, on_event=...)."
             )
-        return made
+        return coordinator
 
     async def _coordinator_of(self, run_id: str) -> Coordinator:
         plan = await RunLogs(self._store, self._cipher).admitted_plan(run_id)
         known = self._definitions.get(plan.fingerprint) or await definition_in(self._store, plan)
         if known is None:
             raise FingerprintMismatch(
-                f"run {run_id}: its pipeline travelled by value; follow it from a program that "
-                "has the pipeline",
+                f"The pipeline of run {run_id} has no import path, so this program cannot load "
+                "it. Follow the run from a program that has the pipeline.",
                 run_id=run_id,
             )
         return await self._hosted(known, None)
@@ -426,24 +485,27 @@ class Cluster(ClusterClient):
         return found
 
 
-# --- the end of the program ---
+# --- Program exit ---
 
-_launched: set[Cluster] = set()  # keeps them referenced: every cluster must be drained at exit
+_launched: set[Cluster] = set()  # Strong references, so that every cluster is drained at exit.
 
 
 def _close_all() -> None:
-    """Drain what the program has left open, when its threads have ended. Ray ends it on SIGTERM as
-    sys.exit does: that leads here too.
+    """Close all clusters that the program has left open at exit.
+
+    This also runs after SIGTERM, which Ray converts to `sys.exit`.
     """
     for cluster in list(_launched):
         try:
             cluster.close()
         except Exception:  # noqa: BLE001 - the other clusters must still be drained
-            _log.exception("the cluster %r did not shut down cleanly", cluster.name)
+            _log.exception("Cluster %r did not shut down cleanly.", cluster.name)
 
 
-atexit.register(_close_all)  # Ray registered its own hook when it was imported: it runs after ours
-os.register_at_fork(after_in_child=_launched.clear)  # a forked child ends by itself
+# Ray registered its exit hook on import, so that hook runs after this one.
+atexit.register(_close_all)
+# A forked child must not close its parent's clusters.
+os.register_at_fork(after_in_child=_launched.clear)
 
 
 def _joined_coordinator(name: str, definition: bytes) -> Coordinator:

@@ -1,5 +1,6 @@
-"""The `ManagerConnection` of a coordinator whose runs execute on a cluster. No step ever runs in
-the calling process.
+"""The `ManagerConnection` of a coordinator whose runs execute on a cluster.
+
+Steps never run in the calling process.
 """
 
 from __future__ import annotations
@@ -31,11 +32,10 @@ T = TypeVar("T")
 
 
 class _Relay:
-    """A hook that is called on the cluster's event loop and passes each event to a hook on the
-    caller's loop.
+    """An event hook that relays events from the cluster's loop to the caller's loop.
 
-    If that loop ends before the run, the events are kept for the next caller that waits for the
-    result.
+    If the caller's loop ends before the run, the events are kept for the next caller that waits for
+    the result.
     """
 
     def __init__(self, hook: EventHook) -> None:
@@ -46,11 +46,11 @@ class _Relay:
 
     def __call__(self, event: Event) -> None:
         self._events.append(event)
-        with suppress(RuntimeError):  # the loop is closed
+        with suppress(RuntimeError):  # The caller's loop may be closed.
             self._loop.call_soon_threadsafe(self._deliver)
 
     def take_over(self) -> None:
-        """Call the hook on the running event loop from now on, if the earlier loop has stopped."""
+        """Deliver events on the running event loop from now on, if the earlier loop stopped."""
         if not self._loop.is_running():
             self._sink, self._loop = EventSink(self._hook), asyncio.get_running_loop()
             self._deliver()
@@ -70,7 +70,7 @@ class _Relay:
 
 
 class ClusterConnection:
-    """See `ManagerConnection`. All calls are executed on the cluster's event loop."""
+    """A `ManagerConnection` that executes all calls on the cluster's event loop."""
 
     def __init__(
         self,
@@ -80,7 +80,8 @@ class ClusterConnection:
         join: Callable[[], Coordinator],
     ) -> None:
         self._client = client
-        self._join = join  # can be pickled, and returns the same coordinator in another process
+        # A picklable function that recreates this coordinator in another process.
+        self._join = join
         self.cluster = cluster
         self._compiled = compiled
         self._background: set[asyncio.Task[RunResult]] = set()
@@ -94,8 +95,9 @@ class ClusterConnection:
         hook: EventHook | None,
         on_waiting: OnWaiting | None = None,
     ) -> RunResult:
-        """See `ManagerConnection.run`. If the cluster is closed meanwhile, the result of a task is
-        waiting.
+        """Run a task, or resume a run if `task` is None, and return the result.
+
+        If the cluster is closed while a task is running, the result has the status "waiting".
         """
         relay = None if hook is None else _Relay(hook)
         report = (
@@ -117,7 +119,7 @@ class ClusterConnection:
         cluster, compiled = self.cluster, self._compiled
         with self._following(run_id):
             if task is None:
-                await self._client.refuse_changed(run_id, compiled)
+                await self._client.check_pipeline_unchanged(run_id, compiled)
                 await cluster.restart(compiled, run_id)
             try:
                 subscriber = await cluster.begin(
@@ -140,7 +142,7 @@ class ClusterConnection:
     ) -> None:
         if wait.stop is not None:
             wait = wait._replace(stop=partial(self._call_if_open, wait.stop))
-        with suppress(RuntimeError):  # the caller's loop is closed
+        with suppress(RuntimeError):  # The caller's loop may be closed.
             loop.call_soon_threadsafe(on_waiting, wait)
 
     def _call_if_open(self, function: Callable[[], None]) -> None:
@@ -154,7 +156,7 @@ class ClusterConnection:
     async def submit(
         self, run_id: str, task: Task | None, budget: Budget | None, hook: EventHook | None
     ) -> Submitted:
-        """See `ManagerConnection.submit`."""
+        """Store a run on the cluster and follow it in the background."""
         relay = None if hook is None else _Relay(hook)
 
         async def follow(task: Task | None) -> tuple[Subscriber, asyncio.Task[RunResult]]:
@@ -191,10 +193,10 @@ class ClusterConnection:
     def _ended(self, work: asyncio.Task[RunResult]) -> None:
         self._background.discard(work)
         if not work.cancelled():
-            work.exception()  # raised to the caller that awaits the handle
+            work.exception()  # The caller that awaits the handle receives the exception.
 
     async def call(self, work: Coroutine[Any, Any, T]) -> T:
-        """See `ManagerConnection.call`."""
+        """Run a coroutine on the cluster's event loop and await its result."""
         return await self.cluster.background.wait(work)
 
     def map_dataset(
@@ -206,7 +208,7 @@ class ClusterConnection:
         actors: int,
         max_concurrency: int,
     ) -> Any:
-        """See `Batch.map_dataset`."""
+        """Return a lazy Ray Dataset of the results of running a batch on each row."""
         from agentraft_ray.cluster._ray_data import DatasetStage  # noqa: PLC0415 - Ray Data is slow to import
 
         return DatasetStage(name, settings, keep_columns).apply(
@@ -214,18 +216,18 @@ class ClusterConnection:
         )
 
     def follows(self, run_id: str) -> bool:
-        """See `ManagerConnection.follows`."""
+        """Return True if this connection is currently following the run."""
         return run_id in self._followed
 
     async def changed(self, run_id: str, *, created: bool = False) -> None:
-        """See `ManagerConnection.changed`. The owner of the run is notified through its queue."""
+        """Do nothing, because the run's owner is notified through its command queue."""
 
     def block_on(self, work: Coroutine[Any, Any, T], *, may_block_loop: bool = False) -> T:
-        """See `ManagerConnection.block_on`."""
+        """Run a coroutine on the cluster's event loop and block until it returns."""
         return self.cluster.background.run(work)
 
     async def close(self) -> None:
-        """See `ManagerConnection.close`."""
+        """Stop following background runs. The runs continue on the cluster."""
         if self._background and not self.cluster.is_closed:
             await self.call(self._stop_following())
 
@@ -237,7 +239,7 @@ class ClusterConnection:
 
 
 async def _flushed(work: Awaitable[RunResult], relay: _Relay | None) -> RunResult:
-    """Return the result once the hook has handled every event before it."""
+    """Return the result once the hook has handled all earlier events."""
     if relay is None:
         return await work
     relay.take_over()

@@ -454,7 +454,7 @@ class Deployment:
         if self._spec.store.kind == "embedded":
             # If this fails, the next user of the directory joins the running server.
             with contextlib.suppress(StoreError, OSError):
-                EmbeddedServer(self._spec.store.placement).stop_unused(
+                EmbeddedServer(self._spec.store.place).stop_unused(
                     _GONE_S if self._has_silent else 0.0
                 )
 

@@ -1,4 +1,4 @@
-"""The user's interface to the fleet of a cluster: `cluster.fleet`."""
+"""The `Fleet` class, available as `cluster.fleet`."""
 
 from __future__ import annotations
 
@@ -17,20 +17,21 @@ __all__ = ["Fleet", "FleetStatus", "version_of"]
 
 
 class Fleet:
-    """The model servers and deployed verifiers of a cluster, available as `cluster.fleet` in every
-    program that uses the cluster.
+    """The model servers and deployed verifiers of a cluster.
 
-    All methods block until the verifier actors use the change. If a method raises InvalidConfig,
-    nothing has changed. Deployed verifiers last as long as the cluster, so deploy them again after
-    a restart.
+    Every program that uses the cluster can access it as `cluster.fleet`. All methods block until
+    the verifier actors have applied the change. If a method raises `InvalidConfig`, nothing has
+    changed. Deployed verifiers last only as long as the cluster, so deploy them again after a
+    restart.
     """
 
     def __init__(self, execute: Callable[[FleetCommand], CommandReply]) -> None:
         self._execute = execute
 
     def deploy(self, name: str, verifier: Verifier) -> FleetVerifier:
-        """Start a verifier's models, and then make it the live version of `name`. Runs in progress
-        continue with it.
+        """Start a verifier's models, and then make it the live version of `name`.
+
+        Runs in progress switch to the new version.
 
         Args:
             name: The name that pipelines refer to.
@@ -40,7 +41,7 @@ class Fleet:
             The verifier to use in pipelines. It equals ``FleetVerifier(name)``.
 
         Raises:
-            InvalidConfig: The verifier does not load on the cluster, or one of its models cannot
+            InvalidConfig: The verifier cannot be loaded on the cluster, or one of its models cannot
                 start.
         """
         reference = FleetVerifier(name)
@@ -48,20 +49,28 @@ class Fleet:
         return reference
 
     def shadow(self, name: str, verifier: Verifier) -> None:
-        """Start a new version in shadow mode, in place of any earlier shadow version.
+        """Start a new version in shadow mode, replacing any earlier shadow version.
 
-        It verifies outputs after the live version has decided. Runs never wait for it, and `status`
-        compares the two versions.
+        The shadow version verifies outputs after the live version has decided. Runs never wait for
+        it, and `status` compares the two versions.
+
+        Args:
+            name: The name of a deployed verifier.
+            verifier: The candidate version.
 
         Raises:
-            InvalidConfig: `name` is not deployed, the verifier is the live version, or it cannot
+            InvalidConfig: `name` is not deployed, or the verifier is the live version or cannot
                 start.
         """
         self._send(FleetCommand("shadow", name, version_of(verifier)))
 
     def promote(self, name: str) -> None:
-        """Make the shadow version the live version. Servers that only the old version used are
-        drained and stopped.
+        """Make the shadow version the live version.
+
+        Servers that only the old version used are drained and stopped.
+
+        Args:
+            name: The name of a deployed verifier.
 
         Raises:
             InvalidConfig: `name` has no shadow version, or one of its models cannot start.
@@ -69,7 +78,10 @@ class Fleet:
         self._send(FleetCommand("promote", name))
 
     def discard_shadow(self, name: str) -> None:
-        """Remove the shadow version, if any.
+        """Remove the shadow version, if there is one.
+
+        Args:
+            name: The name of a deployed verifier.
 
         Raises:
             InvalidConfig: `name` is not deployed.
@@ -77,9 +89,7 @@ class Fleet:
         self._send(FleetCommand("discard_shadow", name))
 
     def status(self) -> FleetStatus:
-        """Return the replicas and queue depth of each model, and the versions of each deployed
-        verifier.
-        """
+        """Return the replicas and load of each model, and the versions of each verifier."""
         return self._send(FleetCommand("status"))
 
     def _send(self, command: FleetCommand) -> FleetStatus:
@@ -90,7 +100,7 @@ class Fleet:
 
 
 def version_of(verifier: Verifier) -> Version:
-    """Serialize a verifier. Raises InvalidConfig."""
+    """Serialize a verifier for deployment, or raise `InvalidConfig`."""
     if not isinstance(verifier, Verifier) or uses_fleet(verifier):
         raise InvalidConfig(
             "verifier must be a Verifier that does not contain a FleetVerifier, got "

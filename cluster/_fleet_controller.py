@@ -1,9 +1,8 @@
-"""The fleet controller: reconciles the replicas of each model with their target, and rolls out
-versions of deployed verifiers.
+"""The fleet controller, which scales model replicas and rolls out verifier versions.
 
-It runs in the program that launched the cluster. Once a second it polls every replica, exchanges
-its table for a report with every verifier actor, and starts, drains or stops replicas. It is not on
-the path of a verdict. All Ray calls are behind `FleetOperations`.
+It runs in the program that launched the cluster. Once a second it polls every replica, sends its
+table to every verifier actor in exchange for a report, and starts, drains or stops replicas.
+Verdicts never pass through it. All Ray calls are behind `FleetOperations`.
 """
 
 from __future__ import annotations
@@ -42,7 +41,7 @@ from agentraft_ray.actors.fleet.status import (
 )
 from agentraft_ray.actors.rpc import names
 from agentraft_ray.actors.rpc.messages import decode, encode
-from agentraft_ray.cluster._autoscaler import Figures
+from agentraft_ray.cluster._autoscaler import Statistics
 from agentraft_ray.cluster._replica_target import ReplicaTarget, merge_scaling, rescale
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
@@ -56,28 +55,28 @@ _log = logging.getLogger("agentraft_ray")
 _POLL_S = 0.05
 _CALL_TIMEOUT_S = 5.0
 _DRAIN_TIMEOUT_S = 120.0
-_LOAD_TIMEOUT_S = 120.0  # for verifier actors to load a version
+_LOAD_TIMEOUT_S = 120.0  # The time allowed for verifier actors to load a version.
 _PUBLISH_TIMEOUT_S = 30.0
-_RETIRE_AFTER_ROUNDS = 5  # verdicts that started with a replaced version may still send requests
+_RETIRE_AFTER_ROUNDS = 5  # Verdicts that started with a replaced version may still send requests.
 
 
 class FleetOperations(Protocol):
     """The controller's operations on actors."""
 
     async def start_engine(self, name: str, settings: EngineSettings) -> None:
-        """Create an engine actor and keep it alive. Does not wait for it."""
+        """Create and supervise an engine actor, without waiting for it to start."""
 
     async def stop_actor(self, name: str) -> None:
-        """End an actor."""
+        """Stop an actor and its supervision."""
 
     async def call_actor(self, name: str, method: str, *args: Any) -> Any:
-        """Call a method of an actor. Raises AgentRaftError."""
+        """Call a method of an actor and return its result, or raise `AgentRaftError`."""
 
 
 @dataclass
 class _Replica:
     name: str
-    figures: Figures = field(default_factory=dict)  # empty while the actor does not respond
+    statistics: Statistics = field(default_factory=dict)  # Empty while the actor does not respond.
     draining_since_s: float | None = None
 
     @property
@@ -86,26 +85,26 @@ class _Replica:
             return "draining"
         return (
             "ready"
-            if self.figures.get("engine")
+            if self.statistics.get("engine")
             else "failed"
-            if self.figures.get("engine_fault")
+            if self.statistics.get("engine_fault")
             else "starting"
         )
 
     @property
     def status(self) -> ReplicaStatus:
         running, restarts = (
-            int(self.figures.get(name, 0)) for name in ("running", "engine_restarts")
+            int(self.statistics.get(name, 0)) for name in ("running", "engine_restarts")
         )
         return ReplicaStatus(
-            self.name, self.state, running, restarts, str(self.figures.get("engine_fault", ""))
+            self.name, self.state, running, restarts, str(self.statistics.get("engine_fault", ""))
         )
 
 
 @dataclass
 class _Model:
     settings: EngineSettings
-    unused_scaling: Scaling  # applies while no pipeline and no version requires the model
+    unused_scaling: Scaling  # Applies while no pipeline or version requires the model.
     target: ReplicaTarget = field(default_factory=ReplicaTarget)
     queue_depth: float = 0.0
     replicas: list[_Replica] = field(default_factory=list)
@@ -116,11 +115,11 @@ class _Model:
         active = [replica for replica in self.replicas if replica.state != "draining"]
         if not active or any(replica.state != "failed" for replica in active):
             return Route(ready)
-        figures = active[0].figures
+        statistics = active[0].statistics
         return Route(
             (),
             VerifierFault(
-                FaultKind(figures["engine_fault_kind"]), str(figures["engine_fault"]), "vllm"
+                FaultKind(statistics["engine_fault_kind"]), str(statistics["engine_fault"]), "vllm"
             ),
         )
 
@@ -133,12 +132,12 @@ class _Rollout:
 
 
 class FleetController:
-    """The models and deployed verifiers of one deployment.
+    """The controller of one deployment's models and deployed verifiers.
 
     Args:
         deployment: The name of the deployment.
         verifiers: The names of its verifier actors.
-        operations: Creates, calls and ends actors.
+        operations: Creates, calls and stops actors.
         interval_s: The time between rounds, in seconds.
     """
 
@@ -155,11 +154,12 @@ class FleetController:
         self._operations = operations
         self._interval_s = interval_s
         self._models: dict[str, _Model] = {}
-        self._required: dict[EngineSettings, None] = {}  # by pipelines, until the cluster ends
-        self._held: list[EngineSettings] = []  # by callers that wait for them
+        # Required by pipelines until the cluster ends.
+        self._required: dict[EngineSettings, None] = {}
+        self._held: list[EngineSettings] = []  # Held by callers that are waiting for them to start.
         self._rollouts: dict[str, _Rollout] = {}
         self._staged: list[Version] = []
-        self._reports: dict[str, FleetReport] = {}  # of the verifier actors that respond
+        self._reports: dict[str, FleetReport] = {}  # Only for verifier actors that respond.
         self._table = FleetTable(revision=1)
         self._numbers = itertools.count()
         self._reconciling = asyncio.Lock()
@@ -180,7 +180,7 @@ class FleetController:
                 try:
                     await self._reconcile()
                 except AgentRaftError as error:
-                    _log.warning("The fleet could not be reconciled, and will be again: %s", error)
+                    _log.warning("Could not reconcile the fleet, will retry: %s", error)
                 await asyncio.sleep(self._interval_s)
         finally:
             for task in self._tasks:
@@ -188,15 +188,17 @@ class FleetController:
             await asyncio.gather(*self._tasks, return_exceptions=True)
 
     async def require(self, engines: Sequence[EngineSettings]) -> None:
-        """Start the models of a pipeline, wait for one replica of each, and keep them. Raises
-        InvalidConfig if one cannot start.
+        """Start a pipeline's models, wait for one replica of each, and keep them running.
+
+        Raises:
+            InvalidConfig: A model cannot start.
         """
         if new := [settings for settings in engines if settings not in self._required]:
             async with self._started(new):
                 self._required.update(dict.fromkeys(new))
 
     async def execute(self, command: FleetCommand) -> CommandReply:
-        """Execute a command. Returns once the verifier actors use the result."""
+        """Execute a command, and wait until the verifier actors have applied the result."""
         try:
             if command.action != "status":
                 async with self._changing[command.name]:
@@ -207,14 +209,14 @@ class FleetController:
         return CommandReply(self.status())
 
     def status(self) -> FleetStatus:
-        """Return the current status."""
+        """Return the current status of all models and deployed verifiers."""
         users = self._users()
         models = tuple(_model_status(model, users[key]) for key, model in self._models.items())
         return FleetStatus(
             models, {name: _verifier_status(rollout) for name, rollout in self._rollouts.items()}
         )
 
-    # Rollouts
+    # --- Rollouts ---
 
     async def _change(self, command: FleetCommand) -> None:
         name, rollout = command.name, self._rollouts.get(command.name)
@@ -224,8 +226,7 @@ class FleetController:
                 self._assign(name, command.version, rollout.shadow if rollout else None)
         elif rollout is None:
             raise InvalidConfig(
-                f"name must be that of a deployed verifier, got {name!r}. Call fleet.deploy() "
-                "first."
+                f"name must refer to a deployed verifier, got {name!r}. Call fleet.deploy() first."
             )
         elif command.action == "shadow":
             assert command.version is not None
@@ -270,7 +271,7 @@ class FleetController:
         try:
             if not await _until(is_loaded, _LOAD_TIMEOUT_S):
                 raise InvalidConfig(
-                    f"the verifier actors did not load {version.identity} within "
+                    f"The verifier actors did not load {version.identity} within "
                     f"{_LOAD_TIMEOUT_S:g} s."
                 )
             async with self._started(version.engines):
@@ -324,11 +325,11 @@ class FleetController:
         # Servers on one GPU start one at a time.
         timeout_s = settings.startup_timeout_s * len(self._held)
         if not await _until(can_score, timeout_s):
-            has_actor = any(replica.figures for replica in self._models[settings.key].replicas)
+            has_actor = any(replica.statistics for replica in self._models[settings.key].replicas)
             advice = (
                 "Raise startup_timeout_s."
                 if has_actor
-                else "Ray has no free CPUs or GPUs for it: see `ray status`, and lower gpus=."
+                else "Ray has no free CPUs or GPUs for it. Check `ray status`, and lower gpus=."
             )
             raise InvalidConfig(
                 f"no server for {settings.model} was ready within {timeout_s:g} s. {advice}"
@@ -340,10 +341,10 @@ class FleetController:
         async def is_published() -> bool:
             return all(report.revision >= revision for report in self._reports.values())
 
-        # An actor that does not respond receives the table when it does.
+        # An unresponsive actor receives the table when it recovers.
         await _until(is_published, _PUBLISH_TIMEOUT_S)
 
-    # Verifier actors
+    # --- Verifier actors ---
 
     def _versions(self) -> list[Version]:
         return [
@@ -409,7 +410,7 @@ class FleetController:
             if results is not None and (results.live, results.shadow) == (new.live, new.shadow):
                 results.add(new.counts, new.disagreements)
 
-    # Replicas
+    # --- Replicas ---
 
     def _users(self) -> defaultdict[str, list[EngineSettings]]:
         """Return the settings of everything that requires a server, by the server's key."""
@@ -473,12 +474,12 @@ class FleetController:
                 await self._stop(model, replica)
         for replica in list(model.replicas):
             if replica.draining_since_s is not None:
-                is_empty = replica.figures.get("draining") and not replica.figures["running"]
+                is_empty = replica.statistics.get("draining") and not replica.statistics["running"]
                 if is_empty or time.monotonic() - replica.draining_since_s > _DRAIN_TIMEOUT_S:
                     await self._stop(model, replica)
 
     async def _stop(self, model: _Model, replica: _Replica) -> None:
-        if replica.figures:
+        if replica.statistics:
             # Frees the GPU before Ray gives it to another actor.
             await self._try_call(replica.name, "shut_down")
         await self._operations.stop_actor(replica.name)
@@ -486,9 +487,9 @@ class FleetController:
 
     async def _follow_replica(self, model: _Model, replica: _Replica) -> None:
         while replica in model.replicas:
-            if replica.state == "draining" and not replica.figures.get("draining"):
+            if replica.state == "draining" and not replica.statistics.get("draining"):
                 await self._try_call(replica.name, "drain")
-            replica.figures = await self._try_call(replica.name, "stats") or {}
+            replica.statistics = await self._try_call(replica.name, "stats") or {}
             await asyncio.sleep(self._interval_s)
 
     async def _try_call(self, name: str, method: str) -> Any:
@@ -504,7 +505,7 @@ class FleetController:
 
 
 async def _until(condition: Callable[[], Awaitable[bool]], timeout_s: float) -> bool:
-    """Poll a condition. Return False after the timeout."""
+    """Poll until a condition holds, and return False on timeout."""
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(timeout_s):
             while not await condition():  # noqa: ASYNC110 - the conditions have many sources

@@ -1,6 +1,4 @@
-"""Runs a function on several GPUs at once through Ray Train, one process for each GPU. The only
-file that uses Ray Train.
-"""
+"""Multi-GPU execution of a function. No other module uses Ray Train."""
 
 from __future__ import annotations
 
@@ -12,12 +10,13 @@ __all__ = ["run_on_gpus"]
 
 
 def run_on_gpus(work: Callable[[], None], gpus: int, *, use_gpu: bool = True) -> None:
-    """Run `work` in `gpus` processes with a GPU each, on the Ray that this process is connected to
-    (or starts), and wait for the end.
+    """Run `work` in `gpus` processes with one GPU each, and wait for them to finish.
 
-    `use_gpu=False` takes a CPU for each instead, to try it without a GPU.
+    The current Ray connection is used, or a local Ray instance is started. With `use_gpu=False`,
+    each process gets a CPU instead, which is useful for testing.
 
-    Raises MissingExtra where Ray Train is not installed.
+    Raises:
+        MissingExtra: Ray Train is not installed.
     """
     with importing_extra(f"Training on {gpus} GPUs", "ray-train"):
         from ray.train import ScalingConfig  # noqa: PLC0415

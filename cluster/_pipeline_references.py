@@ -1,5 +1,6 @@
-"""Pipelines by import path: loaded into this process, and recorded in the store so that others can
-resume their runs.
+"""Loading pipelines by import path, and recording those paths in the store.
+
+A recorded path lets other processes resume the pipeline's runs.
 """
 
 from __future__ import annotations
@@ -35,9 +36,7 @@ _BUDGET = ("attempts", "tokens", "usd", "seconds", "reserve_tokens", "reserve_us
 
 @dataclass(frozen=True, slots=True)
 class PipelineReference:
-    """A pipeline that can be run here: by which path it was named, and all that hosting its runs
-    needs.
-    """
+    """A loaded pipeline, with its import path and its encoded definition."""
 
     path: str
     verifier: str
@@ -46,23 +45,25 @@ class PipelineReference:
 
     @property
     def fingerprint(self) -> bytes:
-        """Of its plan."""
+        """The fingerprint of the pipeline's plan."""
         return self.compiled.plan.fingerprint
 
 
 def load_reference(
     path: str, verifier: str = "", settings: RunSettings | None = None
 ) -> PipelineReference:
-    """Import a pipeline (and a verifier) by its path. Raises InvalidConfig, InvalidPipeline,
-    VerifierUnavailable.
+    """Import and compile a pipeline, and optionally a verifier, by import path.
+
+    Raises:
+        InvalidConfig: A path cannot be imported.
+        InvalidPipeline: The pipeline does not compile.
+        VerifierUnavailable: The verifier cannot be used in this process.
     """
     return _loaded(encode(definition_of(path, verifier or None, settings or RunSettings())))
 
 
 async def keep(store: RunStore, known: PipelineReference) -> None:
-    """Record the import path of a pipeline in the store, so that any process with its module can
-    resume its runs.
-    """
+    """Record a pipeline's import path in the store, so that others can resume its runs."""
     name = document_name(known.fingerprint)
     if await store.document(name) != known.definition:
         await store.put_document(name, known.definition)
@@ -71,10 +72,14 @@ async def keep(store: RunStore, known: PipelineReference) -> None:
 async def reference_of_run(
     store: RunStore, cipher: Cipher, run_id: str, others: Iterable[PipelineReference] = ()
 ) -> PipelineReference:
-    """The pipeline that a run was admitted with, as the store knows it; else, or if that cannot be
-    imported here, the one of `others` that it is.
+    """Load the pipeline that a run was created with.
 
-    Raises RunNotFound, and FingerprintMismatch where the store does not know it, or it has changed.
+    The import path recorded in the store is tried first. If that fails, the matching pipeline in
+    `others` is used.
+
+    Raises:
+        RunNotFound: The run does not exist.
+        FingerprintMismatch: The pipeline is unknown or has changed.
     """
     logs = RunLogs(store, cipher)
     admitted = await logs.admitted_plan(run_id)
@@ -87,24 +92,27 @@ async def reference_of_run(
                 await keep(store, other)
                 return other
         raise
-    # Else its log answers.
+    # A finished run is read from its log, so a changed pipeline does not matter.
     if found.fingerprint != admitted.fingerprint and (await logs.meta(run_id)).status != "finished":
         raise FingerprintMismatch(
-            f"run {run_id}: {found.path!r} has changed since the run was admitted: "
-            f"{changed_between(admitted, found.compiled.plan)}; restore it, or fork the run",
+            f"Pipeline {found.path!r} has changed since run {run_id} was created: "
+            f"{changed_between(admitted, found.compiled.plan)}. Restore the original pipeline, or "
+            "fork the run.",
             run_id=run_id,
         )
     return found
 
 
 def budget_of(limits: Mapping[str, Any]) -> Budget | None:
-    """A budget by its limits' names; None for none. Raises InvalidConfig for a name or number that
-    cannot be.
+    """Build a `Budget` from a mapping of limit names, or return None if it is empty.
+
+    Raises:
+        InvalidConfig: A name is unknown or a value is not a number.
     """
     unknown = sorted(set(limits) - set(_BUDGET))
     if unknown:
         raise InvalidConfig(
-            f"a budget has no limit {unknown[0]!r}; there are: {', '.join(_BUDGET)}"
+            f"Unknown budget limit {unknown[0]!r}. Valid limits are: {', '.join(_BUDGET)}."
         )
     if not limits:
         return None
@@ -115,13 +123,15 @@ def budget_of(limits: Mapping[str, Any]) -> Budget | None:
             int(limits.get("reserve_tokens", 0)), float(limits.get("reserve_usd", 0.0))
         )
     except (TypeError, ValueError) as error:
-        raise InvalidConfig(f"a budget is made of numbers: {error}") from None
+        raise InvalidConfig(f"Budget limits must be numbers: {error}") from None
     return Budget(**whole, **other, reserve=reserve)  # type: ignore[arg-type]
 
 
 def with_settings(base: RunSettings, given: Mapping[str, Any]) -> RunSettings:
-    """Return `base` with the settings that a file or command gives, by the names of `wrap`. Raises
-    InvalidConfig.
+    """Return `base` updated with settings from a file or command, named as in `wrap`.
+
+    Raises:
+        InvalidConfig: A setting is invalid.
     """
     changes = dict(given)
     if "max_retries" in changes:
@@ -139,8 +149,8 @@ def with_settings(base: RunSettings, given: Mapping[str, Any]) -> RunSettings:
 def _recorded(run_id: str, definition: bytes | None) -> PipelineReference:
     if definition is None:
         raise FingerprintMismatch(
-            f"run {run_id}: neither the store nor [serve.pipelines] in agentraft.toml says where "
-            "its pipeline is; name it: --pipeline package.module:attribute",
+            f"The pipeline of run {run_id} is not recorded in the store or in [serve.pipelines] "
+            "in agentraft.toml. Pass it with --pipeline package.module:attribute.",
             run_id=run_id,
         )
     return _loaded(definition)

@@ -1,5 +1,6 @@
-"""The progress of many runs, counted and shown. Knows nothing of Ray: commands that run in one
-process show it too.
+"""Progress counting and display for many runs.
+
+This module does not depend on Ray, so single-process commands use it too.
 """
 
 from __future__ import annotations
@@ -10,26 +11,32 @@ import sys
 import time
 from dataclasses import dataclass
 
-from agentraft_ray._protocol.records import needs_people
+from agentraft_ray._protocol.records import needs_human
 from agentraft_ray.result import RunResult
 
 __all__ = ["Progress", "ProgressLine", "Tally"]
 
-_TERMINAL_S = 0.5  # between two changes of the line
-_PLAIN_S = 10.0  # between two lines in a file or a pipe
+_TERMINAL_S = 0.5  # The interval between updates on a terminal.
+_PLAIN_S = 10.0  # The interval between lines in a file or pipe.
 
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """How far a `map` has come: `done` runs have ended, `failed` of them without success; `waiting`
-    ones wait for a person.
+    """A snapshot of the progress of `Cluster.map`.
 
-    `total` is None if the number of tasks is unknown; `steps` = committed ones.
+    Attributes:
+        done: The number of runs that have ended.
+        failed: The number of ended runs that did not succeed.
+        in_flight: The number of runs in progress.
+        total: The number of tasks, or None if it is unknown.
+        steps: The number of committed steps in the results so far.
+        seconds: The elapsed time in seconds.
+        waiting: The number of runs that are waiting for a human.
     """
 
     done: int
     failed: int
-    under_way: int
+    in_flight: int
     total: int | None
     steps: int
     seconds: float
@@ -37,7 +44,7 @@ class Progress:
 
 
 class Tally:
-    """Counts results. `total` = how many there will be, None if unknown."""
+    """A counter of run results. `total` is the expected number, or None if unknown."""
 
     def __init__(self, total: int | None) -> None:
         self._total = total
@@ -45,23 +52,21 @@ class Tally:
         self._done = self._failed = self._waiting = self._steps = 0
 
     def note(self, result: RunResult) -> None:
-        """Count one more."""
-        if result.is_parked and needs_people(result.waits, result.resume_at):
+        """Count one result."""
+        if result.is_parked and needs_human(result.waits, result.resume_at):
             self._waiting += 1
         else:
             self._done += 1
             self._failed += not result.success
         self._steps += result.verified_count
 
-    def progress(self, under_way: int, waiting: int = 0) -> Progress:
-        """The progress now, with runs that are in progress, and others that wait for a person and
-        have no result yet.
-        """
+    def progress(self, in_flight: int, waiting: int = 0) -> Progress:
+        """Return the current progress, given the active and waiting runs without a result yet."""
         seconds = time.monotonic() - self._started
         return Progress(
             self._done,
             self._failed,
-            under_way,
+            in_flight,
             self._total,
             self._steps,
             seconds,
@@ -70,8 +75,10 @@ class Tally:
 
 
 class ProgressLine:
-    """Shows progress on standard error. Where that is no terminal, or one that asks for plain text
-    (NO_COLOR, TERM=dumb), it writes whole lines without control characters.
+    """A progress display on standard error.
+
+    If standard error is not a terminal, or NO_COLOR or TERM=dumb is set, whole lines are written
+    without control characters.
     """
 
     def __init__(self) -> None:
@@ -83,18 +90,18 @@ class ProgressLine:
         self._shown_at = time.monotonic() if self._is_plain else 0.0
 
     def __call__(self, progress: Progress | str) -> None:
-        """Show how far it is, if the last time was long enough ago."""
+        """Show the progress, unless it was shown very recently."""
         if time.monotonic() - self._shown_at >= (_PLAIN_S if self._is_plain else _TERMINAL_S):
             self._show(progress)
 
     def end(self, progress: Progress | str) -> None:
-        """Show how it ended."""
+        """Show the final progress and end the line."""
         self._show(progress)
         if not self._is_plain:
             sys.stderr.write("\n")
 
     def erase(self) -> None:
-        """Make room for a message. The next update shows the line again."""
+        """Clear the line so that a message can be printed. The next update redraws it."""
         if not self._is_plain:
             sys.stderr.write(f"\r{' ' * (shutil.get_terminal_size().columns - 1)}\r")
 
@@ -113,11 +120,11 @@ def _text(progress: Progress) -> str:
     total = "" if progress.total is None else f"/{progress.total:,}"
     failed = f", {progress.failed:,} did not succeed" if progress.failed else ""
     rate = progress.steps / progress.seconds if progress.seconds else 0.0
-    rest = f"{progress.under_way:,} running, {rate:,.0f} steps/s, {progress.seconds:.0f} s"
+    rest = f"{progress.in_flight:,} running, {rate:,.0f} steps/s, {progress.seconds:.0f} s"
     return f"{progress.done:,}{total} runs{failed}{_waiting(progress.waiting)}, {rest}"
 
 
 def _waiting(number: int) -> str:
     if not number:
         return ""
-    return f", {number:,} {'waits' if number == 1 else 'wait'} for a person"
+    return f", {number:,} waiting for a human"

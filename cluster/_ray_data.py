@@ -24,13 +24,13 @@ __all__ = ["BLOCKS_PER_ACTOR", "DatasetStage", "in_blocks"]
 
 _log = logging.getLogger("agentraft_ray")
 
-BLOCKS_PER_ACTOR = 4  # in progress, so that a slow row does not leave the actor idle
+BLOCKS_PER_ACTOR = 4  # Concurrent blocks, so that a slow row does not leave the actor idle.
 _RETRY_S = 1.0
 
 
 @dataclass(frozen=True)
 class DatasetStage:
-    """The settings of one stage.
+    """The settings of one Ray Data stage.
 
     Attributes:
         name: The name of the batch.
@@ -74,14 +74,15 @@ class DatasetStage:
 
 
 def in_blocks(dataset: ray.data.Dataset, max_concurrency: int) -> ray.data.Dataset:
-    """Split a dataset into small blocks. Otherwise one actor may get all rows, and return none
-    until its end.
+    """Split a dataset into small blocks.
+
+    Otherwise one actor could receive all rows and return nothing until it has finished them all.
     """
     return dataset.repartition(target_num_rows_per_block=rows_per_block(max_concurrency))
 
 
 class RunPipeline:
-    """The actor of a stage. Ray Data shows this name, and calls it from several threads."""
+    """The actor class of a stage. Ray Data displays its name and calls it from threads."""
 
     def __init__(self, stage: DatasetStage, join: Sequence[Any]) -> None:
         coordinator: Coordinator = ray.get(join[0])()
@@ -107,7 +108,7 @@ class RunPipeline:
         return results
 
     def _process(self, block: Any) -> Any:
-        """Wait out an outage of the store, because one exception would end the whole job."""
+        """Process a block, retrying during a store outage because an exception ends the job."""
         deadline = None
         while True:
             try:

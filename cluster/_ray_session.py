@@ -1,4 +1,4 @@
-"""Ray as a cluster needs it: start it or join it, read its resources, find a deployment's actors."""
+"""Starting or joining Ray, and inspecting its resources and actors."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ __all__ = [
     "actor_names",
     "address",
     "auth_mode",
-    "check_room",
+    "check_capacity",
     "default_workers",
     "describe",
     "has_gpus",
@@ -59,14 +59,19 @@ _POLL_S = 0.1
 _AS_JOB = "ray job submit --working-dir . -- python your_program.py"
 _DESCRIBE_S = 60.0
 _AUTHENTICATION_FIX = (
-    "if it uses token authentication, set RAY_AUTH_MODE=token and provide its token in "
-    "RAY_AUTH_TOKEN or ~/.ray/auth_token; otherwise set RAY_AUTH_MODE=disabled"
+    "If it uses token authentication, set RAY_AUTH_MODE=token and provide its token in "
+    "RAY_AUTH_TOKEN or ~/.ray/auth_token. Otherwise set RAY_AUTH_MODE=disabled."
 )
 
 
 def start_or_join(settings: ClusterSettings, address: str | None) -> bool:
-    """Connect to Ray if necessary. Returns whether this call joined or started it; then we must
-    leave it. Raises InvalidConfig.
+    """Connect to Ray, starting a local instance if no address is configured.
+
+    Returns:
+        True if this call made the connection, in which case the caller must call `stop`.
+
+    Raises:
+        InvalidConfig: Ray cannot be joined, or a setting conflicts with the running Ray.
     """
     wanted = _wanted(address)
     for name in ("num_cpus", "dashboard"):
@@ -78,7 +83,8 @@ def start_or_join(settings: ClusterSettings, address: str | None) -> bool:
     if wanted or ray.is_initialized():
         return join(wanted, log_to_driver=settings.log_to_driver)
     os.environ.setdefault("RAY_ENABLE_UV_RUN_RUNTIME_ENV", "0")
-    # At Ray's 15, the store's server and every other program preempt a coordinator.
+    # At Ray's default niceness of 15, the store's server and all other programs would preempt a
+    # coordinator.
     os.environ.setdefault("RAY_worker_niceness", "0")
     with _on_loopback():
         ray.init(
@@ -94,16 +100,20 @@ def start_or_join(settings: ClusterSettings, address: str | None) -> bool:
 
 
 def join(address: str | None, *, log_to_driver: bool = True) -> bool:
-    """Join the Ray cluster at `address`, else the one that RAY_ADDRESS names or that runs on this
-    machine. Raises InvalidConfig.
+    """Join a Ray cluster, and return False if this process was already connected.
+
+    `address` defaults to `RAY_ADDRESS`, or to the Ray cluster on this machine.
+
+    Raises:
+        InvalidConfig: The cluster cannot be joined.
     """
     wanted = _wanted(address) or "auto"
     if ray.is_initialized():
         _check_logging(log_to_driver)
         return False
     fix = (
-        "start one with `ray start --head`, name it by RAY_ADDRESS, or let Cluster.launch() start "
-        "one here"
+        "Start one with `ray start --head`, set RAY_ADDRESS, or let Cluster.launch() start a "
+        "local one."
     )
     try:
         is_local = _is_on_loopback_alone(wanted)
@@ -121,15 +131,14 @@ def join(address: str | None, *, log_to_driver: bool = True) -> bool:
     except InvalidConfig:
         raise
     except (ConnectionError, RayError, RuntimeError, ValueError) as error:
-        raise InvalidConfig(
-            f"no Ray cluster can be joined at {wanted!r} ({error}); {fix}"
-        ) from None
+        raise InvalidConfig(f"Cannot join a Ray cluster at {wanted!r} ({error}). {fix}") from None
     return True
 
 
 def _check_logging(log_to_driver: bool) -> None:
-    """Reject `log_to_driver=False` in a Ray session that forwards output, which only the private
-    `logger_thread` of Ray's worker shows.
+    """Reject `log_to_driver=False` if the current Ray session already forwards output.
+
+    Only the private `logger_thread` of Ray's worker reveals that.
     """
     forwarder = getattr(global_worker, "logger_thread", None)
     if not log_to_driver and forwarder is not None and forwarder.is_alive():
@@ -142,8 +151,8 @@ def _check_logging(log_to_driver: bool) -> None:
 def _use_local_token() -> None:
     """Authenticate with this user's token, unless RAY_AUTH_MODE is set.
 
-    Ray 2.60 requires a token in the clusters that a program starts, but sends one only to the
-    address "auto". Later releases send it by default and do not have this private function.
+    Ray 2.60 requires a token in clusters that a program starts, but sends one only to the address
+    "auto". Later releases send it by default and do not have this private function.
     """
     enable = getattr(authentication_token_setup, "maybe_enable_token_auth_if_token_available", None)
     if enable is not None:
@@ -151,8 +160,10 @@ def _use_local_token() -> None:
 
 
 def keep_sigterm_graceful() -> None:
-    """Give SIGTERM back to its Python handler. `ray.init` puts a crash handler before that one,
-    which aborts the process 3 s later, in the middle of a drain. Only the main thread can do this.
+    """Reinstall the Python handler for SIGTERM, if called on the main thread.
+
+    `ray.init` installs a crash handler ahead of it, which would abort the process 3 s later, in the
+    middle of a drain.
     """
     handler = signal.getsignal(signal.SIGTERM)
     if callable(handler) and threading.current_thread() is threading.main_thread():
@@ -160,37 +171,40 @@ def keep_sigterm_graceful() -> None:
 
 
 def stop() -> None:
-    """Disconnect from Ray; one that was started here ends."""
+    """Disconnect from Ray, and shut it down if this process started it."""
     ray.shutdown()
 
 
 def address() -> str:
-    """Where the Ray is that this process uses: what others pass to `join`."""
+    """Return the address of the current Ray cluster, which others can pass to `join`."""
     found: str = ray.get_runtime_context().gcs_address
     return found
 
 
 def auth_mode() -> str:
-    """The RAY_AUTH_MODE with which others reach that Ray. Where the variable is not set, releases
-    of Ray differ in what they do.
+    """Return the RAY_AUTH_MODE that other processes need to reach the current Ray cluster.
+
+    Ray releases differ in their default when the variable is not set.
     """
     return "token" if is_token_auth_enabled() else "disabled"
 
 
 def node_id() -> str:
-    """The Ray node that this program is on."""
+    """Return the id of the Ray node on which this program runs."""
     found: str = ray.get_runtime_context().get_node_id()
     return found
 
 
 def peer(name: str) -> Peer:
-    """An actor by its name."""
+    """Return a client for the actor with this name."""
     return ray_calls.RayPeer(name)
 
 
 def join_named(*, log_to_driver: bool = True) -> bool:
-    """Join the Ray cluster that RAY_ADDRESS names, as a job does; whether that was done here.
-    Raises InvalidConfig.
+    """Join the Ray cluster in `RAY_ADDRESS`, if set, and return True if this call connected.
+
+    Raises:
+        InvalidConfig: The cluster cannot be joined.
     """
     return (_wanted(None) is not None or ray.is_initialized()) and join(
         None, log_to_driver=log_to_driver
@@ -198,52 +212,48 @@ def join_named(*, log_to_driver: bool = True) -> bool:
 
 
 def is_running(deployment: str) -> bool:
-    """Whether a deployment of this name runs, or is being launched, on the Ray that this process
-    uses, if it uses one.
-    """
+    """Return True if the deployment is running or launching on the connected Ray cluster."""
     return ray.is_initialized() and not ray_calls.is_dead(names.store(deployment))
 
 
 def describe(deployment: str) -> CoordinatorSettings:
-    """The settings of a deployment that runs. Raises InvalidConfig where it does not."""
+    """Return the settings of a running deployment, or raise `InvalidConfig`."""
     coordinator = names.coordinator(deployment, 0)
     deadline = time.monotonic() + _DESCRIBE_S
     while ray_calls.is_dead(coordinator) and is_running(deployment) and time.monotonic() < deadline:
-        time.sleep(_POLL_S)  # it is being launched
+        time.sleep(_POLL_S)  # The deployment is still launching.
     try:
         handle = ray_calls.find(coordinator)
-        # ray.get would warn about blocking where a worker comes here, from a thread of its own.
-        answer = handle.describe.remote().future()
-        settings: CoordinatorSettings = decode(answer.result(_DESCRIBE_S), CoordinatorSettings)
+        # In a worker's thread, `ray.get` would warn about blocking.
+        response = handle.describe.remote().future()
+        settings: CoordinatorSettings = decode(response.result(_DESCRIBE_S), CoordinatorSettings)
     except (PeerLost, RayError, TimeoutError) as error:
         known = ", ".join(sorted({name.partition("/")[0] for name in actor_names("")})) or "none"
         raise InvalidConfig(
-            f"no cluster named {deployment!r} answers on this Ray cluster ({error}); running "
-            f"there: {known}. Cluster.launch() starts one"
+            f"No cluster named {deployment!r} responds on this Ray cluster ({error}). Running "
+            f"clusters: {known}. Start one with Cluster.launch()."
         ) from None
     return settings
 
 
 def actor_names(deployment: str) -> list[str]:
-    """The names of a deployment's actors ("": of all deployments)."""
+    """Return the names of a deployment's actors, or of all actors if `deployment` is ""."""
     try:
         listed: list[dict[str, Any]] = ray.util.list_named_actors(all_namespaces=True)
     except RayError as error:
-        raise AgentRaftError(f"Ray does not list its actors: {error}") from None
+        raise AgentRaftError(f"Cannot list the actors of the Ray cluster: {error}") from None
     ours = [one["name"] for one in listed if one["namespace"] == names.NAMESPACE]
     return sorted(name for name in ours if not deployment or name.startswith(f"{deployment}/"))
 
 
 def sized(settings: ClusterSettings) -> ClusterSettings:
-    """Return the settings with default numbers of workers and verifiers that fit the free CPUs of
-    the Ray cluster.
-    """
+    """Fill in default numbers of workers and verifiers that fit Ray's free CPUs."""
     free = [
         node["CPU"] for node in ray_state.available_resources_per_node().values() if node.get("CPU")
     ]
     if settings.workers is None:
         settings = settings.model_copy(update={"workers": default_workers(settings, free)})
-    # Nothing is committed while the only verifier's node is down.
+    # Prefer two verifiers, because nothing is committed while the only verifier's node is down.
     if settings.verifiers is None and _has_several_nodes():
         two = settings.model_copy(update={"verifiers": 2})
         return two if _cpus_of(two) <= sum(free) else settings
@@ -251,8 +261,10 @@ def sized(settings: ClusterSettings) -> ClusterSettings:
 
 
 def default_workers(settings: ClusterSettings, free_cpus: Sequence[float]) -> int:
-    """Return one worker per free CPU, from 1 to 8, but no more than fit beside the verifiers.
-    `free_cpus` has one entry per node.
+    """Return the default number of workers: one per free CPU, from 1 to 8.
+
+    The number is reduced if the workers would not fit alongside the verifiers. `free_cpus` has one
+    entry per node.
     """
     workers = min(_MAX_DEFAULT_WORKERS, int(sum(free_cpus)))
     if settings.worker_cpus:
@@ -266,35 +278,38 @@ def default_workers(settings: ClusterSettings, free_cpus: Sequence[float]) -> in
     return max(1, workers)
 
 
-def check_room(settings: ClusterSettings, spec: CoordinatorSettings) -> None:
-    """Raise InvalidConfig in plain words where a deployment cannot run here: a name that is taken,
-    too few CPUs, a store out of reach.
+def check_capacity(settings: ClusterSettings, spec: CoordinatorSettings) -> None:
+    """Check that a deployment can run on the connected Ray cluster.
+
+    Raises:
+        InvalidConfig: The name is in use, there are too few CPUs, or some nodes cannot reach the
+            store.
     """
     taken = actor_names(settings.name)
     if taken:
         raise InvalidConfig(
-            f"a cluster named {settings.name!r} runs here already ({len(taken)} actors); join it "
-            "with Cluster.connect(), or give name="
+            f"A cluster named {settings.name!r} is already running ({len(taken)} actors). Join it "
+            "with Cluster.connect(), or choose another name=."
         )
     wanted = _cpus_of(settings)
-    there = ray.cluster_resources().get("CPU", 0.0)
+    total = ray.cluster_resources().get("CPU", 0.0)
     deadline = time.monotonic() + _FREED_S
     while (
         free := ray.available_resources().get("CPU", 0.0)
-    ) < wanted <= there and time.monotonic() < deadline:
-        time.sleep(_POLL_S)  # Ray reports late that something has ended
+    ) < wanted <= total and time.monotonic() < deadline:
+        time.sleep(_POLL_S)  # Ray reports freed resources with a delay.
     if wanted > free:
         raise InvalidConfig(
             f"{settings.worker_count} workers of {settings.worker_cpus:g} CPUs and "
             f"{settings.verifier_count} verifiers of {settings.verifier_cpus:g} need {wanted:g} "
-            f"CPUs; this Ray cluster has {there:g}, of which {free:g} are free. Set workers= or "
-            "worker_cpus= lower, or add nodes"
+            f"CPUs, but this Ray cluster has {total:g}, of which {free:g} are free. Lower "
+            "workers= or worker_cpus=, or add nodes."
         )
     addresses = {node["NodeManagerAddress"] for node in ray.nodes() if node["Alive"]}
     if spec.store.kind == "embedded" and len(addresses) > 1:
         raise InvalidConfig(
-            f"the embedded store is on this machine, but the Ray cluster has {len(addresses)} "
-            "machines; give the URL of a Redis or Valkey server that all of them reach: "
+            f"The embedded store is on this machine, but the Ray cluster has {len(addresses)} "
+            "machines. Pass the URL of a Redis or Valkey server that all of them can reach: "
             "store='redis://...'"
         )
 
@@ -307,7 +322,7 @@ def _cpus_of(settings: ClusterSettings) -> float:
 
 
 def may_place_verifiers_first(settings: ClusterSettings) -> bool:
-    """Whether all workers still find room when each node has its share of the verifiers."""
+    """Return True if all workers still fit after the verifiers are spread over the nodes."""
     free = [
         node["CPU"] for node in ray_state.available_resources_per_node().values() if node.get("CPU")
     ]
@@ -323,18 +338,22 @@ def may_place_verifiers_first(settings: ClusterSettings) -> bool:
 
 
 def _has_several_nodes() -> bool:
-    """Whether more than one living node has CPUs."""
+    """Return True if more than one live node has CPUs."""
     return len([node for node in ray.nodes() if node["Alive"] and node["Resources"].get("CPU")]) > 1
 
 
 def unplaced_requests() -> list[dict[str, float]]:
-    """The resources of each request that no node has room for now. Raises AgentRaftError where Ray
-    does not say.
+    """Return the resources of each request that Ray currently cannot place.
+
+    Raises:
+        AgentRaftError: Ray cannot report its pending requests.
     """
     try:
         found = get_cluster_resource_state(global_worker.gcs_client).pending_resource_requests
     except (RayError, RuntimeError) as error:
-        raise AgentRaftError(f"Ray does not say which requests it cannot place: {error}") from None
+        raise AgentRaftError(
+            f"Cannot read the pending resource requests from Ray: {error}"
+        ) from None
     return [
         {name: round(amount, 4) for name, amount in one.request.resources_bundle.items()}
         for one in found
@@ -342,38 +361,40 @@ def unplaced_requests() -> list[dict[str, float]]:
 
 
 def has_no_process(actor: Any) -> bool:
-    """Whether the actor of this handle waits for a process."""
+    """Return True if the actor with this handle is waiting for a process."""
     try:
         found: dict[str, Any] = ray_state.actors(actor._actor_id.hex())
-    except (RayError, RuntimeError):  # Ray does not say
+    except (RayError, RuntimeError):  # Ray cannot report the actor's state.
         return False
     return found.get("State") in {"PENDING_CREATION", "RESTARTING"}
 
 
 def _is_on_loopback_alone(wanted: str) -> bool:
-    """Whether the Ray cluster at an address listens on loopback alone, as one does that a program
-    has started for itself.
+    """Return True if the Ray cluster at an address listens only on the loopback interface.
 
-    Raises ConnectionError if nothing listens, and InvalidConfig if this machine is no node of it;
-    Ray would try for a minute.
+    That is the case for a Ray instance that a program has started for itself. This function also
+    fails fast where Ray would retry for a minute.
+
+    Raises:
+        ConnectionError: Nothing listens at the address.
+        InvalidConfig: This machine is not a node of the cluster.
     """
     with _on_loopback():
         found = services.canonicalize_bootstrap_address(wanted)
     if found is None:
-        raise ConnectionError("none runs on this machine")
+        raise ConnectionError("no Ray cluster is running on this machine")
     host, _, port = found.rpartition(":")
-    here = host in {"127.0.0.1", "localhost"}
-    if here and _listens(services.get_node_ip_address(), port):
+    is_loopback = host in {"127.0.0.1", "localhost"}
+    if is_loopback and _listens(services.get_node_ip_address(), port):
         return False
     if not _listens(host.strip("[]"), port):
         raise ConnectionError(f"nothing listens at {found}")
     if not services.find_node_ids():
         raise InvalidConfig(
-            f"this machine is no node of the Ray cluster at {found}, and a program has to run on "
-            f"one. Submit it as a job: {_AS_JOB}. Or make this machine a node: ray start "
-            f"--address={found}"
+            f"This machine must be a node of the Ray cluster at {found}. Submit the program as a "
+            f"job ({_AS_JOB}), or make this machine a node: ray start --address={found}"
         )
-    return here
+    return is_loopback
 
 
 def _listens(host: str, port: str) -> bool:
@@ -385,7 +406,10 @@ def _listens(host: str, port: str) -> bool:
 
 
 def missing_resources(step: Step) -> str:
-    """What a step asks for and no single live node has, "" for nothing: "accelerator 1, GPU 2"."""
+    """Describe a step's resource requests if no live node can satisfy them, else return "".
+
+    An example result is "GPU 2, accelerator 1".
+    """
     wanted = {"CPU": step.num_cpus or 0.0, "GPU": step.num_gpus or 0.0, **(step.resources or {})}
     nodes = [node["Resources"] for node in ray.nodes() if node["Alive"]]
     if any(all(node.get(name, 0.0) >= amount for name, amount in wanted.items()) for node in nodes):
@@ -394,14 +418,16 @@ def missing_resources(step: Step) -> str:
 
 
 def has_gpus(count: int) -> bool:
-    """Whether some living node has so many GPUs."""
+    """Return True if some live node has at least `count` GPUs."""
     return any(node["Resources"].get("GPU", 0.0) >= count for node in ray.nodes() if node["Alive"])
 
 
 @contextlib.contextmanager
 def _on_loopback() -> Iterator[None]:
-    """Ray turns the loopback address into the machine's, and then listens on all interfaces, unless
-    this says that there is one node.
+    """Put Ray in single-node mode, so that it binds only to the loopback interface.
+
+    Otherwise Ray replaces the loopback address with the machine's address and listens on all
+    interfaces.
     """
     before, ray_constants.ENABLE_RAY_CLUSTER = ray_constants.ENABLE_RAY_CLUSTER, False
     try:
@@ -411,14 +437,11 @@ def _on_loopback() -> Iterator[None]:
 
 
 def _wanted(address: str | None) -> str | None:
-    """The address that was given here or by RAY_ADDRESS. Raises InvalidConfig for one that programs
-    cannot work through.
-    """
+    """Return the given address or `RAY_ADDRESS`, rejecting Ray Client addresses."""
     wanted = address or os.environ.get("RAY_ADDRESS") or None
     if wanted is not None and wanted.startswith("ray://"):
         raise InvalidConfig(
-            f"{wanted!r} is a Ray Client address: there a program is not part of the cluster, "
-            "loses its connection with its calls, and cannot be called back. Submit the program "
-            f"as a job instead: {_AS_JOB}"
+            f"{wanted!r} is a Ray Client address, which is not supported because the program must "
+            f"run inside the cluster. Submit the program as a job instead: {_AS_JOB}"
         )
     return wanted

@@ -1,4 +1,4 @@
-"""The rule that turns a model's queue depth into a number of replicas. No I/O."""
+"""The scaling rule that converts a model's queue depth to a number of replicas."""
 
 from __future__ import annotations
 
@@ -12,8 +12,9 @@ __all__ = ["ReplicaTarget", "merge_scaling", "rescale"]
 
 
 class ReplicaTarget(NamedTuple):
-    """The number of replicas that should exist. `proposed` is the smallest change that the load has
-    required since `since_s`.
+    """The desired number of replicas of a model, and any pending change.
+
+    `proposed` is the smallest change that the load has required continuously since `since_s`.
     """
 
     replicas: int = 0
@@ -24,8 +25,9 @@ class ReplicaTarget(NamedTuple):
 def rescale(
     target: ReplicaTarget, queue_depth: float, scaling: Scaling, now_s: float
 ) -> ReplicaTarget:
-    """Return the target after one measurement. A change takes effect once the load has required it
-    for the whole delay.
+    """Return the new replica target after one measurement of the queue depth.
+
+    A change takes effect once the load has required it for the whole scaling delay.
     """
     lowest = max(scaling.min_replicas, int(queue_depth > 0))
     if not lowest <= target.replicas <= scaling.max_replicas:
@@ -49,9 +51,7 @@ def rescale(
 
 
 def merge_scaling(rules: Collection[Scaling]) -> Scaling:
-    """Return the rule for a server that several verifiers share: the most capacity that any of them
-    asks for.
-    """
+    """Merge the rules of verifiers that share a server, favoring the most capacity."""
     return Scaling(
         min_replicas=max(rule.min_replicas for rule in rules),
         max_replicas=max(rule.max_replicas for rule in rules),

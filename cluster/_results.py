@@ -1,4 +1,4 @@
-"""The results of `Cluster.map`: a window of runs with progress reports, for sync and async loops."""
+"""The result iterator of `Cluster.map`, with progress reporting."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ _REPORT_S = 0.5
 
 
 class Results:
-    """The results of `Cluster.map`, in the order in which the runs end. Iterate once, with `for` or
-    `async for`.
+    """The results of `Cluster.map`, in the order in which the runs end.
 
-    The rules are those of `Coordinator.map`. If the cluster is closed meanwhile, the runs in
-    progress give waiting results, and a further task raises StoreUnavailable. Leaving the loop
-    early does not stop the runs that the cluster has accepted.
+    Iterate once, with `for` or `async for`. The behavior is that of `Coordinator.map`. If the
+    cluster is closed during iteration, the runs in progress yield waiting results, and the next
+    task raises `StoreUnavailable`. Leaving the loop early does not stop the runs that the cluster
+    has accepted.
     """
 
     def __init__(
@@ -47,8 +47,7 @@ class Results:
     def __iter__(self) -> Iterator[RunResult]:
         if not isinstance(self._tasks, Iterable):
             raise InvalidConfig(
-                "these tasks come from an async iterable; write `async for result in "
-                "cluster.map(...)`"
+                "The tasks come from an async iterable. Use `async for result in cluster.map(...)`."
             )
         results = self._window.blocking_results(
             map(self._checked, self._tasks), self._cluster.background

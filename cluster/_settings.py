@@ -1,5 +1,7 @@
-"""The settings of a cluster: arguments before environment before file before ``[tool.agentraft]``
-of pyproject.toml.
+"""Cluster settings, and the layered lookup of settings in general.
+
+Arguments take precedence over environment variables, then `agentraft.toml`, and then
+`[tool.agentraft]` in `pyproject.toml`.
 """
 
 from __future__ import annotations
@@ -31,20 +33,18 @@ __all__ = [
     "LayeredSettings",
     "Setting",
     "explain",
-    "made",
+    "load_settings",
     "settings_of",
 ]
 
 CONFIG_FILE = "agentraft.toml"
-_TABLES = ("serve",)  # of the file, which have settings of their own
+_TABLES = ("serve",)  # Tables of the file that belong to other settings classes.
 
 S = TypeVar("S", bound="LayeredSettings")
 
 
 class Setting(NamedTuple):
-    """One setting: its value, its source, and its meaning. Secrets, and passwords in URLs, are
-    shown as stars.
-    """
+    """The value, source and description of one setting. Secrets are masked."""
 
     name: str
     value: Any
@@ -53,8 +53,10 @@ class Setting(NamedTuple):
 
 
 class LayeredSettings(BaseSettings):
-    """Settings that are looked for in the usual places. `table` = theirs in the file, "" for its
-    top; `what` names them in errors.
+    """The base class of settings that come from arguments, the environment and TOML files.
+
+    `table` is the TOML table that holds the settings, or "" for the top level. `what` names the
+    settings in error messages.
     """
 
     table: ClassVar[str] = ""
@@ -66,24 +68,27 @@ class LayeredSettings(BaseSettings):
         settings_cls: type[BaseSettings],
         init_settings: PydanticBaseSettingsSource,
         env_settings: PydanticBaseSettingsSource,
-        dotenv_settings: PydanticBaseSettingsSource,  # noqa: ARG003 - not among the places
+        dotenv_settings: PydanticBaseSettingsSource,  # noqa: ARG003 - .env files are not read
         file_secret_settings: PydanticBaseSettingsSource,  # noqa: ARG003
     ) -> tuple[PydanticBaseSettingsSource, ...]:
-        """Where values come from, the first one wins."""
+        """Return the sources of the settings, highest precedence first."""
         files = [InitSettingsSource(settings_cls, values) for _, values in _in_files(cls.table)]
         return (init_settings, env_settings, *files)
 
 
-def made(settings: type[S], **arguments: Any) -> S:
-    """The settings with these arguments. Raises InvalidConfig that names each value that cannot be,
-    and where it may come from.
+def load_settings(settings: type[S], **arguments: Any) -> S:
+    """Create a settings object from arguments, the environment and the configuration files.
+
+    Raises:
+        InvalidConfig: A value is invalid. The message names each such value and its possible
+            sources.
     """
     try:
         return settings(**arguments)
     except SettingsError as error:
         raise InvalidConfig(
-            f"{settings.what}: {error}; a variable holds a list or a table as JSON, such as "
-            '["one", "two"]'
+            f"Invalid {settings.what}: {error}. In an environment variable, write a list or table "
+            'as JSON, such as ["one", "two"].'
         ) from None
     except ValidationError as error:
         wrong = "; ".join(
@@ -92,18 +97,18 @@ def made(settings: type[S], **arguments: Any) -> S:
         )
         prefix, table = settings.model_config.get("env_prefix", ""), settings.table
         raise InvalidConfig(
-            f"{settings.what}: {wrong}. They come from arguments, {prefix}* variables, "
+            f"Invalid {settings.what}: {wrong}. Check the arguments, the {prefix}* variables, "
             f"{f'[{table}] in ' if table else ''}{CONFIG_FILE} and "
-            f"[{'.'.join(filter(None, ('tool.agentraft', table)))}] in pyproject.toml"
+            f"[{'.'.join(filter(None, ('tool.agentraft', table)))}] in pyproject.toml."
         ) from None
 
 
 def explain(settings: type[LayeredSettings], **arguments: Any) -> list[Setting]:
-    """Every setting with the place that its value comes from. Raises InvalidConfig as `made` does."""
-    values = made(settings, **arguments)
+    """Return every setting with its value and source, or raise `InvalidConfig`."""
+    values = load_settings(settings, **arguments)
     prefix = settings.model_config.get("env_prefix", "")
     environment = {name.upper() for name in os.environ}
-    places = _in_files(settings.table)
+    files_found = _in_files(settings.table)
     found = []
     for name, field in settings.model_fields.items():
         variable = f"{prefix}{name}".upper()
@@ -112,7 +117,7 @@ def explain(settings: type[LayeredSettings], **arguments: Any) -> list[Setting]:
         elif variable in environment:
             source = f"environment {variable}"
         else:
-            source = next((place for place, given in places if name in given), "default")
+            source = next((origin for origin, given in files_found if name in given), "default")
         found.append(Setting(name, _shown(getattr(values, name)), source, field.description or ""))
     return found
 
@@ -124,12 +129,16 @@ def _shown(value: Any) -> Any:
 
 
 def _in_files(table: str) -> list[tuple[str, dict[str, Any]]]:
-    """The values in each file that there is, the first one wins. Raises InvalidConfig for a file
-    that is no TOML.
+    """Return the name and values of each configuration file, highest precedence first.
+
+    Raises:
+        InvalidConfig: A file is not valid TOML, or AGENTRAFT_CONFIG names a missing file.
     """
     named = os.environ.get("AGENTRAFT_CONFIG")
     if named and not Path(named).is_file():
-        raise InvalidConfig(f"AGENTRAFT_CONFIG names {named!r}, which is no file")
+        raise InvalidConfig(
+            f"AGENTRAFT_CONFIG must be the path of an existing file, got {named!r}."
+        )
     ours = _read(Path(named or CONFIG_FILE))
     project = _read(Path("pyproject.toml")).get("tool", {}).get("agentraft", {})
     return [(named or CONFIG_FILE, _table(ours, table)), ("pyproject.toml", _table(project, table))]
@@ -143,8 +152,8 @@ def _table(values: dict[str, Any], table: str) -> dict[str, Any]:
     )
     if not isinstance(found, dict):
         raise InvalidConfig(
-            f"{CONFIG_FILE}: {table} is a table of settings: write [{table}], and under it one "
-            "setting a line"
+            f"{table} in {CONFIG_FILE} must be a table. Write [{table}], followed by one setting "
+            "per line."
         )
     return found
 
@@ -153,15 +162,16 @@ def _read(file: Path) -> dict[str, Any]:
     try:
         return tomllib.loads(file.read_text()) if file.is_file() else {}
     except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
-        raise InvalidConfig(f"{file}, from which settings come, is no TOML: {error}") from None
+        raise InvalidConfig(f"The settings file {file} is not valid TOML: {error}") from None
 
 
 class ClusterSettings(LayeredSettings):
-    """The deployment settings of a cluster. The store settings also apply to the command line and
-    the HTTP server.
+    """The deployment settings of a cluster.
 
-    Sources in order of precedence: arguments, environment variables
-    (``AGENTRAFT_WORKERS=2``), ``agentraft.toml`` (or the file that AGENTRAFT_CONFIG names), and ``[tool.agentraft]`` in the working directory's ``pyproject.toml``.
+    The store settings also apply to the command line and the HTTP server. The sources, in order of
+    precedence, are: arguments, environment variables (such as `AGENTRAFT_WORKERS=2`),
+    `agentraft.toml` (or the file that AGENTRAFT_CONFIG names), and `[tool.agentraft]`
+    in the working directory's `pyproject.toml`.
     """
 
     model_config = SettingsConfigDict(env_prefix="AGENTRAFT_", extra="forbid", frozen=True)
@@ -187,7 +197,7 @@ class ClusterSettings(LayeredSettings):
     )
     worker_cpus: float = Field(
         0.25, ge=0, description="The CPUs that each of these workers reserves."
-    )  # of two, Ray Data needs a whole one
+    )  # Small enough to leave Ray Data a whole CPU on a two-CPU machine.
     group_workers: int = Field(
         1,
         ge=1,
@@ -363,7 +373,7 @@ class ClusterSettings(LayeredSettings):
     @field_validator("archive", mode="before")
     @classmethod
     def _resolve_archive(cls, value: object) -> object:
-        """Make a directory absolute, because actors have other working directories."""
+        """Make an archive directory absolute, because actors have other working directories."""
         return (
             open_location(value).url
             if isinstance(value, str | Path) and value not in {"", "off"}
@@ -380,23 +390,24 @@ class ClusterSettings(LayeredSettings):
 
     @property
     def max_group_count(self) -> int:
-        """Workers of a group with resources, at the most."""
+        """The maximum number of workers in a group with its own resource requests."""
         return self.max_group_workers or self.group_workers
 
     @property
     def worker_count(self) -> int:
-        """The number of general workers. `Cluster.launch` first replaces a missing `workers` with a
-        number that fits Ray.
+        """The number of general-purpose workers, or 1 if `workers` is not set.
+
+        `Cluster.launch` first replaces an unset `workers` with a number that fits the Ray cluster.
         """
         return self.workers or 1
 
     @property
     def verifier_count(self) -> int:
-        """Verifiers, where nothing is known of Ray's nodes."""
+        """The number of verifier actors, or 1 if `verifiers` is not set."""
         return self.verifiers or 1
 
     def as_text(self) -> dict[str, str]:
-        """Return the settings in a form that can be compared between programs. It includes secrets."""
+        """Return the settings as strings for comparison between programs, including secrets."""
         key = self.encryption_key and self.encryption_key.get_secret_value()
         directory = Path(self.directory or default_directory()).resolve()
         resolved = {
@@ -410,11 +421,13 @@ class ClusterSettings(LayeredSettings):
         }
 
     def differing(self, other: Mapping[str, str]) -> list[str]:
-        """Return the names of the settings that were given explicitly and have another value in
-        `other`, a result of `as_text`.
+        """Return the names of the explicitly given settings that differ from `other`.
+
+        Args:
+            other: The result of `as_text` for another settings object.
         """
         own = self.as_text()
-        # These apply to each program.
+        # These settings apply to each program separately.
         given = self.model_fields_set - {"log_to_driver", "resume_all"}
         return sorted(
             name
@@ -464,7 +477,5 @@ class ClusterOptions(TypedDict, total=False):
 
 
 def settings_of(**arguments: Any) -> ClusterSettings:
-    """The settings with these arguments. Raises InvalidConfig that names each value that cannot be,
-    and where it may come from.
-    """
-    return made(ClusterSettings, **arguments)
+    """Create `ClusterSettings` from the arguments, or raise `InvalidConfig`."""
+    return load_settings(ClusterSettings, **arguments)

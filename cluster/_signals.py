@@ -1,4 +1,4 @@
-"""Waiting for a signal to stop, for commands that keep something running."""
+"""Signal handling for long-running commands."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ __all__ = ["wait_for_stop_signal"]
 
 
 def wait_for_stop_signal() -> None:
-    """Return at Ctrl-C or SIGTERM; restores the previous handlers. For the main thread."""
+    """Block the main thread until Ctrl-C or SIGTERM, then restore the previous handlers."""
     signalled = threading.Event()
     before = {
         number: signal.signal(number, lambda *_: signalled.set())

@@ -1,4 +1,4 @@
-"""The store that the settings name, for commands and servers that work on it in their own process."""
+"""Store construction from settings, for commands and servers that access it directly."""
 
 from __future__ import annotations
 
@@ -9,37 +9,37 @@ from typing import Any
 from agentraft_ray.actors.checkpoint_store import StoreSpec, open_store
 from agentraft_ray.checkpoint.encryption import Cipher, EncryptingCipher, NoCipher
 from agentraft_ray.checkpoint.redis import RedisCheckpointStore
-from agentraft_ray.cluster._settings import ClusterSettings, Setting, explain, made
+from agentraft_ray.cluster._settings import ClusterSettings, Setting, explain, load_settings
 from agentraft_ray.limits import DEPLOYMENT_LIMITS, Limits
 
 __all__ = [
-    "LOOK_S",
+    "READ_WAIT_S",
     "cipher_of",
-    "explain_here",
+    "explain_local_settings",
     "limits_of",
-    "settings_here",
+    "local_settings",
     "store_of",
     "store_spec_of",
 ]
 
 
-LOOK_S = 3.0
-"""How long a reader waits for a store that does not answer; runs wait longer
-(`Limits.store_wait_s`).
+READ_WAIT_S = 3.0
+"""How many seconds read-only commands wait for an unresponsive store.
+
+Runs wait longer (`Limits.store_wait_s`).
 """
 
 
-def settings_here(**arguments: Any) -> ClusterSettings:
-    """The settings for work in this process: as everywhere, but where no store is named REDIS_URL
-    names it, as it does for `wrap`.
+def local_settings(**arguments: Any) -> ClusterSettings:
+    """Return the settings for work in this process, or raise `InvalidConfig`.
 
-    Raises InvalidConfig.
+    As in `wrap`, `REDIS_URL` selects the store if no other source does.
     """
-    return made(ClusterSettings, **_with_store(arguments))
+    return load_settings(ClusterSettings, **_with_store(arguments))
 
 
-def explain_here(**arguments: Any) -> list[Setting]:
-    """Those settings with where each comes from."""
+def explain_local_settings(**arguments: Any) -> list[Setting]:
+    """Return each setting for work in this process with its value and source."""
     with_store = _with_store(arguments)
     found = explain(ClusterSettings, **with_store)
     if with_store == arguments:
@@ -51,10 +51,12 @@ def explain_here(**arguments: Any) -> list[Setting]:
 
 
 def store_of(settings: ClusterSettings, *, wait_s: float | None = None) -> RedisCheckpointStore:
-    """A store object for this process; it connects, and starts an embedded server, at its first
-    call. Raises InvalidConfig.
+    """Create the configured store, which connects or starts its server on first use.
 
-    `wait_s` = how long to wait for a server that does not answer, if not as long as a run would.
+    `wait_s` overrides how long to wait for an unresponsive server.
+
+    Raises:
+        InvalidConfig: The store settings are invalid.
     """
     limits = limits_of(settings)
     if wait_s is not None:
@@ -65,28 +67,28 @@ def store_of(settings: ClusterSettings, *, wait_s: float | None = None) -> Redis
 
 
 def store_spec_of(settings: ClusterSettings, limits: Limits) -> StoreSpec:
-    """The description of the store that the settings name. Raises InvalidConfig."""
-    words: dict[str, Any] = {
+    """Build the `StoreSpec` for the configured store, or raise `InvalidConfig`."""
+    options: dict[str, Any] = {
         "prefix": settings.prefix,
         "durability": settings.durability,
         "limits": limits,
         "archive": settings.archive,
     }
     return (
-        StoreSpec.embedded(settings.directory, **words)
+        StoreSpec.embedded(settings.directory, **options)
         if settings.store == "embedded"
-        else StoreSpec.server(settings.store, **words)
+        else StoreSpec.server(settings.store, **options)
     )
 
 
 def cipher_of(settings: ClusterSettings) -> Cipher:
-    """What opens the logs of that store. Raises InvalidConfig for a key that is none."""
+    """Return the cipher for the configured key, or raise `InvalidConfig` if it is invalid."""
     key = settings.encryption_key
     return NoCipher() if key is None else EncryptingCipher(key.get_secret_value())
 
 
 def limits_of(settings: ClusterSettings) -> Limits:
-    """The limits that follow from the settings."""
+    """Build the store's `Limits` from the settings."""
     return Limits(**{name: getattr(settings, name) for name in DEPLOYMENT_LIMITS})
 
 

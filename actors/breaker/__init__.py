@@ -1,3 +1,1 @@
-"""Circuit breakers shared by the whole cluster: the actor that keeps them, and each coordinator's
-local copy.
-"""
+"""Cluster-wide circuit breakers: the breaker actor and its caching clients."""

@@ -26,13 +26,13 @@ from agentraft_ray.actors.breaker.messages import (
     SyncRequest,
 )
 from agentraft_ray.actors.breaker.rate_limits import RECONNECT_GRACE_S, LimiterSession
-from agentraft_ray.actors.control import ControlledActor, Figures
+from agentraft_ray.actors.control import ControlledActor, Statistics
 from agentraft_ray.actors.rpc.messages import decode, encode
 from agentraft_ray.actors.rpc.peer import Channel
 from agentraft_ray.breaker import BreakerPolicy, BreakerState, Permit, ScopedBreakers, ScopeStatus
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 
-__all__ = ["BreakerActor", "standings_in"]
+__all__ = ["BreakerActor", "statuses_in"]
 
 
 _log = logging.getLogger("agentraft_ray")
@@ -40,23 +40,26 @@ _SNAPSHOT_VERSION = 2
 
 
 class Documents(Protocol):
-    """The part of the store that the breaker actor needs. Both raise errors of ours where the store
-    cannot be reached.
+    """The subset of the store interface that the breaker actor uses.
+
+    Both methods raise `AgentRaftError` if the store is unreachable.
     """
 
     async def put_document(self, name: str, data: bytes) -> None:
-        """Keep `data` under `name`, durably, in the place of what was there."""
+        """Store `data` durably under `name`, replacing any previous value."""
 
     async def document(self, name: str) -> bytes | None:
-        """What is kept under `name`."""
+        """Return the document stored under `name`, or None if there is none."""
 
 
 class BreakerActor(ControlledActor):
-    """All breakers of a cluster, by policy and scope. `settings` = encoded BreakerSettings; nothing
-    is opened before the first call.
+    """The actor that holds all circuit breakers of a cluster, by policy and scope.
 
-    `open_store` makes the way to the store, at the first call; without one the memory ends with the
-    process. `clock` = seconds.
+    Args:
+        settings: An encoded `BreakerSettings`.
+        open_store: Opens the store on first use. If None, the state is lost when the process ends.
+        clock: Returns the current time in seconds.
+        observing: Encoded telemetry settings, or None to disable telemetry.
     """
 
     def __init__(
@@ -72,16 +75,17 @@ class BreakerActor(ControlledActor):
         self._open_store = open_store
         self._clock = clock
         self._store: Documents | None = None
-        # By encoded policy, the one unused for longest first.
+        # Keyed by encoded policy, least recently used first.
         self._by_policy: OrderedDict[bytes, ScopedBreakers] = OrderedDict()
         self._after_generation = 0
         self._restored = open_store is None
-        # Monotonic; no write before this after a store error, so that replies do not wait for it.
+        # After a store error, the store is skipped until this monotonic time so that replies are
+        # not delayed.
         self._try_store_at = 0.0
         self._lock = asyncio.Lock()
-        self._changes = 0  # must be saved before it is published
+        self._changes = 0  # State changes, which are saved before clients see them.
         self._written = 0
-        self._stale = False  # whether outcomes came since the last write
+        self._stale = False  # True if outcomes arrived since the last write.
         self._writer: asyncio.Task[None] | None = None
         self._counts = {"reports": 0, "outcomes": 0, "probes": 0, "writes": 0, "store_failures": 0}
         self._limiter = RateLimiter()
@@ -89,19 +93,19 @@ class BreakerActor(ControlledActor):
 
     def open_channel(self, channel: Channel, is_reconnect: bool) -> LimiterSession:
         """Accept the channel on which a worker or verifier requests permits under rate limits."""
-        self.at_work()
-        if is_reconnect and not self._has_reconnects:  # this actor has probably restarted
+        self.bind_work_loop()
+        if is_reconnect and not self._has_reconnects:  # This actor has probably restarted.
             self._has_reconnects = True
             self._limiter.pause(RECONNECT_GRACE_S)
         return LimiterSession(self._limiter, channel)
 
     async def unused_rate_limits(self, names: list[str]) -> list[str]:
-        """Return the names under which no permit has been requested."""
+        """Return the rate limit names for which no permit has been requested."""
         return self._limiter.unused(names)
 
     async def sync(self, data: bytes) -> bytes:
         """Apply an encoded `SyncRequest`, and return an encoded `SyncReply`."""
-        self.at_work()
+        self.bind_work_loop()
         await self._restore()
         request: SyncRequest = decode(data, SyncRequest)
         breakers, now_s = self._breakers_of(request.policy), self._clock()
@@ -111,7 +115,7 @@ class BreakerActor(ControlledActor):
         if request.settled or breakers.generations != generations:
             self._changes += 1
         scopes = {
-            scope: _state_of(breakers.standing(scope, now_s), now_s)
+            scope: _state_of(breakers.status(scope, now_s), now_s)
             for scope in breakers.changed_scopes()
         }
         healthy = frozenset(
@@ -132,7 +136,7 @@ class BreakerActor(ControlledActor):
         for permit, outcome in request.settled:
             breakers.settle(permit, outcome, now_s)
         for scope, for_s in request.pauses:
-            breakers.shut(scope, for_s, now_s)
+            breakers.open_for(scope, for_s, now_s)
 
     def _grant_probes(
         self, breakers: ScopedBreakers, request: SyncRequest, now_s: float
@@ -143,7 +147,7 @@ class BreakerActor(ControlledActor):
             for probe in request.probes
             if breakers.state(probe.scope, now_s) is BreakerState.HALF_OPEN
         ]
-        # A repeated request gets the same probe.
+        # A repeated request gets the same probe and is not counted again.
         self._counts["probes"] += breakers.generations - generations
         return tuple(answer for answer in answers if isinstance(answer, Permit))
 
@@ -173,11 +177,12 @@ class BreakerActor(ControlledActor):
             if breakers.state(scope, now_s) is not BreakerState.CLOSED
         ]
 
-    # --- the memory in the store ---
+    # --- Persistence ---
 
     async def _restore(self) -> None:
-        """Read back what an earlier incarnation wrote, once. As long as that fails nothing is
-        written: it must not be lost.
+        """Load the snapshot of the previous incarnation, once.
+
+        Nothing is written until the load succeeds, so the snapshot cannot be overwritten.
         """
         if self._restored or time.monotonic() < self._try_store_at:
             return
@@ -188,8 +193,8 @@ class BreakerActor(ControlledActor):
                 async with asyncio.timeout(self._settings.store_wait_s):
                     data = await self._opened().document(self._settings.document)
             except (AgentRaftError, OSError, TimeoutError) as failure:
-                # Generations of an earlier incarnation are never met again: they are far below the
-                # time in milliseconds.
+                # Start generation numbers at the current time in milliseconds, which is far above
+                # any number that an earlier incarnation used.
                 self._after_generation = max(self._after_generation, int(self._clock() * 1000))
                 self._store_failed("read", failure)
                 return
@@ -202,7 +207,8 @@ class BreakerActor(ControlledActor):
             plain = _opened_document(data)
             self._after_generation = max(self._after_generation, plain["after_generation"])
             for policy, stored in plain["policies"]:
-                if policy in self._by_policy:  # it was used while the store was unavailable
+                # The policy was used while the store was unavailable.
+                if policy in self._by_policy:
                     self._by_policy[policy].recall(stored)
                 else:
                     self._breakers_of(policy).restore(stored)
@@ -216,15 +222,16 @@ class BreakerActor(ControlledActor):
             AttributeError,
         ):
             _log.exception(
-                "the breakers start closed: the snapshot at %r cannot be read",
+                "The breaker snapshot %r is unreadable, so all breakers start closed.",
                 self._settings.document,
             )
             self._after_generation = max(self._after_generation, int(self._clock() * 1000))
             self._by_policy.clear()
 
     async def _write_changes(self) -> None:
-        """Return when all that was changed so far is in the store, or the store has failed.
-        Outcomes alone are written later.
+        """Wait until all state changes are saved or the store has failed.
+
+        Outcomes that change no state are saved later, in the background.
         """
         if self._written < self._changes:
             self._stale = True
@@ -245,7 +252,7 @@ class BreakerActor(ControlledActor):
     async def _write(self, wanted: int, *, even_unchanged: bool = False) -> None:
         async with self._lock:
             if self._written >= wanted and not even_unchanged:
-                return  # the write that this one waited for has published it as well
+                return  # A concurrent write has already saved these changes.
             if (
                 not self._restored
                 or self._open_store is None
@@ -266,8 +273,10 @@ class BreakerActor(ControlledActor):
             self._counts["writes"] += 1
 
     def _document(self) -> bytes:
-        """All memory, or where that is too long only what has opened: a trip is never lost, a
-        window of outcomes may be.
+        """Return the compressed snapshot of all breakers.
+
+        If the full snapshot is too large, outcome windows are omitted. Open breakers are always
+        kept.
         """
         data = b""
         for lean in (False, True):
@@ -280,7 +289,7 @@ class BreakerActor(ControlledActor):
                 "after_generation": self._after_generation,
                 "policies": policies,
             }
-            # Ids of attempts that begin alike: a tenth is left of them.
+            # Attempt ids share long prefixes, so they compress to about a tenth.
             data = zlib.compress(encode(plain), level=1)
             if len(data) <= self._settings.max_document_bytes:
                 break
@@ -297,12 +306,13 @@ class BreakerActor(ControlledActor):
         self._counts["store_failures"] += 1
         why = str(failure) or type(failure).__name__
         _log.warning(
-            "the state of the breakers cannot be %s (%s); they work without it, and try again",
+            "The breaker state could not be %s (%s). Breakers keep working from memory and will "
+            "retry the store.",
             verb,
             why,
         )
 
-    # --- control ---
+    # --- Control ---
 
     def _begin_drain(self) -> None:
         if self._writer is not None:
@@ -311,7 +321,7 @@ class BreakerActor(ControlledActor):
             self._write(self._changes, even_unchanged=True)
         )
 
-    def _figures(self) -> Figures:
+    def _statistics(self) -> Statistics:
         policies = list(self._by_policy.values())
         return {
             **self._counts,
@@ -331,8 +341,9 @@ def _state_of(status: ScopeStatus, now_s: float) -> ScopeState:
 
 
 def _snapshot(breakers: ScopedBreakers, *, lean: bool) -> dict[str, Any]:
-    """Return the state as plain data. A lean snapshot has no outcomes, and only the scopes that
-    have been open at some time.
+    """Return the breaker state as plain data.
+
+    A lean snapshot omits outcomes and contains only scopes that have been open at some time.
     """
     plain = breakers.snapshot()
     if lean:
@@ -346,15 +357,17 @@ def _snapshot(breakers: ScopedBreakers, *, lean: bool) -> dict[str, Any]:
     return plain
 
 
-def standings_in(document: bytes, now_s: float) -> dict[str, tuple[ScopeStatus, int, int]]:
-    """The states in the stored snapshot; see `ScopedBreakers.standings`. Raises InvalidConfig for
-    another version.
+def statuses_in(document: bytes, now_s: float) -> dict[str, tuple[ScopeStatus, int, int]]:
+    """Return the status of each scope in a stored breaker snapshot.
+
+    Raises:
+        InvalidConfig: The snapshot has an unsupported version.
     """
     found: dict[str, tuple[ScopeStatus, int, int]] = {}
     for policy, stored in _opened_document(document)["policies"]:
         breakers = ScopedBreakers(msgspec.msgpack.decode(policy, type=BreakerPolicy))
         breakers.restore(stored)
-        found.update(breakers.standings(now_s))
+        found.update(breakers.statuses(now_s))
     return found
 
 
@@ -362,7 +375,7 @@ def _opened_document(data: bytes) -> dict[str, Any]:
     plain: dict[str, Any] = msgspec.msgpack.decode(zlib.decompress(data))
     if plain.get("version") != _SNAPSHOT_VERSION:
         raise InvalidConfig(
-            f"breaker document of version {plain.get('version')!r}; this release reads "
-            f"{_SNAPSHOT_VERSION}"
+            f"The breaker snapshot must have version {_SNAPSHOT_VERSION}, got version "
+            f"{plain.get('version')!r}. Use the AgentRaft release that wrote it."
         )
     return plain

@@ -1,5 +1,6 @@
-"""A cache of the breaker actor's state, for a coordinator or verifier. It never opens or closes a
-scope by counting; see decision 0046.
+"""A cache of the breaker actor's state, used by coordinators and verifiers.
+
+Only the actor counts failures and opens or closes breakers. See decision 0046.
 """
 
 from __future__ import annotations
@@ -26,20 +27,23 @@ __all__ = ["ClusterBreakers"]
 _log = logging.getLogger("agentraft_ray")
 
 _CALL_TIMEOUT_S = 10.0
-_BACKOFF_S = (0.1, 0.2, 0.5, 1.0)  # the last delay repeats
+_BACKOFF_S = (0.1, 0.2, 0.5, 1.0)  # The last delay repeats.
 _FLUSH_TIMEOUT_S = 2.0
-_BUFFERED_WINDOWS = 4  # older outcomes of a scope are dropped while the actor is unavailable
-# Of permits that are granted before the actor's first reply; their outcomes do not count.
+_BUFFERED_WINDOWS = 4  # Older outcomes of a scope are dropped while the actor is unavailable.
+# Marks permits granted before the actor's first reply. Their outcomes are not counted.
 _UNKNOWN_GENERATION = -1
 
 
 @dataclass
 class _Batch:
-    """The content of one request. `unconfirmed` holds the scopes whose state it may change."""
+    """The events to send in one request to the breaker actor.
+
+    `unconfirmed` holds the scopes whose state the request may change.
+    """
 
     outcomes: dict[str, deque[tuple[LocalPermit, bool]]] = field(default_factory=dict)
     settled: list[tuple[Permit, Outcome]] = field(default_factory=list)
-    pauses: dict[str, float] = field(default_factory=dict)  # the time at which each ends
+    pauses: dict[str, float] = field(default_factory=dict)  # The end time of each pause, by scope.
     waiters: list[tuple[AcquirePermit, str]] = field(default_factory=list)
     unconfirmed: set[str] = field(default_factory=set)
 
@@ -49,12 +53,11 @@ class _Batch:
 
 
 class ClusterBreakers:
-    """The cluster's breakers of one policy, as seen by one process. Call `start` on its event loop,
-    and `close` at the end.
+    """One process's view of the cluster's circuit breakers for one policy.
 
-    One request to the actor is in flight at a time, and each reply replaces the cache. Nothing is
-    sent unless permits are requested or settled. While the actor is unavailable, the cache is used
-    whatever its age.
+    Call `start` on the event loop before use, and `close` afterwards. One request to the actor is
+    in flight at a time, and each reply replaces the cache. Nothing is sent unless permits are
+    requested or settled. While the actor is unavailable, the cache is used regardless of its age.
 
     Args:
         peer: The breaker actor.
@@ -84,7 +87,7 @@ class ClusterBreakers:
         self._clock = clock
         self._cache = SyncReply(_UNKNOWN_GENERATION, {})
         self._cached_at_s = -math.inf
-        # Requested here and not yet confirmed, with the time at which each ends.
+        # The end time of each pause that was requested here and is not yet confirmed.
         self._pauses: dict[str, float] = {}
         self._pending = _Batch()
         self._sending: _Batch | None = None
@@ -94,12 +97,13 @@ class ClusterBreakers:
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        """Start the task that sends requests."""
+        """Start the background task that synchronizes with the breaker actor."""
         self._task = self._task or asyncio.get_running_loop().create_task(self._sync_when_wanted())
 
     async def close(self) -> None:
-        """Send the remaining events if the actor responds soon, and stop. Waiting `acquire` calls
-        get no result.
+        """Flush the remaining events, with a short timeout, and stop the client.
+
+        Pending `acquire` calls receive no result.
         """
         if self._task is not None:
             self._task.cancel()
@@ -111,16 +115,17 @@ class ClusterBreakers:
                     await self._sync()
         except TimeoutError:
             _log.warning(
-                "The breaker actor did not respond, so it misses the last outcomes of %s.",
+                "The breaker actor did not respond, so the last outcomes of %s were not recorded.",
                 self._client,
             )
-        self._is_available = False  # later calls use the cache
+        self._is_available = False  # Later calls use the cache.
 
     def acquire(
         self, command: AcquirePermit, run_id: str, now_s: float
     ) -> PermitGranted | PermitDenied | None:
-        """Return a permit or a denial from the cache. Return None if the actor must decide;
-        `answer` then receives the result.
+        """Return a permit or a denial from the cache, or None if the actor must decide.
+
+        After None, the result is delivered to the `answer` callback.
         """
         age_s = now_s - self._cached_at_s
         if self._is_available and not self._is_cache_valid(command.scope, age_s):
@@ -132,8 +137,9 @@ class ClusterBreakers:
         return self._from_cache(command, run_id, now_s)
 
     def settle(self, permit: object, outcome: str, now_s: float) -> None:
-        """Record how the work under a permit ended. Successes are reported in batches, and
-        everything else immediately.
+        """Record the outcome of the work done under a permit.
+
+        Successes are reported to the actor in batches, and all other outcomes immediately.
         """
         if isinstance(permit, Permit):
             self._pending.settled.append((permit, outcome))  # type: ignore[arg-type]
@@ -141,16 +147,17 @@ class ClusterBreakers:
         elif isinstance(permit, LocalPermit) and outcome in {"success", "failure"}:
             self._record(permit, failed=outcome == "failure")
 
-    def shut(self, scope: str, for_s: float) -> None:
-        """Open a scope for `for_s` seconds, because its service asked for a pause. This process
-        pauses even without the actor.
+    def open_for(self, scope: str, for_s: float) -> None:
+        """Open a scope's breaker for `for_s` seconds because its service requested a pause.
+
+        The pause applies to this process even if the actor is unavailable.
         """
         self._pauses[scope] = self._pending.pauses[scope] = max(
             self._clock() + for_s, self._pauses.get(scope, 0.0)
         )
         self._invalidate(scope)
 
-    # --- the cache ---
+    # --- Cache ---
 
     def _is_cache_valid(self, scope: str, age_s: float) -> bool:
         if not 0 <= age_s < self._timings.max_age_s:
@@ -162,7 +169,7 @@ class ClusterBreakers:
         cached = self._cache.scopes.get(scope)
         if cached is None or cached.state is BreakerState.CLOSED:
             return True
-        return age_s < cached.retry_in_s  # otherwise this attempt may be the probe
+        return age_s < cached.retry_in_s  # After the cooldown, this attempt may be the probe.
 
     def _from_cache(
         self, command: AcquirePermit, run_id: str, now_s: float
@@ -186,7 +193,8 @@ class ClusterBreakers:
     def _cooldown_end_s(self, cached: ScopeState | None, now_s: float) -> float:
         if cached is None or cached.state is not BreakerState.OPEN:
             return -math.inf
-        return min(self._cached_at_s, now_s) + cached.retry_in_s  # the clock may have gone back
+        # The clock may have moved backwards.
+        return min(self._cached_at_s, now_s) + cached.retry_in_s
 
     def _record(self, permit: LocalPermit, *, failed: bool) -> None:
         outcomes = self._pending.outcomes.get(permit.scope)
@@ -207,7 +215,7 @@ class ClusterBreakers:
         self._pending.unconfirmed.add(scope)
         self._wanted.set()
 
-    # --- requests to the actor ---
+    # --- Requests to the actor ---
 
     async def _sync_when_wanted(self) -> None:
         while True:
@@ -216,7 +224,7 @@ class ClusterBreakers:
             await self._sync()
 
     async def _sync(self) -> None:
-        """Send one batch until the actor replies, and apply the reply."""
+        """Send one batch, retrying until the actor replies, and apply the reply."""
         if self._report_timer is not None:
             self._report_timer.cancel()
             self._report_timer = None
@@ -273,8 +281,10 @@ class ClusterBreakers:
     def _relevant(
         self, scope: str, outcomes: deque[tuple[LocalPermit, bool]]
     ) -> list[tuple[LocalPermit, bool]]:
-        """Drop successes that cannot change the scope's window. A healthy scope needs one, to end a
-        series of failures elsewhere.
+        """Return the outcomes without the successes that cannot change the scope's window.
+
+        A healthy scope keeps one success, which ends a series of failures reported by another
+        client.
         """
         if any(failed for _, failed in outcomes):
             return list(outcomes)
@@ -292,7 +302,7 @@ class ClusterBreakers:
                 if probe is None
                 else PermitGranted(command.call, probe, is_probe=True)
             )
-        for probe in unclaimed.values():  # its attempt stopped waiting
+        for probe in unclaimed.values():  # The attempt is no longer waiting for its probe.
             self.settle(probe, "released", now_s)
 
     def _continue_without_actor(self, reason: str) -> None:

@@ -1,5 +1,6 @@
-"""Messages between the breaker actor and its clients. Times are relative, because two machines do
-not share a clock.
+"""Messages between the breaker actor and its clients.
+
+Times are relative because machines do not share a clock.
 """
 
 from __future__ import annotations
@@ -15,17 +16,20 @@ __all__ = ["BreakerSettings", "ProbeRequest", "ScopeState", "SyncReply", "SyncRe
 class BreakerSettings(msgspec.Struct, frozen=True):
     """The settings of a `BreakerActor`."""
 
-    document: str = "breakers"  # the name of the snapshot in the store
+    document: str = "breakers"  # The name of the snapshot in the store.
     # The longest delay before outcomes are saved; state changes are saved immediately.
     write_every_s: float = 1.0
-    store_wait_s: float = 2.0  # how long a reply waits for the store
+    store_wait_s: float = 2.0  # How long a reply waits for the store.
     # Beyond this, the least recently used policy without an open scope is evicted.
     max_policies: int = 256
     max_document_bytes: int = MAX_DOCUMENT_BYTES
 
 
 class ProbeRequest(msgspec.Struct, frozen=True, array_like=True):
-    """An attempt that becomes the probe of its scope, if the scope is half-open and has no probe."""
+    """A request to let an attempt probe its scope's breaker.
+
+    The request is granted if the breaker is half-open and has no probe in flight.
+    """
 
     scope: str
     attempt_id: str
@@ -34,15 +38,16 @@ class ProbeRequest(msgspec.Struct, frozen=True, array_like=True):
 
 
 class SyncRequest(msgspec.Struct, frozen=True, array_like=True):
-    """A client's events since its previous request. It can be sent again: an attempt counts once,
-    and gets the same probe.
+    """The events that a client has collected since its previous request.
+
+    The request is idempotent: each attempt is counted once and receives the same probe.
 
     Attributes:
         policy: An encoded `BreakerPolicy`.
         outcomes: Attempts in closed scopes, oldest first within each scope, each with whether it
             failed.
         settled: Probes that have ended.
-        pauses: Scopes to open, each with the seconds that its service asked for.
+        pauses: Scopes to open, each with the pause in seconds that its service requested.
         probes: At most one request per scope.
     """
 
@@ -54,8 +59,10 @@ class SyncRequest(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ScopeState(msgspec.Struct, frozen=True, array_like=True):
-    """The state of a scope. `retry_in_s` is the rest of the cooldown if it is open, and the rest of
-    its probe's time if it is half-open.
+    """The breaker state of one scope.
+
+    `retry_in_s` is the remaining cooldown if the breaker is open, and the time until the probe
+    expires if it is half-open.
     """
 
     generation: int

@@ -1,4 +1,4 @@
-"""The breakers of providers' models, which all verifier actors of a cluster share."""
+"""Circuit breakers for model providers, shared by all verifier actors of a cluster."""
 
 from __future__ import annotations
 
@@ -22,16 +22,17 @@ _MIN_RETRY_S = 0.01
 _Event = PermitGranted | PermitDenied
 
 
-class _Leave(NamedTuple):
+class _HeldPermit(NamedTuple):
     breakers: ClusterBreakers
     permit: object
 
 
 class ClusterGuard:
-    """Permits are issued here while a scope is closed; the breaker actor decides when it opens, and
-    who probes it.
+    """An `EndpointGuard` backed by the cluster's breaker actor.
 
-    `client` names this incarnation of the process. Belongs to one event loop.
+    Permits are issued locally while a breaker is closed. The actor decides when a breaker opens and
+    which request probes it. `client` identifies this incarnation of the process. Use an instance
+    from one event loop only.
     """
 
     def __init__(
@@ -47,12 +48,12 @@ class ClusterGuard:
         self._timings = timings
         self._clock = clock
         self._breakers: dict[BreakerPolicy, ClusterBreakers] = {}
-        self._asked: dict[int, asyncio.Future[_Event]] = {}
+        self._pending: dict[int, asyncio.Future[_Event]] = {}
         self._number = 0
 
     async def enter(self, endpoint: str, limits: ProviderLimits) -> object | float:
-        """See `EndpointGuard`."""
-        breakers = self._of(limits)
+        """Return a permit to call the endpoint, or the seconds to wait before retrying."""
+        breakers = self._breakers_for(limits)
         self._number += 1
         number = self._number
         command = AcquirePermit(
@@ -60,57 +61,57 @@ class ClusterGuard:
         )
         answer = breakers.acquire(command, "", self._clock())
         if answer is None:
-            waiting = self._asked[number] = asyncio.get_running_loop().create_future()
+            waiting = self._pending[number] = asyncio.get_running_loop().create_future()
             try:
                 answer = await waiting
             except asyncio.CancelledError:
                 if waiting.done() and not waiting.cancelled():
-                    self._give_back(breakers, waiting.result())
+                    self._release_unused(breakers, waiting.result())
                 raise
             finally:
-                self._asked.pop(number, None)
+                self._pending.pop(number, None)
         if isinstance(answer, PermitGranted):
-            return _Leave(breakers, answer.permit)
+            return _HeldPermit(breakers, answer.permit)
         return max(_MIN_RETRY_S, answer.retry_at - self._clock())
 
-    def leave(self, leave: object, outcome: Outcome) -> None:
-        """See `EndpointGuard`."""
-        assert isinstance(leave, _Leave)
-        leave.breakers.settle(leave.permit, outcome, self._clock())
+    def leave(self, held: object, outcome: Outcome) -> None:
+        """Report the outcome of a call made under a permit from `enter`."""
+        assert isinstance(held, _HeldPermit)
+        held.breakers.settle(held.permit, outcome, self._clock())
 
-    def shut(self, endpoint: str, limits: ProviderLimits, for_s: float) -> None:
-        """See `EndpointGuard`."""
-        self._of(limits).shut(endpoint, for_s)
+    def open_for(self, endpoint: str, limits: ProviderLimits, for_s: float) -> None:
+        """Open the endpoint's breaker for `for_s` seconds."""
+        self._breakers_for(limits).open_for(endpoint, for_s)
 
     async def close(self) -> None:
-        """Send what is not reported yet, and stop."""
+        """Flush unreported outcomes and stop the breaker clients."""
         for breakers in self._breakers.values():
             await breakers.close()
 
-    def _of(self, limits: ProviderLimits) -> ClusterBreakers:
+    def _breakers_for(self, limits: ProviderLimits) -> ClusterBreakers:
         policy = provider_policy(limits)
         found = self._breakers.get(policy)
         if found is None:
-            made = ClusterBreakers(
+            created = ClusterBreakers(
                 self._peer,
                 policy,
                 self._token.owner,
-                lambda event: self._answered(made, event),
+                lambda event: self._on_decision(created, event),
                 timings=self._timings,
                 clock=self._clock,
             )
-            found = self._breakers[policy] = made
+            found = self._breakers[policy] = created
             found.start()
         return found
 
-    def _answered(self, breakers: ClusterBreakers, event: _Event) -> None:
-        waiting = self._asked.get(event.call.number)
+    def _on_decision(self, breakers: ClusterBreakers, event: _Event) -> None:
+        waiting = self._pending.get(event.call.number)
         if waiting is not None and not waiting.done():
             waiting.set_result(event)
         else:
-            self._give_back(breakers, event)
+            self._release_unused(breakers, event)
 
-    def _give_back(self, breakers: ClusterBreakers, event: _Event) -> None:
+    def _release_unused(self, breakers: ClusterBreakers, event: _Event) -> None:
         """Release an unused permit. Otherwise the scope would wait until its probe expires."""
         if isinstance(event, PermitGranted):
             breakers.settle(event.permit, "released", self._clock())

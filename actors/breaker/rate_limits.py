@@ -1,7 +1,7 @@
-"""The rate limiter of a cluster, which the breaker actor hosts, and its client in other actors.
+"""The cluster-wide rate limiter, hosted by the breaker actor, and its client.
 
-Each client has one channel. Its permits end when that channel closes, so the slots of a lost
-process come back without leases. While the actor is unavailable, limited calls wait.
+Each client has one channel. Its permits are released when that channel closes, so the slots of a
+lost process are freed without leases. While the actor is unavailable, rate-limited calls wait.
 """
 
 from __future__ import annotations
@@ -40,7 +40,10 @@ class _Release(msgspec.Struct, frozen=True, array_like=True, tag=2):
 
 
 class LimiterSession:
-    """The actor's end of one client's channel. It sends the number of each request that may start."""
+    """The breaker actor's end of one client's rate limit channel.
+
+    The session grants a request by sending its number back to the client.
+    """
 
     def __init__(self, limiter: RateLimiter, channel: Channel) -> None:
         self._limiter = limiter
@@ -48,7 +51,7 @@ class LimiterSession:
         self._reservations: dict[int, Reservation] = {}
 
     def message_received(self, message: bytes) -> None:
-        """See `Receiver`."""
+        """Handle a permit request or release from the client."""
         match decode(message, _Request | _Release):
             case _Request(number, demand):
                 self._reservations[number] = self._limiter.request(
@@ -67,7 +70,9 @@ class LimiterSession:
 
 
 class ClusterPermits(Permits):
-    """Permits from the breaker actor. The channel is opened at the first request.
+    """A source of rate limit permits backed by the breaker actor.
+
+    The channel is opened on the first request.
 
     Args:
         peer: Returns the breaker actor.
@@ -79,7 +84,7 @@ class ClusterPermits(Permits):
         self._peer = peer
         self._loop = loop
         self._counter = itertools.count()
-        self._numbers: dict[Ticket, int] = {}  # of the tickets that are not released
+        self._numbers: dict[Ticket, int] = {}  # Only tickets that have not been released.
         self._waiting: dict[int, Ticket] = {}
         self._channel: Channel | None = None
         self._connecting: asyncio.Task[None] | None = None
@@ -87,16 +92,16 @@ class ClusterPermits(Permits):
 
     @property
     def loop(self) -> asyncio.AbstractEventLoop:
-        """See `Permits`."""
+        """The event loop on which permits are requested and granted."""
         return self._loop
 
     @property
     def is_waiting(self) -> bool:
-        """See `ClientReceiver`."""
+        """Whether any permit request is waiting to be granted."""
         return bool(self._waiting)
 
     def message_received(self, message: bytes) -> None:
-        """See `Receiver`."""
+        """Grant the waiting ticket whose number the actor has sent."""
         if (ticket := self._waiting.pop(decode(message, int), None)) is not None:
             ticket.grant()
 

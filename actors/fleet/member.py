@@ -1,5 +1,7 @@
-"""A verifier actor's part in the fleet: it holds the controller's table, runs deployed verifiers,
-and compares shadow versions.
+"""The fleet logic of a verifier actor.
+
+It holds the controller's table, runs deployed verifiers, and compares shadow versions with live
+ones.
 """
 
 from __future__ import annotations
@@ -12,7 +14,11 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 
 from agentraft_ray._blocking import runtime_threads
-from agentraft_ray._providers.connections import Visit, current_visit, visiting
+from agentraft_ray._providers.connections import (
+    VerdictScope,
+    current_verdict_scope,
+    in_verdict_scope,
+)
 from agentraft_ray._tracebacks import brief
 from agentraft_ray.actors.fleet.messages import (
     CommandReply,
@@ -35,14 +41,17 @@ __all__ = ["FleetMember"]
 
 _log = logging.getLogger("agentraft_ray.shadow")
 
-_MAX_SHADOW_VERDICTS = 8  # in flight; further outputs are skipped
+_MAX_SHADOW_VERDICTS = 8  # In flight at a time. Further outputs are skipped.
 _MAX_REASONING_CHARS = 300
 _RETRY_AFTER_S = 5.0
 _DEFAULT_TIMEOUT_S = Limits().verifier_timeout_s
 
 
 class FleetMember:
-    """Implements `Engines` and `DeployedVerifiers` in a verifier actor. Belongs to one event loop."""
+    """A verifier actor's implementation of `Engines` and `DeployedVerifiers`.
+
+    Use an instance from one event loop only.
+    """
 
     def __init__(self, peer: Callable[[str], Peer]) -> None:
         self._router = Router(peer)
@@ -56,12 +65,14 @@ class FleetMember:
         self._replies: dict[str, asyncio.Future[CommandReply]] = {}
 
     def require(self, engines: Iterable[EngineSettings]) -> None:
-        """Ask the controller to keep these models running."""
+        """Mark models as required, so that the controller keeps them running."""
         self._required.update(dict.fromkeys(engines))
 
     async def forward(self, command: FleetCommand) -> CommandReply:
-        """Pass a command to the controller, which has no address of its own, and wait for the
-        reply.
+        """Pass a command to the controller and wait for the reply.
+
+        The controller has no address of its own. It collects the command when it next polls this
+        actor.
         """
         command_id = secrets.token_hex(8)
         self._commands[command_id] = command
@@ -96,15 +107,15 @@ class FleetMember:
     async def score(
         self, settings: EngineSettings, inputs: Sequence[Input]
     ) -> Scores | VerifierFault:
-        """See `Engines.score`."""
+        """Score the inputs on a replica of the model."""
         return await self._router.score(settings, inputs)
 
     async def live_version(self, name: str) -> tuple[str, Verifier] | VerifierFault:
-        """See `DeployedVerifiers.live_version`."""
+        """Return the id and verifier of the live version deployed under `name`, or a fault."""
         await self._has_table.wait()
         if (version := self._table.live.get(name)) is None:
             message = (
-                f"no verifier named {name!r} is deployed. Call cluster.fleet.deploy({name!r}, "
+                f"No verifier named {name!r} is deployed. Call cluster.fleet.deploy({name!r}, "
                 "verifier)."
             )
             return VerifierFault(FaultKind.BUSY, message, name, _RETRY_AFTER_S)
@@ -118,7 +129,7 @@ class FleetMember:
     def shadow(
         self, name: str, live: str, request: VerifyInput, verdict: VerificationResult
     ) -> None:
-        """See `DeployedVerifiers.shadow`."""
+        """Run the shadow version, if any, in the background and compare it with `verdict`."""
         version = self._table.shadows.get(name)
         if version is None or verdict.kind not in GIVEN:
             return
@@ -134,7 +145,7 @@ class FleetMember:
             return
         # The shadow verdict has its own budget and deadline, and takes no slot of the actor.
         request = replace(request, spending=Spending(), deadline_s=_DEFAULT_TIMEOUT_S)
-        with visiting(Visit(current_visit().connections)):
+        with in_verdict_scope(VerdictScope(current_verdict_scope().connections)):
             task = asyncio.create_task(self._compare(key, verifier, request, verdict))
         self._shadow_tasks.add(task)
         task.add_done_callback(self._shadow_tasks.discard)
@@ -182,10 +193,10 @@ class FleetMember:
 
 
 def _load(pickled: bytes) -> Verifier | str:
-    """Return the verifier, or the reason why this process cannot use it."""
+    """Unpickle a verifier, or return the reason why this process cannot use it."""
     try:
         verifier: Verifier = pickle.loads(pickled)  # noqa: S301 - it came over an authenticated connection, as pipelines do
         missing = verifier.missing()
     except Exception as error:  # noqa: BLE001 - unpickling runs the user's code
-        return f"the verifier does not load on the cluster: {brief(error)}"
+        return f"the verifier cannot be loaded on the cluster: {brief(error)}"
     return " ".join(missing) or verifier

@@ -1,4 +1,4 @@
-"""The messages among the fleet controller, verifier actors and engine actors."""
+"""Messages between the fleet controller, verifier actors and engine actors."""
 
 from __future__ import annotations
 
@@ -30,22 +30,23 @@ MAX_DISAGREEMENTS = 100
 
 
 class ScoreRequest(msgspec.Struct, frozen=True):
-    """Inputs for a replica. `settings` selects the adapter."""
+    """A request to score inputs on a model replica. `settings` selects the adapter."""
 
     settings: EngineSettings
     inputs: list[Input]
 
 
 class ScoreReply(msgspec.Struct, frozen=True):
-    """Scores or a fault. With neither, the replica did not accept the request."""
+    """A replica's response: scores, a fault, or neither if it declined the request."""
 
     scores: Scores | None = None
     fault: VerifierFault | None = None
 
 
 class Route(msgspec.Struct, frozen=True):
-    """The names of a model's ready replicas. `fault` is set if none is ready and a start has
-    failed.
+    """The names of a model's ready replicas.
+
+    `fault` is set if no replica is ready and one has failed to start.
     """
 
     replicas: tuple[str, ...] = ()
@@ -53,8 +54,10 @@ class Route(msgspec.Struct, frozen=True):
 
 
 class VersionRef(NamedTuple):
-    """Identifies a pickled verifier. Verifiers with one identity can still differ, for example in
-    their GPU share.
+    """The key of a pickled verifier.
+
+    The digest is needed because verifiers with the same id can still differ, for example in their
+    GPU share.
     """
 
     id: str
@@ -62,8 +65,9 @@ class VersionRef(NamedTuple):
 
 
 class Version(msgspec.Struct, frozen=True):
-    """A version of a deployed verifier. `id` is a digest of `identity`, and is the same in every
-    process.
+    """A version of a deployed verifier.
+
+    `id` is a digest of `identity` and is the same in every process.
     """
 
     id: str
@@ -73,7 +77,7 @@ class Version(msgspec.Struct, frozen=True):
 
     @property
     def ref(self) -> VersionRef:
-        """The key of this version in the table."""
+        """The key of this version in the `FleetTable`."""
         return VersionRef(self.id, hashlib.sha256(self.pickled).hexdigest())
 
 
@@ -97,7 +101,7 @@ class FleetTable(msgspec.Struct, frozen=True):
 
 
 class FleetCommand(msgspec.Struct, frozen=True):
-    """A call of a method of `Fleet`."""
+    """A serialized call to a `Fleet` method."""
 
     action: Literal["deploy", "shadow", "promote", "discard_shadow", "status"]
     name: str = ""
@@ -105,14 +109,17 @@ class FleetCommand(msgspec.Struct, frozen=True):
 
 
 class CommandReply(msgspec.Struct, frozen=True):
-    """The status after a command, and the reason if the command failed."""
+    """The fleet status after a command, with the error message if the command failed."""
 
     status: FleetStatus
     error: str = ""
 
 
 class ShadowResults(msgspec.Struct):
-    """Comparisons between two versions. The keys of `counts` are fields of `ShadowStatus`."""
+    """The results of comparing a shadow version with the live version.
+
+    The keys of `counts` are field names of `ShadowStatus`.
+    """
 
     name: str
     live: str
@@ -129,8 +136,9 @@ class ShadowResults(msgspec.Struct):
 
 
 class FleetUpdate(msgspec.Struct, frozen=True):
-    """The controller's periodic call to a verifier actor: the table if it has changed, and replies
-    by command id.
+    """The controller's periodic update to a verifier actor.
+
+    `table` is None if it has not changed, and `replies` is keyed by command id.
     """
 
     table: FleetTable | None

@@ -1,4 +1,4 @@
-"""Routes a verifier actor's requests to the replicas of each model."""
+"""Routing of a verifier actor's scoring requests to the replicas of each model."""
 
 from __future__ import annotations
 
@@ -18,15 +18,16 @@ from agentraft_ray.verifier.vllm._settings import EngineSettings, Input, Scores
 
 __all__ = ["Router"]
 
-_MAX_LOSSES = 3  # per request, because the request may be what crashes the servers
-_SUSPENSION_S = 3.0  # of a replica that failed, until the controller has noticed
-_SLOTS_PER_TARGET = 2  # further requests wait here, where a new replica can take them
+_MAX_LOSSES = 3  # Limited per request, because the request itself may be crashing the servers.
+_SUSPENSION_S = 3.0  # A failed replica is skipped this long, until the controller notices.
+_SLOTS_PER_TARGET = 2  # Further requests wait here, where a new replica can take them.
 _LOSSES = (FaultKind.CONNECTION, FaultKind.SERVER_ERROR)
 
 
 class _Queue:
-    """The requests for one model. Each goes to the replica with the fewest open requests, in order
-    of arrival.
+    """The FIFO queue of requests for one model.
+
+    Each request goes to the replica with the fewest open requests.
     """
 
     def __init__(self, settings: EngineSettings, route: Route) -> None:
@@ -95,10 +96,10 @@ class _Queue:
 
 
 class Router:
-    """Implements `Engines` on a cluster. Scoring has no effects, so a request whose replica is lost
-    is sent again.
+    """The cluster implementation of `Engines`.
 
-    Belongs to one event loop. `peer` returns the actor with a given name.
+    Scoring has no side effects, so a request is resent if its replica is lost. `peer` returns the
+    actor with a given name. Use an instance from one event loop only.
     """
 
     def __init__(self, peer: Callable[[str], Peer]) -> None:
@@ -109,7 +110,7 @@ class Router:
         self._aborts: set[asyncio.Task[None]] = set()
 
     def update(self, routes: Mapping[str, Route]) -> None:
-        """Replace the routes."""
+        """Replace the routing table and dispatch any waiting requests."""
         self._routes = routes
         self._peers = {
             name: self._peers.get(name) or self._peer(name)
@@ -133,7 +134,7 @@ class Router:
     async def score(
         self, settings: EngineSettings, inputs: Sequence[Input]
     ) -> Scores | VerifierFault:
-        """See `Engines.score`."""
+        """Score the inputs on the least busy replica, retrying if the replica is lost."""
         if (server := settings.server) not in self._queues:
             self._queues[server] = _Queue(settings, self._routes.get(settings.key, Route()))
         queue = self._queues[server]

@@ -20,14 +20,14 @@ ReplicaState = Literal["starting", "ready", "failed", "draining"]
 
 
 class ReplicaStatus(msgspec.Struct, frozen=True):
-    """One vLLM server.
+    """The status of one vLLM server.
 
     Attributes:
         name: The name of its actor.
-        state: "starting" includes waiting for a GPU. A replica that has "failed" to start tries
-            again after a delay.
+        state: The lifecycle state. "starting" includes waiting for a GPU, and a "failed" replica
+            tries to start again after a delay.
         running: The number of open requests.
-        restarts: How often the server has ended or failed to start in this actor.
+        restarts: How often the server has exited or failed to start in this actor.
         error: The reason for the state "failed".
     """
 
@@ -102,7 +102,7 @@ class ShadowStatus(msgspec.Struct, frozen=True):
 
     @property
     def compared(self) -> int:
-        """The number of outputs on which both versions decided."""
+        """The number of outputs for which both versions returned a verdict."""
         return self.agreed + self.newly_rejected + self.newly_passed
 
 

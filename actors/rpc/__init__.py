@@ -1,1 +1,1 @@
-"""How the actors of a cluster communicate: messages, direct connections, and pools of workers."""
+"""Communication between actors: messages, direct connections and worker pools."""

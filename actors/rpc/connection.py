@@ -1,9 +1,9 @@
-"""The client side of direct connections between actors. A message on one costs a tenth of the CPU
-of a Ray call.
+"""The client side of direct connections between actors.
 
-Ray starts the processes, finds them by name, and supplies their addresses
-(`ControlledActor.listen`). On one machine, a connection is a Unix socket that only its owner can
-open. Between machines, it is TCP with mutual TLS.
+A message on a direct connection costs a tenth of the CPU of a Ray call. Ray starts the processes,
+finds them by name, and supplies their addresses (`ControlledActor.listen`). On one machine, a
+connection is a Unix socket that only its owner can open. Between machines, it is TCP with mutual
+TLS.
 
 A broken connection means a lost peer: messages are never sent another way. A lost machine closes no
 connections, so a silent connection to another machine checks through Ray whether its peer is busy
@@ -31,16 +31,14 @@ from agentraft_ray.errors import AgentRaftError
 __all__ = ["ChannelConnection", "Connection", "SocketPeer"]
 
 Ping = Callable[[], Awaitable[bytes]]
-"""A health check that does not use the connection. Returns an encoded `Pong`, or raises as
-`Peer.call` does.
-"""
+"""A health check that bypasses the connection and returns an encoded `Pong`."""
 
 _CONNECT_TIMEOUT_S = 5.0
 # The handshake needs the peer's work loop, which steps may block for minutes.
 _HANDSHAKE_TIMEOUT_S = 600.0
 # TCP closes a connection whose peer has acknowledged nothing for this long.
 _USER_TIMEOUT_MS = 30_000
-_QUIET_S = 3.0  # silence after which the peer is pinged; a healthy peer sends something every 2 s
+_QUIET_S = 3.0  # A peer is pinged after this much silence. A healthy one sends every 2 s.
 
 _GONE = "its process is gone"
 _results = msgspec.msgpack.Decoder(tuple[int, Any, str])
@@ -52,14 +50,14 @@ class Connection(FrameProtocol):
     def __init__(self, name: str) -> None:
         super().__init__()
         self.name = name
-        self.incarnation = ""  # of a peer on another machine
+        self.incarnation = ""  # Set only for a peer on another machine.
         self.is_lost = False
         self._ping: Ping | None = None
         self._watch: asyncio.Task[None] | None = None
         self._calls: dict[int, asyncio.Future[Any]] = {}
         self._last_call_id = 0
         self._frames_received = 0
-        self._reason = ""  # why this end closed the connection
+        self._reason = ""  # Why this end closed the connection.
         self._finalizer: AsyncGenerator[None, None] | None = None
 
     async def open(
@@ -78,8 +76,8 @@ class Connection(FrameProtocol):
         """
         if address.version != VERSION:
             raise PeerLost(
-                f"the wire format of actor {self.name} must be version {VERSION}, got "
-                f"{address.version}. Run one release everywhere.",
+                f"The wire format of actor {self.name} must be version {VERSION}, got "
+                f"{address.version}. Run the same AgentRaft release on every machine.",
                 peer=self.name,
             )
         if address.path:
@@ -93,29 +91,34 @@ class Connection(FrameProtocol):
         await anext(self._finalizer)
 
     async def _open_tls(self, address: Address, key: PrivateKey) -> None:
-        """Connect with TLS. A busy peer is waited for, as it is in a call."""
+        """Connect with TLS, waiting for as long as the peer is busy but alive."""
         context = key.context(address.certificate, address.trusted, is_server=False)
         sock = await _connect_tcp(address)
         handshake = asyncio.ensure_future(
             asyncio.get_running_loop().create_connection(
-                lambda: self, sock=sock, ssl=context, server_hostname=server_name(self.incarnation),
+                lambda: self,
+                sock=sock,
+                ssl=context,
+                server_hostname=server_name(self.incarnation),
                 ssl_handshake_timeout=_HANDSHAKE_TIMEOUT_S,
             )
-        )  # fmt: skip
+        )
         watch = asyncio.ensure_future(self._raise_when_peer_is_gone())
         try:
             await asyncio.wait([handshake, watch], return_when=asyncio.FIRST_COMPLETED)
             await (handshake if handshake.done() else watch)
         except BaseException:
-            self.close()  # this task may have been cancelled just after the handshake
+            self.close()  # This task may have been cancelled just after the handshake.
             raise
         finally:
             handshake.cancel()
             watch.cancel()
 
     def call(self, method: str, args: tuple[Any, ...]) -> asyncio.Future[Any]:
-        """Call a method. The future raises PeerLost if the connection breaks, and AgentRaftError if
-        the method raises.
+        """Call a method of the actor and return a future for its result.
+
+        The future raises `PeerLost` if the connection breaks, and `AgentRaftError` if the method
+        raises.
         """
         result: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
         if self.is_lost:
@@ -127,7 +130,7 @@ class Connection(FrameProtocol):
         return result
 
     def send(self, frame: bytes) -> None:
-        """Send one frame, and check the peer if it stays silent."""
+        """Send one frame, and health-check the peer if it then stays silent."""
         super().send(frame)
         if (
             self._ping is not None
@@ -177,7 +180,7 @@ class Connection(FrameProtocol):
         return PeerLost(f"the connection to actor {self.name} is broken{reason}", peer=self.name)
 
     def _is_waiting(self) -> bool:
-        """Return True if the peer owes this end a message."""
+        """Return True if this end is waiting for a message from the peer."""
         return not all(result.done() for result in self._calls.values())
 
     def _may_wait(self) -> bool:
@@ -185,8 +188,10 @@ class Connection(FrameProtocol):
         return self._is_waiting()
 
     async def _watch_silence(self) -> None:
-        """Check a silent peer. TCP alone waits too long for a peer that is gone, and gives up on a
-        peer that is too busy to read.
+        """Health-check the peer whenever it is silent while a reply is pending.
+
+        TCP alone takes too long to detect a dead peer, and disconnects a peer that is only too busy
+        to read.
         """
         while self._may_wait():
             received, lag_s = self._frames_received, 0.0
@@ -195,7 +200,7 @@ class Connection(FrameProtocol):
                 pong = await self._check_peer()
                 if pong is not None:
                     lag_s = pong.lag_s
-                elif self._frames_received == received:  # otherwise the connection has recovered
+                elif self._frames_received == received:  # Otherwise the connection has recovered.
                     self.abort(_GONE)
                     return
             if not self.transport.is_closing():
@@ -228,14 +233,14 @@ class ChannelConnection(Connection):
         self._receiver: ClientReceiver | None = None
 
     async def start(self, receiver: ClientReceiver, args: tuple[Any, ...]) -> None:
-        """Return once the actor has accepted the channel. Raises PeerLost."""
+        """Open the channel and wait until the actor accepts it, or raise `PeerLost`."""
         self._receiver = receiver
         try:
             await self.call(OPEN_CHANNEL, args)
         except BaseException:
             self.close()
             raise
-        if self.is_lost:  # before this task could resume
+        if self.is_lost:  # The connection broke before this task resumed.
             raise self._lost_error()
 
     def close(self) -> None:
@@ -244,7 +249,7 @@ class ChannelConnection(Connection):
         super().close()
 
     def frame_received(self, frame: bytes) -> None:
-        if self._calls:  # the result of `start`
+        if self._calls:  # This frame is the result of `start`.
             super().frame_received(frame)
         elif self._receiver is not None:
             self._frames_received += 1
@@ -283,28 +288,31 @@ async def _close_with_loop(connection: Connection) -> AsyncGenerator[None, None]
         yield
     finally:
         connection.close()
-        await asyncio.sleep(0)  # the transport closes in the next iteration of the loop
+        await asyncio.sleep(0)  # The transport closes in the next iteration of the loop.
 
 
 class SocketPeer(ABC):
-    """An actor that is called over one connection per event loop. Each channel has a connection of
-    its own.
+    """A client for an actor, with one connection per event loop and one per channel.
 
     Args:
         name: The actor's name.
-        control_methods: The methods that are called through `_call_control` instead.
+        control_methods: The methods that are called through `_call_control` instead of the
+            connection.
     """
 
     def __init__(self, name: str, control_methods: frozenset[str]) -> None:
         self.name = name
         self._control_methods = control_methods
         self._connections: dict[asyncio.AbstractEventLoop, asyncio.Future[Connection]] = {}
-        # Including channels.
+        # The event loop of every connection, including channels.
         self._loops: WeakKeyDictionary[Connection, asyncio.AbstractEventLoop] = WeakKeyDictionary()
 
     async def call(self, method: str, *args: Any) -> Any:
-        """Call a method and return its result. Raises PeerLost if the actor is gone, and
-        AgentRaftError if the method raises.
+        """Call a method of the actor and return its result.
+
+        Raises:
+            PeerLost: The actor is gone.
+            AgentRaftError: The method raised an exception.
         """
         if method not in self._control_methods:
             return await (await self._connection()).call(method, args)
@@ -315,7 +323,7 @@ class SocketPeer(ABC):
         return result
 
     async def open_channel(self, receiver: ClientReceiver, *args: Any) -> Channel:
-        """See `Peer.open_channel`."""
+        """Open a channel to the actor on a new connection."""
         channel = ChannelConnection(self.name)
         await self._open(channel)
         await channel.start(receiver, args)
@@ -330,9 +338,7 @@ class SocketPeer(ABC):
                 connection.abort(_GONE)
 
     async def _connection(self) -> Connection:
-        """Return the connection of the running event loop. Opens a new one if there is none, or if
-        it is broken.
-        """
+        """Return the running event loop's connection, reconnecting if necessary."""
         loop = asyncio.get_running_loop()
         connecting = self._connections.get(loop)
         if connecting is None or (connecting.done() and not _is_open(connecting)):
@@ -344,12 +350,12 @@ class SocketPeer(ABC):
             connecting = self._connections[loop] = loop.create_task(
                 self._open(Connection(self.name))
             )
-            # All callers may have given up.
+            # Retrieve the exception in case all callers have stopped waiting.
             connecting.add_done_callback(lambda done: done.cancelled() or done.exception())
         return connecting.result() if connecting.done() else await asyncio.shield(connecting)
 
     async def _open(self, connection: Connection) -> Connection:
-        """Request the actor's address and connect to it. Raises PeerLost."""
+        """Request the actor's address and connect to it, or raise `PeerLost`."""
         key = None
         try:
             address: Address = decode(await self._call_control("listen", b""), Address)
@@ -368,7 +374,7 @@ class SocketPeer(ABC):
 
     @abstractmethod
     async def _call_control(self, method: str, *args: Any) -> Any:
-        """Call a method without a connection. Raises as `call` does."""
+        """Call a method without using the connection. Raises the same errors as `call`."""
 
     @abstractmethod
     def _forget_process(self) -> None:

@@ -1,5 +1,6 @@
-"""The wire format of connections between actors: an address, and length-prefixed frames. No frame
-contains a pickle.
+"""The wire format of actor connections: addresses and length-prefixed frames.
+
+Frames never contain pickles.
 """
 
 from __future__ import annotations
@@ -17,8 +18,9 @@ VERSION = 6
 """The version of the wire format. Peers with different versions do not connect."""
 
 OPEN_CHANNEL = "open_channel"
-"""The call that turns a connection into a channel. After its result, every frame in either
-direction is a message of the channel.
+"""The name of the call that turns a connection into a channel.
+
+After its result, every frame in either direction is a message of the channel.
 """
 
 MAX_FRAME_BYTES = 1024 * 1024 * 1024

@@ -1,5 +1,6 @@
-"""The server side of connections between actors: a private Unix socket for this machine, and a TLS
-port for other machines.
+"""The server side of connections between actors.
+
+An actor listens on a private Unix socket for its own machine, and on a TLS port for other machines.
 """
 
 from __future__ import annotations
@@ -35,16 +36,17 @@ _log = logging.getLogger("agentraft_ray")
 _HANDSHAKE_TIMEOUT_S = 5.0
 # The timeout is counted in ticks, so that a step that blocks the loop uses up only one.
 _HANDSHAKE_TICKS = 10
-_MAX_HANDSHAKE_S = 600.0  # however long the loop is blocked
-_MAX_PENDING = 64  # connections that are not authenticated yet
+_MAX_HANDSHAKE_S = 600.0  # This limit applies even while the loop is blocked.
+_MAX_PENDING = 64  # Connections that are not authenticated yet.
 _ACCEPT_RETRY_S = 1.0
 _LOG_INTERVAL_S = 10.0
 _calls = msgspec.msgpack.Decoder(tuple[int, str, list[Any]])
 
 
 class Listener:
-    """A server for the public async methods of an actor, and for its `open_channel` method. It
-    belongs to the actor's work loop.
+    """A server for an actor's public async methods and its `open_channel` method.
+
+    Use it only from the actor's work loop.
 
     Args:
         actor: The object whose methods are called.
@@ -68,7 +70,7 @@ class Listener:
         self.rejections = RejectionLog(type(actor).__name__)
 
     async def local_address(self) -> Address:
-        """Return the address for processes of this machine and user."""
+        """Return the Unix socket address for this user's processes on this machine."""
         async with self._opening:
             if not self._path:
                 path = str(_socket_folder() / f"{os.getpid()}-{secrets.token_hex(4)}")
@@ -81,8 +83,9 @@ class Listener:
     def remote_address(
         self, host: str, authority: CertificateAuthority, public_key: bytes
     ) -> Address:
-        """Return the address for a process on another machine, with a certificate for its
-        `public_key`. Opens a port on `host` once.
+        """Return the address for a remote process, with a certificate for its `public_key`.
+
+        The first call opens a port on `host`.
         """
         if not self._port:
             key = PrivateKey()
@@ -137,14 +140,15 @@ class Listener:
         return receiver
 
     async def _accept(self, server: socket.socket, context: ssl.SSLContext) -> None:
-        """Accept TCP connections. `loop.create_server(ssl=...)` would neither limit nor report
-        handshakes.
+        """Accept TCP connections and start their TLS handshakes.
+
+        `loop.create_server(ssl=...)` is not used because it neither limits nor reports handshakes.
         """
         loop = asyncio.get_running_loop()
         while True:
             try:
                 sock, (address, *_) = await loop.sock_accept(server)
-            except OSError as error:  # for example, no file descriptor is free
+            except OSError as error:  # For example, no file descriptor is free.
                 self.rejections.add(f"it could not be accepted: {error}")
                 await asyncio.sleep(_ACCEPT_RETRY_S)
                 continue
@@ -154,11 +158,15 @@ class Listener:
             else:
                 sock.close()
                 self.rejections.add("too many connections are waiting for authentication")
-            await asyncio.sleep(0)  # `sock_accept` does not yield while connections are queued
+            await asyncio.sleep(0)  # `sock_accept` does not yield while connections are queued.
 
     def _evict_for(self, address: str) -> bool:
-        """End the oldest handshake of the address that has the most, so that one host cannot keep
-        all others out. Return True if so.
+        """Abort the oldest handshake of the address that has the most pending handshakes.
+
+        This stops one host from locking out all others.
+
+        Returns:
+            True if a slot was freed for `address`.
         """
         counts = Counter(self._pending.values())
         [(busiest, count)] = counts.most_common(1)
@@ -167,13 +175,11 @@ class Listener:
         oldest = next(sock for sock, other in self._pending.items() if other == busiest)
         del self._pending[oldest]
         with contextlib.suppress(OSError):
-            oldest.shutdown(socket.SHUT_RDWR)  # its handshake fails and closes it
+            oldest.shutdown(socket.SHUT_RDWR)  # The failing handshake closes the socket.
         return True
 
     async def _authenticate(self, sock: socket.socket, context: ssl.SSLContext) -> None:
-        """Run the TLS handshake. The connection receives no data before the client's certificate is
-        verified.
-        """
+        """Run the TLS handshake. No data is delivered until the client certificate is verified."""
         try:
             tcp.configure(sock)
             await _within_handshake_timeout(
@@ -201,7 +207,7 @@ async def _within_handshake_timeout(work: Coroutine[Any, Any, object]) -> None:
                 return
     finally:
         handshake.cancel()
-    raise TimeoutError(f"not completed within {_HANDSHAKE_TIMEOUT_S:g} s")
+    raise TimeoutError(f"The TLS handshake did not complete within {_HANDSHAKE_TIMEOUT_S:g} s.")
 
 
 class _ServerConnection(FrameProtocol):
@@ -210,7 +216,7 @@ class _ServerConnection(FrameProtocol):
     def __init__(self, listener: Listener) -> None:
         super().__init__()
         self._listener = listener
-        self._receiver: Receiver | None = None  # set while the connection is a channel
+        self._receiver: Receiver | None = None  # Set while the connection is a channel.
 
     def frame_received(self, frame: bytes) -> None:
         if self._receiver is not None:
@@ -244,9 +250,7 @@ class _ServerConnection(FrameProtocol):
 
 
 class RejectionLog:
-    """A log of rejected connections that writes at most one line per interval and counts the
-    others.
-    """
+    """A rate-limited log of rejected connections, with at most one line per interval."""
 
     def __init__(self, actor: str) -> None:
         self._actor = actor
@@ -275,9 +279,7 @@ class RejectionLog:
 
 
 def _socket_folder() -> Path:
-    """Return the directory of this user's sockets, which no other user can enter. Removes the
-    sockets of dead processes.
-    """
+    """Return this user's private socket directory, after removing stale sockets."""
     folder = Path(tempfile.gettempdir(), f"agentraft-sockets-{os.geteuid()}")
     # The path of a Unix socket has at most 103 bytes on macOS, and 107 on Linux.
     if len(str(folder)) > 70:
@@ -294,7 +296,7 @@ def _is_stale(path: Path) -> bool:
         try:
             sock.connect(str(path))
         except ConnectionRefusedError:
-            return not _has_live_owner(path)  # a live process may be between `bind` and `listen`
+            return not _has_live_owner(path)  # A live process may be between `bind` and `listen`.
         except OSError:
             return False
     return False

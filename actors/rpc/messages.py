@@ -1,8 +1,8 @@
-"""Messages between actors, and between a program and the coordinators: plain values as msgpack
-bytes, never pickled.
+"""Messages between actors, and between client programs and coordinators.
 
-A *ticket* numbers a request among those of one incarnation of a coordinator. Requests and replies
-travel in batches; a reply comes when its work is done, not when its batch is. None of them is ever
+Messages are plain values encoded with msgpack, and are never pickled. A *ticket* numbers a request
+within one incarnation of a coordinator. Requests and replies are sent in batches, but a reply is
+sent when its own work is done, without waiting for the rest of its batch. Messages are never
 stored: the log has its own records (`protocol/records.py`).
 """
 
@@ -28,7 +28,7 @@ from agentraft_ray._protocol.state import RunState
 from agentraft_ray._protocol.totals import RunTotals
 from agentraft_ray.checkpoint._codec import decode_output
 from agentraft_ray.errors import AgentRaftError, ErrorType
-from agentraft_ray.result import RunResult, StepRun, standing_of
+from agentraft_ray.result import RunResult, StepRun, status_result_of
 from agentraft_ray.taxonomy import FREE, Cost
 
 __all__ = [
@@ -65,7 +65,7 @@ T = TypeVar("T")
 
 
 class _Message(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The base of all messages."""
+    """The base class of all messages."""
 
 
 class Caching(_Message, frozen=True):
@@ -86,10 +86,18 @@ class Caching(_Message, frozen=True):
 
 
 class StepRequest(_Message, frozen=True):
-    """Run a step function: `command`. `definition` = identity of its pipeline; `parents` = (step,
-    encoded output) of its direct parents, and None for an output that the receiver has cached or
-    must read from the store. `task` is None for the same reasons. `trace` = the parent of the spans
-    of its work, "" without tracing. `caching` is None if the data is too small to be worth caching.
+    """A request for a worker to run a step function.
+
+    Attributes:
+        ticket: The number of the request.
+        definition: The identity of the pipeline.
+        run_id: The id of the run.
+        command: The step and attempt to run.
+        task: The task, or None if the receiver has cached it or must read it from the store.
+        parents: The index and encoded output of each direct parent. An output is None for the same
+            reasons as `task`.
+        trace: The parent span context, or "" without tracing.
+        caching: The caching instruction, or None if the data is too small to be worth caching.
     """
 
     ticket: int
@@ -103,7 +111,7 @@ class StepRequest(_Message, frozen=True):
 
 
 class VerdictRequest(_Message, frozen=True):
-    """Give a verdict about an output, as `command` says; the other fields as in `StepRequest`."""
+    """A request to verify an output. The fields are the same as in `StepRequest`."""
 
     ticket: int
     definition: bytes
@@ -116,8 +124,9 @@ class VerdictRequest(_Message, frozen=True):
 
 
 class Answered(_Message, frozen=True, tag=1):
-    """The outcome of a request, as the run's machine gets it. `cached` is the digest under which a
-    worker has cached the output.
+    """A reply that contains the protocol event produced by a request.
+
+    `cached` is the digest under which the worker has cached the output, if it did.
     """
 
     ticket: int
@@ -126,16 +135,18 @@ class Answered(_Message, frozen=True, tag=1):
 
 
 class DefinitionMissing(_Message, frozen=True, tag=4):
-    """Nothing was done: this process does not know the definition. `load` it here, then send the
-    request again.
+    """A reply that the receiver has not loaded the request's pipeline definition.
+
+    The request was not executed. Call `load` on the receiver and send the request again.
     """
 
     ticket: int
 
 
 class Returning(_Message, frozen=True, tag=5):
-    """Nothing was done: send the request to another process. This process drains, or cannot process
-    the request for another reason (`why`).
+    """A reply that returns an unexecuted request, which should go to another process.
+
+    The receiver is draining, or cannot process the request for the reason in `why`.
     """
 
     ticket: int
@@ -143,8 +154,9 @@ class Returning(_Message, frozen=True, tag=5):
 
 
 class StepWaits(_Message, frozen=True, tag=9):
-    """No reply yet: the step waits for another run, so that its slot is free for one more request;
-    or (`waits` False) it continues.
+    """A notice that a step has started or stopped waiting for another run.
+
+    While `waits` is True, the step's slot is free for another request.
     """
 
     ticket: int
@@ -154,14 +166,16 @@ class StepWaits(_Message, frozen=True, tag=9):
 Reply = Answered | DefinitionMissing | Returning
 
 MAX_UNACKNOWLEDGED = 2
-"""The number of batches that may be in flight to one peer or client. A process whose event loop is
-blocked receives no more than this.
+"""The number of batches that may be in flight to one peer or client.
+
+A process whose event loop is blocked receives no more than this.
 """
 
 
 class ReplyBatch(_Message, frozen=True):
-    """The replies that are ready, and the number of request batches received since the last
-    message. An empty one is a heartbeat.
+    """A batch of replies. An empty batch is a heartbeat.
+
+    `acknowledged` is the number of request batches received since the previous message.
     """
 
     acknowledged: int
@@ -169,9 +183,7 @@ class ReplyBatch(_Message, frozen=True):
 
 
 class Loaded(_Message, frozen=True):
-    """What became of loading a definition: the identity of its pipeline here, or an error class of
-    ours and its text.
-    """
+    """The result of loading a definition: its identity, or an error class and message."""
 
     identity: bytes
     error: str = ""
@@ -179,8 +191,10 @@ class Loaded(_Message, frozen=True):
 
 
 class Pong(_Message, frozen=True):
-    """The answer to a ping. `incarnation` is random for each start of the actor; `lag_s` = how late
-    its work loop is.
+    """The response to a ping.
+
+    `incarnation` is a random id for each start of the actor, and `lag_s` is how many seconds its
+    work loop is behind.
     """
 
     incarnation: str
@@ -188,21 +202,27 @@ class Pong(_Message, frozen=True):
     lag_s: float
 
 
-# --- between a program and the coordinators ---
+# --- Messages between client programs and coordinators ---
 
 
 UNKNOWN_DEFINITION = "UnknownDefinition"
-"""In `SubmissionAccepted.error`: register the definition, then submit again."""
+"""A `SubmissionAccepted.error` value: register the definition, then submit again."""
 
 COORDINATOR_FULL = "ShardFull"
-"""In `SubmissionAccepted.error`: nothing was done, submit again; other runs must end first."""
+"""A `SubmissionAccepted.error` value: submit again after other runs have ended."""
 
 
 class RunSubmission(_Message, frozen=True):
-    """Run a task, or resume it. `definition` = identity of its pipeline, b"" where the coordinator
-    must find that by itself. `task` is None for a run that must exist. `listening`: its events are
-    wanted. `trace` = the context of the span that submits it, "" for none. `budget` = that of a new
-    run, None for that of its definition. For `passive`, see `RunRequest`.
+    """A request to start or resume a run.
+
+    Attributes:
+        run_id: The id of the run.
+        definition: The identity of the pipeline, or b"" if the coordinator must look it up.
+        task: The task, or None if the run must already exist.
+        listening: Whether the client wants the run's events.
+        trace: The context of the submitting span, or "" without tracing.
+        budget: The budget of a new run, or None to use the definition's budget.
+        passive: See `RunRequest`.
     """
 
     run_id: str
@@ -215,7 +235,11 @@ class RunSubmission(_Message, frozen=True):
 
 
 class SubmissionAccepted(_Message, frozen=True):
-    """The run exists, durably; or why it does not: an error class of ours, its text and its fields."""
+    """The response to a `RunSubmission`.
+
+    If `error` is empty, the run is durably stored. Otherwise `error`, `message` and `fields`
+    describe an AgentRaft error.
+    """
 
     run_id: str
     created: bool = False
@@ -225,8 +249,9 @@ class SubmissionAccepted(_Message, frozen=True):
 
 
 class Outcome(_Message, frozen=True, tag=1):
-    """How a run ended, or what it waits for (`status` "waiting"). `output` = the encoded output of
-    a run that succeeded, which its `last_step` has returned.
+    """A notification that a run has ended or is waiting.
+
+    If the run succeeded, `output` is the encoded output of `last_step`.
     """
 
     run_id: str
@@ -242,21 +267,22 @@ class Outcome(_Message, frozen=True, tag=1):
     waits: tuple[Wait, ...] = ()
     resume_at: float | None = None
     last_step: str = ""
-    may_have_actions: bool = False  # the client reads them from the log
+    may_have_actions: bool = False  # If True, the client reads the actions from the log.
     is_generated: bool = False
     totals: RunTotals = RunTotals()
 
 
 class EventNotification(_Message, frozen=True, tag=2):
-    """An event of a run."""
+    """A notification that carries one event of a run."""
 
     run_id: str
     announce: Announce
 
 
 class SubscriptionStarted(_Message, frozen=True, tag=3):
-    """From log position `index` on, the events of this run come as `EventNotification`; earlier
-    ones are in the log.
+    """A notification that a run's events are pushed from log position `index` onwards.
+
+    The client reads earlier events from the log.
     """
 
     run_id: str
@@ -264,8 +290,9 @@ class SubscriptionStarted(_Message, frozen=True, tag=3):
 
 
 class Failed(_Message, frozen=True, tag=4):
-    """The coordinator cannot resume a run: the class, text and fields of an AgentRaft error. The
-    run's log is as it was.
+    """A notification that the coordinator cannot resume a run.
+
+    It holds the class, message and fields of an AgentRaft error. The run's log is unchanged.
     """
 
     run_id: str
@@ -278,10 +305,11 @@ Notification = Outcome | EventNotification | SubscriptionStarted | Failed
 
 
 def outcome_of(state: RunState, output: bytes | None, resume_at: float | None = None) -> Outcome:
-    """The notification about a run that has finished or waits; `output` = the encoded output of its
-    last step.
+    """Build the notification for a run that has finished or is waiting.
+
+    `output` is the encoded output of the run's last step.
     """
-    standing = standing_of(state)
+    standing = status_result_of(state)
     return Outcome(
         state.run_id,
         standing.status,
@@ -303,15 +331,16 @@ def outcome_of(state: RunState, output: bytes | None, resume_at: float | None = 
 
 
 def failure_of(run_id: str, error: AgentRaftError) -> Failed:
-    """The notification about a run that cannot be resumed."""
+    """Build the notification for a run that cannot be resumed."""
     return Failed(run_id, type(error).__name__, str(error), _plain(error.fields))
 
 
 def result_of(
     outcome: Outcome, output_type: Any, steps: Sequence[StepRun], elapsed_ms: float
 ) -> RunResult:
-    """What the user sees. `output_type` = the type that the last step declares, None for plain
-    data.
+    """Convert an `Outcome` to the `RunResult` that the user receives.
+
+    `output_type` is the declared type of the last step's output, or None for plain data.
     """
     success = outcome.status == "succeeded"
     return RunResult(
@@ -338,7 +367,7 @@ def result_of(
 
 
 def fields_of(fields: dict[str, Any]) -> dict[str, Any]:
-    """The fields of an error as its class has them."""
+    """Restore the types of an error's fields after deserialization."""
     if fields.get("error_type"):
         return {**fields, "error_type": ErrorType(fields["error_type"])}
     return dict(fields)
@@ -386,12 +415,12 @@ _decoders: dict[Any, msgspec.msgpack.Decoder[Any]] = {}
 
 
 def encode(value: Any) -> bytes:
-    """A message, or a plain container of messages, as bytes."""
+    """Encode a message, or a plain container of messages, with msgpack."""
     return _encoder.encode(value)
 
 
 def decode(data: bytes, kind: type[T] | Any) -> T:
-    """The message of type `kind` in `data`. Raises msgspec.MsgspecError for anything else."""
+    """Decode a message of type `kind`, or raise `msgspec.MsgspecError`."""
     decoder = _decoders.get(kind)
     if decoder is None:
         decoder = _decoders[kind] = msgspec.msgpack.Decoder(kind)

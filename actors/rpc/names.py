@@ -1,6 +1,6 @@
-"""The names of a cluster's actors, and the coordinator that a run belongs to.
+"""The names of a cluster's actors, and the assignment of runs to coordinators.
 
-A name encodes deployment, role and number; it never proves that its bearer owns anything.
+A name encodes the deployment, role and number. Having a name never proves ownership of a run.
 """
 
 from __future__ import annotations
@@ -32,35 +32,45 @@ _DEPLOYMENT = re.compile(r"[A-Za-z0-9_-]{1,64}")
 
 
 def check_deployment(name: str) -> str:
-    """Return the name of a deployment. Raises InvalidConfig for one that cannot be part of an
-    actor's name.
+    """Validate a deployment name and return it.
+
+    Raises:
+        InvalidConfig: The name cannot be part of an actor name.
     """
     if not _DEPLOYMENT.fullmatch(name):
-        raise InvalidConfig(f"cluster name {name!r} is not allowed: use 1 to 64 of A-Z a-z 0-9 _ -")
+        raise InvalidConfig(
+            f"The cluster name must be 1 to 64 characters from A-Z a-z 0-9 _ -, got {name!r}."
+        )
     return name
 
 
 def store(deployment: str) -> str:
+    """Return the name of the store actor."""
     return f"{deployment}/store"
 
 
 def breaker(deployment: str) -> str:
+    """Return the name of the breaker actor."""
     return f"{deployment}/breaker"
 
 
 def coordinator(deployment: str, index: int) -> str:
+    """Return the name of the coordinator actor for a shard."""
     return f"{deployment}/coordinator/{index}"
 
 
 def verifier(deployment: str, number: int) -> str:
+    """Return the name of a verifier actor."""
     return f"{deployment}/verifier/{number}"
 
 
 def engine(deployment: str, key: str, number: int) -> str:
+    """Return the name of the engine actor for one replica of a model."""
     return f"{deployment}/engine/{key}/{number}"
 
 
 def worker(deployment: str, group: str, number: int) -> str:
+    """Return the name of a worker actor in a group."""
     return f"{deployment}/worker/{group}/{number}"
 
 
@@ -70,8 +80,9 @@ def group_of(
     resources: dict[str, float] | None,
     isolate: str | None,
 ) -> str:
-    """The name of the group of workers that steps with these demands share; "" for none.
-    `demands_of` reads them from it.
+    """Return the name of the worker group for steps with these resource requirements.
+
+    The default group is "". `demands_of` is the inverse of this function.
     """
     amounts = [("CPU", num_cpus), ("GPU", num_gpus), *sorted((resources or {}).items())]
     parts = [(name, f"{amount:.12g}") for name, amount in amounts if amount]
@@ -79,7 +90,7 @@ def group_of(
 
 
 class Demands(NamedTuple):
-    """What the steps of a group ask for; see `Step`."""
+    """The resource and isolation requirements of a worker group. See `Step`."""
 
     num_cpus: float
     num_gpus: float
@@ -88,7 +99,7 @@ class Demands(NamedTuple):
 
 
 def demands_of(group: str) -> Demands:
-    """What the workers of a group need to have."""
+    """Parse the requirements of a worker group from its name."""
     parts = dict(parse_qsl(group))
     isolate = parts.pop("isolate", None)
     amounts = {name: float(amount) for name, amount in parts.items()}
@@ -96,5 +107,5 @@ def demands_of(group: str) -> Demands:
 
 
 def shard_of(run_id: str, coordinators: int) -> int:
-    """The number of the coordinator that a run belongs to."""
+    """Return the index of the coordinator that is responsible for a run."""
     return zlib.crc32(run_id.encode()) % coordinators

@@ -10,14 +10,16 @@ __all__ = ["Channel", "ClientReceiver", "Peer", "PeerLost", "Receiver"]
 
 
 class PeerLost(AgentRaftError):
-    """The actor died, was replaced, or is unreachable. The call may or may not have been executed.
-    Fields: peer.
+    """An error raised when an actor has died, was replaced, or is unreachable.
+
+    The call may or may not have been executed. The field `peer` holds the actor's name.
     """
 
 
 class Channel(Protocol):
-    """One end of a two-way stream of messages, which arrive in order. Neither end reconnects: a
-    closed channel stays closed.
+    """One end of an ordered, two-way stream of messages.
+
+    A closed channel never reconnects.
     """
 
     def send(self, message: bytes) -> None:
@@ -31,10 +33,10 @@ class Receiver(Protocol):
     """The handler of the messages that arrive at one end of a channel."""
 
     def message_received(self, message: bytes) -> None:
-        """Handle a message."""
+        """Handle a message from the other end of the channel."""
 
     def channel_closed(self, error: PeerLost) -> None:
-        """Handle the loss of the channel. Messages in either direction may have been lost with it."""
+        """Handle the loss of the channel, which may have dropped messages in either direction."""
 
 
 class ClientReceiver(Receiver, Protocol):
@@ -42,20 +44,20 @@ class ClientReceiver(Receiver, Protocol):
 
     @property
     def is_waiting(self) -> bool:
-        """Whether the actor owes this end a message. Only then is a silent peer checked."""
+        """Whether this end expects a message. Only then is a silent peer health-checked."""
 
 
 class Peer(Protocol):
-    """Another actor, identified by name. A restarted actor is found again automatically."""
+    """A client for another actor, which finds the actor by name again after a restart."""
 
     name: str
 
     async def call(self, method: str, *args: Any) -> Any:
-        """Call a method of the actor and return its result. Raises PeerLost."""
+        """Call a method of the actor and return its result, or raise `PeerLost`."""
 
     async def open_channel(self, receiver: ClientReceiver, *args: Any) -> Channel:
-        """Open a channel to the actor, whose method `open_channel(channel, *args)` returns the
-        receiver of its end. Raises PeerLost.
+        """Open a channel to the actor, or raise `PeerLost`.
 
+        The actor's method `open_channel(channel, *args)` returns the receiver for its end.
         `receiver` may be called before this method returns.
         """

@@ -1,9 +1,9 @@
-"""A client for a group of workers or verifiers: requests wait in one queue, go out in batches, and
-peers push their replies back.
+"""A load-balancing client for a group of workers or verifiers.
 
-A lone request goes at once to the peer with the least to do; batches form only while the last ones
-are on their way. Requests that are open at a lost peer come back as lost; the pool waits for the
-peer and continues with the others.
+Requests wait in one queue and are sent in batches, and peers push their replies back. A single
+request goes immediately to the least busy peer. Batches form only while earlier ones are in flight.
+When a peer is lost, its open requests are reported as lost, and the pool uses the other peers until
+it recovers.
 
 A run prefers the peer that has cached its data, unless that peer already has more than its share of
 the open requests.
@@ -49,34 +49,40 @@ _log = logging.getLogger("agentraft_ray")
 
 AnyRequest = StepRequest | VerdictRequest
 
-BATCH_MAX = 256
-# Requests gather for so long before a second batch goes to a peer, unless they fill one: a message
-# costs.
+MAX_BATCH = 256
+# Requests are collected for this long before a second batch goes to a peer, unless they fill a
+# batch. A message costs as much CPU as twenty steps, and a fast peer will have replied by then.
 GATHER_S = 0.003
-# as much CPU as twenty steps, and a peer that is quick will have answered by then
-# Fewer quick requests are not divided among peers: a second message would take longer than their
-# work.
-QUICK_BATCH_MIN = 32
-_MAX_SHARE = 1.25  # times the average load: a peer that has so much is not preferred for its cache
-_LONG_REPLIES_MIN = 8  # a batch of at least so many replies lets pending messages leave first
-_ROUNDS_TO_SEND = 3  # of the event loop, from a queued append or request to its socket
+# Smaller numbers of fast requests are not split among peers, because a second message would take
+# longer than their work.
+MIN_QUICK_BATCH = 32
+_MAX_SHARE = 1.25  # A peer above this multiple of the average load is not preferred for its cache.
+_MIN_LARGE_BATCH = 8  # Pending messages are sent before a reply batch this large is processed.
+_ROUNDS_TO_SEND = 3  # Event loop iterations until a queued append or request reaches its socket.
 
 
 async def _confirmed() -> None:
-    """The default: there is no successor."""
+    """Do nothing. This is the default `confirm` callback, for a client without a successor."""
 
 
 class Pool:
-    """Sends requests to any of its peers and passes replies on as they come.
+    """A pool that distributes requests among peers and delivers their replies.
 
-    `on_replies` gets what came back, `on_lost` the requests that were open at a peer that was lost.
-    `definitions` gives the encoded definition to load at a peer that does not know it.
-    `max_credits` bounds what one peer holds at a time. Nothing new is sent while `is_late` holds: a
-    coordinator whose lease is late must not start steps of runs that others may own. A peer that
-    gets a message later than `good_for_s` after it was sent (0: no limit) returns its requests: the
-    sender may have been suspended meanwhile. A peer may have closed its channel because our
-    successor told it to. Nothing is sent on the next channel before `confirm` returns, which has
-    then made `is_late` true if there is a successor.
+    Args:
+        client: The name under which the peers know this client.
+        peers: The workers or verifiers.
+        definitions: Returns the encoded definition to load on a peer that lacks it.
+        on_replies: Receives replies as they arrive.
+        on_lost: Receives the requests that were open at a lost peer.
+        max_credits: The maximum number of open requests per peer.
+        advice: Appended to the warning that all peers are full.
+        timings: The intervals and timeouts.
+        is_late: Returns True while the coordinator's lease renewal is overdue. Nothing is sent
+            then, because others may own its runs.
+        good_for_s: A peer returns requests that arrive later than this after they were sent,
+            because the sender may have been suspended. 0 means no limit.
+        confirm: Awaited before sending on a reopened channel, which a successor may have told the
+            peer to close. If there is a successor, `is_late` must return True afterwards.
     """
 
     def __init__(
@@ -103,43 +109,48 @@ class Pool:
         self.on_replies = on_replies
         self.on_lost = on_lost
         self.max_credits = max_credits
-        self._advice = advice  # the end of the warning that every peer is full
+        self._advice = advice
         self._queueing = ThrottledWarning()
         self.queue: deque[AnyRequest] = deque()
         self.alone: deque[AnyRequest] = deque()
         self.messages = 0
         self.is_held = False
-        self.turn = asyncio.Lock()  # batches of replies are processed one at a time
+        self.turn = asyncio.Lock()  # Batches of replies are processed one at a time.
         self._peers = [PoolPeer(self, actor) for actor in peers]
         self.kept_free: PoolPeer | None = None
         self._is_waking = False
         self._is_gathering = False
-        self._are_quick = True  # all that wait in `queue`
+        self._are_quick = True  # True if all requests in `queue` are fast.
 
     @property
     def peers(self) -> list[str]:
-        """The names of the peers, without those that are leaving."""
+        """The names of the peers, excluding peers that are being removed."""
         return [actor.name for actor in self.actors]
 
     @property
     def actors(self) -> list[Peer]:
-        """The same peers, to be called over the pool's own connections."""
+        """The clients of the peers, excluding peers that are being removed."""
         return [peer.actor for peer in self._peers if not peer.is_leaving]
 
     @property
     def waiting(self) -> int:
-        """Requests for which no peer has had room."""
+        """The number of requests that are waiting for a peer with free capacity."""
         return len(self.queue) + len(self.alone)
 
     @property
     def open(self) -> int:
-        """Requests that are with a peer or wait for one."""
+        """The number of requests that are queued or in flight."""
         return self.waiting + sum(len(peer.open) for peer in self._peers)
 
     def send(self, request: AnyRequest, *, alone: bool = False, is_quick: bool = False) -> None:
-        """Queue a request; it leaves when the caller has queued all that it has now. `alone`: to a
-        peer that does nothing else. `is_quick`: its work takes less time than a message. The
-        requests of batches wait behind all others.
+        """Queue a request, to be sent in the next iteration of the event loop.
+
+        Requests of batch runs wait behind all other requests.
+
+        Args:
+            request: The request to send.
+            alone: Send the request to a peer that has no other work.
+            is_quick: The request's work takes less time than sending a message.
         """
         self._are_quick = is_quick and (self._are_quick or not self.queue)
         enqueue(self.alone if alone else self.queue, request, _is_batch)
@@ -148,8 +159,9 @@ class Pool:
             asyncio.get_running_loop().call_soon(self.wake)
 
     def cancel(self, ticket: int) -> bool:
-        """The caller no longer waits for this request. True: it was never sent; else it is stopped,
-        and its reply still comes.
+        """Cancel a request, and return True if it was never sent.
+
+        A request that was already sent is stopped, and its reply still arrives.
         """
         for peer in self._peers:
             if ticket in peer.open:
@@ -167,26 +179,29 @@ class Pool:
             peer.cache.evict(run_id)
 
     def replace_peers(self, peers: Iterable[Peer]) -> None:
-        """These are the peers from now on. One that is not among them gets nothing new; what is
-        open there still comes back.
+        """Replace the set of peers.
+
+        A removed peer receives no new requests, but the replies to its open requests still arrive.
         """
         named = {actor.name: actor for actor in peers}
         for peer in self._peers:
             peer.is_leaving = named.pop(peer.name, None) is None
         self._peers += [PoolPeer(self, actor) for actor in named.values()]
-        self.forget_left()
+        self.close_removed()
         self.wake()
 
-    def forget_left(self) -> None:
-        """Close the peers that leave and have no open requests."""
+    def close_removed(self) -> None:
+        """Close the removed peers that have no open requests."""
         left = [peer for peer in self._peers if peer.is_leaving and not peer.open]
         for peer in left:
             self._peers.remove(peer)
             peer.close()
 
     def check_idle(self) -> None:
-        """A peer was lost, perhaps with its node. Peers without open requests would not notice it:
-        check them before they get more.
+        """Health-check all idle peers before they receive more requests.
+
+        Called when a peer is lost. Its whole node may be gone, and an idle connection would not
+        reveal that.
         """
         for peer in self._peers:
             if peer.is_up and not peer.open:
@@ -199,19 +214,24 @@ class Pool:
             self.wake()
 
     def is_quiet(self) -> bool:
-        """Whether sending is stopped. Asked right before it would: a process that was stopped wakes
-        up with what it was about to send.
+        """Return True if sending is paused.
+
+        This is checked immediately before each send, because a suspended process may wake up after
+        its lease has expired.
         """
         self.is_held = self.is_held or self._is_late()
         return self.is_held
 
     def close(self) -> None:
-        """Stop everything; drop what is open."""
+        """Close all peers and discard their open requests."""
         for peer in self._peers:
             peer.close()
 
     def wake(self) -> None:
-        """Send what can be sent now; called whenever there may be more room, or more to send."""
+        """Send as many queued requests as the peers can accept.
+
+        Called whenever capacity is freed or requests are queued.
+        """
         self._is_waking = False
         if not (self.queue or self.alone) or self.is_quiet():
             return
@@ -231,23 +251,25 @@ class Pool:
         )
         if not self.queue:
             return
-        free = sorted([peer for peer in self._peers if peer.has_room], key=PoolPeer.load)
+        free = sorted([peer for peer in self._peers if peer.can_send], key=PoolPeer.load)
         batches, deferred = self._preferred(free)
         for number, peer in enumerate(free):
             batch = batches.get(peer, [])
             later = sum(len(batches.get(other, ())) for other in free[number:]) if batches else 0
             part = max(
                 -(-(len(self.queue) + later) // (len(free) - number)),
-                QUICK_BATCH_MIN if self._are_quick else 1,
+                MIN_QUICK_BATCH if self._are_quick else 1,
             )
             batch += [
                 self.queue.popleft()
-                for _ in range(min(min(part, BATCH_MAX, peer.room) - len(batch), len(self.queue)))
+                for _ in range(
+                    min(min(part, MAX_BATCH, peer.capacity) - len(batch), len(self.queue))
+                )
             ]
             if batch:
                 peer.push(batch)
         self.queue.extendleft(reversed(deferred))
-        if self.queue and self._peers and all(peer.room <= 0 for peer in self._peers):
+        if self.queue and self._peers and all(peer.capacity <= 0 for peer in self._peers):
             message = (
                 "Steps are waiting because %s and all similar actors are full (%d requests each). "
                 "%s"
@@ -255,7 +277,7 @@ class Pool:
             self._queueing.log(message, self._peers[0].name, self.max_credits, self._advice)
         if self.queue and not self._is_gathering and any(peer.is_ready for peer in self._peers):
             self._is_gathering = True
-            asyncio.get_running_loop().call_later(GATHER_S, self._gathered)
+            asyncio.get_running_loop().call_later(GATHER_S, self._on_batch_delay)
 
     def _preferred(
         self, free: Sequence[PoolPeer]
@@ -271,32 +293,33 @@ class Pool:
         if not holders or not free or len(self._peers) == 1:
             return batches, []
         average = -(-self.open // sum(peer.is_ready for peer in self._peers))
-        max_load = max(int(_MAX_SHARE * average), QUICK_BATCH_MIN if self._are_quick else 1)
-        room = {peer: min(max_load - peer.load(), peer.room, BATCH_MAX) for peer in holders}
+        max_load = max(int(_MAX_SHARE * average), MIN_QUICK_BATCH if self._are_quick else 1)
+        capacity = {peer: min(max_load - peer.load(), peer.capacity, MAX_BATCH) for peer in holders}
         others = []
-        for _ in range(min(len(self.queue), sum(min(peer.room, BATCH_MAX) for peer in free))):
+        for _ in range(min(len(self.queue), sum(min(peer.capacity, MAX_BATCH) for peer in free))):
             request, best, most = self.queue.popleft(), None, 0
             for peer in holders if request.caching is not None else ():
-                if room[peer] > 0 and (size := peer.cache.bytes_held(request)) > most:
+                if capacity[peer] > 0 and (size := peer.cache.bytes_held(request)) > most:
                     best, most = peer, size
             if best is None:
                 others.append(request)
             else:
-                room[best] -= 1
+                capacity[best] -= 1
                 batches.setdefault(best, []).append(request)
         self.queue.extendleft(reversed(others))
         return batches, [
             request for peer in list(batches) if peer not in free for request in batches.pop(peer)
         ]
 
-    def _gathered(self) -> None:
+    def _on_batch_delay(self) -> None:
         self._is_gathering = False
         self.wake()
 
 
 class PoolPeer:
-    """One peer of a pool: its channel, and the requests that are open there. The requests are lost
-    when the channel is.
+    """One peer of a pool, with its channel and open requests.
+
+    If the channel is lost, all its open requests are lost.
     """
 
     def __init__(self, pool: Pool, actor: Peer) -> None:
@@ -308,66 +331,67 @@ class PoolPeer:
         self.is_up = True
         self.is_exclusive = False
         self.is_leaving = False
-        self._is_resting = False  # it has handed requests back
-        self._rests_until = 0.0
-        self._last_rest_s = 0.0
+        self._is_paused = False  # True while the peer is paused for returning requests.
+        self._paused_until = 0.0
+        self._last_pause_s = 0.0
         self._channel: Channel | None = None
         self._had_channel = False
-        self._unsent: list[AnyRequest] | None = None  # a list while the channel is being opened
-        self._unacknowledged = 0  # batches
+        self._unsent: list[AnyRequest] | None = None  # A list while the channel is being opened.
+        self._unacknowledged = 0  # Counts batches, not requests.
         self._gather_until = 0.0
         # A list while received messages wait to be processed.
         self._replies: list[Reply | StepWaits] | None = None
         self._silent_since = 0.0
         self._is_watching = False
-        self._loading = 0  # open requests that wait for their definition to load
+        self._loading = 0  # Open requests that are waiting for their definition to load.
         self._cancelled: set[int] = set()
-        # Open requests whose steps wait for other runs, and keep no place meanwhile.
+        # Open requests whose steps are waiting for other runs and occupy no slot.
         self._waits: set[int] = set()
         self._tasks: set[asyncio.Task[None]] = set()
 
     def load(self) -> int:
-        """How many requests are open there."""
+        """Return the number of open requests at this peer."""
         return len(self.open)
 
     @property
-    def room(self) -> int:
-        """How many more requests it may hold."""
+    def capacity(self) -> int:
+        """The number of additional requests that this peer can accept."""
         return self.pool.max_credits - len(self.open) + len(self._waits)
 
     @property
     def is_available(self) -> bool:
         """True if the peer can accept another batch after the batching delay."""
         is_free = self.is_ready and not self.is_exclusive and self is not self.pool.kept_free
-        return is_free and self.room > 0 and self._unacknowledged < MAX_UNACKNOWLEDGED
+        return is_free and self.capacity > 0 and self._unacknowledged < MAX_UNACKNOWLEDGED
 
     @property
-    def has_room(self) -> bool:
+    def can_send(self) -> bool:
         """Whether a batch may be sent now."""
         return self.is_available and (
-            len(self.pool.queue) >= BATCH_MAX or time.monotonic() >= self._gather_until
+            len(self.pool.queue) >= MAX_BATCH or time.monotonic() >= self._gather_until
         )
 
     @property
     def is_waiting(self) -> bool:
-        """Whether the peer owes replies, and therefore sends heartbeats."""
+        """Whether replies are pending, in which case the peer sends heartbeats."""
         return len(self.open) > self._loading
 
     @property
     def is_ready(self) -> bool:
-        """Whether it is connected and accepts requests."""
-        return self.is_up and not self._is_resting and not self.is_leaving
+        """Whether the peer is connected and accepts requests."""
+        return self.is_up and not self._is_paused and not self.is_leaving
 
     def push(self, requests: list[AnyRequest], *, is_alone: bool = False) -> None:
-        """Send requests there. `is_alone`: nothing else goes there until they are done."""
+        """Send requests to this peer. With `is_alone`, it gets no others until they finish."""
         self.is_exclusive = is_alone
         for request in requests:
             self.open[request.ticket] = request
         self._send(requests)
 
     def cancel(self, ticket: int) -> bool:
-        """Cancel an open request. Return True if it was never sent; otherwise its reply still
-        arrives.
+        """Cancel an open request, and return True if it was never sent.
+
+        If it was sent, its reply still arrives.
         """
         if self._unsent and self.open[ticket] in self._unsent:
             self._unsent.remove(self.open.pop(ticket))
@@ -378,7 +402,7 @@ class PoolPeer:
         return False
 
     def check(self) -> None:
-        """Send nothing there before it has answered a ping."""
+        """Stop sending to this peer until it responds to a ping."""
         self.is_up = False
         self._spawn(self._check())
 
@@ -391,9 +415,7 @@ class PoolPeer:
             task.cancel()
 
     def message_received(self, message: bytes) -> None:
-        """Queue a batch of replies. All batches that arrive before the peer's turn are processed
-        together.
-        """
+        """Queue a batch of replies, to be processed together with any that follow shortly."""
         batch: ReplyBatch = decode(message, ReplyBatch)
         self._unacknowledged -= batch.acknowledged
         self._silent_since = time.monotonic()
@@ -413,11 +435,11 @@ class PoolPeer:
         task.add_done_callback(self._tasks.discard)
 
     def _send(self, requests: list[AnyRequest]) -> None:
-        # Before the lease check: if this process is suspended between the two, the peer sees a
-        # stale batch.
+        # Read the clock before checking the lease. If this process is suspended between the two,
+        # the peer sees a stale batch.
         now = time.monotonic()
         if self.pool.is_quiet():
-            self._give_back(requests)
+            self._requeue(requests)
             return
         if self._channel is not None and self._unsent is None:
             self.pool.messages += 1
@@ -436,7 +458,7 @@ class PoolPeer:
             self._unsent += requests
         self._unacknowledged += 1
         self._gather_until = now + GATHER_S
-        if len(self.open) - self._loading == len(requests):  # the peer owed nothing until now
+        if len(self.open) - self._loading == len(requests):  # No reply was pending until now.
             self._silent_since = now
         if not self._is_watching:
             self._is_watching = True
@@ -452,7 +474,8 @@ class PoolPeer:
             self._lost(error)
             return
         must_confirm, self._had_channel = self._had_channel, True
-        if must_confirm:  # only now: a successor that starts later closes the new channel
+        # Confirm after connecting, because a later successor closes the new channel.
+        if must_confirm:
             await self.pool.confirm()
         requests, self._unsent, self._unacknowledged = self._unsent, None, 0
         if requests:
@@ -463,24 +486,24 @@ class PoolPeer:
         async with self.pool.turn:
             # Yield until pending appends and requests are sent, so that the store and the peers
             # work while we process these replies.
-            for _ in range(_ROUNDS_TO_SEND if len(self._replies or ()) >= _LONG_REPLIES_MIN else 0):
+            for _ in range(_ROUNDS_TO_SEND if len(self._replies or ()) >= _MIN_LARGE_BATCH else 0):
                 await asyncio.sleep(0)
         self._take_replies()
         self._settle()
 
     def _settle(self) -> None:
-        """Send more requests, now that some have come back."""
+        """Send more requests after open requests have completed or been withdrawn."""
         if not self.open:
             self.is_exclusive = False
             if self.is_leaving:
-                self.pool.forget_left()
+                self.pool.close_removed()
         self._gather_until = 0.0
         self.pool.wake()
         if self.open:
             self._gather_until = time.monotonic() + GATHER_S
 
     async def _watch(self) -> None:
-        """Ping the peer whenever it owes replies and has been silent for `stall_s`."""
+        """Ping the peer whenever replies are pending and it has been silent for `stall_s`."""
         while self.is_waiting:
             left_s = self._silent_since + self.pool.timings.stall_s - time.monotonic()
             if left_s > 0:
@@ -495,12 +518,12 @@ class PoolPeer:
         self._is_watching = False
 
     async def _ping(self) -> None:
-        """Raises PeerLost when the peer does not even say that it is busy."""
+        """Ping the peer, and raise `PeerLost` if it does not respond in time."""
         try:
             async with asyncio.timeout(self.pool.timings.ping_s):
                 decode(await self.actor.call("ping"), Pong)
         except TimeoutError:
-            raise PeerLost(f"actor {self.name} does not answer", peer=self.name) from None
+            raise PeerLost(f"actor {self.name} does not respond", peer=self.name) from None
 
     def _take_replies(self) -> None:
         replies, self._replies = self._replies or [], None
@@ -514,7 +537,7 @@ class PoolPeer:
                 and reply.ticket in self.open
             ):
                 self.cache.add(self.open[reply.ticket], reply.cached, len(reply.event.data))
-            # Most are.
+            # Fast path for the common case.
             if (
                 type(reply) is Answered
                 and not self._waits
@@ -542,7 +565,7 @@ class PoolPeer:
                 self._cancelled.discard(reply.ticket)
             if isinstance(reply, Returning) and not is_cancelled:
                 (self.pool.alone if self.is_exclusive else self.pool.queue).appendleft(request)
-                self._rest(reply.why)
+                self._pause(reply.why)
             else:
                 good.append(reply)
         for definition, requests in unloaded.items():
@@ -551,42 +574,47 @@ class PoolPeer:
         if good:
             self.pool.on_replies(good)
 
-    def _rest(self, why: str) -> None:
-        """Pause it for a moment, or requests would go to and fro at full speed. One that cannot
-        process them (`why`) is paused for longer each time, because every request that it returns
-        has lost some seconds there.
+    def _pause(self, why: str) -> None:
+        """Pause a peer that returned requests, so that they do not bounce back and forth.
+
+        If the peer gave a reason (`why`), the pause doubles each time, because every request that
+        it returns has wasted seconds there.
         """
-        if self._is_resting:
+        if self._is_paused:
             return
-        self._is_resting = True
+        self._is_paused = True
         timings, now = self.pool.timings, time.monotonic()
         if why:
-            was_long_ago = now - self._rests_until > timings.max_rest_s
-            self._last_rest_s = (
-                timings.rest_s if was_long_ago else min(2 * self._last_rest_s, timings.max_rest_s)
+            was_long_ago = now - self._paused_until > timings.max_rest_s
+            self._last_pause_s = (
+                timings.rest_s if was_long_ago else min(2 * self._last_pause_s, timings.max_rest_s)
             )
-            self._rests_until = now + self._last_rest_s
+            self._paused_until = now + self._last_pause_s
             _log.warning(
-                "%s returns requests: %s. Others get them; it gets none for %.3g s",
+                "%s cannot process requests, so they go to other actors: %s (paused for %.3g s)",
                 self.name,
                 why,
-                self._last_rest_s,
+                self._last_pause_s,
             )
-        asyncio.get_running_loop().call_later(timings.rest_s, self._rested)
+        asyncio.get_running_loop().call_later(timings.rest_s, self._end_pause)
 
-    def _rested(self) -> None:
-        if time.monotonic() < self._rests_until and any(peer.is_ready for peer in self.pool._peers):
-            asyncio.get_running_loop().call_later(self.pool.timings.rest_s, self._rested)
+    def _end_pause(self) -> None:
+        if time.monotonic() < self._paused_until and any(
+            peer.is_ready for peer in self.pool._peers
+        ):
+            asyncio.get_running_loop().call_later(self.pool.timings.rest_s, self._end_pause)
             return
-        self._is_resting = False
+        self._is_paused = False
         self.pool.wake()
 
     async def _load(self, definition: bytes, requests: list[AnyRequest]) -> None:
-        """Load a definition on the peer, then send again what it could not do without it."""
+        """Load a definition on the peer, then resend the requests that needed it."""
         data = self.pool.definitions(definition)
         try:
             loaded = (
-                Loaded(b"", "InvalidConfig", "its definition is no longer known here")
+                Loaded(
+                    b"", "InvalidConfig", "the coordinator no longer has the pipeline's definition"
+                )
                 if data is None
                 else None
             )
@@ -598,20 +626,21 @@ class PoolPeer:
         if loaded.identity == definition:
             self._send(requests)
             return
-        why = loaded.message or "its modules make another pipeline than the one that was admitted"
+        why = (
+            loaded.message
+            or "its modules define a different pipeline than the run was created with"
+        )
         text = (
             f"worker {self.name} cannot load the pipeline: "
             f"{loaded.error or 'FingerprintMismatch'}: {why}"
         )
         for request in requests:
             del self.open[request.ticket]
-        self.pool.on_replies([_refused(request, text) for request in requests])
+        self.pool.on_replies([_failure_reply(request, text) for request in requests])
         self._settle()
 
-    def _give_back(self, requests: list[AnyRequest]) -> None:
-        """They have not started here, and must not start now: they return to the queue, where they
-        can still be cancelled.
-        """
+    def _requeue(self, requests: list[AnyRequest]) -> None:
+        """Put unsent requests back in the queue, where they can still be cancelled."""
         waiting = self.pool.alone if self.is_exclusive else self.pool.queue
         for request in reversed(requests):
             del self.open[request.ticket]
@@ -619,9 +648,9 @@ class PoolPeer:
         self._settle()
 
     def _lost(self, error: Exception) -> None:
-        """Give up the channel and the open requests, and use the peer again once it answers."""
+        """Close the channel, report the open requests as lost, and wait for the peer to recover."""
         self.is_up = False
-        self._take_replies()  # replies that arrived before the loss count
+        self._take_replies()  # Replies that arrived before the loss are still valid.
         self.close()
         self._channel = self._unsent = None
         self.cache = CacheIndex()
@@ -630,15 +659,19 @@ class PoolPeer:
         self._waits.clear()
         if self.open:
             _log.warning(
-                "%s; %d requests that were open there are sent again", error, len(self.open)
+                "Resending open requests after losing an actor: %s (%d requests)",
+                error,
+                len(self.open),
             )
             self.pool.check_idle()
-        self._spawn(self._hand_over())
+        self._spawn(self._report_lost())
 
-    async def _hand_over(self) -> None:
-        """Report the open requests as lost. The peer may be alive without knowing that its channel
-        is closed, so it is first told to cancel them; otherwise it could start steps that others
-        have committed. A peer that misses this cancels them when it gets a new channel.
+    async def _report_lost(self) -> None:
+        """Cancel the open requests at the peer, then report them as lost.
+
+        The peer may be alive and unaware that its channel is closed. Without the cancellation, it
+        could start steps that other workers have committed. A peer that misses the cancellation
+        drops the requests when it gets a new channel.
         """
         if self.open:
             await self._cancel(list(self.open))
@@ -647,20 +680,20 @@ class PoolPeer:
             self.pool.on_lost(lost)
         self.pool.wake()
         if self.is_leaving:
-            self.pool.forget_left()
+            self.pool.close_removed()
         else:
-            await self._come_back()
+            await self._wait_for_recovery()
 
     async def _check(self) -> None:
         try:
             await self._ping()
         except AgentRaftError:
-            await self._come_back()
+            await self._wait_for_recovery()
         else:
             self.is_up = True
             self.pool.wake()
 
-    async def _come_back(self) -> None:
+    async def _wait_for_recovery(self) -> None:
         pauses = iter(self.pool.timings.return_pauses_s)
         down_since = time.monotonic()
         while True:
@@ -670,7 +703,7 @@ class PoolPeer:
                 break
             except AgentRaftError:
                 continue
-        _log.info("%s is back after %.1f s", self.name, time.monotonic() - down_since)
+        _log.info("%s is available again after %.1f s.", self.name, time.monotonic() - down_since)
         self.is_up = True
         self.pool.wake()
 
@@ -679,15 +712,15 @@ class PoolPeer:
             async with asyncio.timeout(self.pool.timings.disown_s):
                 await self.actor.call("cancel", self.pool.client, tickets)
         except (PeerLost, AgentRaftError, TimeoutError) as error:
-            _log.debug("a cancelled request may still run: %s", error)
+            _log.debug("Could not deliver a cancellation, so the request may still run: %s", error)
 
 
 def _is_batch(request: AnyRequest) -> bool:
     return is_batch_run(request.run_id)
 
 
-def _refused(request: AnyRequest, why: str) -> Answered:
-    """The answer to a request that no process can do."""
+def _failure_reply(request: AnyRequest, why: str) -> Answered:
+    """Build the failure reply for a request that no process can execute."""
     if isinstance(request, StepRequest):
         return Answered(
             request.ticket, StepRaised(request.command.call, FailureCause.RAISED, why, final=True)

@@ -1,7 +1,7 @@
-"""How to call an actor: over its direct connection, or through Ray if the call is about the process
-itself.
+"""Calls to named actors, over a direct connection or through Ray.
 
-Every exception of Ray ends here: a call either answers or raises PeerLost.
+Calls that manage the process itself go through Ray. No Ray exception escapes this module: a lost
+actor raises `PeerLost`.
 """
 
 from __future__ import annotations
@@ -38,16 +38,17 @@ _OVER_RAY = frozenset(
         "wait_forever",
     }
 )
-"""Calls about the process itself, and calls that must reach a process whose work loop is blocked.
-All others use the connection.
+"""The methods that are called through Ray instead of the direct connection.
+
+They manage the process itself, or must reach a process whose work loop is blocked.
 """
 
 
 class RayPeer(SocketPeer):
-    """A named actor. It is looked up at the first call, and again after it was lost: what has the
-    name by then is asked.
+    """A client for a named Ray actor.
 
-    The methods in `direct` use the connection even if they would otherwise go through Ray.
+    The name is resolved on the first call, and again after the actor is lost. The methods in
+    `direct` use the direct connection even if they would otherwise go through Ray.
     """
 
     def __init__(self, name: str, direct: Collection[str] = ()) -> None:
@@ -79,7 +80,7 @@ class RayPeer(SocketPeer):
 
 
 def find(name: str) -> Any:
-    """The handle of the actor with this name; blocks. Raises PeerLost if there is none."""
+    """Return the handle of a named actor, or raise `PeerLost`. This call blocks."""
     try:
         return ray.get_actor(name, namespace=NAMESPACE)
     except ValueError:
@@ -91,7 +92,10 @@ def find(name: str) -> Any:
 
 
 def is_dead(name: str) -> bool:
-    """Whether no actor has this name; blocks. A restarting actor is not dead."""
+    """Return True if no actor has this name. This call blocks.
+
+    A restarting actor is not dead.
+    """
     try:
         find(name)
     except PeerLost:
@@ -100,8 +104,10 @@ def is_dead(name: str) -> bool:
 
 
 def start(name: str, create: Callable[[], Any]) -> Any:
-    """The handle that `create` returns; blocks. Raises PeerLost where Ray refuses it, as for a name
-    that another actor still has.
+    """Call `create` and return the actor handle. This call blocks.
+
+    Raises:
+        PeerLost: Ray cannot create the actor, for example because its name is still in use.
     """
     try:
         return create()
@@ -110,9 +116,7 @@ def start(name: str, create: Callable[[], Any]) -> Any:
 
 
 def stop(name: str, *, restart: bool = False) -> None:
-    """End the process of an actor at once; with `restart`, Ray starts it again. Does nothing if
-    there is none.
-    """
+    """Kill an actor's process, if it exists. With `restart`, Ray starts it again."""
     with contextlib.suppress(PeerLost, RayError):
         ray.kill(find(name), no_restart=not restart)
 
@@ -123,5 +127,5 @@ def _first_line(error: BaseException) -> str:
 
 
 def ray_peer(name: str) -> Peer:
-    """The actor with this name in Ray."""
+    """Return a client for the Ray actor with this name."""
     return RayPeer(name)

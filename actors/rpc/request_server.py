@@ -1,8 +1,7 @@
-"""The server side of a pool: receives batches of requests from clients, and pushes each reply as
-soon as it is ready.
+"""The server side of a pool, which receives request batches and pushes replies.
 
 A client's requests live as long as its channel. When the channel closes, they are cancelled here
-and the client treats them as lost. Everything in this module belongs to one event loop.
+and the client treats them as lost. Everything in this module must be used from one event loop.
 """
 
 from __future__ import annotations
@@ -26,11 +25,11 @@ from agentraft_ray.actors.rpc.run_cache import RunCache
 
 __all__ = ["ClientQueue", "RequestServer"]
 
-MAX_EARLY_CANCELS = 1_024  # per client: cancellations that arrived before their requests
-HEARTBEAT_S = 2.0  # a client with open requests receives a message at least this often
-GATHER_S = 0.002  # minimum interval between two messages, while more replies are expected
+MAX_EARLY_CANCELS = 1_024  # Cancellations per client that arrived before their requests.
+HEARTBEAT_S = 2.0  # A client with open requests receives a message at least this often.
+GATHER_S = 0.002  # The minimum interval between messages while more replies are expected.
 
-R = TypeVar("R")  # the host's record of a request
+R = TypeVar("R")  # The host's record of a request.
 
 
 class ClientQueue(Generic[R]):
@@ -62,7 +61,7 @@ class ClientQueue(Generic[R]):
         self._unacknowledged = 0
         self._gather_until = 0.0
         self._next_flush: asyncio.Handle | None = None
-        self._is_flush_due = False  # `_next_flush` runs in the next iteration of the loop
+        self._is_flush_due = False  # True if `_next_flush` runs in the next iteration of the loop.
         self._heartbeat: asyncio.TimerHandle | None = None
 
     def message_received(self, message: bytes) -> None:
@@ -82,8 +81,9 @@ class ClientQueue(Generic[R]):
         self._server.drop(self)
 
     def put(self, reply: Reply | StepWaits) -> None:
-        """Send a reply, together with the others that are ready by then. The caller has removed its
-        request from `open`.
+        """Queue a reply, to be sent together with any others that are ready.
+
+        The caller must already have removed the request from `open`.
         """
         self._replies.append(reply)
         if self._is_flush_due:
@@ -107,16 +107,16 @@ class ClientQueue(Generic[R]):
         return True
 
     def note_early(self, ticket: int) -> None:
-        """Remember the cancellation of an unknown request. Most of these requests have just been
-        answered.
+        """Remember the cancellation of an unknown request in case the request arrives later.
+
+        Usually the request has just completed instead.
         """
         self._early_cancels[ticket] = None
         if len(self._early_cancels) > MAX_EARLY_CANCELS:
             del self._early_cancels[next(iter(self._early_cancels))]
 
     def _is_stale(self, sent_at: float) -> bool:
-        """Return True if a batch is older than the client allows, for example because the client
-        was suspended.
+        """Return True if a batch is too old, for example because the client was suspended.
 
         `sent_at` is from the client's monotonic clock. The fastest message so far gives the offset
         between the two clocks.
@@ -190,9 +190,7 @@ class RequestServer(Generic[R]):
     def connect(
         self, channel: Channel, client: str, opened_at: float, max_age_s: float
     ) -> ClientQueue[R]:
-        """Register a client's channel. It replaces an earlier one, whose loss may not have been
-        noticed here.
-        """
+        """Register a client's channel, replacing any earlier one that still appears open."""
         if client in self._queues:
             self.drop(self._queues[client])
         queue = self._queues[client] = ClientQueue(self, client, channel, opened_at, max_age_s)
@@ -202,12 +200,12 @@ class RequestServer(Generic[R]):
         """Return the queue of a client, or None if it is not connected."""
         return self._queues.get(client)
 
-    def disown(self, stem: str, heir: str) -> None:
-        """Drop the clients whose names start with `stem`, except `heir`."""
+    def disown(self, prefix: str, successor: str) -> None:
+        """Drop the clients whose names start with `prefix`, except `successor`."""
         for queue in [
             queue
             for queue in self._queues.values()
-            if queue.client.startswith(stem) and queue.client != heir
+            if queue.client.startswith(prefix) and queue.client != successor
         ]:
             self.drop(queue)
 

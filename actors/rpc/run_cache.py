@@ -1,10 +1,10 @@
-"""The cache by which a run's task and outputs reach each worker or verifier once (decision 0059).
+"""A cache that lets a run's task and outputs be sent to each peer only once.
 
-The peer has a `RunCache` for each channel, and the coordinator a `CacheIndex` of its contents.
-Both apply the same requests in the same order, and both end with the channel. The coordinator
-decides what is evicted. If the two ever disagree, the peer reads the missing data from the store.
+The peer has a `RunCache` for each channel, and the coordinator a `CacheIndex` of its contents. Both
+apply the same requests in the same order, and both end with the channel. The coordinator decides
+what is evicted. If the two ever disagree, the peer reads the missing data from the store.
 
-Only encoded bytes are cached, so every step decodes its own copy.
+Only encoded bytes are cached, so every step decodes its own copy. See decision 0059.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ from agentraft_ray.actors.rpc.messages import StepRequest, VerdictRequest
 
 __all__ = ["CacheIndex", "CachedRun", "RunCache"]
 
-MAX_BYTES = 64 * 1024 * 1024  # for each channel
-_EVICT_ABOVE = 0.75  # of `MAX_BYTES`; the rest is for the outputs of running steps
-_ENTRY_BYTES = 250  # the overhead of one cached value
-_TASK = b""  # the task's key among the digests of an index entry
+MAX_BYTES = 64 * 1024 * 1024  # The limit for each channel.
+_EVICT_ABOVE = 0.75  # A fraction of `MAX_BYTES`. The rest is for the outputs of running steps.
+_ENTRY_BYTES = 250  # The overhead of one cached value.
+_TASK = b""  # The task's key among the digests of an index entry.
 
 R = TypeVar("R", bound=StepRequest | VerdictRequest)
 
@@ -68,7 +68,7 @@ class CachedRun:
                 self.committed[step] = self._outputs[digest]
 
     def complete(self, request: R) -> R:
-        """Return the request with the cached data that it was sent without."""
+        """Return the request with its omitted data filled in from the cache."""
         parents = tuple([(step, self.committed.get(step, data)) for step, data in request.parents])
         return replace(request, task=self.task, parents=parents)
 
@@ -81,9 +81,7 @@ class RunCache:
         self._runs: dict[str, CachedRun] = {}
 
     def update(self, request: StepRequest | VerdictRequest) -> CachedRun | None:
-        """Apply a request, and return the entry of its run. Return None if it does not use the
-        cache.
-        """
+        """Apply a request to the cache and return its run's entry, or None if it is uncached."""
         caching = request.caching
         if caching is None:
             return None
@@ -103,19 +101,17 @@ class _IndexEntry:
 
     def __init__(self, version: tuple[float, int, int]) -> None:
         self.version = version
-        self.sizes: dict[bytes, int] = {}  # by digest
+        self.sizes: dict[bytes, int] = {}  # Keyed by digest.
         self.size = 0
 
 
 class CacheIndex:
-    """The coordinator's record of the `RunCache` of one peer. It holds digests and sizes, but no
-    data.
-    """
+    """The coordinator's record of one peer's `RunCache`, with digests and sizes only."""
 
     def __init__(self) -> None:
-        self._runs: OrderedDict[str, _IndexEntry] = OrderedDict()  # least recently used first
+        self._runs: OrderedDict[str, _IndexEntry] = OrderedDict()  # Least recently used first.
         self._size = 0
-        self._evicted: list[str] = []  # the peer is not informed yet
+        self._evicted: list[str] = []  # Evictions that the peer has not been sent yet.
 
     def __len__(self) -> int:
         return len(self._runs)
@@ -132,7 +128,7 @@ class CacheIndex:
         caching, run_id = request.caching, request.run_id
         assert caching is not None
         if self._entry(request) is None:
-            self.evict(run_id)  # another version
+            self.evict(run_id)  # The peer may hold another version of the run.
         else:
             self._runs.move_to_end(run_id)
         while self._size > _EVICT_ABOVE * MAX_BYTES:
@@ -157,7 +153,7 @@ class CacheIndex:
             self._note(entry, digest, size)
 
     def evict(self, run_id: str) -> None:
-        """Remove a run, if the peer has it."""
+        """Remove a run from the index, and schedule its eviction at the peer."""
         if (entry := self._runs.pop(run_id, None)) is not None:
             self._size -= entry.size
             self._evicted.append(run_id)
@@ -171,7 +167,7 @@ class CacheIndex:
         )
 
     def _note(self, entry: _IndexEntry, digest: bytes, size: int) -> bool:
-        """Record a value, and return whether it is new."""
+        """Record that the peer holds a value, and return True if the value is new."""
         if digest in entry.sizes:
             return False
         size = entry.sizes[digest] = size + _ENTRY_BYTES

@@ -1,7 +1,7 @@
-"""A coordinator's notifications for programs, which are pushed over one channel per program.
+"""Notifications that a coordinator pushes to client programs, over one channel each.
 
 Notifications are lost with their channel. The program then opens another channel and submits its
-unfinished runs again. Everything in this module belongs to one event loop.
+unfinished runs again. Everything in this module must be used from one event loop.
 """
 
 from __future__ import annotations
@@ -15,12 +15,13 @@ from agentraft_ray.actors.rpc.peer import Channel, PeerLost, Receiver
 
 __all__ = ["Subscriptions"]
 
-_MAX_BATCH = 1_000  # notifications in one message
+_MAX_BATCH = 1_000  # Notifications per message.
 
 
 class _Outbox:
-    """The notifications for one client. Each message from the client acknowledges the batches sent
-    so far.
+    """The queue of notifications for one client.
+
+    Each message from the client acknowledges all batches sent so far.
     """
 
     def __init__(
@@ -84,9 +85,7 @@ class Subscriptions:
         return sum(len(outbox.notifications) for outbox in self._outboxes.values())
 
     def connect(self, channel: Channel, client: str) -> Receiver:
-        """Register a client's channel. It replaces an earlier one, whose loss may not have been
-        noticed here.
-        """
+        """Register a client's channel, replacing any earlier one that still appears open."""
         self._drop(client)
         outbox = self._outboxes[client] = _Outbox(channel, self._clock, lambda: self._drop(client))
         return outbox

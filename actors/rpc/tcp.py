@@ -1,5 +1,6 @@
-"""TCP options that detect a lost machine. An option that the platform lacks is skipped; health
-checks through Ray still detect the loss.
+"""TCP options that detect a lost machine.
+
+Options that the platform lacks are skipped. Health checks through Ray still detect the loss.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ def family_of(host: str) -> socket.AddressFamily:
 
 
 def configure(sock: socket.socket) -> None:
-    """Send small messages immediately, and probe an idle connection."""
+    """Enable `TCP_NODELAY` and keepalive probes on a socket."""
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     _set_option(sock, "TCP_NODELAY", 1)
     # TCP_KEEPALIVE is the macOS name of TCP_KEEPIDLE.
@@ -27,8 +28,9 @@ def configure(sock: socket.socket) -> None:
 
 
 def set_user_timeout(sock: socket.socket, timeout_ms: int) -> None:
-    """Close the connection when the peer accepts no data for `timeout_ms`. 0 selects the system's
-    default. Linux only.
+    """Make the connection close when the peer accepts no data for `timeout_ms`.
+
+    0 selects the system default. This option exists only on Linux.
     """
     _set_option(sock, "TCP_USER_TIMEOUT", timeout_ms)
 

@@ -45,14 +45,16 @@ class PrivateKey:
 
     @property
     def public_key(self) -> bytes:
-        """The public half, in PEM format."""
+        """The public key, in PEM format."""
         from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
         return self._key.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo)
 
     def context(self, certificate: bytes, trusted: bytes, *, is_server: bool) -> ssl.SSLContext:
-        """Return a TLS 1.3 context that presents `certificate` and accepts only peers certified by
-        the authority `trusted`.
+        """Return a TLS 1.3 context for mutual authentication.
+
+        The context presents `certificate` and accepts only peers certified by the authority
+        `trusted`.
         """
         from cryptography.hazmat.primitives.serialization import (
             BestAvailableEncryption,
@@ -66,7 +68,7 @@ class PrivateKey:
         context.verify_flags |= ssl.VERIFY_X509_STRICT
         context.load_verify_locations(cadata=trusted.decode())
         if is_server:
-            context.num_tickets = 0  # sessions are never resumed
+            context.num_tickets = 0  # Sessions are never resumed.
         # `ssl` loads keys only from files. This one has mode 0600, and its password stays in
         # memory.
         password = secrets.token_hex(32).encode()
@@ -84,9 +86,7 @@ class PrivateKey:
 
 @dataclass(frozen=True)
 class CertificateAuthority:
-    """The certificate authority of one deployment: its self-signed certificate and its private key,
-    both in PEM format.
-    """
+    """A deployment's self-signed CA certificate and private key, both in PEM format."""
 
     certificate: bytes
     key: bytes = field(repr=False)
@@ -103,9 +103,16 @@ class CertificateAuthority:
 
         key, name = _generate_key(), _name(f"AgentRaft deployment {secrets.token_hex(8)}")
         usage = x509.KeyUsage(
-            key_cert_sign=True, crl_sign=False, digital_signature=False, content_commitment=False, key_encipherment=False,
-            data_encipherment=False, key_agreement=False, encipher_only=False, decipher_only=False,
-        )  # fmt: skip
+            key_cert_sign=True,
+            crl_sign=False,
+            digital_signature=False,
+            content_commitment=False,
+            key_encipherment=False,
+            data_encipherment=False,
+            key_agreement=False,
+            encipher_only=False,
+            decipher_only=False,
+        )
         builder = x509.CertificateBuilder().subject_name(name).issuer_name(name)
         builder = builder.add_extension(
             x509.BasicConstraints(ca=True, path_length=0), critical=True
@@ -116,8 +123,10 @@ class CertificateAuthority:
         )
 
     def issue(self, public_key: bytes, *, server: str = "") -> bytes:
-        """Return a certificate for `public_key`: a server certificate if `server` names one,
-        otherwise a client certificate.
+        """Issue a certificate for `public_key`.
+
+        The result is a server certificate for the name `server` if that is given, and a client
+        certificate otherwise.
         """
         from cryptography import x509
         from cryptography.hazmat.primitives.asymmetric import ec

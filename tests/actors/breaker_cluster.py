@@ -1,4 +1,4 @@
-"""A breaker actor with a store that can be made to fail, and peers that reach it, or do not."""
+"""Test fixtures for the breaker actor: a store and peers that can be made to fail."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from agentraft_ray.breaker import BreakerPolicy
 from agentraft_ray.errors import StoreUnavailable
 
 SCOPE = "report/draft"
-POLICY = BreakerPolicy(failure_threshold=3, runs_min=1, cooldown_s=10.0, probe_ttl_s=20.0)
+POLICY = BreakerPolicy(failure_threshold=3, min_runs=1, cooldown_s=10.0, probe_ttl_s=20.0)
 
 
 class Store:
-    """Documents in memory. `is_lost` makes every call fail."""
+    """An in-memory document store. Setting `is_lost` makes every call fail."""
 
     def __init__(self) -> None:
         self.documents: dict[str, bytes] = {}
@@ -37,7 +37,7 @@ class Store:
 
     def _reach(self) -> None:
         if self.is_lost:
-            raise StoreUnavailable("the store is away; wait for it", url="test", waited_s=0.0)
+            raise StoreUnavailable("the store is unavailable", url="test", waited_s=0.0)
 
 
 class Clock:
@@ -49,7 +49,7 @@ class Clock:
 
 
 class Cluster:
-    """One breaker actor over one store; `restart` kills it without a word and makes a new one."""
+    """A breaker actor and its store. `restart` simulates a crash of the actor."""
 
     def __init__(self, settings: BreakerSettings | None = None) -> None:
         self.clock, self.store = Clock(), Store()
@@ -62,8 +62,9 @@ class Cluster:
 
 
 class ActorPeer:
-    """The actor as seen by one coordinator. `is_cut_off`: calls are lost on the way;
-    `lose_replies`: so many are lost on the way back.
+    """One coordinator's connection to the breaker actor, with fault injection.
+
+    `is_cut_off` drops all calls, and `lose_replies` is the number of replies to drop.
     """
 
     name = "breaker"

@@ -1,4 +1,4 @@
-"""Channels between objects on one event loop, with hooks that delay or lose their messages."""
+"""In-process channels, with hooks that delay or drop their messages."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ async def _deliver_immediately() -> None:
 
 
 class LocalChannel:
-    """One end of a channel.
+    """One end of an in-process channel.
 
     Args:
         spawn: Starts the task that calls this end's receiver. The channel closes when that task is
             cancelled.
         transit: Awaited before each delivery to this end. Raising PeerLost breaks the channel, and
             only the client notices.
-        is_dead: Whether the process of this end was killed.
+        is_dead: Returns True if the process of this end was killed.
     """
 
     def __init__(
@@ -38,7 +38,7 @@ class LocalChannel:
     def connect(
         self, receiver: Receiver, server: LocalChannel, actor: Any, args: tuple[Any, ...]
     ) -> LocalChannel:
-        """Connect this end, the client's, to the end of an actor. Returns this end."""
+        """Connect this client end to an actor's end, and return this end."""
         self._other, server._other, server._client = server, self, self
         server._start(actor.open_channel(server, *args))
         self._start(receiver)

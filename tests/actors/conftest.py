@@ -1,6 +1,4 @@
-"""A real server for the tests of this folder that need one; each test has a key prefix of its own
-on it.
-"""
+"""Fixtures that share one real store server, with a separate key prefix per test."""
 
 from __future__ import annotations
 
@@ -22,9 +20,9 @@ Start = Callable[..., Awaitable[LocalCluster]]
 
 @pytest.fixture(scope="session")
 def server() -> Iterator[TestServer]:
-    """The bundled server, with `appendfsync always`."""
-    with running_server(binaries()["bundled"]) as made:
-        yield made
+    """Start the bundled server with `appendfsync always`."""
+    with running_server(binaries()["bundled"]) as started:
+        yield started
 
 
 @pytest.fixture
@@ -34,13 +32,13 @@ def spec(server: TestServer) -> StoreSpec:
 
 @pytest.fixture
 async def start(spec: StoreSpec) -> AsyncIterator[Start]:
-    """Starts clusters over one store; they end with the test."""
+    """Return a function that starts clusters on one store and stops them after the test."""
     async with AsyncExitStack() as stack:
 
-        async def begin(**words: Any) -> LocalCluster:
-            return await stack.enter_async_context(running(words.pop("spec", spec), **words))
+        async def start_cluster(**options: Any) -> LocalCluster:
+            return await stack.enter_async_context(running(options.pop("spec", spec), **options))
 
-        yield begin
+        yield start_cluster
 
 
 @pytest.fixture

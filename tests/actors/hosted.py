@@ -1,4 +1,4 @@
-"""Workers and verifiers as plain objects, a client that talks to them, and logs for them to read."""
+"""Helpers that run workers and verifiers as plain objects, without Ray."""
 
 from __future__ import annotations
 
@@ -38,42 +38,43 @@ TASK = TaskRecord("the goal", encode_output({"n": 1}), "task-1")
 def compiled(
     steps: Iterable[Any], verifier: Verifier | None = None, limits: Limits | None = None
 ) -> CompiledPipeline:
-    """What a definition becomes."""
+    """Compile a pipeline from the given steps."""
     return compile_pipeline(
         Pipeline(list(steps)), verifier or RulesVerifier(), RunSettings(limits=limits or Limits())
     )
 
 
 def worker(of: CompiledPipeline, store: RunStore | None = None, **settings: Any) -> WorkerActor:
-    """A worker to which every definition means `of`."""
-    chosen = WorkerSettings(store=None if store is None else b"the store", **settings)
-    return WorkerActor(encode(chosen), load=lambda _: of, open_store=lambda _: store)  # type: ignore[arg-type, return-value]
+    """Create a worker that loads every definition as the pipeline `of`."""
+    config = WorkerSettings(store=None if store is None else b"the store", **settings)
+    return WorkerActor(encode(config), load=lambda _: of, open_store=lambda _: store)  # type: ignore[arg-type, return-value]
 
 
 def verifier(of: CompiledPipeline, store: RunStore | None = None, **settings: Any) -> VerifierActor:
-    """A verifier to which every definition means `of`."""
-    chosen = VerifierSettings(store=None if store is None else b"the store", **settings)
-    return VerifierActor(encode(chosen), load=lambda _: of, open_store=lambda _: store)  # type: ignore[arg-type, return-value]
+    """Create a verifier that loads every definition as the pipeline `of`."""
+    config = VerifierSettings(store=None if store is None else b"the store", **settings)
+    return VerifierActor(encode(config), load=lambda _: of, open_store=lambda _: store)  # type: ignore[arg-type, return-value]
 
 
 class Damaged(RunMachine):
-    """The machine of a run whose log allows nothing more."""
+    """A run machine that raises `LogCorrupted` on every event."""
 
     def feed(self, event: object, now: float) -> None:
         raise LogCorrupted("record 7 cannot stand there", run_id=self.state.run_id, index=7)
 
 
-_OF_REQUESTS = {"ticket", "definition", "run_id", "task", "parents", "trace"}
+_REQUEST_FIELDS = {"ticket", "definition", "run_id", "task", "parents", "trace"}
 
 
 def _command_fields(fields: dict[str, Any]) -> dict[str, Any]:
-    """Those of `fields` that belong to the command in a request, which are taken out."""
-    return {name: fields.pop(name) for name in list(fields) if name not in _OF_REQUESTS}
+    """Remove and return the entries of `fields` that belong to a request's command."""
+    return {name: fields.pop(name) for name in list(fields) if name not in _REQUEST_FIELDS}
 
 
 class Client:
-    """One coordinator as an actor sees it: requests under tickets of its own, replies by ticket. It
-    is also the actor's `Channel`.
+    """A fake coordinator that sends requests to an actor and collects replies by ticket.
+
+    It also serves as the actor's `Channel`.
     """
 
     def __init__(
@@ -140,9 +141,7 @@ class Client:
     async def exchange(
         self, *requests: StepRequest | VerdictRequest, age_s: float = 0.0
     ) -> list[Any]:
-        """Send requests and let the actor start them. Return the first replies, or none if all
-        requests have to wait.
-        """
+        """Send requests, let the actor start them, and return any immediate replies."""
         if self._receiver is None:
             self._receiver = self.actor.open_channel(self, self.name, time.monotonic(), 100.0)
         self._receiver.message_received(encode((time.monotonic() - age_s, requests)))
@@ -163,7 +162,7 @@ class Client:
         self.is_closed = True
 
     async def ask(self, request: StepRequest | VerdictRequest) -> Any:
-        """The reply to one request."""
+        """Send one request and return its reply."""
         await self.exchange(request)
         return await self.reply(request.ticket)
 
@@ -174,18 +173,20 @@ class Client:
 
 
 @asynccontextmanager
-async def at_work(
+async def running_worker(
     of: CompiledPipeline, store: RunStore | None = None, **settings: Any
 ) -> AsyncIterator[Client]:
-    """A client of a worker that knows its definition."""
+    """Yield a client of a new worker that has loaded the pipeline."""
     client = Client(worker(of, store, **settings), of)
     await client.load()
     yield client
 
 
 async def until(condition: Callable[[], object], what: str) -> None:
-    """Wait for a condition; fails after a while."""
+    """Wait until a condition holds, and fail the test after a timeout."""
     deadline = asyncio.get_running_loop().time() + WAIT_S
     while not condition():
-        assert asyncio.get_running_loop().time() < deadline, f"{what}: not within {WAIT_S} s"
+        assert asyncio.get_running_loop().time() < deadline, (
+            f"Timed out after {WAIT_S} s waiting for: {what}"
+        )
         await asyncio.sleep(0.005)

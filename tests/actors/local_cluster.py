@@ -1,9 +1,9 @@
-"""A whole cluster in one process on one event loop: real actors over a real store, joined by peers
-that can fail, and no Ray.
+"""An in-process cluster for tests: real actors and a real store, but no Ray.
 
-An actor runs in an `_Incarnation`. Killing it cancels every task that it began, loses every call
-that is under way there, and makes a new object with the same arguments under the same name, as Ray
-does with a process. Its threads continue; test steps are coroutines.
+All actors share one event loop and are connected by peers with fault injection. Each actor runs in
+an `_Incarnation`. Killing an actor cancels all its tasks, drops its calls in flight, and creates a
+new object with the same name and arguments, as Ray does with a process. Threads are not stopped, so
+test steps are coroutines.
 """
 
 from __future__ import annotations
@@ -66,8 +66,7 @@ from agentraft_ray.telemetry._tracing import current_trace
 from tests.actors.channels import LocalChannel
 
 WAIT_S = 20.0
-# `Faults` and `calls` know what coordinators write there as (SERVER, "append"), one for each
-# script.
+# `Faults` and `calls` identify each write script of a coordinator as (SERVER, "append").
 SERVER = "the store's server"
 QUICK = Timings(
     tick_s=0.005,
@@ -89,7 +88,7 @@ _incarnation: contextvars.ContextVar[_Incarnation | None] = contextvars.ContextV
 )
 
 
-# --- pipelines by path: every actor imports them from here ---
+# --- Import paths for test pipelines ---
 
 _named: dict[str, Any] = {}
 
@@ -102,18 +101,18 @@ def __getattr__(name: str) -> Any:
 
 
 def path_to(value: object) -> str:
-    """An import path under which every actor finds `value`."""
+    """Register `value` in this module and return its import path."""
     name = f"named_{len(_named)}"
     _named[name] = value
     return f"{__name__}:{name}"
 
 
-# --- what really happened ---
+# --- Observed executions ---
 
 
 @dataclass(eq=False)
-class Ran:
-    """One execution of a step function, in the actor named `actor`."""
+class Execution:
+    """One execution of a step function, on the actor named `actor`."""
 
     run_id: str
     step: str
@@ -125,19 +124,20 @@ class Ran:
 
 
 class Tally:
-    """The steps' own notes, made outside of every actor."""
+    """A record of step executions and commits, kept independently of the actors."""
 
     def __init__(self) -> None:
-        self.ran: list[Ran] = []
-        # By a part of the script that is in no other one: the heads before and after.
+        self.ran: list[Execution] = []
+        # Keyed by the head hashes before and after the append, which identify it within a script.
         self.sent: dict[bytes, AppendEntry] = {}
-        # (run, step, lineage) -> executions that had begun by then.
+        # For each (run, step, lineage), the number of executions started when its commit was
+        # stored.
         self.acknowledged: dict[tuple[str, int, int], int] = {}
 
     @contextmanager
-    def note(self, ctx: StepContext) -> Iterator[Ran]:
+    def note(self, ctx: StepContext) -> Iterator[Execution]:
         incarnation = _incarnation.get()
-        ran = Ran(
+        ran = Execution(
             ctx.run_id,
             ctx.step_name,
             ctx.lineage,
@@ -155,25 +155,29 @@ class Tally:
         self.sent.update((entry.head + frame((entry.new_head,)), entry) for entry in entries)
 
     def note_commits(self, script: bytes, replies: Sequence[Reply]) -> None:
-        """The server has answered a script of appends, whether or not anybody hears it."""
-        places = sorted((at, heads) for heads in self.sent if (at := script.find(heads)) >= 0)
-        for (_, heads), reply in zip(places, replies, strict=True):
+        """Record the commits that the server has applied, even if its reply is then lost."""
+        positions = sorted((at, heads) for heads in self.sent if (at := script.find(heads)) >= 0)
+        for (_, heads), reply in zip(positions, replies, strict=True):
             entry = self.sent[heads]
             if reply == 1:
                 for record in map(decode_record, entry.records):
                     if isinstance(record, StepCommitted):
-                        place = (entry.run_id, record.certificate.step, record.certificate.lineage)
-                        self.acknowledged.setdefault(place, len(self.ran))
+                        call_key = (
+                            entry.run_id,
+                            record.certificate.step,
+                            record.certificate.lineage,
+                        )
+                        self.acknowledged.setdefault(call_key, len(self.ran))
 
     def count(self, step: str, run_id: str | None = None) -> int:
         return sum(one.step == step and run_id in {None, one.run_id} for one in self.ran)
 
 
-# --- actors and the way between them ---
+# --- Actors and fault injection ---
 
 
 class _Incarnation:
-    """One incarnation of one actor: the object, and every task that it began."""
+    """One incarnation of an actor: the object and all tasks that it started."""
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -181,13 +185,13 @@ class _Incarnation:
         self.tasks: set[asyncio.Task[Any]] = set()
         self.is_dead = False
         self.stores: list[RedisCheckpointStore] = []
-        self.thaws: asyncio.Event | None = None  # while it is frozen
+        self.thaws: asyncio.Event | None = None  # Set while the actor is frozen.
 
     def stop(self) -> None:
-        """Cancel all that it does."""
+        """Mark the incarnation as dead and cancel all its tasks."""
         self.is_dead = True
         if isinstance(self.actor, RequestActor):
-            # Or its task pools, each of which is cancelled at once, would begin others.
+            # Empty the queue first, or each cancelled task would start the next request.
             self.actor._jobs.take_back()
         for task in list(self.tasks):
             task.cancel()
@@ -201,18 +205,20 @@ class _Incarnation:
 
 @dataclass
 class Faults:
-    """What goes wrong on the way. Each entry of `lose_before` and `lose_after` loses so many calls
-    of (name, method).
+    """The faults to inject into calls between actors.
+
+    `lose_before` and `lose_after` hold the number of requests and replies to drop for each (name,
+    method).
     """
 
     lose_before: Counter[tuple[str, str]] = field(default_factory=Counter)
     lose_after: Counter[tuple[str, str]] = field(default_factory=Counter)
     chance: random.Random | None = None
     lose_share: float = 0.0
-    delay_s_max: float = 0.0
-    # (name, method, before/after, what to do).
+    max_delay_s: float = 0.0
+    # Each entry is (name, method, "before" or "after", callback).
     kill_at: list[tuple[str, str, str, Callable[[], object]]] = field(default_factory=list)
-    # Answers of (name, method) that wait for an event.
+    # Replies for these (name, method) pairs are delayed until the event is set.
     held: dict[tuple[str, str], asyncio.Event] = field(default_factory=dict)
 
     async def before(self, name: str, method: str) -> None:
@@ -220,14 +226,14 @@ class Faults:
         self._act(name, method, "before")
         if self.lose_before[name, method] > 0:
             self.lose_before[name, method] -= 1
-            raise PeerLost(f"{name}.{method} was lost on its way there", peer=name)
+            raise PeerLost(f"the request for {name}.{method} was lost", peer=name)
         self._maybe_lose(name, method)
 
     async def after(self, name: str, method: str) -> None:
         self._act(name, method, "after")
         if self.lose_after[name, method] > 0:
             self.lose_after[name, method] -= 1
-            raise PeerLost(f"{name}.{method} was lost on its way back", peer=name)
+            raise PeerLost(f"the reply to {name}.{method} was lost", peer=name)
         self._maybe_lose(name, method)
         if (name, method) in self.held:
             await self.held[name, method].wait()
@@ -241,15 +247,15 @@ class Faults:
 
     def _maybe_lose(self, name: str, method: str) -> None:
         if self.chance is not None and self.chance.random() < self.lose_share:
-            raise PeerLost(f"{name}.{method} was lost by chance", peer=name)
+            raise PeerLost(f"{name}.{method} was dropped at random", peer=name)
 
     async def _delay(self) -> None:
-        if self.chance is not None and self.delay_s_max:
-            await asyncio.sleep(self.chance.random() * self.delay_s_max)
+        if self.chance is not None and self.max_delay_s:
+            await asyncio.sleep(self.chance.random() * self.max_delay_s)
 
 
 class LocalPeer:
-    """Another actor by its name, as `caller` sees it."""
+    """An in-process `Peer` through which `caller` reaches the actor `name`."""
 
     def __init__(self, cluster: LocalCluster, name: str, caller: _Incarnation | None) -> None:
         self.cluster = cluster
@@ -268,7 +274,7 @@ class LocalPeer:
         if (self.name, method) in cluster.hung:
             await asyncio.Event().wait()
         task = cluster.within(incarnation, getattr(incarnation.actor, method)(*args))
-        await asyncio.wait([task])  # as with Ray, a caller that gives up stops nothing
+        await asyncio.wait([task])  # As with Ray, cancelling the caller does not stop the call.
         if incarnation.is_dead or task.cancelled():
             raise PeerLost(f"actor {self.name} died in {method}", peer=self.name)
         error = task.exception()
@@ -281,25 +287,27 @@ class LocalPeer:
         return task.result()
 
     async def open_channel(self, receiver: ClientReceiver, *args: Any) -> Channel:
-        """Open a channel. `Faults` and `calls` know its messages as (name, "channel"): "before" to
-        the actor, "after" from it.
+        """Open an in-process channel to the actor.
+
+        `Faults` and `calls` identify its messages as (name, "channel"). "before" applies to
+        messages to the actor, and "after" to messages from it.
         """
-        cluster, caller, place = self.cluster, self.caller, (self.name, "channel")
+        cluster, caller, call_key = self.cluster, self.caller, (self.name, "channel")
         await self.call("ping")
         incarnation = cluster.incarnations.get(self.name)
         if incarnation is None:
             raise PeerLost(f"there is no actor {self.name} now", peer=self.name)
 
         async def to_actor() -> None:
-            cluster.calls[place] += 1
+            cluster.calls[call_key] += 1
             await _frozen(caller)
-            await cluster.faults.before(*place)
+            await cluster.faults.before(*call_key)
             await _frozen(incarnation)
-            await asyncio.sleep(0)  # an actor that the fault has killed receives nothing
+            await asyncio.sleep(0)  # An actor that the fault has killed receives nothing.
 
         async def to_caller() -> None:
             await _frozen(incarnation)
-            await cluster.faults.after(*place)
+            await cluster.faults.after(*call_key)
             await _frozen(caller)
             await asyncio.sleep(0)
 
@@ -312,24 +320,22 @@ class LocalPeer:
         return client.connect(receiver, server, incarnation.actor, args)
 
 
-class Writing:
-    """What a coordinator writes to the server by itself. A loss is a connection that breaks, before
-    the script came there or after.
-    """
+class WriteInterceptor:
+    """A wrapper that records a coordinator's store writes and injects connection failures."""
 
     def __init__(
         self, cluster: LocalCluster, incarnation: _Incarnation, store: RedisCheckpointStore
     ) -> None:
         self._cluster = cluster
         self._incarnation = incarnation
-        self._admit_many, self._append_many, self._here = (
+        self._admit_many, self._append_many, self._loop_state = (
             store.admit_many,
             store.append_many,
-            store._calls.here,
+            store._calls.loop_state,
         )
         self._wired: set[int] = set()
         store.admit_many, store.append_many = self.admit_many, self.append_many  # type: ignore[method-assign]
-        store._calls.here = self.here  # type: ignore[method-assign]
+        store._calls.loop_state = self.loop_state  # type: ignore[method-assign]
 
     async def admit_many(self, admissions: Sequence[NewRun]) -> list[Admission | StoreError]:
         self._cluster.tally.sent.update(
@@ -343,33 +349,33 @@ class Writing:
         self._cluster.tally.note_sent(*entries)
         return await self._append_many(entries)
 
-    async def here(self) -> LoopState:
-        here = await self._here()
-        if id(here) not in self._wired:
-            self._wired.add(id(here))
-            here.connections.pipeline = partial(self._pipeline, here.connections.pipeline)  # type: ignore[method-assign]
-        return here
+    async def loop_state(self) -> LoopState:
+        state = await self._loop_state()
+        if id(state) not in self._wired:
+            self._wired.add(id(state))
+            state.connections.pipeline = partial(self._pipeline, state.connections.pipeline)  # type: ignore[method-assign]
+        return state
 
     async def _pipeline(
         self,
         pipeline: Callable[..., Awaitable[Reply]],
         key: str,
         commands: list[bytes],
-        *words: Any,
+        *kwargs: Any,
     ) -> Reply:
-        [command] = commands  # a single server gets one script per batch
+        [command] = commands  # A single server gets one script per batch.
         if sha1(TRANSITION).encode() not in command:
-            return await pipeline(key, commands, *words)
-        cluster, place = self._cluster, (SERVER, "append")
-        cluster.calls[place] += 1
+            return await pipeline(key, commands, *kwargs)
+        cluster, call_key = self._cluster, (SERVER, "append")
+        cluster.calls[call_key] += 1
         await _frozen(self._incarnation)
         try:
-            await cluster.faults.before(*place)
-            await asyncio.sleep(0)  # who was killed by it sends nothing
-            [reply] = await pipeline(key, commands, *words)
+            await cluster.faults.before(*call_key)
+            await asyncio.sleep(0)  # A coordinator that the fault has killed sends nothing.
+            [reply] = await pipeline(key, commands, *kwargs)
             if isinstance(reply, list):
                 cluster.tally.note_commits(command, reply)
-            await cluster.faults.after(*place)
+            await cluster.faults.after(*call_key)
         except PeerLost as lost:
             raise ConnectionLost(str(lost)) from None
         await _frozen(self._incarnation)
@@ -382,20 +388,20 @@ async def _frozen(incarnation: _Incarnation | None) -> None:
 
 
 class LocalCluster:
-    """The actors of one deployment. Made by `running`."""
+    """The in-process actors of one deployment. Create one with `running`."""
 
-    def __init__(self, spec: StoreSpec, **words: Any) -> None:
+    def __init__(self, spec: StoreSpec, **kwargs: Any) -> None:
         self.spec = spec
-        self.name = words.pop("name", "local")
-        self.coordinator_count: int = words.pop("coordinators", 1)
-        self.limits: Limits = words.pop("limits", LIMITS)
-        self.timings: Timings = words.pop("timings", QUICK)
-        self.max_runs: int = words.pop("max_runs", 20_000)
-        self.cluster_id: str = words.pop("cluster_id", "c1")
-        workers, verifiers = words.pop("workers", 2), words.pop("verifiers", 1)
-        self.worker_slots: int | None = words.pop("slots", None)
-        self.verifier_slots: int | None = words.pop("verifier_slots", 256)
-        assert not words, words
+        self.name = kwargs.pop("name", "local")
+        self.coordinator_count: int = kwargs.pop("coordinators", 1)
+        self.limits: Limits = kwargs.pop("limits", LIMITS)
+        self.timings: Timings = kwargs.pop("timings", QUICK)
+        self.max_runs: int = kwargs.pop("max_runs", 20_000)
+        self.cluster_id: str = kwargs.pop("cluster_id", "c1")
+        workers, verifiers = kwargs.pop("workers", 2), kwargs.pop("verifiers", 1)
+        self.worker_slots: int | None = kwargs.pop("slots", None)
+        self.verifier_slots: int | None = kwargs.pop("verifier_slots", 256)
+        assert not kwargs, kwargs
         self.workers = [names.worker(self.name, "", number) for number in range(workers)]
         self.verifiers = [names.verifier(self.name, number) for number in range(verifiers)]
         self.coordinators = [
@@ -405,16 +411,16 @@ class LocalCluster:
         self.tally = Tally()
         self.calls: Counter[tuple[str, str]] = Counter()
         self.hung: set[tuple[str, str]] = set()
-        # What actors raised over their boundaries: always a bug.
+        # Exceptions that escaped from actor methods, which always indicate a bug.
         self.errors: list[BaseException] = []
-        self.left: list[str] = []  # actors that ended themselves
+        self.left: list[str] = []  # The actors that exited voluntarily.
         self.incarnations: dict[str, _Incarnation] = {}
         self.clients: list[Client] = []
         self._makers: dict[str, Callable[[_Incarnation], Any]] = {}
-        self._graves: list[_Incarnation] = []
+        self._dead: list[_Incarnation] = []
         self._task_factory_before: Any = None
 
-    # --- start and kill ---
+    # --- Starting and killing actors ---
 
     def start(self) -> None:
         loop = asyncio.get_running_loop()
@@ -472,22 +478,22 @@ class LocalCluster:
             leave=lambda _: self._leave(incarnation),
             timings=self.timings,
         )
-        Writing(self, incarnation, actor.store)
+        WriteInterceptor(self, incarnation, actor.store)
         incarnation.stores.append(actor.store)
         return actor
 
     def _store_of(self, incarnation: _Incarnation) -> ClusterStore:
-        made = ClusterStore(self.spec, LocalPeer(self, names.store(self.name), incarnation))
-        incarnation.stores.append(made)
-        return made
+        created = ClusterStore(self.spec, LocalPeer(self, names.store(self.name), incarnation))
+        incarnation.stores.append(created)
+        return created
 
     def _reader_of(self, incarnation: _Incarnation) -> RedisCheckpointStore:
-        made = open_store(self.spec)
-        incarnation.stores.append(made)
-        return made
+        created = open_store(self.spec)
+        incarnation.stores.append(created)
+        return created
 
     def begin(self, name: str) -> None:
-        """Make an actor."""
+        """Create a new incarnation of an actor."""
         incarnation = self.incarnations[name] = _Incarnation(name)
 
         def make() -> None:
@@ -497,10 +503,10 @@ class LocalCluster:
         contextvars.copy_context().run(make)
 
     def kill(self, name: str, *, again: bool = True) -> None:
-        """End an actor without a word; it is there again at once, with no memory."""
+        """Kill an actor abruptly, and by default restart it immediately with no state."""
         incarnation = self.incarnations.pop(name)
         incarnation.is_dead = True
-        self._graves.append(incarnation)
+        self._dead.append(incarnation)
         if (
             isinstance(incarnation.actor, CheckpointStoreActor)
             and incarnation.actor._store is not None
@@ -517,16 +523,14 @@ class LocalCluster:
             task.cancel()
 
     def replaced(self, name: str) -> _Incarnation:
-        """Give an actor's name to a new object; the old one continues as a zombie. The zombie's
-        incarnation.
-        """
+        """Give an actor's name to a new incarnation, and return the old, still running one."""
         zombie = self.incarnations.pop(name)
-        self._graves.append(zombie)
+        self._dead.append(zombie)
         self.begin(name)
         return zombie
 
     def freeze(self, name: str) -> _Incarnation:
-        """Nothing that this actor says or hears gets through until `thaw`."""
+        """Block all messages to and from an actor until `thaw` is called."""
         incarnation = self.incarnations[name]
         incarnation.thaws = asyncio.Event()
         return incarnation
@@ -547,9 +551,7 @@ class LocalCluster:
         return self.incarnations[name].actor
 
     async def resume_all(self, name: str, fingerprints: list[bytes] | None = None) -> int:
-        """Call `resume_all` inside the actor's incarnation, so that the tasks and timers that it
-        starts end with the actor.
-        """
+        """Call `resume_all` in the actor's incarnation, so its tasks end with the actor."""
         count: int = await self.within(
             self.incarnations[name], self.actor(name).resume_all(fingerprints)
         )
@@ -567,33 +569,48 @@ class LocalCluster:
                 and incarnation.actor._store is not None
             ):
                 incarnation.stores.append(incarnation.actor._store)
-        self._graves += self.incarnations.values()
+        self._dead += self.incarnations.values()
         tasks: set[asyncio.Task[Any]] = set()
-        for incarnation in self._graves:
+        for incarnation in self._dead:
             tasks |= incarnation.tasks
             if incarnation.thaws is not None:
                 incarnation.thaws.set()
             incarnation.stop()
         if tasks:
             _, stubborn = await asyncio.wait(tasks, timeout=WAIT_S)
-            assert not stubborn, f"these do not end: {stubborn}"
-        for incarnation in self._graves:
+            assert not stubborn, f"Tasks did not end after cancellation: {stubborn}"
+        for incarnation in self._dead:
             for store in incarnation.stores:
                 await store.close()
+        await self._cancel_timers()
         asyncio.get_running_loop().set_task_factory(self._task_factory_before)
 
-    # --- programs ---
+    async def _cancel_timers(self) -> None:
+        """Cancel the timers of dead actors, so that none starts a task after the cluster ends."""
+        loop: Any = asyncio.get_running_loop()
+        while True:
+            for timer in (*loop._scheduled, *loop._ready):
+                if isinstance(timer, asyncio.TimerHandle):
+                    context = timer._context  # type: ignore[attr-defined]
+                    if context.get(_incarnation) in self._dead:
+                        timer.cancel()
+            tasks = [task for incarnation in self._dead for task in incarnation.tasks]
+            if not tasks:
+                return
+            await asyncio.wait(tasks)
+
+    # --- Client programs ---
 
     async def client(self, name: str = "") -> Client:
-        made = Client(self, name or f"client{len(self.clients)}")
-        await made.store.open()
-        self.clients.append(made)
-        return made
+        created = Client(self, name or f"client{len(self.clients)}")
+        await created.store.open()
+        self.clients.append(created)
+        return created
 
-    def steps(self, *made: Step | Callable[[StepContext], Any]) -> list[Step]:
-        """Steps that note in the tally when they run."""
+    def steps(self, *created: Step | Callable[[StepContext], Any]) -> list[Step]:
+        """Wrap steps so that the tally records their executions."""
         return [
-            self.noted(one if isinstance(one, Step) else Step(one.__name__, one)) for one in made
+            self.noted(one if isinstance(one, Step) else Step(one.__name__, one)) for one in created
         ]
 
     def noted(self, step: Step) -> Step:
@@ -601,16 +618,16 @@ class LocalCluster:
 
         async def run(ctx: StepContext) -> Any:
             with tally.note(ctx):
-                made = fn(ctx)
-                return await made if asyncio.iscoroutine(made) else made
+                created = fn(ctx)
+                return await created if asyncio.iscoroutine(created) else created
 
         run.__name__ = step.name
         return replace(step, fn=run)
 
-    # --- the laws ---
+    # --- Invariants ---
 
     async def records(self, run_id: str) -> list[tuple[Record, bytes]]:
-        """The log of a run as the store has it."""
+        """Read a run's records from the store."""
         reader = open_store(self.spec)
         try:
             stored = await reader.read(run_id)
@@ -627,16 +644,18 @@ class LocalCluster:
     async def check(
         self, *run_ids: str, outcome: str | None = "succeeded", strict: bool = True
     ) -> None:
-        """The laws, from the store's logs and the tally alone. Without `strict`, an owner that was
-        frozen may have begun steps late.
+        """Check the invariants of runs, using only their logs and the tally.
+
+        With `strict=False`, a frozen owner may have started steps that were already committed.
         """
-        assert not self.errors, f"actors raised over their boundaries: {self.errors!r}"
+        assert not self.errors, f"Actor methods raised exceptions: {self.errors!r}"
         for run_id in run_ids:
             records = await self.records(run_id)
-            # Law 2: it refuses a commit without a passing certificate for exactly itself.
+            # Invariant 2: folding rejects a commit that lacks a passing certificate for its exact
+            # output.
             state = fold(run_id, records)
             assert state.finished is not None, (
-                f"{run_id} has not finished: parked on {state.parked}, {state.committed} commits"
+                f"{run_id} has not finished: waiting for {state.parked}, {state.committed} commits"
             )
             assert outcome is None or state.finished.outcome == outcome, (
                 f"{run_id}: {state.finished}"
@@ -658,7 +677,7 @@ class LocalCluster:
                     if (one.run_id, one.step, one.lineage) == (run_id, name, lineage)
                 ]
                 assert ran or state.forked_from is not None, (
-                    f"{run_id}: {name} is committed and never ran"
+                    f"{run_id}: {name} was committed but never ran"
                 )
                 acknowledged = self.tally.acknowledged.get(
                     (run_id, step, lineage), len(self.tally.ran)
@@ -669,9 +688,7 @@ class LocalCluster:
 
 
 class Client:
-    """A program that uses the cluster: a client for each coordinator, and what `Cluster` does with
-    them.
-    """
+    """A client program of the in-process cluster, equivalent to `Cluster`."""
 
     def __init__(self, cluster: LocalCluster, name: str) -> None:
         self.cluster = cluster
@@ -689,13 +706,13 @@ class Client:
     def host(
         self, steps: Iterable[Step] | Pipeline, verifier: Verifier | None = None, **settings: Any
     ) -> CompiledPipeline:
-        """A pipeline that travels by path."""
+        """Compile a pipeline that the actors can load by import path."""
         pipeline = steps if isinstance(steps, Pipeline) else Pipeline(self.cluster.steps(*steps))
-        words = {"on_breaker_open": "park", "limits": self.cluster.limits} | settings
+        kwargs = {"on_breaker_open": "park", "limits": self.cluster.limits} | settings
         return load_compiled(
             encode(
                 Definition(
-                    path_to(pipeline), path_to(verifier or RulesVerifier()), RunSettings(**words)
+                    path_to(pipeline), path_to(verifier or RulesVerifier()), RunSettings(**kwargs)
                 )
             )
         )
@@ -717,12 +734,12 @@ class Client:
         )
 
     async def submit(
-        self, compiled: CompiledPipeline, run_id: str, goal: str | None = "goal", **words: Any
+        self, compiled: CompiledPipeline, run_id: str, goal: str | None = "goal", **kwargs: Any
     ) -> Subscriber:
-        """Submit a run (`goal` None: follow one that exists); returns when it is accepted."""
-        inputs = words.pop("inputs", None) or {}
+        """Submit a run, or follow an existing one if `goal` is None, and await acceptance."""
+        inputs = kwargs.pop("inputs", None) or {}
         task = None if goal is None else Task(goal, inputs, id=run_id)
-        subscriber = self.subscriber(compiled, run_id, task, **words)
+        subscriber = self.subscriber(compiled, run_id, task, **kwargs)
         async with asyncio.timeout(WAIT_S):
             await subscriber.accepted(self.client_of(run_id))
         return subscriber
@@ -732,12 +749,12 @@ class Client:
             return await subscriber.result(self.client_of(subscriber.run_id))
 
     async def run(
-        self, compiled: CompiledPipeline, run_id: str, goal: str | None = "goal", **words: Any
+        self, compiled: CompiledPipeline, run_id: str, goal: str | None = "goal", **kwargs: Any
     ) -> RunResult:
-        return await self.result(await self.submit(compiled, run_id, goal, **words))
+        return await self.result(await self.submit(compiled, run_id, goal, **kwargs))
 
     async def decide(self, run_id: str, kind: str, step: str, *, note: str = "") -> None:
-        """Approve or deny through the store."""
+        """Approve or deny a step by pushing a command to the store."""
         state = await self.cluster.state(run_id)
         assert await self.store.push_command(
             run_id, approval_command(state, kind, step, "somebody", note)
@@ -753,9 +770,9 @@ class Client:
 
 
 @asynccontextmanager
-async def running(spec: StoreSpec, **words: Any) -> AsyncIterator[LocalCluster]:
-    """A cluster that is ended afterwards, with all of its incarnations."""
-    cluster = LocalCluster(spec, **words)
+async def running(spec: StoreSpec, **kwargs: Any) -> AsyncIterator[LocalCluster]:
+    """Start an in-process cluster, and stop all its incarnations on exit."""
+    cluster = LocalCluster(spec, **kwargs)
     cluster.start()
     try:
         yield cluster
@@ -764,26 +781,26 @@ async def running(spec: StoreSpec, **words: Any) -> AsyncIterator[LocalCluster]:
 
 
 async def until(condition: Callable[[], object], what: str) -> None:
-    """Wait for a condition; fails after a while."""
+    """Wait until a condition holds, and fail the test after a timeout."""
     deadline = asyncio.get_running_loop().time() + WAIT_S
     while not condition():
-        assert asyncio.get_running_loop().time() < deadline, f"{what}: not within {WAIT_S} s"
+        assert asyncio.get_running_loop().time() < deadline, (
+            f"Timed out after {WAIT_S} s waiting for: {what}"
+        )
         await asyncio.sleep(0.002)
 
 
 def _task_factory(
-    loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, Any], **words: Any
+    loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, Any], **kwargs: Any
 ) -> asyncio.Task[Any]:
-    """Every task belongs to the actor whose task or callback began it, also one that is begun in a
-    context of its own.
-    """
+    """Create a task that belongs to the actor that started it, even with a custom context."""
     incarnation = _incarnation.get()
-    context = words.get("context")
+    context = kwargs.get("context")
     if context is not None:
         incarnation = context.get(_incarnation) or incarnation
         if incarnation is not None:
             context.run(_incarnation.set, incarnation)
-    task: asyncio.Task[Any] = asyncio.Task(work, loop=loop, **words)
+    task: asyncio.Task[Any] = asyncio.Task(work, loop=loop, **kwargs)
     if incarnation is not None:
         incarnation.adopt(task)
     return task

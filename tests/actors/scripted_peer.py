@@ -1,4 +1,4 @@
-"""A peer of a pool that records its requests and replies when a test tells it to."""
+"""A fake pool peer that records requests and replies under the test's control."""
 
 from __future__ import annotations
 
@@ -11,8 +11,9 @@ from agentraft_ray.actors.rpc.peer import PeerLost, Receiver
 
 
 class Scripted:
-    """A `Peer` and its `Channel`. `on_work` returns the reply to a request, or None to leave it
-    open.
+    """A fake `Peer` that is also its own `Channel`.
+
+    `on_work` returns the reply to a request, or None to leave the request open.
     """
 
     def __init__(self, name: str, request_type: Any = StepRequest) -> None:

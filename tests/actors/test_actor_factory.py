@@ -1,6 +1,4 @@
-"""Two programs that launch a deployment of one name at the same moment: one has it, and the other
-touches nothing of it.
-"""
+"""Tests that only one of two concurrent launches gets a deployment name."""
 
 from __future__ import annotations
 
@@ -20,13 +18,15 @@ ACTORS = ("store", "breaker", "worker")
 
 
 class Registry:
-    """The names that Ray knows, and who has them. `looks_first` = how many must have seen a name
-    free before anybody gets one.
+    """A fake of Ray's actor name registry.
+
+    `racers` is the number of programs that must see the first name as free before any of them gets
+    it.
     """
 
-    def __init__(self, looks_first: int) -> None:
+    def __init__(self, racers: int) -> None:
         self.owners: dict[str, str] = {}
-        self._looks, self._lock = threading.Barrier(looks_first), threading.Lock()
+        self._looks, self._lock = threading.Barrier(racers), threading.Lock()
 
     def is_dead(self, name: str) -> bool:
         return name not in self.owners
@@ -44,29 +44,29 @@ class Registry:
 
 def actor_factory(hosted: str) -> RayActorFactory:
     found = RayActorFactory()
-    found.places = {name: Placement(name, lambda: (hosted,)) for name in ACTORS}
+    found.placements = {name: Placement(name, lambda: (hosted,)) for name in ACTORS}
     return found
 
 
 async def launch(hosted: str) -> list[BaseException | None]:
-    """As a supervisor does: all of them at once."""
-    made = actor_factory(hosted)
+    """Create all actors concurrently, as a supervisor does."""
+    factory = actor_factory(hosted)
     return await asyncio.gather(
-        *(made.create(ChildSpec(name, name)) for name in ACTORS), return_exceptions=True
+        *(factory.create(ChildSpec(name, name)) for name in ACTORS), return_exceptions=True
     )
 
 
-@pytest.mark.parametrize("at_once", [True, False])
-async def test_of_two_programs_that_launch_one_name_only_one_creates_actors(
-    monkeypatch: pytest.MonkeyPatch, at_once: bool
+@pytest.mark.parametrize("concurrently", [True, False])
+async def test_only_one_of_two_launches_creates_actors(
+    monkeypatch: pytest.MonkeyPatch, concurrently: bool
 ) -> None:
-    registry = Registry(looks_first=2 if at_once else 1)
+    registry = Registry(racers=2 if concurrently else 1)
     monkeypatch.setattr(ray_calls, "is_dead", registry.is_dead)
     monkeypatch.setattr(ray_calls, "start", registry.start)
     pipelines = ("one", "other")
     outcomes = (
         await asyncio.gather(*map(launch, pipelines))
-        if at_once
+        if concurrently
         else [await launch(hosted) for hosted in pipelines]
     )
     (winner,) = set(registry.owners.values())
@@ -75,10 +75,10 @@ async def test_of_two_programs_that_launch_one_name_only_one_creates_actors(
         assert {type(one) for one in outcome} == {type(None) if hosted == winner else NameTaken}
 
 
-async def test_a_first_actor_that_ray_refuses_for_another_reason_is_tried_again(
+async def test_first_actor_is_retried_after_other_ray_error(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    registry, refusals = Registry(looks_first=1), [PeerLost("no room", peer="store")] * 2
+    registry, refusals = Registry(racers=1), [PeerLost("no room", peer="store")] * 2
 
     def start(name: str, create: Callable[[], Any]) -> str:
         if name == ACTORS[0] and refusals:
@@ -87,8 +87,8 @@ async def test_a_first_actor_that_ray_refuses_for_another_reason_is_tried_again(
 
     monkeypatch.setattr(ray_calls, "is_dead", registry.is_dead)
     monkeypatch.setattr(ray_calls, "start", start)
-    made, store = actor_factory("one"), ChildSpec("store", "store")
+    factory, store = actor_factory("one"), ChildSpec("store", "store")
     with pytest.raises(PeerLost, match="no room"):
-        await made.create(store)
-    await made.create(store)
+        await factory.create(store)
+    await factory.create(store)
     assert registry.owners == {"store": "one"}

@@ -1,10 +1,10 @@
-"""The breaker actor: outcomes, probes, and the snapshot in the store."""
+"""Tests for the breaker actor's outcomes, probes and stored snapshot."""
 
 from __future__ import annotations
 
 import pytest
 
-from agentraft_ray.actors.breaker.actor import BreakerActor, standings_in
+from agentraft_ray.actors.breaker.actor import BreakerActor, statuses_in
 from agentraft_ray.actors.breaker.messages import (
     BreakerSettings,
     ProbeRequest,
@@ -90,7 +90,7 @@ async def test_outcomes_of_another_generation_are_ignored(cluster: Cluster) -> N
 async def test_policies_and_scopes_are_independent(cluster: Cluster) -> None:
     await report(cluster, "ab")
     assert (
-        await report(cluster, "cd", policy=BreakerPolicy(failure_threshold=2, runs_min=1))
+        await report(cluster, "cd", policy=BreakerPolicy(failure_threshold=2, min_runs=1))
     ).scopes[SCOPE].state is OPEN
     await report(cluster, "efg", scope="report/review")
     assert await state(cluster) is CLOSED
@@ -114,9 +114,7 @@ async def test_state_changes_are_saved_before_the_reply(cluster: Cluster) -> Non
     await report(cluster, "abc")
     cluster.restart()
     assert await state(cluster) is OPEN
-    assert (
-        standings_in(cluster.store.documents["breakers"], cluster.clock())[SCOPE][0].state is OPEN
-    )
+    assert statuses_in(cluster.store.documents["breakers"], cluster.clock())[SCOPE][0].state is OPEN
     cluster.clock.now_s += 10
     permit = await probe(cluster)
     cluster.restart()
@@ -146,9 +144,9 @@ async def test_actor_works_from_memory_while_the_store_is_unavailable(cluster: C
     await sync(cluster)
     cluster.store.is_lost = True
     assert (await report(cluster, "abc")).scopes[SCOPE].state is OPEN
-    figures = await cluster.actor.stats()
-    assert (figures["unwritten"], figures["scopes_open"]) == (1, 1)
-    assert int(figures["store_failures"]) >= 1
+    statistics = await cluster.actor.stats()
+    assert (statistics["unwritten"], statistics["scopes_open"]) == (1, 1)
+    assert int(statistics["store_failures"]) >= 1
     cluster.store.is_lost = False
     await until(lambda: cluster.store.writes, "the state is saved")
     cluster.restart()
@@ -163,7 +161,7 @@ async def test_snapshot_that_is_read_late_is_merged(cluster: Cluster) -> None:
     assert generation > 1_000
     await report(cluster, "abc", scope="since", generation=generation)
     cluster.store.is_lost = False
-    await until(lambda: cluster.actor._figures()["restored"], "the snapshot is read")
+    await until(lambda: cluster.actor._statistics()["restored"], "the snapshot is read")
     for _ in range(2):
         assert [await state(cluster, scope) for scope in ("before", "since")] == [OPEN, OPEN]
         cluster.restart()

@@ -1,6 +1,4 @@
-"""The cache of breaker states in a coordinator, with a real breaker actor behind a connection that
-can fail.
-"""
+"""Tests for a coordinator's breaker cache, against a real actor on a faulty connection."""
 
 from __future__ import annotations
 
@@ -46,7 +44,7 @@ class Coordinator:
         self._results.pop(event.call.number).set_result(event)
 
     def acquire(self, scope: str = SCOPE) -> asyncio.Future[Event]:
-        """Return a future, which is already done if the cache was used."""
+        """Request a permit and return a future, which is already done if the cache was used."""
         number = next(self._numbers)
         result = self._results[number] = asyncio.get_running_loop().create_future()
         if (
@@ -209,7 +207,7 @@ async def test_probe_with_a_lost_reply_is_released(one: Coordinator, two: Coordi
     assert isinstance(await two.permit(), Permit)
 
 
-async def test_scope_opens_only_when_the_actor_is_back(
+async def test_scope_opens_only_after_the_actor_recovers(
     cluster: Cluster, one: Coordinator, caplog: pytest.LogCaptureFixture
 ) -> None:
     await one.permit()
@@ -241,11 +239,11 @@ async def test_attempts_continue_if_the_actor_hangs(cluster: Cluster) -> None:
     await coordinator.breakers.close()
 
 
-async def test_pause_applies_here_without_the_actor_and_later_everywhere(
+async def test_pause_applies_locally_until_the_actor_recovers(
     cluster: Cluster, one: Coordinator, two: Coordinator
 ) -> None:
     one.peer.is_cut_off = True
-    one.breakers.shut(SCOPE, 3600.0)
+    one.breakers.open_for(SCOPE, 3600.0)
     assert isinstance(await one.acquire(), PermitDenied)
     cluster.clock.now_s += 600.0
     one.peer.is_cut_off = False

@@ -1,8 +1,8 @@
-"""Kills, lost calls, lost replies and delays at random over small runs on two coordinators; the
-laws hold whatever the seed.
+"""Randomized tests that the invariants hold under kills, lost messages and delays.
 
-A failure prints its seed; `CHAOS_SEED=7 pytest tests/actors/test_cluster_chaos.py` repeats what was
-drawn from it. CHAOS_SEEDS=200 tries so many seeds.
+A failure prints its seed. Run `CHAOS_SEED=7 pytest
+tests/actors/test_cluster_chaos.py` to repeat that seed's random choices, or set `CHAOS_SEEDS=200`
+to try more seeds.
 """
 
 from __future__ import annotations
@@ -34,24 +34,22 @@ SEEDS = [int(SEED)] if SEED else list(range(int(os.environ.get("CHAOS_SEEDS", "4
 
 @pytest.fixture(autouse=True)
 def quiet() -> Iterator[None]:
-    """What is lost here is warned of a thousand times."""
+    """Silence the many warnings that the injected faults cause."""
     logging.getLogger("agentraft_ray").setLevel(logging.ERROR)
     yield
     logging.getLogger("agentraft_ray").setLevel(logging.NOTSET)
 
 
 def pipelines(client: Client) -> list[CompiledPipeline]:
-    """A chain that retries, a diamond, and one whose output goes to a blob; what is random in them
-    depends on the attempt alone.
-    """
+    """Return three deterministic pipelines: a chain with a retry, a diamond, and a blob."""
 
-    def step(name: str, **words: object) -> Step:
+    def step(name: str, **options: object) -> Step:
         async def run(ctx: StepContext) -> str:
             await asyncio.sleep((zlib.crc32(f"{ctx.run_id}/{name}".encode()) % 5) / 1000)
             text = f"This is {name}, attempt {ctx.attempt}."
             return text * 3_000 if name == "long" else text
 
-        return Step(name, run, **words)  # type: ignore[arg-type]
+        return Step(name, run, **options)  # type: ignore[arg-type]
 
     def judge(request: VerifyInput) -> VerificationResult:
         if request.step.name == "b" and request.attempt == 0:
@@ -69,16 +67,16 @@ def pipelines(client: Client) -> list[CompiledPipeline]:
     ]
     for one in (*chain, *diamond):
         one.max_errors = 50
-    words: dict[str, Any] = {"failure_threshold": 1_000}
+    options: dict[str, Any] = {"failure_threshold": 1_000}
     return [
-        client.host(chain, CallableVerifier(judge), **words),
-        client.host(diamond, **words),
-        client.host([step("long"), step("short")], CallableVerifier(judge), **words),
+        client.host(chain, CallableVerifier(judge), **options),
+        client.host(diamond, **options),
+        client.host([step("long"), step("short")], CallableVerifier(judge), **options),
     ]
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-async def test_the_laws_hold_through_kills_losses_and_delays(start: Start, seed: int) -> None:
+async def test_invariants_hold_under_kills_losses_and_delays(start: Start, seed: int) -> None:
     chance = random.Random(seed)
     limits = replace(
         LIMITS, lease_ttl_s=chance.choice([0.3, 2.0]), max_claims=1_000, max_worker_losses=50
@@ -91,7 +89,7 @@ async def test_the_laws_hold_through_kills_losses_and_delays(start: Start, seed:
     )
     cluster.faults.chance = random.Random(seed + 1_000)
     cluster.faults.lose_share = chance.choice([0.0, 0.01, 0.05])
-    cluster.faults.delay_s_max = chance.choice([0.0, 0.003])
+    cluster.faults.max_delay_s = chance.choice([0.0, 0.003])
     clients = [await cluster.client(), await cluster.client()]
     made = [pipelines(client) for client in clients]
     count = chance.randint(20, 50)
@@ -130,7 +128,7 @@ async def _run(client: Client, compiled: CompiledPipeline, run_id: str, listens:
 
 
 async def _kill(cluster: LocalCluster, chance: random.Random) -> None:
-    """Some deaths and some freezes, then peace: runs must end once faults do."""
+    """Kill and freeze random actors for a while, then stop so that the runs can finish."""
     everybody = [
         names.store("local"),
         names.breaker("local"),

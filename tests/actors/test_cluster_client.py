@@ -1,6 +1,4 @@
-"""What a program has of a cluster: results as they come, handles that outlive a lost coordinator,
-calls that are refused.
-"""
+"""Tests for a program's use of a cluster: streamed results, handles and invalid calls."""
 
 from __future__ import annotations
 
@@ -31,7 +29,7 @@ from tests.actors.test_coordinator_client import (
 ONE, TWO, THREE = (Task("goal", id=name) for name in ("one", "two", "three"))
 
 
-async def test_results_come_while_the_source_of_the_tasks_waits() -> None:
+async def test_map_yields_results_while_task_source_is_blocked() -> None:
     peer, one_has_come = FakeCoordinator(), asyncio.Event()
     peer.outcomes = [Outcome("one", "succeeded")]
 
@@ -50,7 +48,7 @@ async def test_results_come_while_the_source_of_the_tasks_waits() -> None:
     assert seen == ["one", "two"]
 
 
-async def test_a_source_of_tasks_that_raises_raises_in_the_loop_though_runs_are_under_way() -> None:
+async def test_map_propagates_error_from_task_source() -> None:
     async def tasks() -> AsyncIterator[Task]:
         yield ONE
         raise LookupError("no more")
@@ -63,7 +61,7 @@ async def test_a_source_of_tasks_that_raises_raises_in_the_loop_though_runs_are_
                 ] == []
 
 
-def test_results_come_before_the_next_tasks_of_a_slow_generator() -> None:
+def test_map_yields_results_before_slow_generator_continues() -> None:
     peer, asked = FakeCoordinator(), []
     peer.outcomes = [Outcome("one", "succeeded")]
 
@@ -91,7 +89,7 @@ def report(ctx: StepContext) -> Report:
     return Report(len(ctx.task.goal.split()))
 
 
-async def test_an_output_that_does_not_fit_its_type_any_more_comes_as_plain_data() -> None:
+async def test_output_that_no_longer_matches_type_is_plain_data() -> None:
     peer = FakeCoordinator()
     peer.outcomes = [Outcome("one", "succeeded", encode_output({"words": "many"}))]
     changed = replace(COMPILED, pipeline=Pipeline([Step("a", report)]))
@@ -102,7 +100,7 @@ async def test_an_output_that_does_not_fit_its_type_any_more_comes_as_plain_data
     assert (result.status, result.output) == ("succeeded", {"words": "many"})
 
 
-def test_a_hook_for_events_that_nobody_would_tell_is_refused() -> None:
+def test_map_and_submit_reject_event_hook() -> None:
     with cluster_of(FakeCoordinator()) as cluster:
         coordinator = coordinator_of(cluster)
         coordinator.on_event = print
@@ -110,11 +108,11 @@ def test_a_hook_for_events_that_nobody_would_tell_is_refused() -> None:
             lambda: cluster.submit(coordinator, ONE),
             lambda: cluster.map(coordinator, [ONE]),
         ):
-            with pytest.raises(InvalidConfig, match="leave on_event out"):
+            with pytest.raises(InvalidConfig, match="Omit on_event"):
                 call()
 
 
-def test_a_handle_follows_its_run_again_when_the_coordinator_is_back() -> None:
+def test_handle_follows_run_after_coordinator_recovers() -> None:
     peer = FakeCoordinator()
     with cluster_of(peer) as cluster:
         cluster._coordinator_clients = [client_of(peer, max_lost_s=0.01)]
@@ -129,7 +127,7 @@ def test_a_handle_follows_its_run_again_when_the_coordinator_is_back() -> None:
         assert run.result(WAIT_S).status == "succeeded"
 
 
-def test_calls_after_close_say_that_the_cluster_is_closed() -> None:
+def test_calls_after_close_report_closed_cluster() -> None:
     cluster = cluster_of(FakeCoordinator())
     coordinator = coordinator_of(cluster)
     cluster.close()
@@ -142,7 +140,7 @@ def test_calls_after_close_say_that_the_cluster_is_closed() -> None:
             call()
 
 
-def test_a_call_that_would_wait_for_itself_is_refused() -> None:
+def test_blocking_call_on_cluster_loop_is_rejected() -> None:
     background = EventLoopThread("test")
 
     async def look() -> str:
@@ -168,7 +166,7 @@ def test_coordinator_of_another_cluster_is_rejected() -> None:
             cluster.submit(coordinator_of(other), ONE)
 
 
-def test_events_reach_the_hook_after_the_loop_of_the_submitter_has_ended(
+def test_events_reach_hook_after_submitter_loop_ends(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     # There is no log to read.

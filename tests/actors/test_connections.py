@@ -1,4 +1,4 @@
-"""Connections between actors: calls, silent peers, and unauthenticated peers."""
+"""Tests for connections between actors: calls, silent peers and authentication."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ on_both_loops = pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["
 
 
 class Inbox(list[bytes | PeerLost]):
-    """A receiver that collects its messages and its loss."""
+    """A receiver that records its messages and the loss of its channel."""
 
     is_waiting = False
     message_received = channel_closed = list.append
@@ -244,20 +244,21 @@ async def test_linux_socket_options_are_optional(
         assert await connection.call("echo", (1,)) == [1]
 
 
-# --- silent peers ---
+# --- Silent peers ---
 
 
 @pytest.fixture
 async def pinged(
     listener: Listener, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[Callable[[Pings], Awaitable[Connection]]]:
-    """Open connections to the process "first" on another machine."""
+    """Return a function that opens a health-checked connection to a remote process."""
     monkeypatch.setattr(connection_module, "_QUIET_S", 0.01)
     with contextlib.ExitStack() as stack:
 
         async def make(pings: Pings) -> Connection:
             connection = stack.enter_context(contextlib.closing(await connect(remote(listener))))
-            connection._ping = pings.ping  # only now, or a slow handshake would use up pongs
+            # Set after connecting, or a slow handshake would use up pongs.
+            connection._ping = pings.ping
             return connection
 
         yield make
@@ -315,7 +316,7 @@ async def test_cancelled_calls_cause_no_pings(pinged: Any) -> None:
     connection = await pinged(pings)
     connection.call("wait", ()).cancel()
     await asyncio.wait_for(connection._watch, 10)
-    assert not pings.count  # the program may have disconnected from Ray
+    assert not pings.count  # The program may already have disconnected from Ray.
 
 
 async def test_connection_survives_peer_too_busy_to_read(
@@ -336,7 +337,7 @@ async def test_connection_survives_peer_too_busy_to_read(
     await asyncio.wait_for(pings.pongs.join(), 10)
     ends[0].pause_reading()
     large = connection.call("missing", (b"x" * 10_000_000,))
-    await asyncio.sleep(1.5)  # longer than the TCP user timeout
+    await asyncio.sleep(1.5)  # This is longer than the TCP user timeout.
     ends[0].resume_reading()
     with pytest.raises(AgentRaftError, match="has no method"):
         await large
@@ -344,7 +345,7 @@ async def test_connection_survives_peer_too_busy_to_read(
     assert await waiting == "done"
 
     pings.pongs.put_nowait(ALIVE)
-    await asyncio.wait_for(connection._watch, 10)  # no call is open, so there are no more pings
+    await asyncio.wait_for(connection._watch, 10)  # No call is open, so the pings stop.
     assert (
         connection.transport.get_extra_info("socket").getsockopt(
             socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT
@@ -419,7 +420,7 @@ async def test_handshake_ends_when_peer_restarts(monkeypatch: pytest.MonkeyPatch
             await asyncio.wait_for(connect(address_of(frozen), Pings(BLOCKED, RESTARTED)), 10)
 
 
-# --- channels ---
+# --- Channels ---
 
 
 @on_both_loops
@@ -461,7 +462,7 @@ async def test_channel_to_lost_machine_closes(
     await until(lambda: inbox and "its process is gone" in str(inbox[-1]), "the channel closes")
 
 
-# --- authentication ---
+# --- Authentication ---
 
 
 async def response_to(
@@ -516,7 +517,8 @@ def test_unauthenticated_data_is_never_decoded(
         async with no_socket_leaks(), listening() as listener:
             address = remote(listener)
             for data in (b"", b"\x16\3\1", struct.pack("!I", 1 << 31) * 2, CALL_FRAME):
-                assert len(await response_to(address, data)) <= 7  # at most a TLS alert
+                # The server sends at most a TLS alert.
+                assert len(await response_to(address, data)) <= 7
             for context in (anonymous, old):
                 assert await response_to(address, CALL_FRAME, context) == b""
             await until(lambda: not listener._pending, "no handshake is pending")
@@ -591,7 +593,7 @@ def test_socket_of_a_live_process_is_kept_before_it_listens() -> None:
 async def test_invalid_client_certificate_is_rejected(
     listener: Listener, certificate: bytes, caplog: pytest.LogCaptureFixture
 ) -> None:
-    with pytest.raises((OSError, PeerLost)):  # in TLS 1.3, the client finishes its handshake first
+    with pytest.raises((OSError, PeerLost)):  # In TLS 1.3, the client finishes its handshake first.
         await (await connect(replace(remote(listener), certificate=certificate))).call("echo", ())
     await until(lambda: "CERTIFICATE_VERIFY_FAILED" in caplog.text, "the reason is logged")
     assert not listener._actor.calls

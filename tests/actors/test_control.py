@@ -1,4 +1,4 @@
-"""An actor answers its control calls from another thread, whatever its work loop does."""
+"""Tests that an actor serves control calls independently of its work loop."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import asyncio
 import threading
 import time
 
-from agentraft_ray.actors.control import ControlledActor, Figures
+from agentraft_ray.actors.control import ControlledActor, Statistics
 from agentraft_ray.actors.rpc.messages import Pong, decode
 
 
@@ -16,16 +16,16 @@ class Worker(ControlledActor):
         self.drained_in: list[int] = []
 
     async def work(self) -> None:
-        self.at_work()
+        self.bind_work_loop()
 
     async def block(self, until: threading.Event) -> None:
-        self.at_work()
+        self.bind_work_loop()
         until.wait(20)
 
     def _begin_drain(self) -> None:
         self.drained_in.append(threading.get_ident())
 
-    def _figures(self) -> Figures:
+    def _statistics(self) -> Statistics:
         return {"steps": 3}
 
 
@@ -33,7 +33,7 @@ async def pinged(actor: ControlledActor) -> Pong:
     return decode(await actor.ping(), Pong)
 
 
-async def test_a_ping_answers_while_the_work_loop_is_blocked_and_says_how_late_it_is() -> None:
+async def test_ping_reports_lag_while_work_loop_is_blocked() -> None:
     actor, release = Worker(), threading.Event()
     assert (await pinged(actor)).lag_s == 0.0
     thread = threading.Thread(target=lambda: asyncio.run(actor.block(release)))
@@ -46,7 +46,7 @@ async def test_a_ping_answers_while_the_work_loop_is_blocked_and_says_how_late_i
     thread.join()
 
 
-async def test_a_work_loop_that_ticks_has_no_lag_and_every_incarnation_its_own_name() -> None:
+async def test_ping_reports_no_lag_and_unique_incarnation() -> None:
     actor = Worker()
     await actor.work()
     await asyncio.sleep(0)
@@ -54,7 +54,7 @@ async def test_a_work_loop_that_ticks_has_no_lag_and_every_incarnation_its_own_n
     assert (await pinged(actor)).incarnation == actor.incarnation != Worker().incarnation
 
 
-async def test_draining_begins_once_and_on_the_work_loop() -> None:
+async def test_drain_starts_once_on_the_work_loop() -> None:
     actor = Worker()
     assert not actor.is_draining
     await asyncio.to_thread(lambda: asyncio.run(actor.drain()))
@@ -64,15 +64,15 @@ async def test_draining_begins_once_and_on_the_work_loop() -> None:
         while not actor.drained_in:
             await asyncio.sleep(0)
     assert actor.drained_in == [threading.get_ident()]
-    figures = await actor.stats()
-    assert (figures["draining"], figures["steps"], figures["incarnation"]) == (
+    statistics = await actor.stats()
+    assert (statistics["draining"], statistics["steps"], statistics["incarnation"]) == (
         1,
         3,
         actor.incarnation,
     )
 
 
-def test_an_actor_made_outside_a_loop_takes_that_of_its_first_work() -> None:
+def test_actor_created_outside_loop_binds_on_first_work_call() -> None:
     actor = Worker()
 
     async def start_and_stop() -> float:

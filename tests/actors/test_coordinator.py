@@ -1,6 +1,4 @@
-"""A coordinator with its workers, verifiers, breaker and store, in one process: what a run goes
-through, and what its client receives.
-"""
+"""End-to-end tests of a coordinator actor on an in-process cluster."""
 
 from __future__ import annotations
 
@@ -19,7 +17,7 @@ from agentraft_ray.actors.rpc.names import group_of
 from agentraft_ray.checkpoint.base import Command
 from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.client import Client
-from agentraft_ray.cluster._autoscaler import Figures, Groups
+from agentraft_ray.cluster._autoscaler import Groups, Statistics
 from agentraft_ray.errors import ErrorType, LogCorrupted
 from agentraft_ray.pipeline import StepContext
 from agentraft_ray.taxonomy import Cost, VerificationResult
@@ -32,15 +30,15 @@ from tests.actors.local_cluster import QUICK, LocalCluster, until
 pytestmark = pytest.mark.server
 
 
-def say(name: str, **words: Any) -> Step:
+def say(name: str, **options: Any) -> Step:
     async def run(ctx: StepContext) -> str:
         await asyncio.sleep(0)
         return f"This is {name} of {ctx.task.goal}."
 
-    return Step(name, run, **words)
+    return Step(name, run, **options)
 
 
-async def test_a_run_of_ten_steps_ends_with_its_last_output(cluster: LocalCluster) -> None:
+async def test_ten_step_run_returns_last_output(cluster: LocalCluster) -> None:
     client = await cluster.client()
     compiled = client.host([say(f"s{n}") for n in range(10)])
     result = await client.run(compiled, "run")
@@ -52,7 +50,7 @@ async def test_a_run_of_ten_steps_ends_with_its_last_output(cluster: LocalCluste
     await cluster.check("run")
 
 
-async def test_independent_steps_run_at_the_same_time_and_join(cluster: LocalCluster) -> None:
+async def test_independent_steps_run_concurrently_and_join(cluster: LocalCluster) -> None:
     both = asyncio.Barrier(2)
 
     async def left(ctx: StepContext) -> str:
@@ -78,7 +76,7 @@ async def test_independent_steps_run_at_the_same_time_and_join(cluster: LocalClu
     await cluster.check("run")
 
 
-async def test_a_step_does_not_wait_behind_a_long_one_while_another_worker_of_its_group_is_free(
+async def test_step_goes_to_free_worker_of_its_group(
     start: Start,
 ) -> None:
     cluster = await start(workers=3, slots=1)
@@ -113,16 +111,17 @@ async def test_a_step_does_not_wait_behind_a_long_one_while_another_worker_of_it
     assert (await client.result(followers["long"])).success
 
 
-async def test_a_pipeline_is_accepted_though_the_worker_that_is_asked_first_is_busy(
+async def test_pipeline_is_accepted_when_first_worker_is_blocked(
     start: Start,
 ) -> None:
     cluster = await start(timings=replace(QUICK, stall_s=0.02))
     client = await cluster.client()
-    cluster.hung.add((cluster.workers[0], "load"))  # a step of another run blocks its loop
+    # Simulate a step of another run that blocks the worker's loop.
+    cluster.hung.add((cluster.workers[0], "load"))
     await client.submit(client.host([say("a")]), "run")
 
 
-async def test_steps_wait_for_workers_of_their_own_until_they_are_started(
+async def test_steps_wait_until_dedicated_workers_start(
     cluster: LocalCluster,
 ) -> None:
     client = await cluster.client()
@@ -141,8 +140,8 @@ async def test_steps_wait_for_workers_of_their_own_until_they_are_started(
         async def answers(self, name: str) -> bool:
             return name in cluster.incarnations
 
-        async def figures(self, name: str) -> Figures | None:
-            found: Figures = await cluster.actor(name).stats()
+        async def statistics(self, name: str) -> Statistics | None:
+            found: Statistics = await cluster.actor(name).stats()
             return found
 
         async def tell(self, groups: Mapping[str, list[str]]) -> bool:
@@ -154,7 +153,7 @@ async def test_steps_wait_for_workers_of_their_own_until_they_are_started(
         cluster.workers,
         cluster.coordinators,
         FakeActorFactory(),
-        count_min=1,
+        min_count=1,
         max_count=1,
         idle_s=60.0,
     )
@@ -162,14 +161,14 @@ async def test_steps_wait_for_workers_of_their_own_until_they_are_started(
         lambda: any(pool.waiting for pool in cluster.actor(cluster.coordinators[0]).pools.values()),
         "b waits",
     )
-    await groups.look()
+    await groups.check_once()
     assert (await client.result(subscriber)).success
     assert (
         len({ran.actor for ran in cluster.tally.ran if ran.step == "b"} - set(cluster.workers)) == 1
     )
 
 
-async def test_samples_vote_and_the_winner_is_committed(cluster: LocalCluster) -> None:
+async def test_vote_commits_winning_sample(cluster: LocalCluster) -> None:
     async def vote(ctx: StepContext) -> str:
         return "It is blue." if ctx.sample != 1 else "It is red."
 
@@ -180,7 +179,7 @@ async def test_samples_vote_and_the_winner_is_committed(cluster: LocalCluster) -
     await cluster.check("run")
 
 
-async def test_a_rejected_output_is_tried_again_with_a_hint(cluster: LocalCluster) -> None:
+async def test_rejected_output_is_retried_with_hint(cluster: LocalCluster) -> None:
     hints: list[str | None] = []
 
     async def draft(ctx: StepContext) -> str:
@@ -203,7 +202,7 @@ async def test_a_rejected_output_is_tried_again_with_a_hint(cluster: LocalCluste
     await cluster.check("run")
 
 
-async def test_blame_rolls_back_through_steps_and_runs_them_in_a_new_lineage(
+async def test_blame_rolls_back_and_reruns_steps_in_new_lineage(
     cluster: LocalCluster,
 ) -> None:
     async def source(ctx: StepContext) -> str:
@@ -245,7 +244,7 @@ async def test_blame_rolls_back_through_steps_and_runs_them_in_a_new_lineage(
     await cluster.check("run")
 
 
-async def test_a_budget_ends_a_run_that_would_overspend(cluster: LocalCluster) -> None:
+async def test_budget_ends_run_that_would_overspend(cluster: LocalCluster) -> None:
     async def spend(ctx: StepContext) -> str:
         ctx.spend(tokens=60)
         return f"Spent on {ctx.step_name}."
@@ -260,7 +259,7 @@ async def test_a_budget_ends_a_run_that_would_overspend(cluster: LocalCluster) -
     await cluster.check("run", outcome="failed")
 
 
-async def test_a_step_that_overruns_its_time_is_tried_again(cluster: LocalCluster) -> None:
+async def test_timed_out_step_is_retried(cluster: LocalCluster) -> None:
     async def slow(ctx: StepContext) -> str:
         if ctx.attempt == 0:
             await asyncio.sleep(60)
@@ -275,7 +274,7 @@ async def test_a_step_that_overruns_its_time_is_tried_again(cluster: LocalCluste
     await cluster.check("run")
 
 
-async def test_an_approval_lets_a_run_continue_and_its_client_hears_the_end(
+async def test_approval_resumes_run_and_client_gets_result(
     cluster: LocalCluster,
 ) -> None:
     client = await cluster.client()
@@ -290,7 +289,7 @@ async def test_an_approval_lets_a_run_continue_and_its_client_hears_the_end(
     await cluster.check("run")
 
 
-async def test_who_comes_back_to_a_run_is_not_notified_of_an_approval_that_was_given_meanwhile(
+async def test_reattached_client_is_not_told_of_resolved_approval(
     cluster: LocalCluster,
 ) -> None:
     may_end = asyncio.Event()
@@ -317,7 +316,7 @@ async def test_who_comes_back_to_a_run_is_not_notified_of_an_approval_that_was_g
     assert (await client.result(subscriber)).success
 
 
-async def test_a_run_that_breaks_at_a_decision_keeps_no_other_one_from_its_own(
+async def test_corrupted_run_does_not_block_approval_of_others(
     cluster: LocalCluster,
 ) -> None:
     client = await cluster.client()
@@ -337,7 +336,7 @@ async def test_a_run_that_breaks_at_a_decision_keeps_no_other_one_from_its_own(
     await cluster.check("damaged", "whole")
 
 
-async def test_a_denial_throws_the_output_away_and_its_note_is_the_hint(
+async def test_denial_discards_output_and_passes_note_as_hint(
     cluster: LocalCluster,
 ) -> None:
     hints: list[str | None] = []
@@ -359,7 +358,7 @@ async def test_a_denial_throws_the_output_away_and_its_note_is_the_hint(
     await cluster.check("run")
 
 
-async def test_the_own_verifier_of_a_step_and_a_function_about_approval_are_asked_where_outputs_are_judged(
+async def test_step_verifier_and_approval_predicate_run_on_cluster(
     cluster: LocalCluster,
 ) -> None:
     seen: list[str | None] = []
@@ -400,7 +399,7 @@ async def test_the_own_verifier_of_a_step_and_a_function_about_approval_are_aske
     await cluster.check("run")
 
 
-async def test_a_step_that_needs_leave_to_run_waits_for_it(cluster: LocalCluster) -> None:
+async def test_step_waits_for_approval_before_running(cluster: LocalCluster) -> None:
     client = await cluster.client()
     compiled = client.host([say("delete", approve_before=True)])
     waiting = await client.run(compiled, "run", until_waiting=True)
@@ -411,7 +410,7 @@ async def test_a_step_that_needs_leave_to_run_waits_for_it(cluster: LocalCluster
     await cluster.check("run")
 
 
-async def test_a_running_run_is_cancelled_and_its_step_with_it(cluster: LocalCluster) -> None:
+async def test_cancelling_run_cancels_its_running_step(cluster: LocalCluster) -> None:
     async def endless(ctx: StepContext) -> str:
         await asyncio.sleep(60)
         return "never"
@@ -425,7 +424,7 @@ async def test_a_running_run_is_cancelled_and_its_step_with_it(cluster: LocalClu
     await cluster.check("run", outcome="cancelled")
 
 
-async def test_a_waiting_run_is_cancelled_through_the_queue(cluster: LocalCluster) -> None:
+async def test_waiting_run_is_cancelled_through_the_queue(cluster: LocalCluster) -> None:
     client = await cluster.client()
     compiled = client.host([say("draft", needs_approval=True)])
     await client.run(compiled, "run", until_waiting=True)
@@ -435,7 +434,7 @@ async def test_a_waiting_run_is_cancelled_through_the_queue(cluster: LocalCluste
     await cluster.check("run", outcome="cancelled")
 
 
-async def test_a_waiting_run_that_another_process_has_ended_is_over_for_its_client(
+async def test_client_sees_end_of_run_ended_by_another_process(
     start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster = await start()
@@ -445,7 +444,7 @@ async def test_a_waiting_run_that_another_process_has_ended_is_over_for_its_clie
     subscriber = await client.submit(compiled, "run")
 
     async def empty(run_id: str) -> list[Command]:
-        return []  # whoever ended the run has taken the command
+        return []  # The process that ended the run has taken the command.
 
     monkeypatch.setattr(cluster.actor(cluster.coordinators[0]).store, "inbox", empty)
     assert await Client(client.store).cancel("run")
@@ -453,7 +452,7 @@ async def test_a_waiting_run_that_another_process_has_ended_is_over_for_its_clie
     await cluster.check("run", outcome="cancelled")
 
 
-async def test_two_clusters_that_wait_for_one_run_do_not_take_it_from_each_other(
+async def test_two_clusters_do_not_steal_waiting_run(
     start: Start,
 ) -> None:
     clusters = [await start(), await start(name="other", cluster_id="c2")]
@@ -480,7 +479,7 @@ async def test_two_clusters_that_wait_for_one_run_do_not_take_it_from_each_other
     await clusters[0].check("run")
 
 
-async def test_outputs_that_are_too_long_to_travel_are_read_from_the_store(
+async def test_large_outputs_are_read_from_the_store(
     cluster: LocalCluster,
 ) -> None:
     long = "word " * 40_000
@@ -511,7 +510,7 @@ async def test_outputs_that_are_too_long_to_travel_are_read_from_the_store(
     await cluster.check("run", "other")
 
 
-async def test_an_output_over_the_limit_fails_its_step(cluster: LocalCluster) -> None:
+async def test_oversized_output_fails_its_step(cluster: LocalCluster) -> None:
     async def huge(ctx: StepContext) -> bytes:
         return bytes(9 * 1024 * 1024)
 
@@ -522,7 +521,7 @@ async def test_an_output_over_the_limit_fails_its_step(cluster: LocalCluster) ->
     await cluster.check("run", outcome="failed")
 
 
-async def test_a_task_with_long_inputs_reaches_its_steps(cluster: LocalCluster) -> None:
+async def test_large_task_inputs_reach_steps(cluster: LocalCluster) -> None:
     async def read(ctx: StepContext) -> str:
         return f"It has {len(ctx.task.inputs['text'])} characters."
 
@@ -534,7 +533,7 @@ async def test_a_task_with_long_inputs_reaches_its_steps(cluster: LocalCluster) 
     await cluster.check("run")
 
 
-async def test_a_fork_continues_from_what_it_shares(cluster: LocalCluster) -> None:
+async def test_fork_continues_from_shared_steps(cluster: LocalCluster) -> None:
     client = await cluster.client()
     compiled = client.host([say("a"), say("b"), say("c")])
     assert (await client.run(compiled, "run")).success
@@ -548,9 +547,7 @@ async def test_a_fork_continues_from_what_it_shares(cluster: LocalCluster) -> No
 
 
 @pytest.mark.parametrize("is_long", [False, True])
-async def test_a_verifier_that_faults_parks_the_run_and_is_asked_again(
-    start: Start, is_long: bool
-) -> None:
+async def test_verifier_fault_suspends_run_and_is_retried(start: Start, is_long: bool) -> None:
     cluster = await start()
     faults = {"left": 4}
 
@@ -570,13 +567,13 @@ async def test_a_verifier_that_faults_parks_the_run_and_is_asked_again(
     await cluster.check("run")
 
 
-async def test_an_open_breaker_parks_many_runs_and_all_of_them_finish(start: Start) -> None:
+async def test_runs_wait_for_open_breaker_and_then_finish(start: Start) -> None:
     cluster = await start()
     broken = {"is": True}
 
     async def flaky(ctx: StepContext) -> str:
         if broken["is"]:
-            return ""  # which rules reject
+            return ""  # The rules verifier rejects an empty output.
         return f"{ctx.step_name} is done."
 
     client = await cluster.client()
@@ -604,7 +601,7 @@ async def test_an_open_breaker_parks_many_runs_and_all_of_them_finish(start: Sta
     await cluster.check(*[f"run{n}" for n in range(30)])
 
 
-async def test_a_full_coordinator_lets_submissions_wait_and_others_through(
+async def test_submissions_wait_while_coordinator_is_full(
     start: Start, caplog: pytest.LogCaptureFixture
 ) -> None:
     cluster = await start(max_runs=3)
@@ -631,7 +628,7 @@ async def test_a_full_coordinator_lets_submissions_wait_and_others_through(
     assert caplog.text.count("Raise the setting max_runs") == 1
 
 
-async def test_runs_that_wait_for_people_keep_no_others_out(start: Start) -> None:
+async def test_runs_waiting_for_humans_do_not_use_capacity(start: Start) -> None:
     cluster = await start(max_runs=2)
     client = await cluster.client()
     asking, plain = client.host([say("draft", needs_approval=True)]), client.host([say("plain")])
@@ -643,7 +640,7 @@ async def test_runs_that_wait_for_people_keep_no_others_out(start: Start) -> Non
     await cluster.check("plain", *[f"asks{n}" for n in range(5)])
 
 
-async def test_nothing_is_left_of_runs_that_have_finished(start: Start) -> None:
+async def test_finished_runs_leave_no_state_behind(start: Start) -> None:
     now = {"s": 0.0}
     cluster = await start(timings=replace(QUICK, clock=lambda: now["s"]))
     client = await cluster.client()
@@ -665,7 +662,7 @@ async def test_nothing_is_left_of_runs_that_have_finished(start: Start) -> None:
     assert not manager.pending
     assert not manager.known._logs
     await until(lambda: not manager._tasks, "the intake's tasks")
-    assert actor.judges.open == 0
+    assert actor.verifier_pool.open == 0
     assert all(pool.open == 0 for pool in actor.pools.values())
     await until(lambda: actor.subscriptions.waiting == 0, "the last confirmation")
     assert not client.coordinator_clients[0]._subscriptions

@@ -1,6 +1,4 @@
-"""The coordinator client: it repeats submissions where it must, takes every notification once, and
-reports its own end.
-"""
+"""Tests for the coordinator client's resubmission, notifications and shutdown."""
 
 from __future__ import annotations
 
@@ -39,14 +37,14 @@ COMPILED = compiled([Step("a", str)])
 
 
 class FakeCoordinator:
-    """What a coordinator says, as a test has it."""
+    """A fake coordinator whose responses the test controls."""
 
     name = "coordinator"
 
     def __init__(self) -> None:
         self.receiver: Any = None
         self.submitted: list[str] = []
-        self.outcomes: list[Outcome] = []  # each is pushed when its run is submitted
+        self.outcomes: list[Outcome] = []  # Each outcome is pushed when its run is submitted.
         self.on_submit: Callable[[], object] = lambda: None
         self.accept: Callable[[RunSubmission], SubmissionAccepted] = lambda one: SubmissionAccepted(
             one.run_id, True
@@ -99,8 +97,8 @@ def subscription(run_id: str, *, listening: bool = False) -> Subscription:
     )
 
 
-def client_of(peer: FakeCoordinator, **words: Any) -> CoordinatorClient:
-    return CoordinatorClient("client", peer, pauses_s=(0.001,), **words)
+def client_of(peer: FakeCoordinator, **options: Any) -> CoordinatorClient:
+    return CoordinatorClient("client", peer, pauses_s=(0.001,), **options)
 
 
 async def test_runs_are_submitted_again_when_the_channel_breaks(
@@ -114,7 +112,7 @@ async def test_runs_are_submitted_again_when_the_channel_breaks(
     await until(lambda: len(peer.submitted) == 2, "it is submitted again")
     peer.notify(Outcome("run", "succeeded"))
     assert (await run.ended).status == "succeeded"
-    assert "the connection is broken; 1 of its runs are submitted again" in caplog.text
+    assert "losing their coordinator: the connection is broken (1 runs)" in caplog.text
     await client.close()
 
 
@@ -128,7 +126,7 @@ async def test_run_is_submitted_again_when_the_channel_breaks_during_the_call() 
     await client.close()
 
 
-async def test_all_runs_fail_together_when_the_coordinator_is_given_up() -> None:
+async def test_all_runs_fail_when_coordinator_stays_unavailable() -> None:
     peer = FakeCoordinator()
     client, runs = (
         client_of(peer, max_lost_s=0.01),
@@ -144,7 +142,7 @@ async def test_all_runs_fail_together_when_the_coordinator_is_given_up() -> None
     await client.close()
 
 
-async def test_a_full_coordinator_is_asked_again() -> None:
+async def test_submission_to_full_coordinator_is_retried() -> None:
     peer = FakeCoordinator()
     full = {"times": 3}
 
@@ -164,7 +162,7 @@ async def test_a_full_coordinator_is_asked_again() -> None:
     await client.close()
 
 
-async def test_one_of_two_that_follow_a_run_may_leave() -> None:
+async def test_one_of_two_subscribers_can_unsubscribe() -> None:
     peer = FakeCoordinator()
     client, one, other = client_of(peer), subscription("run"), subscription("run")
     client.follow(one)
@@ -177,7 +175,7 @@ async def test_one_of_two_that_follow_a_run_may_leave() -> None:
     await client.close()
 
 
-async def test_who_listens_is_not_done_before_it_was_attached() -> None:
+async def test_listener_ignores_outcome_until_attached() -> None:
     peer, heard = FakeCoordinator(), []
     client, one, other = client_of(peer), subscription("run"), subscription("run", listening=True)
     other.on_attached, other.on_waiting = heard.append, heard.append
@@ -210,7 +208,7 @@ async def test_listener_is_attached_again_on_every_channel() -> None:
     await client.close()
 
 
-async def test_a_coordinator_that_stays_away_fails_its_runs() -> None:
+async def test_submission_fails_when_coordinator_stays_unavailable() -> None:
     peer = FakeCoordinator()
     peer.is_gone = True
     client, run = client_of(peer, max_lost_s=0.01), subscription("run")
@@ -220,7 +218,7 @@ async def test_a_coordinator_that_stays_away_fails_its_runs() -> None:
     await client.close()
 
 
-async def test_a_link_that_had_nothing_to_follow_listens_again() -> None:
+async def test_idle_client_receives_notifications_for_new_runs() -> None:
     peer = FakeCoordinator()
     client = client_of(peer)
     for run_id in ("one", "two", "three"):
@@ -232,7 +230,7 @@ async def test_a_link_that_had_nothing_to_follow_listens_again() -> None:
     await client.close()
 
 
-async def test_a_link_that_is_closed_fails_what_was_followed_and_follows_nothing_more() -> None:
+async def test_closed_client_fails_existing_and_new_subscriptions() -> None:
     client, run, late = client_of(FakeCoordinator()), subscription("run"), subscription("late")
     client.follow(run)
     await run.accepted
@@ -244,7 +242,7 @@ async def test_a_link_that_is_closed_fails_what_was_followed_and_follows_nothing
 
 
 def cluster_of(peer: FakeCoordinator) -> Cluster:
-    """What a program has of a cluster with one coordinator."""
+    """Create a `Cluster` whose only coordinator is the given fake."""
     cluster = Cluster(coordinator_settings(settings_of(workers=1)), None, owns_ray=False)
     cluster._coordinator_clients = [client_of(peer)]
     return cluster
@@ -254,7 +252,7 @@ def coordinator_of(cluster: Cluster) -> Coordinator:
     return cluster._coordinator(COMPILED)
 
 
-async def test_the_results_of_a_cluster_that_is_closed_meanwhile_come_to_an_end() -> None:
+async def test_map_ends_when_cluster_is_closed() -> None:
     peer, tasks = FakeCoordinator(), [Task("goal", id=name) for name in ("one", "two", "three")]
     peer.outcomes = [Outcome("one", "succeeded")]
     for max_concurrency in (3, 2, 1):
@@ -272,9 +270,7 @@ async def test_the_results_of_a_cluster_that_is_closed_meanwhile_come_to_an_end(
                     assert [result async for result in results] == []
 
 
-async def test_who_waits_for_a_run_of_a_cluster_that_is_closed_is_notified_and_not_cancelled() -> (
-    None
-):
+async def test_closing_cluster_notifies_callers_without_cancelling() -> None:
     peer = FakeCoordinator()
     cluster = cluster_of(peer)
     coordinator = coordinator_of(cluster)
@@ -288,7 +284,7 @@ async def test_who_waits_for_a_run_of_a_cluster_that_is_closed_is_notified_and_n
             await handle.result()
 
 
-def test_a_cluster_that_another_thread_closes_is_closed_when_close_returns() -> None:
+def test_concurrent_close_waits_until_cluster_is_closed() -> None:
     cluster, begun, may_end, ended = (
         cluster_of(FakeCoordinator()),
         threading.Event(),
@@ -336,16 +332,14 @@ pool.submit(work)
 """
 
 
-def test_a_cluster_that_is_left_open_is_closed_when_no_thread_of_the_program_works_any_more() -> (
-    None
-):
+def test_open_cluster_is_closed_at_exit_after_threads_end() -> None:
     done = subprocess.run(
         [sys.executable, "-c", PROGRAM], capture_output=True, text=True, timeout=60, check=False
     )
     assert (done.stdout.split(), done.stderr) == (["worked"] * 3 + ["closed"], "")
 
 
-async def test_handle_that_is_awaited_while_its_coordinator_closes_gives_a_waiting_result() -> None:
+async def test_handle_returns_waiting_result_when_coordinator_closes() -> None:
     with cluster_of(FakeCoordinator()) as cluster:
         async with asyncio.timeout(WAIT_S):
             async with coordinator_of(cluster) as coordinator:
@@ -355,7 +349,7 @@ async def test_handle_that_is_awaited_while_its_coordinator_closes_gives_a_waiti
             assert (await result).status == "waiting"
 
 
-def test_auto_rejects_settings_that_a_running_deployment_does_not_have(
+def test_auto_rejects_settings_that_differ_from_deployment(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     running = coordinator_settings(

@@ -1,5 +1,6 @@
-"""Actors that die, calls that are lost, owners that stop answering: every run still ends once, and
-no committed step runs again.
+"""Tests that runs survive dead actors, lost calls and unresponsive owners.
+
+Every run must finish exactly once, and no committed step may run again.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ VERIFIER = names.verifier("local", 0)
 
 
 class Gates:
-    """Steps that wait until they are let through, each at most once."""
+    """A factory of steps that block until the test opens their gate."""
 
     def __init__(self) -> None:
         self.open: dict[str, asyncio.Event] = {}
@@ -45,12 +46,12 @@ class Gates:
     def of(self, name: str) -> asyncio.Event:
         return self.open.setdefault(name, asyncio.Event())
 
-    def step(self, name: str, **words: Any) -> Step:
+    def step(self, name: str, **options: Any) -> Step:
         async def run(ctx: StepContext) -> str:
             await self.of(name).wait()
             return f"This is {name}."
 
-        return Step(name, run, **words)
+        return Step(name, run, **options)
 
 
 def quick(name: str) -> Step:
@@ -64,36 +65,36 @@ def quick(name: str) -> Step:
 async def logged_events(
     cluster: LocalCluster, client: Client, run_id: str
 ) -> list[tuple[int, int]]:
-    """(position, n) of all that the log tells, by reading it."""
+    """Return the (position, n) pair of every event in a run's log."""
     found = []
     async for state, record in RunLogs(client.store, NoCipher()).replay(run_id):
         found += [(one.position, one.n) for one in announcements_of(state, record)]
     return found
 
 
-def assert_whole(events: list[Event], logged: list[tuple[int, int]], run_id: str) -> None:
-    """Every event that the log tells came once and in order; RUN_START first, RUN_SUCCESS last."""
-    places = []
+def assert_events_complete(events: list[Event], logged: list[tuple[int, int]], run_id: str) -> None:
+    """Assert that every logged event arrived once, in order, from start to success."""
+    positions = []
     for event in events:
         if event.position >= 0:
             run, position, n = event.id.rsplit(":", 2)
             assert run == run_id
-            places.append((int(position), int(n)))
-    assert places == logged
+            positions.append((int(position), int(n)))
+    assert positions == logged
     assert events[0].type is EventType.RUN_START
     assert events[-1].type is EventType.RUN_SUCCESS
 
 
-async def test_events_come_once_and_in_order_and_starts_are_live(cluster: LocalCluster) -> None:
+async def test_events_arrive_once_and_in_order(cluster: LocalCluster) -> None:
     client = await cluster.client()
     compiled = client.host([quick(f"s{n}") for n in range(5)])
     assert (await client.run(compiled, "run", listens=True)).success
     events = client.events["run"]
-    assert_whole(events, await logged_events(cluster, client, "run"), "run")
+    assert_events_complete(events, await logged_events(cluster, client, "run"), "run")
     assert [one.type for one in events].count(EventType.STEP_START) == 5
 
 
-async def test_a_killed_coordinator_continues_and_no_event_is_missed_or_doubled(
+async def test_coordinator_crash_loses_and_repeats_no_events(
     cluster: LocalCluster,
 ) -> None:
     client, gates = await cluster.client(), Gates()
@@ -108,12 +109,12 @@ async def test_a_killed_coordinator_continues_and_no_event_is_missed_or_doubled(
         await until(lambda held=held: cluster.tally.count(held) >= 2, f"{held} again")  # type: ignore[misc]
         gates.of(held).set()
     assert (await result).success
-    assert_whole(client.events["run"], await logged_events(cluster, client, "run"), "run")
+    assert_events_complete(client.events["run"], await logged_events(cluster, client, "run"), "run")
     assert cluster.tally.count("a") == 1
     await cluster.check("run")
 
 
-async def test_a_restarted_coordinator_continues_at_once_and_without_its_client(
+async def test_restarted_coordinator_resumes_runs_without_client(
     start: Start,
 ) -> None:
     cluster = await start(limits=replace(LIMITS, lease_ttl_s=600.0))
@@ -133,7 +134,7 @@ async def test_a_restarted_coordinator_continues_at_once_and_without_its_client(
     await cluster.check("run")
 
 
-async def test_a_coordinator_that_comes_back_knows_the_workers_that_came_after_it(
+async def test_restarted_coordinator_knows_workers_added_later(
     cluster: LocalCluster,
 ) -> None:
     client, gates = await cluster.client(), Gates()
@@ -154,10 +155,10 @@ async def test_a_coordinator_that_comes_back_knows_the_workers_that_came_after_i
 
 @pytest.mark.parametrize("when", ["before", "after"])
 @pytest.mark.parametrize("number", [1, 2, 3, 4], ids=["admission", "a", "b", "end"])
-async def test_a_coordinator_that_dies_around_a_write_loses_nothing(
+async def test_coordinator_crash_around_write_loses_nothing(
     cluster: LocalCluster, when: str, number: int
 ) -> None:
-    place = (SERVER, "append")
+    call_key = (SERVER, "append")
     client = await cluster.client()
     compiled = client.host([quick("a"), quick("b"), quick("c")])
     seen = {"calls": 0}
@@ -167,18 +168,18 @@ async def test_a_coordinator_that_dies_around_a_write_loses_nothing(
         if seen["calls"] == number:
             cluster.kill(COORDINATOR)
         else:
-            cluster.faults.kill_at.append((*place, when, kill))
+            cluster.faults.kill_at.append((*call_key, when, kill))
 
-    cluster.faults.kill_at.append((*place, when, kill))
+    cluster.faults.kill_at.append((*call_key, when, kill))
     assert (await client.run(compiled, "run", listens=True)).success
-    assert_whole(client.events["run"], await logged_events(cluster, client, "run"), "run")
+    assert_events_complete(client.events["run"], await logged_events(cluster, client, "run"), "run")
     assert seen["calls"]
     await cluster.check("run")
 
 
 @pytest.mark.parametrize("method", ["submit", "channel", "register"])
 @pytest.mark.parametrize("when", ["before", "after"])
-async def test_what_a_client_says_and_hears_may_be_lost(
+async def test_run_survives_lost_client_messages(
     cluster: LocalCluster, method: str, when: str
 ) -> None:
     client = await cluster.client()
@@ -186,25 +187,25 @@ async def test_what_a_client_says_and_hears_may_be_lost(
     losses = cluster.faults.lose_before if when == "before" else cluster.faults.lose_after
     losses[COORDINATOR, method] = 2
     assert (await client.run(compiled, "run", listens=True)).success
-    assert_whole(client.events["run"], await logged_events(cluster, client, "run"), "run")
+    assert_events_complete(client.events["run"], await logged_events(cluster, client, "run"), "run")
     assert cluster.tally.count("a") == 1
     await cluster.check("run")
 
 
 @pytest.mark.parametrize("method", ["submit", "channel"])
 @pytest.mark.parametrize("when", ["before", "after"])
-async def test_a_coordinator_may_die_while_it_answers_a_client(
+async def test_run_survives_coordinator_crash_during_client_call(
     cluster: LocalCluster, method: str, when: str
 ) -> None:
     client = await cluster.client()
     compiled = client.host([quick("a"), quick("b")])
     cluster.faults.kill_at.append((COORDINATOR, method, when, lambda: cluster.kill(COORDINATOR)))
     assert (await client.run(compiled, "run", listens=True)).success
-    assert_whole(client.events["run"], await logged_events(cluster, client, "run"), "run")
+    assert_events_complete(client.events["run"], await logged_events(cluster, client, "run"), "run")
     await cluster.check("run")
 
 
-async def test_a_step_whose_worker_dies_runs_elsewhere_for_free(cluster: LocalCluster) -> None:
+async def test_step_reruns_after_worker_crash_without_using_retry(cluster: LocalCluster) -> None:
     client, gates = await cluster.client(), Gates()
     subscriber = await client.submit(client.host([gates.step("a", max_retries=0)]), "run")
     for losses in (1, 2, 3):
@@ -218,7 +219,7 @@ async def test_a_step_whose_worker_dies_runs_elsewhere_for_free(cluster: LocalCl
     await cluster.check("run")
 
 
-async def test_a_step_that_loses_too_many_workers_has_failed(cluster: LocalCluster) -> None:
+async def test_step_fails_after_too_many_worker_losses(cluster: LocalCluster) -> None:
     client, gates = await cluster.client(), Gates()
     subscriber = await client.submit(client.host([gates.step("a", max_retries=0)]), "run")
     for losses in (1, 2, 3, 4):
@@ -236,7 +237,7 @@ async def test_a_step_that_loses_too_many_workers_has_failed(cluster: LocalClust
     await cluster.check("run", outcome="failed")
 
 
-async def test_workers_that_die_idle_cost_a_step_no_attempt(start: Start) -> None:
+async def test_crash_of_idle_workers_costs_no_attempt(start: Start) -> None:
     cluster = await start(workers=4)
     client, gates = await cluster.client(), Gates()
     subscriber = await client.submit(client.host([gates.step("a", max_retries=0)]), "run")
@@ -256,7 +257,7 @@ async def test_workers_that_die_idle_cost_a_step_no_attempt(start: Start) -> Non
     await cluster.check("run")
 
 
-async def test_a_verifier_that_dies_is_asked_again(cluster: LocalCluster) -> None:
+async def test_verification_is_retried_after_verifier_crash(cluster: LocalCluster) -> None:
     asked: list[str] = []
     gate = asyncio.Event()
 
@@ -277,7 +278,7 @@ async def test_a_verifier_that_dies_is_asked_again(cluster: LocalCluster) -> Non
 
 
 @pytest.mark.parametrize("when", ["before", "after"])
-async def test_appends_whose_connection_breaks_are_written_once(
+async def test_append_is_written_once_when_connection_breaks(
     cluster: LocalCluster, when: str
 ) -> None:
     client = await cluster.client()
@@ -290,11 +291,11 @@ async def test_appends_whose_connection_breaks_are_written_once(
     assert [one for one in await cluster.records("run") if isinstance(one[0], OwnerClaimed)][
         1:
     ] == []
-    assert_whole(client.events["run"], await logged_events(cluster, client, "run"), "run")
+    assert_events_complete(client.events["run"], await logged_events(cluster, client, "run"), "run")
     await cluster.check("run")
 
 
-async def test_runs_start_and_continue_without_a_store_actor(cluster: LocalCluster) -> None:
+async def test_runs_continue_without_store_actor(cluster: LocalCluster) -> None:
     client, gates = await cluster.client(), Gates()
     compiled = client.host([quick("a"), gates.step("b"), quick("c")])
     subscriber = await client.submit(compiled, "run")
@@ -307,7 +308,7 @@ async def test_runs_start_and_continue_without_a_store_actor(cluster: LocalClust
     await cluster.check("run", "later")
 
 
-async def test_a_run_that_was_admitted_without_an_answer_does_not_stay_behind(
+async def test_run_created_with_lost_response_still_executes(
     cluster: LocalCluster,
 ) -> None:
     client = await cluster.client()
@@ -323,7 +324,7 @@ async def test_a_run_that_was_admitted_without_an_answer_does_not_stay_behind(
     await until(lambda: cluster.tally.count("a"), "its owner resumes it")
 
 
-async def test_a_breaker_that_dies_stops_nothing(cluster: LocalCluster) -> None:
+async def test_run_survives_breaker_actor_crash(cluster: LocalCluster) -> None:
     client, gates = await cluster.client(), Gates()
     subscriber = await client.submit(client.host([quick("a"), gates.step("b"), quick("c")]), "run")
     await until(lambda: cluster.tally.count("b"), "b")
@@ -333,7 +334,7 @@ async def test_a_breaker_that_dies_stops_nothing(cluster: LocalCluster) -> None:
     await cluster.check("run")
 
 
-async def test_another_coordinator_takes_over_from_one_that_stops_answering(start: Start) -> None:
+async def test_peer_takes_over_from_unresponsive_coordinator(start: Start) -> None:
     cluster = await start(coordinators=2, limits=replace(LIMITS, lease_ttl_s=0.4))
     client, gates = await cluster.client(), Gates()
     compiled = client.host([quick("a"), gates.step("b"), quick("c")])
@@ -357,11 +358,13 @@ async def test_another_coordinator_takes_over_from_one_that_stops_answering(star
         assert (await client.result(subscriber)).success
     for run_id in its_runs:
         assert await cluster.records(run_id) == before[run_id], "a zombie changes nothing"
-        assert_whole(client.events[run_id], await logged_events(cluster, client, run_id), run_id)
+        assert_events_complete(
+            client.events[run_id], await logged_events(cluster, client, run_id), run_id
+        )
     await cluster.check(*runs, strict=False)
 
 
-async def test_a_coordinator_that_was_replaced_while_it_hung_ends_itself(start: Start) -> None:
+async def test_replaced_coordinator_exits_after_hang(start: Start) -> None:
     cluster = await start(limits=replace(LIMITS, lease_ttl_s=0.4))
     client, gates = await cluster.client(), Gates()
     compiled = client.host([quick("a"), gates.step("b"), quick("c")])
@@ -374,11 +377,11 @@ async def test_a_coordinator_that_was_replaced_while_it_hung_ends_itself(start: 
     await until(lambda: cluster.left == [COORDINATOR], "the zombie's end")
     gates.of("b").set()
     assert (await client.result(subscriber)).success
-    assert_whole(client.events["run"], await logged_events(cluster, client, "run"), "run")
+    assert_events_complete(client.events["run"], await logged_events(cluster, client, "run"), "run")
     await cluster.check("run", strict=False)
 
 
-async def test_coordinators_whose_leases_all_end_with_the_store_actor_leave_each_others_runs_alone(
+async def test_store_actor_outage_causes_no_takeovers(
     start: Start,
 ) -> None:
     cluster = await start(coordinators=4, limits=replace(LIMITS, lease_ttl_s=0.4))
@@ -388,7 +391,7 @@ async def test_coordinators_whose_leases_all_end_with_the_store_actor_leave_each
     followers = [await client.submit(compiled, run_id) for run_id in runs]
     await until(lambda: cluster.tally.count("a") == len(runs), "a everywhere")
     store = cluster.freeze(STORE)
-    # All leases have ended, and every coordinator has looked at those of the others many times.
+    # Wait until all leases have expired and every coordinator has checked the others many times.
     await asyncio.sleep(1.5)
     cluster.thaw(store)
     gates.of("a").set()
@@ -402,7 +405,7 @@ async def test_coordinators_whose_leases_all_end_with_the_store_actor_leave_each
     await cluster.check(*runs)
 
 
-async def test_runs_that_were_taken_over_are_not_lost_with_the_coordinator_that_took_them(
+async def test_adopted_runs_survive_crash_of_new_owner(
     start: Start,
 ) -> None:
     cluster = await start(coordinators=2, limits=replace(LIMITS, lease_ttl_s=0.4))
@@ -425,7 +428,7 @@ async def test_runs_that_were_taken_over_are_not_lost_with_the_coordinator_that_
     await cluster.check("run", strict=False)
 
 
-async def test_runs_of_a_cluster_that_was_lost_a_moment_ago_are_resumed_when_its_lease_has_ended(
+async def test_runs_of_lost_cluster_resume_after_lease_expires(
     start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     now, limits = {"s": 0.0}, replace(LIMITS, lease_ttl_s=600.0)
@@ -482,7 +485,7 @@ async def test_only_runs_of_the_given_pipelines_are_adopted(
     assert not actor.manager.holds("foreign")
 
 
-async def test_a_cluster_whose_coordinator_is_restarted_keeps_its_runs_though_another_one_has_looked_for_lost_ones(
+async def test_other_cluster_does_not_steal_runs_during_restart(
     start: Start,
 ) -> None:
     living = await start(name="living", cluster_id="c1")
@@ -491,7 +494,7 @@ async def test_a_cluster_whose_coordinator_is_restarted_keeps_its_runs_though_an
     subscriber = await client.submit(client.host([quick("a"), gates.step("b")]), "run")
     await until(lambda: living.tally.count("b") == 1, "b")
     assert await other.resume_all(other.coordinators[0]) == 0
-    living.hung.add((living.workers[0], "disown"))  # so that the restart takes its time
+    living.hung.add((living.workers[0], "disown"))  # This delays the restart.
     living.kill(living.coordinators[0])
     await until(lambda: living.tally.count("b") == 2, "b again")
     gates.of("b").set()
@@ -504,7 +507,7 @@ async def test_a_cluster_whose_coordinator_is_restarted_keeps_its_runs_though_an
     await living.check("run")
 
 
-async def test_what_waits_at_a_worker_for_a_dead_coordinator_does_not_begin_after_others_have_committed_it(
+async def test_queued_step_of_dead_coordinator_does_not_run_late(
     start: Start,
 ) -> None:
     cluster = await start(workers=2, slots=1)
@@ -524,7 +527,7 @@ async def test_what_waits_at_a_worker_for_a_dead_coordinator_does_not_begin_afte
     await cluster.check("holder", *runs)
 
 
-async def test_what_waits_at_a_worker_that_a_call_was_lost_to_does_not_begin_after_others_have_committed_it(
+async def test_queued_step_does_not_run_late_after_lost_call(
     start: Start,
 ) -> None:
     cluster = await start(workers=2, slots=1)
@@ -551,7 +554,7 @@ async def test_what_waits_at_a_worker_that_a_call_was_lost_to_does_not_begin_aft
     await cluster.check("one", "other", *runs)
 
 
-async def test_nobody_is_served_by_a_coordinator_that_is_back_before_workers_forget_what_its_last_incarnation_asked_for(
+async def test_restart_cancels_old_requests_before_serving_clients(
     cluster: LocalCluster,
 ) -> None:
     client, gates, was_open = await cluster.client(), Gates(), []
@@ -566,7 +569,7 @@ async def test_nobody_is_served_by_a_coordinator_that_is_back_before_workers_for
     assert was_open == [False]
 
 
-async def test_a_coordinator_that_comes_back_knows_its_runs_though_another_cluster_of_that_name_uses_the_store(
+async def test_restart_recovers_runs_despite_same_named_cluster(
     start: Start,
 ) -> None:
     limits = replace(LIMITS, lease_ttl_s=600.0)

@@ -1,6 +1,4 @@
-"""Definitions: equal pipelines are one program, edited ones are another, and those that nobody uses
-are forgotten.
-"""
+"""Tests for the identity, serialization and eviction of pipeline definitions."""
 
 from __future__ import annotations
 
@@ -32,7 +30,7 @@ def definition(pipeline: Pipeline) -> bytes:
 
 
 def saying(word: str) -> Pipeline:
-    """A pipeline that travels by value."""
+    """Return a pipeline without an import path, which must be pickled."""
 
     def say(ctx: StepContext) -> str:
         return f"It is {word}."
@@ -40,7 +38,7 @@ def saying(word: str) -> Pipeline:
     return Pipeline([Step("say", say)])
 
 
-def test_a_pipeline_that_is_wrapped_again_is_the_same_and_an_edited_one_is_not() -> None:
+def test_identity_changes_only_when_pipeline_is_edited() -> None:
     one, same, edited = (
         load_compiled(definition(saying(word))) for word in ("one", "one", "edited")
     )
@@ -51,7 +49,7 @@ def test_a_pipeline_that_is_wrapped_again_is_the_same_and_an_edited_one_is_not()
     )
 
 
-def test_a_pipeline_with_a_class_of_its_own_travels_again_after_it_has_run() -> None:
+def test_definition_with_local_class_is_stable_after_run() -> None:
     @dataclass
     class Sum:
         total: int
@@ -66,7 +64,7 @@ def test_a_pipeline_with_a_class_of_its_own_travels_again_after_it_has_run() -> 
     assert definition(pipeline) == before
 
 
-def test_the_verifier_of_a_step_travels_with_its_pipeline() -> None:
+def test_step_verifier_is_serialized_with_pipeline() -> None:
     @dataclass
     class Sum:
         total: int
@@ -79,10 +77,10 @@ def test_the_verifier_of_a_step_travels_with_its_pipeline() -> None:
     assert found.verifier_of(0).name.endswith("+step:sum")
 
 
-async def test_the_programs_that_nobody_uses_are_forgotten_the_one_used_last_comes_last(
+async def test_unused_pipelines_are_evicted_in_lru_order(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(pipelines, "PIPELINES_MAX", 2)
+    monkeypatch.setattr(pipelines, "MAX_PIPELINES", 2)
     loaded = LoadedPipelines(InMemoryCheckpointStore())
 
     async def host(word: str) -> LoadedPipeline:
@@ -101,14 +99,14 @@ async def test_the_programs_that_nobody_uses_are_forgotten_the_one_used_last_com
         True,
     ]
     assert loaded.definition(running.identity) == running.definition
-    with pytest.raises(FingerprintMismatch, match="travelled by value"):
+    with pytest.raises(FingerprintMismatch, match="has no import path"):
         await loaded.find(Plan(replace(plan.spec, name="another one")))
 
 
-async def test_programs_that_carry_much_are_forgotten_sooner(
+async def test_large_pipelines_are_evicted_by_size(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(pipelines, "PIPELINES_BYTES_MAX", 250_000)
+    monkeypatch.setattr(pipelines, "MAX_PIPELINES_BYTES", 250_000)
     loaded = LoadedPipelines(InMemoryCheckpointStore())
     identities = []
     for letter in "abcd":
@@ -130,10 +128,10 @@ async def test_programs_that_carry_much_are_forgotten_sooner(
         )
 
 
-async def test_a_worker_forgets_no_definition_that_it_works_with(
+async def test_worker_keeps_definitions_that_are_in_use(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(hosting, "DEFINITIONS_MAX", 2)
+    monkeypatch.setattr(hosting, "MAX_DEFINITIONS", 2)
 
     async def work(ctx: StepContext) -> str:
         if ctx.attempt == 0:

@@ -1,6 +1,4 @@
-"""Simulated trials through live actors: the same draws must come to the same outcomes as in one
-process.
-"""
+"""Tests that simulated trials give the same outcomes on a cluster as in one process."""
 
 from __future__ import annotations
 
@@ -30,7 +28,7 @@ SCENARIOS = [
 ]
 
 
-async def test_trials_through_a_live_cluster_come_to_what_the_core_makes_of_them(
+async def test_cluster_trials_match_single_process_outcomes(
     cluster: LocalCluster,
 ) -> None:
     client = await cluster.client()
@@ -57,7 +55,7 @@ def _settings(scenario: Scenario) -> dict[str, object]:
     }
 
 
-def test_what_actors_cannot_follow_draw_by_draw_is_refused() -> None:
+def test_cluster_trials_reject_scenarios_with_rollbacks() -> None:
     with pytest.raises(InvalidConfig, match="cannot count rollbacks"):
         measure(
             [Scenario(fault=FaultConfig(upstream=0.1))],

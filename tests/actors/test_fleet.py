@@ -1,6 +1,4 @@
-"""The fleet without Ray: the real controller, verifier-side members and engine actors, with
-stand-ins for vLLM's server.
-"""
+"""Tests of the fleet controller, members and engine actors, without Ray or real vLLM."""
 
 from __future__ import annotations
 
@@ -14,7 +12,7 @@ from typing import Any
 import pytest
 
 from agentraft_ray import TieredVerifier, VerificationResult, Verifier
-from agentraft_ray._providers.connections import ProviderConnections, Visit, visiting
+from agentraft_ray._providers.connections import ProviderConnections, VerdictScope, in_verdict_scope
 from agentraft_ray.actors.fleet import router
 from agentraft_ray.actors.fleet.member import FleetMember
 from agentraft_ray.actors.fleet.messages import CommandReply, FleetCommand, FleetUpdate
@@ -57,7 +55,7 @@ class LocalPeer:
 
 
 class LocalFleet:
-    """Implements `FleetOperations` in this process."""
+    """An in-process implementation of `FleetOperations`."""
 
     def __init__(self) -> None:
         self.engines: dict[str, VLLMVerifierActor] = {}
@@ -90,7 +88,7 @@ class LocalFleet:
         self, verifier: Verifier, output: str = "8", member: str = "v0"
     ) -> VerificationResult:
         self.connections[member].engines = self.members[member]
-        with visiting(Visit(self.connections[member])):
+        with in_verdict_scope(VerdictScope(self.connections[member])):
             return await verifier.verify(request(output))
 
     def states(self) -> list[str]:
@@ -106,35 +104,40 @@ class LocalFleet:
 async def fleet(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[LocalFleet]:
     monkeypatch.setattr(_server, "_POLL_S", 0.01)
     monkeypatch.setattr(router, "_SUSPENSION_S", 0.2)
-    made = LocalFleet()
-    task = asyncio.create_task(made.controller.run())
-    yield made
+    local_fleet = LocalFleet()
+    task = asyncio.create_task(local_fleet.controller.run())
+    yield local_fleet
     task.cancel()
     await asyncio.gather(task, return_exceptions=True)
-    for name in list(made.engines):
-        await made.stop_actor(name)
+    for name in list(local_fleet.engines):
+        await local_fleet.stop_actor(name)
     assert task.cancelled()
 
 
 @pytest.fixture
 def rejecting(tmp_path: Path) -> Callable[..., VLLMVerifier]:
-    """Return a verifier that rejects outputs with a given word. Its model is in `tmp_path / word`."""
+    """Return a factory of verifiers that reject outputs containing a given word.
+
+    The model is created in `tmp_path / word`.
+    """
     return lambda word, **options: VLLMVerifier(model(tmp_path / word), command=COMMAND, **options)
 
 
 @pytest.mark.parametrize(
     ("start", "depths", "expected"),
     [
-        (0, [0], [1]),  # the minimum applies immediately
-        (1, [99, 99, 99], [1, 1, 4]),  # limited by the maximum
-        (1, [40, 20, 30], [1, 1, 2]),  # only the load that lasted counts
-        (1, [40, 40, 5, 40, 40], [1, 1, 1, 1, 1]),  # bursts do not scale up
-        (4, [0, 20, 0, 0, 0], [4, 4, 4, 2, 2]),  # down to the peak of the period
-        (2, [0, 0, 40, 0, 0, 0, 0], [2, 2, 2, 2, 2, 2, 1]),  # a burst restarts the delay
+        (0, [0], [1]),  # The minimum applies immediately.
+        (1, [99, 99, 99], [1, 1, 4]),  # The maximum caps the target.
+        (1, [40, 20, 30], [1, 1, 2]),  # Only sustained load counts.
+        (1, [40, 40, 5, 40, 40], [1, 1, 1, 1, 1]),  # Bursts do not scale up.
+        (4, [0, 20, 0, 0, 0], [4, 4, 4, 2, 2]),  # It scales down to the peak of the period.
+        (2, [0, 0, 40, 0, 0, 0, 0], [2, 2, 2, 2, 2, 2, 1]),  # A burst restarts the delay.
         (9, [99], [4]),
     ],
 )
-def test_rescale(start: int, depths: list[int], expected: list[int]) -> None:
+def test_rescale_follows_sustained_queue_depth(
+    start: int, depths: list[int], expected: list[int]
+) -> None:
     scaling = Scaling(
         max_replicas=4, target_queue_depth=10, scale_up_after_s=2, scale_down_after_s=3
     )
@@ -194,7 +197,7 @@ async def test_replicas_follow_the_queue_and_drain_before_they_stop(
     (path / "hold").unlink()
     assert all(verdict.passed for verdict in await asyncio.gather(unfinished[0], verdicts[5]))
     await until(lambda: fleet.states() == ["ready"], "the stop")
-    assert events(path).count("aborted") == 3  # the cancelled requests, and no other
+    assert events(path).count("aborted") == 3  # Only the cancelled requests are aborted.
 
 
 async def test_scales_to_zero_and_back(fleet: LocalFleet, rejecting: Callable) -> None:
@@ -219,7 +222,7 @@ async def test_request_survives_the_death_of_its_server(
     assert events(path).count("started") == 2
 
 
-async def test_model_that_cannot_start(
+async def test_model_startup_failure_is_reported(
     fleet: LocalFleet, rejecting: Callable, tmp_path: Path
 ) -> None:
     verifier = rejecting("apple")
@@ -227,7 +230,8 @@ async def test_model_that_cannot_start(
     with pytest.raises(InvalidConfig, match="ValueError: broken"):
         await fleet.controller.require(verifier.engines())
     assert not fleet.engines
-    fleet.members["v1"].require(verifier.engines())  # as for a pipeline of a program that joined
+    # As if a program that joined had loaded the pipeline.
+    fleet.members["v1"].require(verifier.engines())
     await until(lambda: fleet.states() == ["failed"], "the second attempt")
     assert "ValueError: broken" in str(fleet.controller.status())
     assert (await fleet.verify(verifier)).failure.kind is FaultKind.UNAVAILABLE
@@ -322,7 +326,7 @@ async def test_failed_commands_change_nothing(
     broken = rejecting("apple")
     (tmp_path / "apple" / "crash").write_text("ValueError: broken")
     assert "ValueError: broken" in (await fleet.command("deploy", broken)).error
-    assert "does not load on the cluster" in (await fleet.command("shadow", Unloadable())).error
+    assert "cannot be loaded on the cluster" in (await fleet.command("shadow", Unloadable())).error
     assert "must differ" in (await fleet.command("shadow", PASSING)).error
     assert "Call fleet.shadow() first" in (await fleet.command("promote")).error
     assert fleet.controller.status() == before
@@ -344,7 +348,7 @@ async def test_redeploying_with_another_gpu_share_moves_the_requests(
     await fleet.command("deploy", rejecting("apple"))
     await fleet.command("deploy", rejecting("apple", gpus=0.5))
     assert (await fleet.verify(JUDGE)).passed
-    # With the test request.
+    # The count includes the startup probe.
     assert [
         actor._done for actor in fleet.engines.values() if actor._server.settings.gpus == 0.5
     ] == [2]
@@ -364,13 +368,13 @@ async def test_second_opinion_comes_from_another_tier_of_the_live_version(
         TieredVerifier(l2=PASSING, l3=CallableVerifier(lambda request: False, name="strict")),
     )
     first = await fleet.verify(JUDGE)
-    with visiting(Visit(fleet.connections["v0"])):
+    with in_verdict_scope(VerdictScope(fleet.connections["v0"])):
         second = await JUDGE.second_opinion(request(), first.verifier)
         assert await JUDGE.second_opinion(request(), second.verifier) is None
     assert second.verifier == first.verifier.replace("passing", "strict")
 
 
-async def test_fleet_verifier_without_a_cluster() -> None:
+async def test_fleet_verifier_faults_without_a_cluster() -> None:
     assert "must verify a step on a cluster" in (await JUDGE.verify(request())).reasoning
 
 

@@ -1,6 +1,4 @@
-"""Groups of workers grow while steps wait for one and shrink when these were not needed: the rule,
-and how it is carried out.
-"""
+"""Tests for the autoscaling of worker groups."""
 
 from __future__ import annotations
 
@@ -14,7 +12,7 @@ from hypothesis import strategies as st
 from agentraft_ray import Step
 from agentraft_ray.actors.rpc import names, ray_calls
 from agentraft_ray.actors.rpc.peer import PeerLost
-from agentraft_ray.cluster._autoscaler import Demand, Figures, Groups, GroupSize, resize
+from agentraft_ray.cluster._autoscaler import Demand, Groups, GroupSize, Statistics, resize
 from agentraft_ray.cluster._deployment import Deployment, coordinator_settings
 from agentraft_ray.cluster._settings import settings_of
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
@@ -22,13 +20,13 @@ from agentraft_ray.errors import AgentRaftError, InvalidConfig
 IDLE_S = 10.0
 
 
-def test_one_worker_more_for_each_request_that_waits_up_to_the_most() -> None:
+def test_resize_adds_worker_per_waiting_request_up_to_max() -> None:
     size = GroupSize(1, 1, 4)
     assert resize(size, Demand(2, 1), 0.0, IDLE_S).count == 3
     assert resize(size, Demand(99, 1), 0.0, IDLE_S).count == 4
 
 
-def test_what_was_not_needed_for_a_while_goes_and_what_was_needed_once_meanwhile_stays() -> None:
+def test_resize_shrinks_to_peak_usage_after_idle_period() -> None:
     size = GroupSize(4, 1, 4)
     for now_s, busy in ((0.0, 1), (3.0, 3), (9.9, 0)):
         size = resize(size, Demand(0, busy), now_s, IDLE_S)
@@ -36,7 +34,7 @@ def test_what_was_not_needed_for_a_while_goes_and_what_was_needed_once_meanwhile
     assert resize(size, Demand(0, 0), 10.0, IDLE_S).count == 3
 
 
-def test_the_wait_begins_anew_when_all_had_work() -> None:
+def test_idle_period_restarts_when_all_workers_are_busy() -> None:
     size = resize(GroupSize(2, 1, 4), Demand(0, 1), 0.0, IDLE_S)
     size = resize(size, Demand(0, 2), 5.0, IDLE_S)
     size = resize(size, Demand(0, 1), 6.0, IDLE_S)
@@ -45,11 +43,11 @@ def test_the_wait_begins_anew_when_all_had_work() -> None:
 
 
 @given(st.lists(st.tuples(st.integers(0, 9), st.integers(0, 9), st.floats(0.0, 20.0)), max_size=50))
-def test_it_never_leaves_its_bounds_and_never_ends_what_is_busy(
-    looks: list[tuple[int, int, float]],
+def test_resize_respects_bounds_and_keeps_busy_workers(
+    samples: list[tuple[int, int, float]],
 ) -> None:
     size, now_s = GroupSize(2, 2, 5), 0.0
-    for waiting, wanted, passed_s in looks:
+    for waiting, wanted, passed_s in samples:
         now_s += passed_s
         before, busy = size, min(wanted, size.count)
         size = resize(size, Demand(waiting, busy), now_s, IDLE_S)
@@ -59,44 +57,50 @@ def test_it_never_leaves_its_bounds_and_never_ends_what_is_busy(
             assert size.count >= before.count
 
 
-class Office:
-    """Operations that record their calls. `work` = requests at a worker; started workers come when
-    `comes` says so.
+class FakeOperations:
+    """A fake `ActorOperations` that records its calls.
+
+    `work` holds the number of requests at each worker. New workers start only while `can_start` is
+    True.
     """
 
     def __init__(self) -> None:
-        self.there: set[str] = set()
+        self.running_workers: set[str] = set()
         self.work: dict[str, int] = {}
         self.waiting: dict[str, int] = {}
-        self.told: dict[str, list[str]] = {}
-        self.comes = True
-        self.refusals = 0  # so many times coordinators cannot be reached
-        self.losses = 0  # so many times one of them does not hear it
+        self.published: dict[str, list[str]] = {}
+        self.can_start = True
+        self.refusals = 0  # The number of updates that raise an error.
+        self.losses = 0  # The number of updates that a coordinator misses.
 
     async def start_worker(self, name: str, group: str) -> None:
-        if self.comes:
-            self.there.add(name)
+        if self.can_start:
+            self.running_workers.add(name)
 
     async def stop_actor(self, name: str) -> None:
         assert not self.work.get(name), "it had work"
-        self.there.discard(name)
+        self.running_workers.discard(name)
 
     async def answers(self, name: str) -> bool:
-        return name in self.there
+        return name in self.running_workers
 
-    async def figures(self, name: str) -> Figures | None:
+    async def statistics(self, name: str) -> Statistics | None:
         if "coordinator" in name:
             return {f"waiting:{group}": count for group, count in self.waiting.items()}
-        return {"running": self.work.get(name, 0), "queued": 0} if name in self.there else None
+        return (
+            {"running": self.work.get(name, 0), "queued": 0}
+            if name in self.running_workers
+            else None
+        )
 
     async def tell(self, groups: Mapping[str, list[str]]) -> bool:
         if self.refusals:
             self.refusals -= 1
-            raise AgentRaftError("the store is away")
+            raise AgentRaftError("the store is unavailable")
         if self.losses:
             self.losses -= 1
             return False
-        self.told = {group: list(workers) for group, workers in groups.items()}
+        self.published = {group: list(workers) for group, workers in groups.items()}
         return True
 
 
@@ -111,13 +115,13 @@ async def started(step: Step, workers: list[str]) -> None:
     return None
 
 
-def groups_of(office: Office, clock: Clock) -> Groups:
+def groups_of(operations: FakeOperations, clock: Clock) -> Groups:
     return Groups(
         "d",
         ["plain"],
         ["d/coordinator/0", "d/coordinator/1"],
-        office,
-        count_min=1,
+        operations,
+        min_count=1,
         max_count=3,
         idle_s=IDLE_S,
         clock=clock,
@@ -128,52 +132,48 @@ STEP = Step("train", lambda ctx: 1, num_gpus=1)
 LARGE = Step("train more", lambda ctx: 1, num_gpus=8)
 
 
-async def made(office: Office, clock: Clock) -> tuple[Groups, str]:
-    groups = groups_of(office, clock)
+async def started_groups(operations: FakeOperations, clock: Clock) -> tuple[Groups, str]:
+    groups = groups_of(operations, clock)
     await groups.make([Step("plain", lambda ctx: 1), STEP, STEP], started)
     [group] = set(groups.workers) - {""}
-    assert office.told == {"": ["plain"], group: sorted(office.there)}
-    assert len(office.there) == 1
+    assert operations.published == {"": ["plain"], group: sorted(operations.running_workers)}
+    assert len(operations.running_workers) == 1
     return groups, group
 
 
-async def test_workers_are_started_for_steps_that_wait_though_no_program_has_wrapped_their_pipeline() -> (
-    None
-):
-    office = Office()
+async def test_workers_start_for_waiting_steps_of_unknown_pipeline() -> None:
+    operations = FakeOperations()
     group = names.group_of(None, 1, None, None)
     groups = Groups(
-        "d", ["plain"], ["d/coordinator/0"], office, count_min=1, max_count=1, idle_s=IDLE_S
+        "d", ["plain"], ["d/coordinator/0"], operations, min_count=1, max_count=1, idle_s=IDLE_S
     )
-    office.waiting |= {group: 2, "": 5}
-    await groups.look()
-    assert office.told == {"": ["plain"], group: ["d/worker/GPU=1/0"]}
-    await groups.look()
-    assert len(office.there) == 1
+    operations.waiting |= {group: 2, "": 5}
+    await groups.check_once()
+    assert operations.published == {"": ["plain"], group: ["d/worker/GPU=1/0"]}
+    await groups.check_once()
+    assert len(operations.running_workers) == 1
 
 
-async def test_who_wraps_a_pipeline_hears_that_workers_which_steps_wait_for_already_cannot_start() -> (
-    None
-):
-    office, clock = Office(), Clock()
-    groups = groups_of(office, clock)
-    office.waiting[names.group_of(None, 1, None, None)], office.comes = 1, False
-    await groups.look()
+async def test_start_failure_is_raised_for_group_with_waiting_steps() -> None:
+    operations, clock = FakeOperations(), Clock()
+    groups = groups_of(operations, clock)
+    operations.waiting[names.group_of(None, 1, None, None)], operations.can_start = 1, False
+    await groups.check_once()
 
     async def refused(step: Step, workers: list[str]) -> None:
         raise InvalidConfig(f"no GPU for {workers}")
 
     with pytest.raises(InvalidConfig, match="no GPU for .*/0"):
         await groups.make([STEP], refused)
-    office.comes = True
+    operations.can_start = True
     await groups.make([STEP], started)
-    assert office.told == groups.workers
-    assert len(office.told) == 2
+    assert operations.published == groups.workers
+    assert len(operations.published) == 2
 
 
-async def test_who_needs_no_new_workers_does_not_wait_for_those_of_others() -> None:
-    office, clock = Office(), Clock()
-    groups, _ = await made(office, clock)
+async def test_existing_groups_do_not_wait_for_starting_ones() -> None:
+    operations, clock = FakeOperations(), Clock()
+    groups, _ = await started_groups(operations, clock)
     may_start = asyncio.Event()
 
     async def slow(step: Step, workers: list[str]) -> None:
@@ -187,82 +187,81 @@ async def test_who_needs_no_new_workers_does_not_wait_for_those_of_others() -> N
     await large
 
 
-async def test_a_group_grows_while_steps_wait_and_coordinators_hear_of_workers_that_have_come() -> (
-    None
-):
-    office, clock = Office(), Clock()
-    groups, group = await made(office, clock)
-    office.waiting[group], office.comes = 1, False  # at each of two coordinators
-    await groups.look()
-    await groups.look()
-    assert office.told[group] == sorted(office.there), (
+async def test_group_grows_and_publishes_started_workers() -> None:
+    operations, clock = FakeOperations(), Clock()
+    groups, group = await started_groups(operations, clock)
+    # Each of the two coordinators reports this number.
+    operations.waiting[group], operations.can_start = 1, False
+    await groups.check_once()
+    await groups.check_once()
+    assert operations.published[group] == sorted(operations.running_workers), (
         "nobody has come yet, and no more are asked for"
     )
-    office.comes, office.waiting[group] = True, 0
-    office.there |= {office.told[group][0][:-1] + number for number in "12"}
-    await groups.look()
-    assert len(office.told[group]) == 3
+    operations.can_start, operations.waiting[group] = True, 0
+    operations.running_workers |= {operations.published[group][0][:-1] + number for number in "12"}
+    await groups.check_once()
+    assert len(operations.published[group]) == 3
 
 
-async def test_it_shrinks_when_nobody_needs_it_but_nothing_that_runs_is_ended() -> None:
-    office, clock = Office(), Clock()
-    groups, group = await made(office, clock)
-    office.waiting[group] = 5
-    await groups.look()
-    office.waiting[group] = 0
-    await groups.look()
-    first, _second, third = office.told[group]
-    office.work[third] = 1  # the last one of the list is busy, and one is needed
-    await groups.look()
+async def test_group_shrinks_without_stopping_busy_workers() -> None:
+    operations, clock = FakeOperations(), Clock()
+    groups, group = await started_groups(operations, clock)
+    operations.waiting[group] = 5
+    await groups.check_once()
+    operations.waiting[group] = 0
+    await groups.check_once()
+    first, _second, third = operations.published[group]
+    operations.work[third] = 1  # The last worker is busy, and one worker is needed.
+    await groups.check_once()
     clock.now_s = IDLE_S
-    await groups.look()
-    assert office.told[group] == [first], "the busy one gets nothing new"
-    await groups.look()
-    assert office.there == {first, third}
-    office.work[third] = 0
-    await groups.look()
-    assert office.there == {first}
+    await groups.check_once()
+    assert operations.published[group] == [first], "the busy one gets nothing new"
+    await groups.check_once()
+    assert operations.running_workers == {first, third}
+    operations.work[third] = 0
+    await groups.check_once()
+    assert operations.running_workers == {first}
 
 
-async def test_one_that_is_leaving_comes_back_when_it_is_needed() -> None:
-    office, clock = Office(), Clock()
-    groups, group = await made(office, clock)
-    office.waiting[group] = 1
-    await groups.look()
-    office.waiting[group] = 0
-    await groups.look()
-    workers = office.told[group]
-    office.work[workers[-1]] = 1  # it is busy, but one worker is enough
-    await groups.look()
+async def test_draining_worker_is_reused_when_demand_returns() -> None:
+    operations, clock = FakeOperations(), Clock()
+    groups, group = await started_groups(operations, clock)
+    operations.waiting[group] = 1
+    await groups.check_once()
+    operations.waiting[group] = 0
+    await groups.check_once()
+    workers = operations.published[group]
+    operations.work[workers[-1]] = 1  # This worker is busy, but one worker is enough.
+    await groups.check_once()
     clock.now_s = IDLE_S
-    await groups.look()
-    assert office.told[group] == workers[:1]
-    office.waiting[group] = 1
-    await groups.look()
-    assert workers[-1] in office.told[group]
-    office.waiting[group] = 0
-    await groups.look()
-    assert set(office.told[group]) == set(workers)
+    await groups.check_once()
+    assert operations.published[group] == workers[:1]
+    operations.waiting[group] = 1
+    await groups.check_once()
+    assert workers[-1] in operations.published[group]
+    operations.waiting[group] = 0
+    await groups.check_once()
+    assert set(operations.published[group]) == set(workers)
 
 
-async def test_a_group_that_does_not_start_is_not_made() -> None:
-    office, clock = Office(), Clock()
-    groups = groups_of(office, clock)
+async def test_group_is_not_created_if_workers_fail_to_start() -> None:
+    operations, clock = FakeOperations(), Clock()
+    groups = groups_of(operations, clock)
 
     async def refused(step: Step, workers: list[str]) -> None:
         raise InvalidConfig("no GPU")
 
     with pytest.raises(InvalidConfig, match="no GPU"):
         await groups.make([STEP], refused)
-    assert office.there == set()
+    assert operations.running_workers == set()
     assert groups.workers == {"": ["plain"]}
     await groups.make([STEP], started)
     assert len(groups.workers) == 2
 
 
-async def test_a_group_that_has_started_is_made_known_though_the_next_one_does_not_start() -> None:
-    office, clock = Office(), Clock()
-    groups = groups_of(office, clock)
+async def test_started_group_is_published_even_if_next_one_fails() -> None:
+    operations, clock = FakeOperations(), Clock()
+    groups = groups_of(operations, clock)
 
     async def refuse_large(step: Step, workers: list[str]) -> None:
         if step is LARGE:
@@ -271,15 +270,15 @@ async def test_a_group_that_has_started_is_made_known_though_the_next_one_does_n
     with pytest.raises(InvalidConfig, match="no GPU"):
         await groups.make([STEP, LARGE], refuse_large)
     await groups.make([STEP], started)
-    assert office.told == groups.workers
-    assert len(office.told) == 2
+    assert operations.published == groups.workers
+    assert len(operations.published) == 2
 
 
 @pytest.mark.parametrize("max_count", [1, 3])
-async def test_coordinators_that_could_not_be_reached_are_notified_in_the_next_round(
+async def test_update_is_retried_after_error(
     max_count: int,
 ) -> None:
-    office = Office()
+    operations = FakeOperations()
     rounds = 0
 
     async def sleep(_: float) -> None:
@@ -292,32 +291,32 @@ async def test_coordinators_that_could_not_be_reached_are_notified_in_the_next_r
         "d",
         ["plain"],
         ["d/coordinator/0"],
-        office,
-        count_min=1,
+        operations,
+        min_count=1,
         max_count=max_count,
         idle_s=IDLE_S,
         sleep=sleep,
     )
-    office.refusals = 2
-    with pytest.raises(AgentRaftError, match="the store is away"):
+    operations.refusals = 2
+    with pytest.raises(AgentRaftError, match="the store is unavailable"):
         await groups.make([STEP], started)
     with pytest.raises(asyncio.CancelledError):
         await groups.run()
-    assert office.told == groups.workers
+    assert operations.published == groups.workers
 
 
-async def test_a_coordinator_that_did_not_hear_is_notified_in_the_next_round() -> None:
-    office = Office()
-    groups = groups_of(office, Clock())
-    office.losses = 2
+async def test_update_is_retried_for_coordinator_that_missed_it() -> None:
+    operations = FakeOperations()
+    groups = groups_of(operations, Clock())
+    operations.losses = 2
     await groups.make([STEP], started)
-    await groups.look()
-    assert office.told == {}
-    await groups.look()
-    assert office.told == groups.workers
+    await groups.check_once()
+    assert operations.published == {}
+    await groups.check_once()
+    assert operations.published == groups.workers
 
 
-async def test_whether_all_coordinators_have_heard_is_known(
+async def test_update_reports_whether_all_coordinators_confirmed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     lost = {"d/coordinator/1"}

@@ -1,6 +1,4 @@
-"""What steps call on a cluster is recorded by the coordinator of their run: no loss of a process or
-a message has it made twice.
-"""
+"""Tests that a step's recorded calls are not repeated after a lost process or message."""
 
 from __future__ import annotations
 
@@ -24,10 +22,10 @@ CALLS = 4
 
 
 class Agent:
-    """A step of some calls and an effect, which holds after each of them until it may continue."""
+    """A step that makes several calls and one effect, and can pause after each."""
 
     def __init__(self, holds: bool = True) -> None:
-        self.made: list[str] = []
+        self.executed: list[str] = []
         self.held_at: list[int] = []
         self.gate = asyncio.Event()
         if not holds:
@@ -35,8 +33,8 @@ class Agent:
 
     async def tool(self, name: str) -> str:
         await asyncio.sleep(0)
-        self.made.append(name)
-        return f"the answer to {name}" * 10_000  # too long for the log itself
+        self.executed.append(name)
+        return f"the answer to {name}" * 10_000  # This is too large to be stored inline in the log.
 
     async def run(self, ctx: StepContext) -> int:
         found = []
@@ -52,8 +50,8 @@ class Agent:
             self.held_at.append(number)
             await asyncio.Event().wait()
 
-    def assert_made_once(self) -> None:
-        assert self.made == [*map(str, range(CALLS)), "pay"]
+    def assert_executed_once(self) -> None:
+        assert self.executed == [*map(str, range(CALLS)), "pay"]
 
 
 @pytest.mark.parametrize(
@@ -61,34 +59,32 @@ class Agent:
     [lambda cluster: cluster.tally.ran[-1].actor, lambda _: COORDINATOR],
     ids=["worker", "coordinator"],
 )
-async def test_a_process_that_dies_between_calls_repeats_none(
+async def test_crash_between_calls_repeats_no_call(
     cluster: LocalCluster, victim: Callable[[LocalCluster], str]
 ) -> None:
     agent = Agent()
     client = await cluster.client()
     subscriber = await client.submit(client.host([Step("agent", agent.run, max_errors=0)]), "run")
-    for number in range(3):  # more workers in a row count as a failure of the step
+    for number in range(3):  # More consecutive worker losses would fail the step.
         await until(lambda number=number: agent.held_at == [*range(number + 1)], f"call {number}")  # type: ignore[misc]
         if number == 2:
             agent.gate.set()
         cluster.kill(victim(cluster))
     result = await client.result(subscriber)
     assert result.success, result.error
-    agent.assert_made_once()
+    agent.assert_executed_once()
     await cluster.check("run")
 
 
 @pytest.mark.parametrize("when", ["before", "after"])
-async def test_a_record_that_is_lost_on_its_way_is_sent_again_and_stands_once(
-    cluster: LocalCluster, when: str
-) -> None:
+async def test_lost_call_record_is_resent_and_stored_once(cluster: LocalCluster, when: str) -> None:
     agent = Agent(holds=False)
     client = await cluster.client()
     losses = cluster.faults.lose_before if when == "before" else cluster.faults.lose_after
     losses[COORDINATOR, "record"] = 3
     result = await client.run(client.host([Step("agent", agent.run)]), "run")
     assert result.success, result.error
-    agent.assert_made_once()
+    agent.assert_executed_once()
     stages = [
         (record.name, record.stage)
         for record, _ in await cluster.records("run")
@@ -98,49 +94,49 @@ async def test_a_record_that_is_lost_on_its_way_is_sent_again_and_stands_once(
     await cluster.check("run")
 
 
-async def test_a_worker_that_stood_still_while_its_step_went_elsewhere_makes_no_effect(
+async def test_stalled_worker_runs_no_effect_after_step_moves(
     cluster: LocalCluster,
 ) -> None:
     agent, wakes = Agent(holds=False), asyncio.Event()
-    begun: list[str] = []
+    started: list[str] = []
 
     async def pays(ctx: StepContext) -> int:
-        begun.append(ctx.run_id)
-        if len(begun) == 1:
+        started.append(ctx.run_id)
+        if len(started) == 1:
             await wakes.wait()
-            begun.append("awake")
+            started.append("awake")
         return len(await ctx.once("pay", agent.tool, "pay"))
 
     client = await cluster.client()
     subscriber = await client.submit(client.host([Step("agent", pays)]), "run")
-    await until(lambda: begun, "the step")
+    await until(lambda: started, "the step")
     stood = cluster.freeze(cluster.tally.ran[-1].actor)
     assert (await client.result(subscriber)).success
     wakes.set()
-    await until(lambda: "awake" in begun, "the first worker goes on")
+    await until(lambda: "awake" in started, "the first worker goes on")
     cluster.thaw(stood)
     await until(lambda: cluster.calls[COORDINATOR, "record"] > 2, "it wants to pay as well")
     await asyncio.sleep(0.05)
-    assert agent.made == ["pay"]
+    assert agent.executed == ["pay"]
     await cluster.check("run")
 
 
-async def test_disowned_step_ends_while_it_is_in_a_call(start: Start) -> None:
+async def test_disowned_step_is_cancelled_during_call(start: Start) -> None:
     cluster = await start(workers=1, slots=1)
-    begun: list[int] = []
+    started: list[int] = []
 
     async def tool() -> int:
-        begun.append(1)
-        if len(begun) == 1:
+        started.append(1)
+        if len(started) == 1:
             await asyncio.Event().wait()
-        return len(begun)
+        return len(started)
 
     async def calls(ctx: StepContext) -> int:
         return await ctx.call(tool, name="tool")
 
     client = await cluster.client()
     subscriber = await client.submit(client.host([Step("agent", calls)]), "run")
-    await until(lambda: begun, "the call")
+    await until(lambda: started, "the call")
     await cluster.actor(cluster.workers[0]).disown("local/0:", "")
     assert (await client.result(subscriber)).output == 2
     assert [
@@ -150,7 +146,7 @@ async def test_disowned_step_ends_while_it_is_in_a_call(start: Start) -> None:
     ] == ["ended"]
 
 
-async def test_a_question_holds_no_worker_and_its_answer_repeats_no_call(start: Start) -> None:
+async def test_question_frees_worker_and_answer_repeats_no_call(start: Start) -> None:
     cluster = await start(workers=1, slots=1)
     agent = Agent(holds=False)
 
@@ -162,11 +158,11 @@ async def test_a_question_holds_no_worker_and_its_answer_repeats_no_call(start: 
     compiled = client.host([Step("agent", asks)])
     subscriber = await client.submit(compiled, "run", until_waiting=True)
     assert (await client.result(subscriber)).waiting_for == ("answer:agent: Buy it?",)
-    assert cluster.actor(names.worker("local", "", 0))._figures()["running"] == 0
+    assert cluster.actor(names.worker("local", "", 0))._statistics()["running"] == 0
     cluster.kill(COORDINATOR)
     assert await client.store.push_command(
         "run", answer_command(await cluster.state("run"), "yes", "", "ann")
     )
     result = await client.run(compiled, "run", None)
-    assert (result.output, agent.made) == ("yes", ["price"])
+    assert (result.output, agent.executed) == ("yes", ["price"])
     await cluster.check("run")

@@ -1,6 +1,4 @@
-"""Outputs that did not travel along are read from the log of their run: once, and then only what
-was appended since.
-"""
+"""Tests that workers read missing outputs from the run's log, incrementally."""
 
 from __future__ import annotations
 
@@ -30,14 +28,14 @@ from agentraft_ray.checkpoint.base import RunStore
 from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.errors import LogCorrupted
 from agentraft_ray.taxonomy import VerificationResult
-from tests.actors.hosted import at_work, compiled
+from tests.actors.hosted import compiled, running_worker
 from tests.checkpoint.servers import TestServer, binaries, running
 
 KEY = b"k" * 32
 
 
 class CountingStore(InMemoryCheckpointStore):
-    """Counts what is read without an event loop, and by which threads."""
+    """An in-memory store that records each blocking read and its thread."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -63,7 +61,7 @@ class CountingStore(InMemoryCheckpointStore):
 
 
 def steps(size: int = 1) -> list[Step]:
-    """Six steps in a chain, each of which says its name and attempt `size` times."""
+    """Return a chain of six steps that each return their name and attempt `size` times."""
     return [Step(name, lambda ctx, name=name: [f"{name}{ctx.attempt}"] * size) for name in "abcdef"]
 
 
@@ -80,7 +78,7 @@ async def finished(
     assert result.success, result.error
 
 
-async def test_all_ancestors_can_be_looked_up_and_the_log_is_read_once() -> None:
+async def test_all_ancestors_are_available_from_one_log_read() -> None:
     store, of = CountingStore(), compiled(steps())
     await finished(store, of)
     runs = LoggedRuns(lambda: store, NoCipher())
@@ -94,7 +92,7 @@ async def test_all_ancestors_can_be_looked_up_and_the_log_is_read_once() -> None
     assert store.reads == [(0, size), (size - 1, 1), (size, 0)]
 
 
-async def test_only_the_tail_is_read_when_the_log_has_grown() -> None:
+async def test_only_new_records_are_read_when_log_grows() -> None:
     chain = steps()
     store, of = (
         CountingStore(),
@@ -112,7 +110,7 @@ async def test_only_the_tail_is_read_when_the_log_has_grown() -> None:
     assert store.reads == [(parked - 1, 1), (parked, len(await store.read("run")) - parked)]
 
 
-async def test_a_step_that_was_rolled_back_shows_its_new_output() -> None:
+async def test_rolled_back_step_shows_its_new_output() -> None:
     store = CountingStore()
     script = {
         "d": [VerificationResult.fail(ErrorType.CONTRADICTION, blame="b"), VerificationResult.ok()]
@@ -140,7 +138,7 @@ async def test_a_step_that_was_rolled_back_shows_its_new_output() -> None:
     assert state.position(1) > state.position(0) + 2
 
 
-async def test_a_log_whose_end_was_replaced_is_read_again_from_its_begin() -> None:
+async def test_log_with_replaced_tail_is_reread_from_start() -> None:
     store, of = CountingStore(), compiled(steps())
     await finished(store, of)
     runs = LoggedRuns(lambda: store, NoCipher())
@@ -153,11 +151,11 @@ async def test_a_log_whose_end_was_replaced_is_read_again_from_its_begin() -> No
     assert len(runs) == 1
 
 
-async def test_a_log_that_is_gone_is_an_error_that_says_so() -> None:
+async def test_missing_log_raises_log_corrupted() -> None:
     store, of = CountingStore(), compiled(steps())
     runs = LoggedRuns(lambda: store, NoCipher())
     for look in (lambda: outputs_of(of, runs).value(1), lambda: outputs_of(of, runs).task()):
-        with pytest.raises(LogCorrupted, match="run run: its log is not in the store"):
+        with pytest.raises(LogCorrupted, match="The log of run run is no longer in the store"):
             look()
     assert len(runs) == 0
     await finished(store, of)
@@ -167,7 +165,7 @@ async def test_a_log_that_is_gone_is_an_error_that_says_so() -> None:
         outputs_of(of, runs).value(1)
 
 
-async def test_folds_are_kept_within_bounds() -> None:
+async def test_cached_run_states_respect_limits() -> None:
     store, of, now = CountingStore(), compiled(steps(2_000)), [0.0]
     for k in range(5):
         await finished(store, of, f"r{k}")
@@ -181,7 +179,7 @@ async def test_folds_are_kept_within_bounds() -> None:
     assert [len(runs) for runs in (few, small, young)] == [2, 2, 2]
 
 
-async def test_many_threads_look_into_one_log() -> None:
+async def test_concurrent_threads_can_read_one_log() -> None:
     store, of = CountingStore(), compiled(steps())
     await finished(store, of)
     runs, found = LoggedRuns(lambda: store, NoCipher()), []
@@ -197,7 +195,7 @@ async def test_many_threads_look_into_one_log() -> None:
     assert max(count for _, count in store.reads) == len(await store.read("run"))
 
 
-# --- through a worker, from a real server ---
+# --- Through a worker, with a real server ---
 
 
 @pytest.fixture(scope="module")
@@ -221,7 +219,7 @@ async def store(request: pytest.FixtureRequest, server: TestServer) -> AsyncIter
 @pytest.mark.server
 @pytest.mark.parametrize("key", [None, KEY], ids=["plain", "encrypted"])
 @pytest.mark.parametrize("size", [1, 5_000], ids=["inline", "blobs"])
-async def test_a_worker_reads_what_did_not_travel(
+async def test_worker_reads_missing_inputs_from_store(
     store: RunStore, key: bytes | None, size: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("agentraft_ray._runtime.compiled_pipeline._MAX_INLINE_BYTES", 2_000)
@@ -235,7 +233,7 @@ async def test_a_worker_reads_what_did_not_travel(
     names = {"f": looks, "g": sync}
     of = compiled([*steps(size)[:5], *(Step(name, fn) for name, fn in names.items())])
     await finished(store, of, encryption_key=key, limits=of.limits)
-    async with at_work(of, store, encryption_key=key) as client:
+    async with running_worker(of, store, encryption_key=key) as client:
         reply = await client.ask(client.work(5, task=None, parents=((4, None),)))
         assert isinstance(reply, StepReturned), reply
         assert decode_output(reply.data) == ([size] * 3, {"n": 1}, 5)
@@ -253,7 +251,7 @@ async def test_parents_and_tasks_are_read_off_the_event_loop() -> None:
     of = compiled([steps()[0], Step("b", near)])
     await finished(store, of)
     store.threads.clear()
-    async with at_work(of, store) as client:
+    async with running_worker(of, store) as client:
         requests = [client.work(1, task=None, parents=((0, None),)) for _ in range(20)]
         await client.exchange(*requests)
         for request in requests:
@@ -263,10 +261,10 @@ async def test_parents_and_tasks_are_read_off_the_event_loop() -> None:
         assert threading.main_thread() not in store.threads
 
 
-async def test_what_cannot_be_read_is_a_value() -> None:
+async def test_unreadable_input_is_returned_as_step_error() -> None:
     of = compiled(steps())
     for held in (None, InMemoryCheckpointStore()):
-        async with at_work(of, held) as client:
+        async with running_worker(of, held) as client:
             reply = await client.ask(client.work(1, parents=((0, None),)))
             assert isinstance(reply, StepRaised)
             assert "LogCorrupted" in reply.message

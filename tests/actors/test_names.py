@@ -1,4 +1,4 @@
-"""Names of groups: steps share workers when they ask for the same, and a name says what that is."""
+"""Tests that a worker group's name encodes its resource requirements."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ _AMOUNTS = st.one_of(
 _NAMES = st.text(min_size=1).filter(lambda name: name not in {"CPU", "GPU", "isolate"})
 
 
-def test_steps_that_ask_for_different_things_share_no_workers() -> None:
-    asked = [
+def test_different_requirements_get_different_groups() -> None:
+    demands = [
         Demands(0, 0, {"node1": 1}, None),
         Demands(0, 0, {"node": 11}, None),
         Demands(0, 1, {}, None),
         Demands(0, 0, {"gpu": 1}, None),
     ]
-    assert len({group_of(*one) for one in asked}) == len(asked)
+    assert len({group_of(*one) for one in demands}) == len(demands)
     assert group_of(None, None, None, None) == group_of(0, 0, {}, None) == ""
 
 
@@ -31,7 +31,7 @@ def test_steps_that_ask_for_different_things_share_no_workers() -> None:
     st.dictionaries(_NAMES, _AMOUNTS),
     st.sampled_from([None, "process"]),
 )
-def test_the_name_of_a_group_says_what_its_steps_ask_for(
+def test_group_name_round_trips_requirements(
     num_cpus: float, num_gpus: float, resources: dict[str, float], isolate: str | None
 ) -> None:
     assert demands_of(group_of(num_cpus, num_gpus, resources, isolate)) == (

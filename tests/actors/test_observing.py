@@ -1,6 +1,4 @@
-"""An actor shows its figures as metrics and sets its process up once; what the user's setup raises
-does not keep it from working.
-"""
+"""Tests for an actor's metrics, logging and telemetry setup."""
 
 from __future__ import annotations
 
@@ -10,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from agentraft_ray.actors.control import ControlledActor, Figures, Observer, Observing
+from agentraft_ray.actors.control import ControlledActor, Observer, Statistics, TelemetrySettings
 from agentraft_ray.actors.rpc.messages import encode
 from agentraft_ray.telemetry import JsonFormatter
 from agentraft_ray.telemetry.metrics import Meter, collecting, stop_collecting
@@ -38,44 +36,44 @@ def _clean() -> Iterator[None]:
         handler.setFormatter(formatter)
 
 
-def observer(figures: Figures, **words: object) -> Observer:
-    what = Observing(
-        **{"deployment": "d", "role": "coordinator", "name": "d/coordinator/0"} | words
+def observer(statistics: Statistics, **overrides: object) -> Observer:
+    settings = TelemetrySettings(
+        **{"deployment": "d", "role": "coordinator", "name": "d/coordinator/0"} | overrides
     )  # type: ignore[arg-type]
-    return Observer(encode(what), lambda: figures, lambda deployment: Meter())
+    return Observer(encode(settings), lambda: statistics, lambda deployment: Meter())
 
 
-def test_figures_become_gauges_and_counters_of_the_role() -> None:
-    figures: Figures = {"runs": 3, "waiting": 1, "lag_s": 0.5, "incarnation": "abc"}
-    made = observer(figures)
-    made.begin()
-    made.report()
+def test_statistics_are_exported_as_metrics_of_the_role() -> None:
+    statistics: Statistics = {"runs": 3, "waiting": 1, "lag_s": 0.5, "incarnation": "abc"}
+    exporter = observer(statistics)
+    exporter.begin()
+    exporter.report()
     meter = collecting()
     assert meter is not None
     assert "agentraft_runs_live 3\n" in meter.text()
     assert "agentraft_coordinator_lag_seconds 0.5\n" in meter.text()
     assert "worker" not in meter.text()
-    figures["runs"] = 2
-    made.report()
+    statistics["runs"] = 2
+    exporter.report()
     assert "agentraft_runs_live 2\n" in meter.text()
 
 
-def test_a_process_is_set_up_once(caplog: pytest.LogCaptureFixture) -> None:
-    made = observer({}, setup=f"{__name__}:set_up", metrics=False)
-    made.begin()
-    made.begin()
-    made.report()
+def test_telemetry_setup_runs_once(caplog: pytest.LogCaptureFixture) -> None:
+    exporter = observer({}, setup=f"{__name__}:set_up", metrics=False)
+    exporter.begin()
+    exporter.begin()
+    exporter.report()
     assert CALLED == ["set up"]
     assert collecting() is None
 
 
 @pytest.mark.parametrize("path", ["fails", "is_not_there"])
-def test_a_setup_that_fails_is_logged_and_the_rest_continues(
+def test_failing_setup_is_logged_and_metrics_still_work(
     path: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    made = observer({"runs": 1}, setup=f"{__name__}:{path}")
-    made.begin()
-    made.report()
+    exporter = observer({"runs": 1}, setup=f"{__name__}:{path}")
+    exporter.begin()
+    exporter.report()
     assert "failed in actor d/coordinator/0" in caplog.text
     assert collecting() is not None
 
@@ -91,17 +89,17 @@ def test_json_logs_name_the_actor() -> None:
     assert '"actor": "d/coordinator/0"' in line
 
 
-async def test_an_actor_begins_on_its_work_loop_and_reports_with_its_heartbeat(
+async def test_actor_reports_metrics_on_its_heartbeat(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("agentraft_ray.actors.control.RayMeter", lambda deployment: Meter())
     monkeypatch.setattr("agentraft_ray.actors.control._HEARTBEAT_S", 0.002)
 
     class Actor(ControlledActor):
-        def _figures(self) -> Figures:
+        def _statistics(self) -> Statistics:
             return {"queued": 7}
 
-    Actor(encode(Observing("d", "worker", "d/worker/0")))
+    Actor(encode(TelemetrySettings("d", "worker", "d/worker/0")))
     async with asyncio.timeout(10):
         while (meter := collecting()) is None or "agentraft_worker_queued 7\n" not in meter.text():
             await asyncio.sleep(0.002)

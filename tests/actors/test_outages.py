@@ -1,4 +1,4 @@
-"""Runs of a cluster whose provider is away, and whose coordinator dies meanwhile."""
+"""Tests of a provider outage on a cluster, with and without a coordinator crash."""
 
 from __future__ import annotations
 
@@ -19,15 +19,15 @@ pytestmark = pytest.mark.server
 
 
 class Provider:
-    """Refuses connections while it `is_away`. `paid` = calls that it has served, by run."""
+    """A fake provider that refuses connections while `is_down`, and counts calls by run."""
 
     def __init__(self) -> None:
-        self.is_away = True
+        self.is_down = True
         self.paid: Counter[str] = Counter()
         self.refused: list[float] = []
 
     async def ask(self, ctx: StepContext) -> str:
-        if self.is_away:
+        if self.is_down:
             self.refused.append(time.monotonic())
             raise ConnectionRefusedError(111, "Connection refused")
         self.paid[ctx.run_id] += 1
@@ -35,7 +35,7 @@ class Provider:
 
 
 @pytest.mark.parametrize("is_killed", [False, True])
-async def test_runs_wait_for_their_provider_and_pay_once_each(
+async def test_runs_wait_out_provider_outage_and_call_it_once(
     start: Start, is_killed: bool
 ) -> None:
     cluster, provider = await start(coordinators=2), Provider()
@@ -55,7 +55,7 @@ async def test_runs_wait_for_their_provider_and_pay_once_each(
         await asyncio.sleep(0.5)
     tries = len(provider.refused)
     assert tries <= 2 * len(runs) + 6, "one run at a time tries for all"
-    provider.is_away = False
+    provider.is_down = False
     for subscriber in followers:
         assert (await client.result(subscriber)).success
     assert provider.paid == dict.fromkeys(runs, 1)

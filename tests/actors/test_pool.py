@@ -1,6 +1,4 @@
-"""The pool of a coordinator: who gets a request, and what becomes of it when its peer is lost,
-hangs, drains or is called off.
-"""
+"""Tests for the pool's request routing, cancellation and handling of failed peers."""
 
 from __future__ import annotations
 
@@ -42,7 +40,7 @@ def work(ticket: int) -> StepRequest:
     )
 
 
-class Seen:
+class Recorder:
     def __init__(self) -> None:
         self.replies: dict[int, Reply] = {}
         self.lost: list[int] = []
@@ -55,8 +53,8 @@ class Seen:
 
 
 @asynccontextmanager
-async def pooled(*peers: Scripted, **timings: Any) -> AsyncIterator[tuple[Pool, Seen]]:
-    seen = Seen()
+async def pooled(*peers: Scripted, **timings: Any) -> AsyncIterator[tuple[Pool, Recorder]]:
+    seen = Recorder()
     pool = Pool(
         "client",
         peers,
@@ -73,7 +71,7 @@ async def pooled(*peers: Scripted, **timings: Any) -> AsyncIterator[tuple[Pool, 
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
-async def test_a_request_alone_gets_a_peer_that_does_nothing_else() -> None:
+async def test_exclusive_request_gets_an_idle_peer() -> None:
     one, other = Scripted("one"), Scripted("other")
     async with pooled(one, other) as (pool, seen):
         pool.send(work(1))
@@ -93,7 +91,7 @@ async def test_a_request_alone_gets_a_peer_that_does_nothing_else() -> None:
         await until(lambda: 6 in one.got, "then it takes others again")
 
 
-async def test_what_waits_is_called_off_and_what_was_sent_is_stopped() -> None:
+async def test_cancel_removes_queued_and_stops_sent_requests() -> None:
     peer = Scripted("peer")
     async with pooled(peer) as (pool, seen):
         pool.send(work(1))
@@ -108,7 +106,7 @@ async def test_what_waits_is_called_off_and_what_was_sent_is_stopped() -> None:
         assert pool.open == 0
 
 
-async def test_what_was_called_off_and_handed_back_runs_nowhere_else() -> None:
+async def test_cancelled_and_returned_request_is_not_resent() -> None:
     one, other = Scripted("one"), Scripted("other")
     async with pooled(one, other) as (pool, seen):
         pool.send(work(1))
@@ -120,9 +118,7 @@ async def test_what_was_called_off_and_handed_back_runs_nowhere_else() -> None:
         assert pool.open == 0
 
 
-async def test_a_peer_that_is_not_named_any_more_gets_nothing_new_and_what_is_open_there_comes_back() -> (
-    None
-):
+async def test_removed_peer_gets_no_new_requests_but_still_replies() -> None:
     one, other = Scripted("one"), Scripted("other")
     async with pooled(one, other) as (pool, seen):
         pool.send(work(1))
@@ -140,7 +136,7 @@ async def test_a_peer_that_is_not_named_any_more_gets_nothing_new_and_what_is_op
         await until(lambda: 4 in one.got, "it is a peer again")
 
 
-async def test_what_was_open_at_a_peer_that_dies_while_it_is_leaving_is_lost_once() -> None:
+async def test_requests_of_removed_peer_that_dies_are_lost_once() -> None:
     one, other = Scripted("one"), Scripted("other")
     async with pooled(one, other) as (pool, seen):
         pool.send(work(1))
@@ -152,7 +148,7 @@ async def test_what_was_open_at_a_peer_that_dies_while_it_is_leaving_is_lost_onc
         assert [peer.name for peer in pool._peers] == ["other"]
 
 
-async def test_a_peer_that_hands_requests_back_is_left_alone_for_a_while() -> None:
+async def test_peer_that_returns_requests_is_paused() -> None:
     draining = Scripted("draining")
     draining.on_work = lambda one: Returning(one.ticket)
     async with pooled(draining, rest_s=0.05) as (pool, seen):
@@ -163,7 +159,7 @@ async def test_a_peer_that_hands_requests_back_is_left_alone_for_a_while() -> No
         await until(lambda: 1 in seen.replies, "it is done in the end")
 
 
-async def test_a_peer_that_cannot_do_what_others_can_is_named_and_left_alone_for_longer_each_time(
+async def test_failing_peer_is_logged_and_paused_with_backoff(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     cut_off, other = Scripted("cut off"), Scripted("other")
@@ -180,18 +176,16 @@ async def test_a_peer_that_cannot_do_what_others_can_is_named_and_left_alone_for
             "after 10, 20, 40 ... ms"
         )
         assert (
-            "cut off returns requests: no store. Others get them; it gets none for 0.02 s"
-            in caplog.text
-        )
+            "cut off cannot process requests, so they go to other actors: no store (paused "
+            "for 0.02 s)"
+        ) in caplog.text
         cut_off.on_work = other.on_work
         pool.replace_peers([cut_off])
         pool.send(work(0))
         await until(lambda: 0 in seen.replies, "it is asked at once when there is no other")
 
 
-async def test_a_definition_that_a_peer_does_not_know_is_loaded_and_the_request_sent_again() -> (
-    None
-):
+async def test_missing_definition_is_loaded_and_request_resent() -> None:
     peer = Scripted("peer")
     peer.on_work = lambda one: (
         returned(one.ticket, b"") if peer.loaded else DefinitionMissing(one.ticket)
@@ -202,7 +196,7 @@ async def test_a_definition_that_a_peer_does_not_know_is_loaded_and_the_request_
         assert peer.got == [1, 1]
 
 
-async def test_a_peer_that_cannot_load_is_free_for_others_afterwards() -> None:
+async def test_peer_is_reusable_after_load_failure() -> None:
     peer = Scripted("peer")
     peer.on_work = lambda one: DefinitionMissing(one.ticket)
     peer.loads = lambda: Loaded(b"", "InvalidPipeline", "no such module")
@@ -215,7 +209,7 @@ async def test_a_peer_that_cannot_load_is_free_for_others_afterwards() -> None:
         await until(lambda: 2 in seen.replies, "the next one is not refused for ever")
 
 
-async def test_a_peer_that_hangs_is_given_up_and_what_it_had_is_lost() -> None:
+async def test_requests_of_hung_peer_are_reported_lost() -> None:
     peer = Scripted("peer")
     async with pooled(peer, stall_s=0.02, ping_s=0.02) as (pool, seen):
         pool.send(work(1))
@@ -228,7 +222,7 @@ async def test_a_peer_that_hangs_is_given_up_and_what_it_had_is_lost() -> None:
         await until(lambda: 3 in peer.got, "it is asked again when it answers")
 
 
-async def test_a_slow_peer_that_answers_pings_keeps_its_requests() -> None:
+async def test_slow_peer_that_responds_to_pings_keeps_requests() -> None:
     peer = Scripted("peer")
     async with pooled(peer, stall_s=0.01) as (pool, seen):
         pool.send(work(1))
@@ -286,9 +280,7 @@ async def test_blocked_peer_receives_at_most_two_batches() -> None:
         await until(lambda: 10 in blocked.got, "it receives requests again")
 
 
-async def test_a_peer_that_lives_has_ended_what_was_lost_with_a_call_before_others_begin_it() -> (
-    None
-):
+async def test_lost_requests_are_cancelled_at_peer_before_retry() -> None:
     peer = Scripted("peer")
     ended_before: list[list[int]] = []
     async with pooled(peer) as (pool, _):
@@ -300,7 +292,7 @@ async def test_a_peer_that_lives_has_ended_what_was_lost_with_a_call_before_othe
         assert ended_before == [[1]]
 
 
-async def test_peer_that_was_given_up_gets_a_new_channel() -> None:
+async def test_recovered_peer_gets_a_new_channel() -> None:
     peer = Scripted("peer")
     async with pooled(peer, stall_s=0.02, ping_s=0.02, disown_s=0.02) as (pool, seen):
         pool.send(work(1))
@@ -326,7 +318,7 @@ async def test_full_pool_warns_once(caplog: pytest.LogCaptureFixture) -> None:
     assert caplog.text.count("Steps are waiting because peer") == 1
 
 
-async def test_a_step_that_waits_for_a_run_keeps_no_place_at_its_peer() -> None:
+async def test_step_waiting_for_child_run_frees_its_slot() -> None:
     peer = Scripted("peer")
     async with pooled(peer) as (pool, seen):
         pool.max_credits = 1
@@ -343,14 +335,15 @@ async def test_a_step_that_waits_for_a_run_keeps_no_place_at_its_peer() -> None:
         await until(lambda: peer.got == [1, 2, 3], "there is room again")
 
 
-async def test_replies_arrive_while_the_pool_is_held() -> None:
+async def test_replies_arrive_while_sending_is_paused() -> None:
     peer = Scripted("peer")
     async with pooled(peer) as (pool, seen):
         pool.max_credits = 2
         for ticket in (1, 2, 3):
             pool.send(work(ticket))
         await until(lambda: peer.got == [1, 2], "there is no room for the third one")
-        pool._is_late = lambda: 3 in pool._peers[0].open  # from when it is about to leave
+        # The lease becomes late just before request 3 is sent.
+        pool._is_late = lambda: 3 in pool._peers[0].open
         peer.answer(returned(2, b""))
         await until(lambda: pool.is_held, "it stays here")
         peer.answer(returned(1, b""))
@@ -358,7 +351,7 @@ async def test_replies_arrive_while_the_pool_is_held() -> None:
         assert 3 not in peer.got
 
 
-async def test_nothing_new_is_sent_while_the_pool_is_held() -> None:
+async def test_nothing_is_sent_while_pool_is_paused() -> None:
     peer = Scripted("peer")
     async with pooled(peer) as (pool, _):
         pool.hold(True)
@@ -372,7 +365,7 @@ async def test_nothing_new_is_sent_while_the_pool_is_held() -> None:
 @pytest.mark.parametrize(
     ("quick", "slow", "sizes"), [(10, 0, [10]), (40, 0, [8, 32]), (80, 0, [40, 40]), (9, 1, [5, 5])]
 )
-async def test_few_quick_requests_travel_in_one_message_and_all_others_are_divided(
+async def test_few_quick_requests_share_one_message(
     quick: int, slow: int, sizes: list[int]
 ) -> None:
     peers = Scripted("one"), Scripted("other")
@@ -383,18 +376,14 @@ async def test_few_quick_requests_travel_in_one_message_and_all_others_are_divid
         assert sorted(len(batch) for peer in peers for batch in peer.batches if batch) == sizes
 
 
-async def test_what_one_batch_of_replies_leads_to_is_sent_before_the_next_one_is_processed() -> (
-    None
-):
-    """Else the store has nothing to do while both batches are processed, and the coordinator
-    nothing afterwards.
-    """
+async def test_follow_up_is_sent_before_next_reply_batch() -> None:
+    """Check that the store and the coordinator work in parallel instead of taking turns."""
     order: list[str] = []
     loop = asyncio.get_running_loop()
 
     def on_replies(replies: Sequence[Reply]) -> None:
         order.append("processed")
-        # The append queue, its task, the store's writer.
+        # Simulate the hops through the append queue, its task and the store's writer.
         loop.call_soon(loop.call_soon, loop.call_soon, order.append, "sent")
 
     peers = [Scripted("a"), Scripted("b")]
@@ -408,7 +397,7 @@ async def test_what_one_batch_of_replies_leads_to_is_sent_before_the_next_one_is
     assert order == ["processed", "sent", "processed", "sent"]
 
 
-async def test_replies_that_came_just_before_their_peer_died_count() -> None:
+async def test_replies_received_before_peer_died_are_kept() -> None:
     peer = Scripted("peer")
     async with pooled(peer) as (pool, seen):
         for ticket in range(21):

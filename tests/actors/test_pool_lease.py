@@ -1,6 +1,4 @@
-"""A pool sends nothing while its coordinator's lease is late, whatever it was about to send when
-the process was stopped.
-"""
+"""Tests that a pool sends nothing while its coordinator's lease renewal is overdue."""
 
 from __future__ import annotations
 
@@ -29,7 +27,7 @@ from tests.actors.scripted_peer import Scripted
 
 
 def answering(*, unknown: bool = False) -> Scripted:
-    """Return a peer that answers immediately. With `unknown`, it must load the definition first."""
+    """Return a peer that replies immediately. With `unknown`, it must first load the definition."""
     peer = Scripted("worker")
     peer.loads = lambda: Loaded(b"it")
     peer.on_work = lambda one: (
@@ -40,7 +38,7 @@ def answering(*, unknown: bool = False) -> Scripted:
 
 
 class Direct:
-    """A real worker in this process as a peer."""
+    """A peer that calls a real worker in this process."""
 
     name = "worker"
 
@@ -81,50 +79,50 @@ def work(ticket: int) -> StepRequest:
     return StepRequest(ticket, b"it", "run", RunStep(CALL, 0, 0, 0, 0, None, None, False), None, ())
 
 
-async def test_what_was_queued_when_the_lease_became_late_waits_until_it_is_fresh() -> None:
+async def test_queued_request_waits_while_lease_is_late() -> None:
     peer, lease = answering(), Lease()
-    made, replies = pool(peer, lease)
-    made.send(work(1))
-    lease.late = True  # the process is stopped here, before its loop comes to send
+    sender, replies = pool(peer, lease)
+    sender.send(work(1))
+    lease.late = True  # Simulate a process suspension just before sending.
     for _ in range(20):
         await asyncio.sleep(0)
     assert peer.got == []
-    assert made.cancel(1), "it was never sent, and can be called off"
-    made.send(work(2))
+    assert sender.cancel(1), "it was never sent, and can be called off"
+    sender.send(work(2))
     lease.late = False
-    made.hold(False)
+    sender.hold(False)
     await until(lambda: bool(replies), "a reply")
     assert peer.got == [2]
-    made.close()
+    sender.close()
 
 
-async def test_what_waited_for_its_definition_is_not_sent_by_a_late_coordinator() -> None:
+async def test_request_is_not_resent_after_load_if_lease_is_late() -> None:
     peer, lease = answering(unknown=True), Lease()
-    made, replies = pool(peer, lease)
-    made.send(work(1))
+    sender, replies = pool(peer, lease)
+    sender.send(work(1))
     await until(lambda: peer.loaded, "it is loaded")
     lease.late = True
     peer.finishes_loading.set()
-    await until(lambda: len(made.queue) == 1, "it is back in the queue")
+    await until(lambda: len(sender.queue) == 1, "it is back in the queue")
     assert peer.got == [1]
     lease.late = False
-    made.hold(False)
+    sender.hold(False)
     await until(lambda: bool(replies), "a reply")
     assert peer.got == [1, 1]
-    made.close()
+    sender.close()
 
 
 async def test_lease_is_checked_after_the_channel_opens() -> None:
     peer, lease = answering(), Lease()
     peer.accepts.clear()
-    made, _ = pool(peer, lease)
-    made.send(work(1))
-    await until(lambda: not made.waiting, "it is assigned to the peer")
+    sender, _ = pool(peer, lease)
+    sender.send(work(1))
+    await until(lambda: not sender.waiting, "it is assigned to the peer")
     lease.late = True
     peer.accepts.set()
-    await until(lambda: made.waiting == 1, "it is back in the queue")
+    await until(lambda: sender.waiting == 1, "it is back in the queue")
     assert peer.got == []
-    made.close()
+    sender.close()
 
 
 async def test_worker_returns_stale_requests() -> None:
@@ -135,12 +133,8 @@ async def test_worker_returns_stale_requests() -> None:
     assert await here.exchange(ask, age_s=300.0) == [Returning(ask.ticket)]
 
 
-async def test_a_coordinator_that_was_replaced_while_it_was_well_asks_before_it_sends_again_what_a_worker_hands_back() -> (
-    None
-):
-    """Nothing was stopped and no lease is late: only the closed channel tells that there is a
-    successor.
-    """
+async def test_replaced_coordinator_checks_lease_before_resending() -> None:
+    """Check the case in which only the closed channel reveals that there is a successor."""
     ran: list[str] = []
     gate = asyncio.Event()
 
@@ -158,16 +152,22 @@ async def test_a_coordinator_that_was_replaced_while_it_was_well_asks_before_it_
         lease.late = True
 
     peer = Direct(actor)
-    made = Pool(
-        "cluster/0:first", [peer], lambda _: b"its text", lambda _: None, lambda _: None, is_late=lambda: lease.late, confirm=confirm,
+    sender = Pool(
+        "cluster/0:first",
+        [peer],
+        lambda _: b"its text",
+        lambda _: None,
+        lambda _: None,
+        is_late=lambda: lease.late,
+        confirm=confirm,
         timings=Timings(rest_s=0.01),
-    )  # fmt: skip
-    made.send(Client(actor, of).work(run_id="its run"))
+    )
+    sender.send(Client(actor, of).work(run_id="its run"))
     await until(lambda: ran == ["its run"], "it has begun")
     await actor.disown("cluster/0:", "cluster/0:second")
     await until(asked.is_set, "it asks whose runs these are")
     for _ in range(10):
         await asyncio.sleep(0.01)
     assert ran == ["its run"]
-    assert made.waiting == 1
-    made.close()
+    assert sender.waiting == 1
+    sender.close()

@@ -1,6 +1,4 @@
-"""Providers that are slow, limited, down or out of quota, on a cluster with two verifiers: they
-share the rate limiter of a model.
-"""
+"""Tests of slow, rate-limited and failing model providers on a cluster."""
 
 from __future__ import annotations
 
@@ -20,7 +18,7 @@ from agentraft_ray.actors.rpc import names
 from agentraft_ray.limits import ProviderLimits
 from agentraft_ray.pipeline import StepContext
 from agentraft_ray.taxonomy import FaultKind, VerificationResult, VerifierFault
-from agentraft_ray.testing.model_server import PASS, Asked, ModelServer, Reply
+from agentraft_ray.testing.model_server import PASS, ModelServer, ProviderRequest, Reply
 from agentraft_ray.verifier import BedrockGuardrailsVerifier, CallableVerifier, LLMVerifier
 from tests.actors.conftest import Start
 from tests.actors.local_cluster import LIMITS, QUICK, until
@@ -43,7 +41,7 @@ async def model() -> AsyncIterator[ModelServer]:
         yield started
 
 
-def judged_by(
+def verified_by(
     model: ModelServer, name: str, limits: ProviderLimits = PROVIDER_LIMITS
 ) -> TieredVerifier:
     return TieredVerifier(
@@ -51,24 +49,22 @@ def judged_by(
     )
 
 
-def draft(**words: Any) -> Step:
+def draft(**options: Any) -> Step:
     async def run(ctx: StepContext) -> str:
         return f"A draft about {ctx.task.goal}."
 
-    return Step("draft", run, goal="Write a draft", criticality=Criticality.HIGH, **words)
+    return Step("draft", run, goal="Write a draft", criticality=Criticality.HIGH, **options)
 
 
 def models(model: ModelServer) -> Counter[str]:
-    return Counter(asked.model for asked in model.asked)
+    return Counter(asked.model for asked in model.requests)
 
 
-async def test_the_time_that_a_provider_names_holds_for_every_verifier_of_the_cluster(
-    start: Start, model: ModelServer
-) -> None:
+async def test_retry_after_applies_to_all_verifiers(start: Start, model: ModelServer) -> None:
     model.script = lambda asked: Reply(status=429, headers={"Retry-After": "3600"})
     cluster = await start(verifiers=2, limits=WAITS)
     client = await cluster.client()
-    compiled = client.host([draft()], judged_by(model, "limited"))
+    compiled = client.host([draft()], verified_by(model, "limited"))
     first = await client.run(compiled, "run0", until_waiting=True)
     assert first.status == "waiting"
     assert first.resume_at is not None
@@ -77,28 +73,28 @@ async def test_the_time_that_a_provider_names_holds_for_every_verifier_of_the_cl
         *(client.run(compiled, f"run{n}", until_waiting=True) for n in range(1, 30))
     )
     assert {result.status for result in others} == {"waiting"}
-    assert len(model.asked) == 1  # by 30 runs and two verifiers
+    assert len(model.requests) == 1  # One request was made for 30 runs and two verifiers.
     for verifier in cluster.verifiers:
-        assert (await cluster.actor(verifier).stats())["running"] == 0  # nobody's slot is held
-    assert cluster.tally.count("draft") == 30  # none of them ran again
+        assert (await cluster.actor(verifier).stats())["running"] == 0  # No slot is held.
+    assert cluster.tally.count("draft") == 30  # No step ran again.
     records = [record for record, _ in await cluster.records("run7")]
     assert sum(isinstance(record, RunParked) for record in records) == 1
     assert any(isinstance(record, OutputProposed) for record in records)
 
 
-async def test_parked_runs_continue_when_the_time_has_come_and_one_request_tries_first(
+async def test_waiting_runs_resume_after_one_probe_request(
     start: Start, model: ModelServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("agentraft_ray._runtime.compiled_pipeline._VERIFIER_HOLD_S", 0.0)
-    gate, under_way, most = asyncio.Event(), [0], [0]
+    gate, in_flight, most = asyncio.Event(), [0], [0]
 
-    async def script(asked: Asked) -> Reply:
-        if len(model.asked) == 1:
+    async def script(asked: ProviderRequest) -> Reply:
+        if len(model.requests) == 1:
             return Reply(status=429, headers={"Retry-After": "2"})
-        under_way[0] += 1
-        most[0] = max(most[0], under_way[0])
+        in_flight[0] += 1
+        most[0] = max(most[0], in_flight[0])
         await gate.wait()
-        under_way[0] -= 1
+        in_flight[0] -= 1
         return Reply(verdict=PASS)
 
     model.script = script
@@ -106,27 +102,27 @@ async def test_parked_runs_continue_when_the_time_has_come_and_one_request_tries
     limits, timings = replace(WAITS, lease_ttl_s=60.0), replace(QUICK, stall_s=60.0)
     cluster = await start(verifiers=2, limits=limits, timings=timings)
     client = await cluster.client()
-    compiled = client.host([draft()], judged_by(model, "limited"))
+    compiled = client.host([draft()], verified_by(model, "limited"))
     runs = [await client.submit(compiled, "run0")]
-    await until(lambda: len(model.asked) == 1, "the limit is hit")
+    await until(lambda: len(model.requests) == 1, "the limit is hit")
     await until(
-        lambda: (cluster.actor(names.breaker(cluster.name))._figures()["scopes_open"]) == 1,
+        lambda: (cluster.actor(names.breaker(cluster.name))._statistics()["scopes_open"]) == 1,
         "everybody knows",
     )
     runs += [await client.submit(compiled, f"run{n}") for n in range(1, 20)]
-    await until(lambda: under_way[0] == 1, "one tries")
+    await until(lambda: in_flight[0] == 1, "one tries")
     await asyncio.sleep(0.3)
     assert most[0] == 1
     gate.set()
     for run in runs:
         assert (await client.result(run)).success
-    assert len(model.asked) == 1 + 20
+    assert len(model.requests) == 1 + 20
     await cluster.check(*(f"run{n}" for n in range(20)))
     assert not any(isinstance(record, RunResumed) for record, _ in await cluster.records("run3"))
 
 
 @pytest.mark.parametrize(("times", "status"), [(3, "succeeded"), (1_000_000, "waiting")])
-async def test_a_run_is_given_back_when_short_waits_have_no_end(
+async def test_run_reports_waiting_when_short_retries_never_end(
     start: Start, times: int, status: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("agentraft_ray._runtime.compiled_pipeline._VERIFIER_HOLD_S", 0.0)
@@ -144,7 +140,7 @@ async def test_a_run_is_given_back_when_short_waits_have_no_end(
     assert result.status == status
 
 
-async def test_a_provider_that_is_down_opens_its_breaker_once_and_the_other_one_continues(
+async def test_failing_provider_opens_only_its_own_breaker(
     start: Start, model: ModelServer
 ) -> None:
     is_down = [True]
@@ -154,14 +150,14 @@ async def test_a_provider_that_is_down_opens_its_breaker_once_and_the_other_one_
     cluster = await start(verifiers=2, coordinators=2, limits=WAITS)
     client = await cluster.client()
     slow_to_close = replace(PROVIDER_LIMITS, cooldown_s=3.0)
-    ill = client.host([draft()], judged_by(model, "ill", slow_to_close), failure_threshold=10)
-    well = client.host([draft()], judged_by(model, "well"))
+    ill = client.host([draft()], verified_by(model, "ill", slow_to_close), failure_threshold=10)
+    well = client.host([draft()], verified_by(model, "well"))
     waiting = [await client.submit(ill, f"ill{n}") for n in range(20)]
     breaker = cluster.actor(names.breaker(cluster.name))
-    await until(lambda: breaker._figures()["scopes_open"] == 1, "the breaker of the model opens")
+    await until(lambda: breaker._statistics()["scopes_open"] == 1, "the breaker of the model opens")
     for n in range(20):
         assert (await client.run(well, f"well{n}")).success
-    # As many as two verifiers had under way when the fourth failed, and later a probe at a time.
+    # Allow for the requests in flight when the fourth one failed, plus later probes.
     assert (
         models(model)["ill"]
         <= PROVIDER_LIMITS.failure_threshold + 2 * PROVIDER_LIMITS.max_connections + 3
@@ -172,16 +168,16 @@ async def test_a_provider_that_is_down_opens_its_breaker_once_and_the_other_one_
         assert result.success
         assert result.rollbacks == 0
     assert cluster.tally.count("draft") == 40
-    assert breaker._figures()["scopes_open"] == 0
+    assert breaker._statistics()["scopes_open"] == 0
     await cluster.check(*(f"ill{n}" for n in range(20)))
 
 
-async def test_a_slow_provider_takes_no_room_from_other_verdicts(
+async def test_slow_provider_does_not_block_other_verdicts(
     start: Start, model: ModelServer
 ) -> None:
     gate = asyncio.Event()
 
-    async def script(asked: Asked) -> Reply:
+    async def script(asked: ProviderRequest) -> Reply:
         if asked.model == "slow":
             await gate.wait()
         return Reply(verdict=PASS)
@@ -193,8 +189,8 @@ async def test_a_slow_provider_takes_no_room_from_other_verdicts(
     model.script = script
     cluster = await start(verifiers=1, verifier_slots=2, limits=WAITS)
     client = await cluster.client()
-    slow = client.host([draft()], judged_by(model, "slow"))
-    quick = client.host([draft()], judged_by(model, "quick"))
+    slow = client.host([draft()], verified_by(model, "slow"))
+    quick = client.host([draft()], verified_by(model, "quick"))
     local = client.host([draft()], CallableVerifier(check, name="local"))
     stuck = [await client.submit(slow, f"slow{n}") for n in range(30)]
     await until(
@@ -209,23 +205,23 @@ async def test_a_slow_provider_takes_no_room_from_other_verdicts(
         assert (await client.result(run)).success
 
 
-async def test_a_limiter_stays_shut_over_the_deaths_of_those_who_know_it(
+async def test_open_provider_breaker_survives_actor_crashes(
     start: Start, model: ModelServer
 ) -> None:
     model.script = lambda asked: Reply(status=429, headers={"Retry-After": "3600"})
     cluster = await start(verifiers=2, limits=WAITS)
     client = await cluster.client()
-    compiled = client.host([draft()], judged_by(model, "limited"))
+    compiled = client.host([draft()], verified_by(model, "limited"))
     assert (await client.run(compiled, "run0", until_waiting=True)).status == "waiting"
-    cluster.kill(names.breaker(cluster.name))  # its memory is in the store
+    cluster.kill(names.breaker(cluster.name))  # Its state is in the store.
     for verifier in cluster.verifiers:
         cluster.kill(verifier)
     for n in range(1, 6):
         assert (await client.run(compiled, f"run{n}", until_waiting=True)).status == "waiting"
-    assert len(model.asked) == 1  # who knows nothing asks the breakers before the provider
+    assert len(model.requests) == 1  # A restarted verifier checks the breaker before the provider.
 
 
-async def test_a_verifier_that_dies_with_the_probe_does_not_shut_the_limiter_for_ever(
+async def test_breaker_recovers_when_probing_verifier_dies(
     start: Start, model: ModelServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("agentraft_ray._runtime.compiled_pipeline._VERIFIER_HOLD_S", 0.0)
@@ -234,19 +230,19 @@ async def test_a_verifier_that_dies_with_the_probe_does_not_shut_the_limiter_for
     )
     gate = asyncio.Event()
 
-    async def script(asked: Asked) -> Reply:
-        if len(model.asked) == 1:
+    async def script(asked: ProviderRequest) -> Reply:
+        if len(model.requests) == 1:
             return Reply(status=429, headers={"Retry-After": "1"})
-        if len(model.asked) == 2:
+        if len(model.requests) == 2:
             await gate.wait()
         return Reply(verdict=PASS)
 
     model.script = script
     cluster = await start(verifiers=1, limits=WAITS)
     client = await cluster.client()
-    compiled = client.host([draft()], judged_by(model, "limited", PROVIDER_LIMITS))
+    compiled = client.host([draft()], verified_by(model, "limited", PROVIDER_LIMITS))
     run = await client.submit(compiled, "run")
-    await until(lambda: len(model.asked) == 2, "the probe is under way")
+    await until(lambda: len(model.requests) == 2, "the probe is under way")
     cluster.kill(cluster.verifiers[0])
     assert (await client.result(run)).success
     gate.set()
@@ -258,7 +254,9 @@ async def test_bedrock_guardrail_runs_on_a_cluster(
 ) -> None:
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", "AKIATEST")
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "secret")
-    model.script = lambda asked: Reply(scores={"GROUNDING": 0.9 if len(model.asked) > 1 else 0.2})
+    model.script = lambda asked: Reply(
+        scores={"GROUNDING": 0.9 if len(model.requests) > 1 else 0.2}
+    )
     cluster = await start(verifiers=1, limits=WAITS)
     client = await cluster.client()
     step = Step(

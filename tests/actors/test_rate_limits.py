@@ -1,4 +1,4 @@
-"""Rate limits and the priority of other runs over batches, on a cluster."""
+"""Tests of cluster-wide rate limits, and of the lower priority of batch runs."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ pytestmark = pytest.mark.server
 
 
 class Service:
-    """A service whose requests take until `gate` is set."""
+    """A fake service whose requests block until `gate` is set."""
 
     def __init__(self) -> None:
         self.gate = asyncio.Event()
@@ -65,7 +65,7 @@ async def test_workers_and_verifiers_share_a_limit(
             )
         )
         await until(lambda: waiting(cluster) == 7, "the verifier has requested a slot")
-        assert not model.asked
+        assert not model.requests
         service.gate.set()
         assert {(await client.result(run)).status for run in runs} == {"succeeded"}
     assert service.most == 2
@@ -73,7 +73,7 @@ async def test_workers_and_verifiers_share_a_limit(
     assert "The rate limit 'openai'" not in caplog.text
 
 
-async def test_slots_of_a_killed_worker_come_back(start: Start) -> None:
+async def test_slots_of_killed_worker_are_released(start: Start) -> None:
     cluster, service = await start(workers=1), Service()
     client = await cluster.client()
     run = await client.submit(
@@ -82,9 +82,9 @@ async def test_slots_of_a_killed_worker_come_back(start: Start) -> None:
     )
     await until(lambda: service.in_flight == 1, "the call has started")
     worker = cluster.actor(cluster.workers[0])
-    worker._permits._release = lambda *_: None  # a dead process releases nothing
+    worker._permits._release = lambda *_: None  # A dead process releases nothing.
     cluster.kill(cluster.workers[0])
-    # Or its step would wait forever to record its cancellation.
+    # Otherwise its step would wait forever to record its cancellation.
     worker._forget(list(worker._server.open))
     await until(lambda: len(service.served) == 2, "the call has started again")
     service.gate.set()

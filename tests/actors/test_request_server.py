@@ -1,6 +1,4 @@
-"""The server side of a pool: batched replies, acknowledgements, heartbeats, and clients that are
-gone.
-"""
+"""Tests for the request server's batching, heartbeats and handling of lost clients."""
 
 from __future__ import annotations
 
@@ -18,7 +16,7 @@ from tests.actors.hosted import until
 
 
 class Host:
-    """A server whose requests are integers that stay open until a test answers them."""
+    """A server whose requests are integers that stay open until the test replies."""
 
     def __init__(self) -> None:
         self.forgotten: list[int] = []
@@ -103,16 +101,16 @@ async def test_heartbeats_stop_when_no_request_is_open(monkeypatch: pytest.Monke
 @pytest.mark.parametrize("cause", ["lost", "replaced", "disowned"])
 async def test_requests_end_with_their_channel(cause: str) -> None:
     host = Host()
-    client, heir = Client(host, "0:first"), Client(host, "0:heir")
+    client, successor = Client(host, "0:first"), Client(host, "0:heir")
     client.request(1)
-    heir.request(2)
+    successor.request(2)
     if cause == "lost":
         client.queue.channel_closed(PeerLost("broken"))
     elif cause == "replaced":
         Client(host, "0:first")
     else:
         host.server.disown("0:", "0:heir")
-    assert (host.forgotten, list(host.server.open), client.is_closed, heir.is_closed) == (
+    assert (host.forgotten, list(host.server.open), client.is_closed, successor.is_closed) == (
         [1],
         [2],
         True,

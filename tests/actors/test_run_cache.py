@@ -1,4 +1,4 @@
-"""A run's task and outputs reach each worker once, and the cache never changes what a step sees."""
+"""Tests that the run cache sends data once and never changes what a step sees."""
 
 from __future__ import annotations
 
@@ -125,7 +125,7 @@ async def test_parallel_steps_of_one_run_are_still_spread() -> None:
 
 @pytest.fixture
 def store_reads(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """The names of the methods by which workers and verifiers have read the store."""
+    """Record the names of the methods through which actors read the store."""
     reads: list[str] = []
 
     def spy(name: str) -> None:
@@ -151,7 +151,7 @@ def mutating_chain(length: int) -> list[Step]:
 
 def cached_bytes(cluster: LocalCluster) -> int:
     return sum(
-        cluster.actor(name)._figures()["cached_bytes"]
+        cluster.actor(name)._statistics()["cached_bytes"]
         for name in (*cluster.workers, *cluster.verifiers)
     )
 
@@ -232,7 +232,7 @@ async def test_only_small_outputs_are_verified_by_the_coordinator(
     client = await cluster.client()
     result = await client.run(client.host([extract], RulesVerifier()), "run")
     assert (result.success, result.rollbacks) == (True, 1)
-    assert cluster.actor(cluster.verifiers[0])._figures()["done"] == verifier_requests
+    assert cluster.actor(cluster.verifiers[0])._statistics()["done"] == verifier_requests
 
 
 @pytest.mark.server
@@ -255,7 +255,7 @@ async def test_isolated_workers_cache_nothing(cluster: LocalCluster) -> None:
 async def test_reused_run_id_does_not_get_cached_data(
     start: Start, server: TestServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # As when a request is sent again after its run has ended.
+    # Simulate a request that is resent after its run has ended.
     monkeypatch.setattr(Pool, "release", lambda *_: None)
     cluster = await start(workers=1)
     client = await cluster.client()

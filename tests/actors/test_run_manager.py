@@ -1,6 +1,4 @@
-"""The run manager of a coordinator actor: repeated and conflicting submissions, failing
-definitions, unavailable and rewound stores.
-"""
+"""Tests of a coordinator's run manager: submissions, definitions and store failures."""
 
 from __future__ import annotations
 
@@ -41,12 +39,12 @@ COORDINATOR = names.coordinator("local", 0)
 STORE = names.store("local")
 
 
-def quick(name: str, **words: object) -> Step:
+def quick(name: str, **options: object) -> Step:
     async def run(ctx: StepContext) -> str:
         await asyncio.sleep(0)
         return f"This is {name}."
 
-    return Step(name, run, **words)  # type: ignore[arg-type]
+    return Step(name, run, **options)  # type: ignore[arg-type]
 
 
 def gated(name: str, gate: asyncio.Event) -> Step:
@@ -58,14 +56,14 @@ def gated(name: str, gate: asyncio.Event) -> Step:
 
 
 def is_watched(actor: Any, run_id: str) -> bool:
-    """Return True if the actor waits for another owner of the run."""
+    """Return True if the actor is waiting for another owner of the run."""
     return getattr(actor.manager.pending.get(run_id), "watch", None) is not None
 
 
-# --- repeated and conflicting submissions ---
+# --- Repeated and conflicting submissions ---
 
 
-async def test_submitting_twice_is_submitting_once(cluster: LocalCluster) -> None:
+async def test_repeated_submission_is_idempotent(cluster: LocalCluster) -> None:
     one, other, gate = await cluster.client(), await cluster.client(), asyncio.Event()
     compiled = one.host([gated("a", gate)])
     followers = [
@@ -83,19 +81,19 @@ async def test_submitting_twice_is_submitting_once(cluster: LocalCluster) -> Non
     await cluster.check("run")
 
 
-async def test_a_run_that_has_finished_is_answered_from_its_log(cluster: LocalCluster) -> None:
+async def test_finished_run_returns_result_from_its_log(cluster: LocalCluster) -> None:
     client = await cluster.client()
     compiled = client.host([quick("a"), quick("b")])
     first = await client.run(compiled, "run", listens=True)
-    told = list(client.events["run"])
+    received = list(client.events["run"])
     again = await client.run(compiled, "run", listens=True)
     assert (again.output, again.verified_count) == (first.output, 2)
-    live_only = [event for event in told if event.position < 0]
-    assert len(client.events["run"]) == 2 * len(told) - len(live_only)
+    live_only = [event for event in received if event.position < 0]
+    assert len(client.events["run"]) == 2 * len(received) - len(live_only)
     assert len(cluster.tally.ran) == 2
 
 
-async def test_an_id_that_stands_for_another_task_is_refused_while_its_run_is_here(
+async def test_conflicting_run_id_is_rejected_while_run_is_active(
     cluster: LocalCluster,
 ) -> None:
     client, other, gate = await cluster.client(), await cluster.client(), asyncio.Event()
@@ -109,12 +107,12 @@ async def test_an_id_that_stands_for_another_task_is_refused_while_its_run_is_he
     await cluster.check("run")
 
 
-async def test_an_id_that_stands_for_another_task_is_refused_while_its_run_arrives(
+async def test_conflicting_run_id_is_rejected_during_submission(
     cluster: LocalCluster,
 ) -> None:
     client, other = await cluster.client(), await cluster.client()
     compiled = client.host([quick("a")])
-    for who in (client, other):  # both know that the pipeline is registered
+    for who in (client, other):  # Make both clients register the pipeline first.
         assert (await who.run(compiled, f"before {who.name}".replace(" ", "-"))).success
     results = await asyncio.gather(
         client.run(compiled, "run", "one task"),
@@ -126,7 +124,7 @@ async def test_an_id_that_stands_for_another_task_is_refused_while_its_run_arriv
     await cluster.check("run")
 
 
-async def test_an_id_that_stands_for_another_task_is_refused_after_its_run_has_ended(
+async def test_conflicting_run_id_is_rejected_after_run_ends(
     cluster: LocalCluster,
 ) -> None:
     client = await cluster.client()
@@ -139,7 +137,7 @@ async def test_an_id_that_stands_for_another_task_is_refused_after_its_run_has_e
     )
 
 
-async def test_a_run_that_does_not_exist_cannot_be_followed(cluster: LocalCluster) -> None:
+async def test_following_unknown_run_raises_run_not_found(cluster: LocalCluster) -> None:
     client = await cluster.client()
     compiled = client.host([quick("a")])
     with pytest.raises(RunNotFound):
@@ -147,13 +145,13 @@ async def test_a_run_that_does_not_exist_cannot_be_followed(cluster: LocalCluste
     assert not cluster.actor(COORDINATOR).manager.pending
 
 
-async def test_every_client_that_follows_a_run_hears_its_events_and_its_end(
+async def test_every_subscriber_receives_events_and_result(
     cluster: LocalCluster,
 ) -> None:
     gate = asyncio.Event()
     clients = [await cluster.client() for _ in range(3)]
     compiled = clients[0].host([quick("a"), gated("b", gate), quick("c")])
-    first = await clients[0].submit(compiled, "run")  # without events
+    first = await clients[0].submit(compiled, "run")  # This client does not subscribe to events.
     await until(lambda: cluster.tally.count("b"), "b")
     late = [await who.submit(compiled, "run", None, listens=True) for who in clients[1:]]
     gate.set()
@@ -161,12 +159,15 @@ async def test_every_client_that_follows_a_run_hears_its_events_and_its_end(
         *(who.result(one) for who, one in zip(clients, [first, *late], strict=True))
     )
     assert all(result.success for result in results)
-    told = [[event.id for event in who.events["run"] if event.position >= 0] for who in clients[1:]]
-    assert told[0] == told[1]
-    assert len(told[0]) == len(set(told[0])) == 5  # the start, three commits, the end
+    received = [
+        [event.id for event in who.events["run"] if event.position >= 0] for who in clients[1:]
+    ]
+    assert received[0] == received[1]
+    # These are the start, three commits and the end.
+    assert len(received[0]) == len(set(received[0])) == 5
 
 
-async def test_a_client_that_starts_to_listen_during_an_append_misses_nothing(
+async def test_listener_attached_during_append_misses_no_events(
     cluster: LocalCluster,
 ) -> None:
     client, gate = await cluster.client(), asyncio.Event()
@@ -188,7 +189,7 @@ async def test_a_client_that_starts_to_listen_during_an_append_misses_nothing(
     assert positions == [0, 2, 3, 4, 5]
 
 
-async def test_a_client_that_starts_to_listen_before_it_has_heard_of_the_end_misses_nothing(
+async def test_listener_attached_just_after_end_misses_no_events(
     cluster: LocalCluster,
 ) -> None:
     client = await cluster.client()
@@ -206,7 +207,7 @@ async def test_a_client_that_starts_to_listen_before_it_has_heard_of_the_end_mis
     assert [event.position for event in client.events["run"] if event.position >= 0] == [0, 2, 3, 4]
 
 
-async def test_who_stops_to_follow_a_run_leaves_nothing_behind(cluster: LocalCluster) -> None:
+async def test_unsubscribing_leaves_no_state_behind(cluster: LocalCluster) -> None:
     client, gate = await cluster.client(), asyncio.Event()
     compiled = client.host([gated("a", gate)])
     subscription = asyncio.create_task(client.run(compiled, "run", listens=True))
@@ -222,10 +223,10 @@ async def test_who_stops_to_follow_a_run_leaves_nothing_behind(cluster: LocalClu
     assert not client.client_of("other")._subscriptions
 
 
-# --- definitions ---
+# --- Definitions ---
 
 
-async def test_a_pipeline_is_registered_again_after_a_restart(cluster: LocalCluster) -> None:
+async def test_pipeline_is_registered_again_after_restart(cluster: LocalCluster) -> None:
     client = await cluster.client()
     compiled = client.host([quick("a")])
     assert (await client.run(compiled, "run1")).success
@@ -234,7 +235,7 @@ async def test_a_pipeline_is_registered_again_after_a_restart(cluster: LocalClus
     await cluster.check("run1", "run2")
 
 
-async def test_pipelines_that_differ_in_their_code_alone_run_their_own(
+async def test_pipelines_differing_only_in_code_stay_separate(
     cluster: LocalCluster,
 ) -> None:
     client, other = await cluster.client(), await cluster.client()
@@ -261,7 +262,7 @@ async def test_pipelines_that_differ_in_their_code_alone_run_their_own(
 
 
 class UserProgram:
-    """Resumes a run as a program on a cluster does."""
+    """A helper that resumes a run in the same way as `Cluster`."""
 
     restart = Cluster.restart
 
@@ -274,7 +275,7 @@ class UserProgram:
         return await self._client.run(compiled, run_id, None, until_waiting=True)
 
 
-async def test_a_run_is_resumed_with_the_code_of_who_resumes_it_whatever_others_submit_meanwhile(
+async def test_run_resumes_with_code_of_resuming_client(
     cluster: LocalCluster,
 ) -> None:
     client = await cluster.client()
@@ -288,7 +289,7 @@ async def test_a_run_is_resumed_with_the_code_of_who_resumes_it_whatever_others_
     for run_id, compiled in (("run", first), ("other", edited)):
         await client.run(compiled, run_id, until_waiting=True)
     pipelines = cluster.actor(COORDINATOR).pipelines
-    # As a submission does.
+    # Mark the pipeline as used, as a submission would.
     cluster.faults.kill_at.append(
         (COORDINATOR, "register", "after", lambda: pipelines.use(edited.identity))
     )
@@ -298,7 +299,7 @@ async def test_a_run_is_resumed_with_the_code_of_who_resumes_it_whatever_others_
     await cluster.check("run")
 
 
-async def test_a_run_that_has_finished_is_resumed_and_followed_without_a_worker(
+async def test_finished_run_is_resumed_without_workers(
     cluster: LocalCluster,
 ) -> None:
     client = await cluster.client()
@@ -307,12 +308,12 @@ async def test_a_run_that_has_finished_is_resumed_and_followed_without_a_worker(
     for name in cluster.workers:
         cluster.kill(name, again=False)
     assert (await UserProgram(client).resume(compiled, "run")).output == "This is a."
-    cluster.kill(COORDINATOR)  # now nobody knows the pipeline, and nobody can say whether it loads
+    cluster.kill(COORDINATOR)  # Now the pipeline is unknown and no worker can load it.
     assert (await client.run(compiled, "run", None)).output == "This is a."
 
 
 def by_value(*steps: Step) -> CompiledPipeline:
-    """A pipeline that only those know to whom a program brings it."""
+    """Compile a pickled pipeline, which actors know only if a client registers it."""
     return load_compiled(
         encode(
             definition_of(
@@ -322,7 +323,7 @@ def by_value(*steps: Step) -> CompiledPipeline:
     )
 
 
-async def test_who_follows_a_run_brings_its_pipeline_to_a_coordinator_that_was_restarted(
+async def test_subscriber_reregisters_pipeline_after_restart(
     cluster: LocalCluster,
 ) -> None:
     client, other = await cluster.client(), await cluster.client()
@@ -335,7 +336,7 @@ async def test_who_follows_a_run_brings_its_pipeline_to_a_coordinator_that_was_r
     assert (await other.result(subscriber)).output == "This is ask."
 
 
-async def test_a_pipeline_that_is_brought_while_the_log_of_its_run_is_read_is_not_too_late(
+async def test_pipeline_registered_during_recovery_is_used(
     cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     client, looked = await cluster.client(), asyncio.Event()
@@ -362,7 +363,7 @@ async def test_a_pipeline_that_is_brought_while_the_log_of_its_run_is_read_is_no
     assert (await client.result(subscriber)).output == "This is ask."
 
 
-async def test_a_pipeline_that_is_another_one_on_the_cluster_is_refused(
+async def test_pipeline_that_differs_on_cluster_is_rejected(
     cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     client = await cluster.client()
@@ -371,11 +372,11 @@ async def test_a_pipeline_that_is_another_one_on_the_cluster_is_refused(
     monkeypatch.setitem(
         local_cluster._named, definition.pipeline.partition(":")[2], Pipeline([quick("changed")])
     )
-    with pytest.raises(FingerprintMismatch, match="its files differ"):
+    with pytest.raises(FingerprintMismatch, match="Deploy the same source files"):
         await client.submit(compiled, "run")
 
 
-async def test_a_pipeline_that_no_worker_can_load_is_refused_before_anything_is_written(
+async def test_unloadable_pipeline_is_rejected_before_any_write(
     cluster: LocalCluster, spec: StoreSpec, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     client = await cluster.client()
@@ -395,7 +396,7 @@ def _fails(definition: bytes) -> object:
     raise ImportError("no such module")
 
 
-async def test_a_pipeline_that_fails_to_load_does_not_take_others_with_it(
+async def test_load_failure_does_not_affect_other_pipelines(
     cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     client = await cluster.client()
@@ -415,7 +416,7 @@ async def test_a_pipeline_that_fails_to_load_does_not_take_others_with_it(
     assert isinstance(results[1], AgentRaftError)
 
 
-async def test_a_worker_that_is_being_restarted_refuses_no_pipeline(cluster: LocalCluster) -> None:
+async def test_registration_waits_for_restarting_workers(cluster: LocalCluster) -> None:
     client = await cluster.client()
     compiled = client.host([quick("a")])
     for name in cluster.workers:
@@ -427,19 +428,17 @@ async def test_a_worker_that_is_being_restarted_refuses_no_pipeline(cluster: Loc
     assert (await run).success
 
 
-# --- a store that fails ---
+# --- Store failures ---
 
 
 @pytest.fixture
 async def own_server() -> AsyncIterator[TestServer]:
-    """A server that a test may kill."""
-    with running_server(binaries()["bundled"]) as made:
-        yield made
+    """Start a dedicated server that the test may kill."""
+    with running_server(binaries()["bundled"]) as started:
+        yield started
 
 
-async def test_runs_outlast_a_store_that_is_away_for_longer_than_is_waited(
-    start: Start, own_server: TestServer
-) -> None:
+async def test_runs_survive_long_store_outage(start: Start, own_server: TestServer) -> None:
     limits = replace(LIMITS, store_wait_s=0.2, lease_ttl_s=2.0)
     cluster = await start(spec=StoreSpec.server(own_server.url, limits=limits), limits=limits)
     client, gate = await cluster.client(), asyncio.Event()
@@ -460,9 +459,7 @@ async def test_runs_outlast_a_store_that_is_away_for_longer_than_is_waited(
     await cluster.check(*[f"run{n}" for n in range(5)])
 
 
-async def test_runs_outlast_a_store_that_is_full_for_longer_than_is_waited(
-    start: Start, own_server: TestServer
-) -> None:
+async def test_runs_survive_store_that_stays_full(start: Start, own_server: TestServer) -> None:
     limits = replace(LIMITS, store_wait_s=0.2)
     cluster = await start(spec=StoreSpec.server(own_server.url, limits=limits), limits=limits)
     client, gate = await cluster.client(), asyncio.Event()
@@ -484,7 +481,7 @@ async def test_runs_outlast_a_store_that_is_full_for_longer_than_is_waited(
     await cluster.check(*[f"run{n}" for n in range(5)])
 
 
-async def test_a_coordinator_that_begins_while_its_store_is_full_waits_for_it(
+async def test_coordinator_waits_for_full_store_at_startup(
     start: Start, own_server: TestServer
 ) -> None:
     limits = replace(LIMITS, store_wait_s=0.1)
@@ -500,7 +497,7 @@ async def test_a_coordinator_that_begins_while_its_store_is_full_waits_for_it(
     await cluster.check("run")
 
 
-async def test_a_coordinator_that_starts_before_its_store_waits_for_it(
+async def test_coordinator_waits_for_unavailable_store_at_startup(
     start: Start, own_server: TestServer
 ) -> None:
     limits = replace(LIMITS, store_wait_s=0.1)
@@ -516,7 +513,7 @@ async def test_a_coordinator_that_starts_before_its_store_waits_for_it(
     await cluster.check("run")
 
 
-async def test_a_run_whose_log_has_lost_records_is_parked_as_rewound(
+async def test_run_with_lost_records_waits_as_rewound(
     cluster: LocalCluster, spec: StoreSpec
 ) -> None:
     client, gate = await cluster.client(), asyncio.Event()
@@ -539,7 +536,7 @@ async def test_a_run_whose_log_has_lost_records_is_parked_as_rewound(
     await cluster.check("run", strict=False)
 
 
-async def test_a_log_that_cannot_be_read_keeps_a_new_coordinator_from_no_other_run(
+async def test_corrupted_log_does_not_block_recovery_of_other_runs(
     cluster: LocalCluster, spec: StoreSpec
 ) -> None:
     import redis
@@ -564,7 +561,7 @@ async def test_a_log_that_cannot_be_read_keeps_a_new_coordinator_from_no_other_r
     await until(lambda: "whole" in cluster.actor(COORDINATOR).scheduler.runs, "the other run")
 
 
-async def test_a_run_that_is_taken_while_its_log_is_read_stays_with_its_new_owner(
+async def test_run_claimed_during_recovery_stays_with_new_owner(
     start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     clusters = [await start(), await start(name="other", cluster_id="c2")]
@@ -578,7 +575,7 @@ async def test_a_run_that_is_taken_while_its_log_is_read_stays_with_its_new_owne
 
     async def slow(run_id: str, *note: object) -> object:
         monkeypatch.undo()
-        await actor.store.release_lease(actor.owner.id)  # it takes longer than the lease lasts
+        await actor.store.release_lease(actor.owner.id)  # Simulate a read that outlasts the lease.
         followers.append(await clients[1].submit(compiled, "run"))
         await until(lambda: clusters[0].tally.count("work"), "the new owner's work")
         return await fold(run_id, *note)
@@ -597,7 +594,7 @@ async def test_a_run_that_is_taken_while_its_log_is_read_stays_with_its_new_owne
     await clusters[0].check("run")
 
 
-async def test_a_waiting_run_whose_claim_a_failover_has_lost_is_not_begun_again(
+async def test_waiting_run_is_not_restarted_after_losing_its_claim(
     cluster: LocalCluster, spec: StoreSpec
 ) -> None:
     client = await cluster.client()
@@ -611,7 +608,7 @@ async def test_a_waiting_run_whose_claim_a_failover_has_lost_is_not_begun_again(
     assert cluster.tally.count("a") == 1
 
 
-async def test_a_run_whose_end_a_failover_has_lost_is_resumed(
+async def test_run_resumes_after_failover_loses_its_end(
     cluster: LocalCluster, spec: StoreSpec
 ) -> None:
     client = await cluster.client()
@@ -623,7 +620,7 @@ async def test_a_run_whose_end_a_failover_has_lost_is_resumed(
     assert cluster.tally.count("a") == 1
 
 
-async def test_a_run_whose_admission_a_failover_has_lost_is_submitted_again(
+async def test_run_is_resubmitted_after_failover_loses_it(
     cluster: LocalCluster, spec: StoreSpec
 ) -> None:
     import redis
@@ -646,8 +643,10 @@ async def test_a_run_whose_admission_a_failover_has_lost_is_submitted_again(
 async def _rewind(
     reader: object, run_id: str, count: int, *, is_claimed: bool = True, is_open: bool = False
 ) -> None:
-    """What a failover may leave: the log and its meta as they were some records ago, before anybody
-    had claimed the run if it is not `is_claimed`, and before it had finished if it `is_open`.
+    """Remove the last `count` records of a run's log, as a failover might.
+
+    With `is_claimed=False`, the run also loses its owner. With `is_open=True`, a finished run
+    becomes unfinished.
     """
     import redis
 
@@ -675,10 +674,10 @@ async def _rewind(
     pool.disconnect()
 
 
-# --- drain, silence, lateness ---
+# --- Draining, silent clients and late leases ---
 
 
-async def test_a_drained_coordinator_leaves_its_runs_to_another_cluster(
+async def test_another_cluster_resumes_runs_of_drained_coordinator(
     start: Start, spec: StoreSpec
 ) -> None:
     cluster = await start(limits=replace(LIMITS, lease_ttl_s=600.0))
@@ -709,7 +708,7 @@ async def test_a_drained_coordinator_leaves_its_runs_to_another_cluster(
     await other.check(*[f"run{n}" for n in range(5)], "waits")
 
 
-async def test_what_arrives_while_a_coordinator_drains_is_not_begun(
+async def test_run_submitted_during_drain_is_not_started(
     cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     client, actor, answers = await cluster.client(), cluster.actor(COORDINATOR), asyncio.Event()
@@ -735,7 +734,7 @@ async def test_what_arrives_while_a_coordinator_drains_is_not_begun(
         await client.submit(compiled, "late")
 
 
-async def test_who_follows_a_run_to_its_end_is_notified_when_a_draining_coordinator_gives_it_up(
+async def test_subscribers_are_notified_when_drain_releases_run(
     cluster: LocalCluster,
 ) -> None:
     client, other, gate = await cluster.client(), await cluster.client(), asyncio.Event()
@@ -761,7 +760,7 @@ async def test_who_follows_a_run_to_its_end_is_notified_when_a_draining_coordina
     assert (await client.result(patient[1])).waiting_for == ("drained",)
 
 
-async def test_who_follows_a_run_that_a_draining_coordinator_does_not_have_is_notified(
+async def test_drain_notifies_subscribers_of_unloaded_runs(
     cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     client, gate, found = await cluster.client(), asyncio.Event(), asyncio.Event()
@@ -787,7 +786,7 @@ async def test_who_follows_a_run_that_a_draining_coordinator_does_not_have_is_no
         return await meta(run_id)
 
     monkeypatch.setattr(actor.store, "meta", slow)
-    actor.manager.restart("read")  # its log is about to be read
+    actor.manager.restart("read")  # The run's log is about to be read.
     draining = asyncio.create_task(actor.shut_down())
     await asyncio.sleep(0.02)
     found.set()
@@ -798,7 +797,7 @@ async def test_who_follows_a_run_that_a_draining_coordinator_does_not_have_is_no
             await client.result(one)
 
 
-async def test_a_client_that_vanished_is_forgotten_and_its_runs_continue(start: Start) -> None:
+async def test_runs_continue_after_client_disappears(start: Start) -> None:
     cluster = await start()
     client, gate = await cluster.client("gone"), asyncio.Event()
     compiled = client.host([gated("a", gate), quick("b")])
@@ -815,12 +814,12 @@ async def test_a_client_that_vanished_is_forgotten_and_its_runs_continue(start: 
     await cluster.check("run")
 
 
-async def test_a_client_that_was_silent_for_too_long_asks_for_its_runs_anew(start: Start) -> None:
+async def test_silent_client_resubmits_after_disconnect(start: Start) -> None:
     now = {"s": 0.0}
     cluster = await start(timings=replace(QUICK, clock=lambda: now["s"]))
     client, gate = await cluster.client(), asyncio.Event()
     compiled = client.host([gated("a", gate), quick("b")])
-    # As if the program had been asleep.
+    # Simulate a suspended client program.
     awake = cluster.faults.held[COORDINATOR, "channel"] = asyncio.Event()
     subscriber = await client.submit(compiled, "run", listens=True)
     await until(lambda: cluster.tally.ran, "a")
@@ -835,7 +834,7 @@ async def test_a_client_that_was_silent_for_too_long_asks_for_its_runs_anew(star
     assert positions == sorted(set(positions))
 
 
-async def test_a_lease_that_is_late_holds_dispatch(start: Start) -> None:
+async def test_late_lease_pauses_step_dispatch(start: Start) -> None:
     cluster = await start(limits=replace(LIMITS, lease_ttl_s=0.4))
     client, gate = await cluster.client(), asyncio.Event()
     compiled = client.host([gated("a", gate), quick("b")])
@@ -847,12 +846,13 @@ async def test_a_lease_that_is_late_holds_dispatch(start: Start) -> None:
     gate.set()
     await asyncio.sleep(0.1)
     assert cluster.tally.count("b") == 0
-    actor.owner._renewed_at = asyncio.get_running_loop().time()  # it is renewed after all
+    # Simulate a late but successful renewal.
+    actor.owner._renewed_at = asyncio.get_running_loop().time()
     await until(lambda: cluster.tally.count("b") == 1, "b is sent when the lease is fresh")
     assert (await client.result(subscriber)).success
 
 
-async def test_a_run_that_is_taken_before_its_admission_is_answered_starts_nothing_here(
+async def test_run_claimed_before_creation_returns_starts_no_step(
     cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     client, actor, ran = await cluster.client(), cluster.actor(COORDINATOR), list[str]()

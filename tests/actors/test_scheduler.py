@@ -1,4 +1,4 @@
-"""The scheduler by itself: whose answer is whose, and what it holds."""
+"""Unit tests of the scheduler with a remote executor."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ class Requests:
 
 
 class Breakers:
-    """Asks the breaker about everything."""
+    """Fake breakers that record each permit request and leave it pending."""
 
     def __init__(self) -> None:
         self.asked: list[AcquirePermit] = []
@@ -71,7 +71,7 @@ class Breakers:
 
 
 class Hosted(HostedPipeline):
-    """A pipeline without a definition."""
+    """A hosted pipeline without a serialized definition."""
 
     def __init__(
         self,
@@ -122,15 +122,15 @@ class Host:
 
 
 def scheduler_of(
-    workers: Requests, judges: Requests | None = None, clock: Callable[[], float] = time.time
+    workers: Requests, verifiers: Requests | None = None, clock: Callable[[], float] = time.time
 ) -> Scheduler[LiveRun]:
-    executor = RemoteExecutor(lambda _: workers, judges or Requests())
+    executor = RemoteExecutor(lambda _: workers, verifiers or Requests())
     scheduler: Scheduler[LiveRun] = Scheduler(clock, NoCipher(), executor, Host())
     executor.on_answer = scheduler.answered
     return scheduler
 
 
-def test_two_runs_that_ask_the_breaker_under_the_same_number_get_an_answer_each() -> None:
+def test_permits_with_same_call_number_reach_their_own_runs() -> None:
     hosted, workers = Hosted(), Requests()
     scheduler = scheduler_of(workers)
     for run_id in ("one", "other"):
@@ -144,7 +144,7 @@ def test_two_runs_that_ask_the_breaker_under_the_same_number_get_an_answer_each(
     assert not scheduler._asked
 
 
-def test_a_permit_for_a_run_that_is_gone_is_given_back() -> None:
+def test_permit_for_dropped_run_is_released() -> None:
     hosted, workers = Hosted(), Requests()
     scheduler = scheduler_of(workers)
     live = run(hosted, "run")
@@ -155,7 +155,7 @@ def test_a_permit_for_a_run_that_is_gone_is_given_back() -> None:
     assert not workers.sent
 
 
-def test_a_run_that_was_dropped_begins_nothing_when_its_worker_is_lost() -> None:
+def test_dropped_run_starts_nothing_when_worker_is_lost() -> None:
     hosted, workers = Hosted(), Requests()
     scheduler = scheduler_of(workers)
     live = run(hosted, "run")
@@ -169,13 +169,14 @@ def test_a_run_that_was_dropped_begins_nothing_when_its_worker_is_lost() -> None
 
 
 def with_outputs(
-    hosted: Hosted, judges: Requests, *outputs: str
+    hosted: Hosted, verifiers: Requests, *outputs: str
 ) -> tuple[Scheduler[LiveRun], LiveRun]:
-    """A run whose parallel steps have returned in one batch, for 7 tokens each. The scheduler has
-    not advanced since.
+    """Create a run whose parallel steps have just returned, at a cost of 7 tokens each.
+
+    The scheduler has not advanced since.
     """
     workers = Requests()
-    scheduler, live = scheduler_of(workers, judges), run(hosted, "run")
+    scheduler, live = scheduler_of(workers, verifiers), run(hosted, "run")
     scheduler.executor.on_answer = scheduler.feed
     scheduler.adopt(live)
     for asked in hosted.breakers.asked:
@@ -200,7 +201,7 @@ def store_appends(scheduler: Scheduler[LiveRun]) -> None:
 
 
 @pytest.mark.parametrize("end", ["released", "cancelled", "out of time"])
-def test_the_cost_of_an_output_is_booked_if_its_run_ends_before_the_scheduler_advances(
+def test_step_cost_is_recorded_if_run_ends_before_advance(
     end: str,
 ) -> None:
     scheduler, live = with_outputs(Hosted(budget=Budget(seconds=3600)), Requests(), "Done.")
@@ -215,7 +216,7 @@ def test_the_cost_of_an_output_is_booked_if_its_run_ends_before_the_scheduler_ad
 
 
 @pytest.mark.parametrize("outputs", [("", "Done."), ("Done.", "")])
-def test_the_costs_of_parallel_steps_are_booked_if_one_of_them_fails_the_run(
+def test_parallel_step_costs_are_recorded_when_run_fails(
     outputs: tuple[str, str],
 ) -> None:
     scheduler, live = with_outputs(Hosted(names="ab"), Requests(), *outputs)
@@ -224,27 +225,27 @@ def test_the_costs_of_parallel_steps_are_booked_if_one_of_them_fails_the_run(
     assert (live.state.finished.outcome, live.state.cost.tokens) == ("failed", 14)
 
 
-def test_rules_without_an_instant_verdict_are_asked_once_and_then_a_verifier() -> None:
+def test_undecided_inline_rules_fall_back_to_verifier_actor() -> None:
     asked = []
 
     class OnUndecided(RulesVerifier):
         def verify_now(self, request: VerifyInput) -> Any:
             asked.append(request.output)
 
-    judges = Requests()
-    scheduler, live = with_outputs(Hosted(OnUndecided()), judges, "Done.")
+    verifiers = Requests()
+    scheduler, live = with_outputs(Hosted(OnUndecided()), verifiers, "Done.")
     scheduler.advance()
-    assert (asked, len(judges.sent), live.state.committed) == (["Done."], 1, 0)
+    assert (asked, len(verifiers.sent), live.state.committed) == (["Done."], 1, 0)
 
 
 def let_wait(scheduler: Scheduler[LiveRun], hosted: Hosted, run_id: str, until: float) -> None:
-    """Take in a run that the breaker refuses, and write down that it waits."""
+    """Adopt a run whose permit is denied, and store the record that it is waiting."""
     scheduler.adopt(run(hosted, run_id))
     scheduler.permitted(PermitDenied(hosted.breakers.asked.pop().call, "run", until))
     store_appends(scheduler)
 
 
-def test_a_run_that_breaks_is_given_up_and_the_others_continue() -> None:
+def test_corrupted_run_is_dropped_and_others_continue() -> None:
     hosted, scheduler, broken = Hosted(), scheduler_of(Requests()), list[tuple[str, str]]()
     scheduler.host.broken = broken
     for run_id in ("damaged", "whole"):
@@ -256,7 +257,7 @@ def test_a_run_that_breaks_is_given_up_and_the_others_continue() -> None:
     assert broken == [("damaged", "record 7 cannot stand there")]
 
 
-def test_a_clock_that_is_set_back_delays_no_run_for_long() -> None:
+def test_clock_moving_backwards_does_not_stall_runs() -> None:
     hosted, now = Hosted(), [10_000.0]
     scheduler = scheduler_of(Requests(), clock=lambda: now[0])
     let_wait(scheduler, hosted, "run", now[0] + 2.0)
@@ -268,7 +269,7 @@ def test_a_clock_that_is_set_back_delays_no_run_for_long() -> None:
     assert len(hosted.breakers.asked) == 1
 
 
-def test_a_run_that_comes_while_the_coordinator_drains_is_suspended() -> None:
+def test_run_adopted_during_drain_is_suspended() -> None:
     hosted, workers = Hosted(), Requests()
     scheduler = scheduler_of(workers)
     scheduler.drain()
@@ -278,19 +279,19 @@ def test_a_run_that_comes_while_the_coordinator_drains_is_suspended() -> None:
     assert scheduler.appends[0].state.parked == (Wait("drained"),)
 
 
-def test_a_verdict_that_was_called_off_is_not_asked_for_again_when_its_verifier_is_lost() -> None:
-    hosted, workers, judges = Hosted(CallableVerifier(lambda _: True)), Requests(), Requests()
-    scheduler = scheduler_of(workers, judges)
+def test_cancelled_verification_is_not_retried_after_loss() -> None:
+    hosted, workers, verifiers = Hosted(CallableVerifier(lambda _: True)), Requests(), Requests()
+    scheduler = scheduler_of(workers, verifiers)
     scheduler.adopt(run(hosted, "run"))
     scheduler.permitted(PermitGranted(hosted.breakers.asked[0].call, "permit"))
     asked = workers.sent[0]
     scheduler.executor.replied(
         [Answered(asked.ticket, StepReturned(asked.command.call, encode_output("x")))]
     )
-    assert len(judges.sent) == 1
+    assert len(verifiers.sent) == 1
     scheduler.take("run", [cancel_command("somebody")])
-    scheduler.executor.lost(judges.sent[:1])
-    assert len(judges.sent) == 1
+    scheduler.executor.lost(verifiers.sent[:1])
+    assert len(verifiers.sent) == 1
 
 
 def say(ctx: object) -> str:
@@ -300,8 +301,9 @@ def say(ctx: object) -> str:
 def with_closed_breakers(
     *steps: Step, budget: Budget | None = None
 ) -> tuple[Scheduler[LiveRun], LiveRun, Requests]:
-    """A run that is not adopted yet, whose breakers give permits at once. Replies are fed in
-    batches, as on a cluster.
+    """Create a run, not yet adopted, whose breakers grant permits immediately.
+
+    Replies are fed in batches, as on a cluster.
     """
     hosted, workers = Hosted(steps=steps, budget=budget), Requests()
     hosted.breakers = LocalBreakers(hosted.compiled.policy, None)
@@ -335,9 +337,7 @@ def test_step_starts_after_the_previous_commit_is_stored() -> None:
     assert [one.command.step for one in workers.sent] == [1]
 
 
-def test_a_budget_is_reserved_for_a_step_after_its_parents_siblings_have_given_theirs_back() -> (
-    None
-):
+def test_budget_reservation_waits_for_siblings_to_release() -> None:
     steps = Step("a", say, after=[]), Step("b", say, after=[]), Step("c", say, after=["a"])
     scheduler, live, workers = with_closed_breakers(
         *steps, budget=Budget(tokens=200, reserve=Cost(100))
@@ -350,7 +350,7 @@ def test_a_budget_is_reserved_for_a_step_after_its_parents_siblings_have_given_t
     assert live.state.finished.outcome == "succeeded"
 
 
-def test_a_run_that_is_released_at_a_commit_has_used_no_attempt_for_its_next_step() -> None:
+def test_releasing_run_at_commit_uses_no_extra_attempt() -> None:
     scheduler, live, workers = with_closed_breakers(
         Step("a", say), Step("b", say), budget=Budget(attempts=2)
     )
@@ -362,7 +362,7 @@ def test_a_run_that_is_released_at_a_commit_has_used_no_attempt_for_its_next_ste
     assert live.state.attempts_started == 1
 
 
-def test_a_run_that_is_adopted_with_a_cancellation_announces_no_step() -> None:
+def test_run_adopted_with_cancellation_starts_no_step() -> None:
     scheduler, live, workers = with_closed_breakers(Step("a", say))
     announced: list[str] = []
     scheduler.host.on_event, live.machine.listening = (
@@ -404,13 +404,13 @@ def test_queued_permit_of_a_dropped_run_is_released() -> None:
 
 
 @pytest.mark.parametrize("forged", ["verdict", "output"])
-def test_worker_cannot_answer_for_another_call(forged: str) -> None:
-    hosted, workers, judges = (
+def test_worker_cannot_reply_for_another_call(forged: str) -> None:
+    hosted, workers, verifiers = (
         Hosted(CallableVerifier(lambda _: False), "abc"),
         Requests(),
         Requests(),
     )
-    scheduler, live = scheduler_of(workers, judges), run(hosted, "run")
+    scheduler, live = scheduler_of(workers, verifiers), run(hosted, "run")
     scheduler.adopt(live)
     for asked in hosted.breakers.asked:
         scheduler.permitted(PermitGranted(asked.call, "permit"))
@@ -419,13 +419,14 @@ def test_worker_cannot_answer_for_another_call(forged: str) -> None:
     scheduler.executor.replied(
         [Answered(first.ticket, StepReturned(first.command.call, encode_output("wrong")))]
     )
-    [verdict] = judges.sent
+    [verdict] = verifiers.sent
     events = {
         "verdict": VerdictReturned(verdict.command.call, VerificationResult.ok(verifier="forged")),
         "output": StepReturned(third.command.call, encode_output("forged")),
     }
     scheduler.executor.replied([Answered(second.ticket, events[forged])])
     store_appends(scheduler)
-    assert (live.state.committed, judges.sent) == (0, [verdict])
-    assert workers.sent[-1].command.step == second.command.step  # it counts as a lost worker
+    assert (live.state.committed, verifiers.sent) == (0, [verdict])
+    # The forged reply counts as a lost worker.
+    assert workers.sent[-1].command.step == second.command.step
     assert len(workers.sent) == 4

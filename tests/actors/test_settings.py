@@ -1,4 +1,7 @@
-"""Every setting has an effect, or is rejected by name. `SETTINGS` must have an entry for each one."""
+"""Tests that every setting either has an effect or is rejected by name.
+
+`SETTINGS` must have an entry for each setting.
+"""
 
 from __future__ import annotations
 
@@ -57,7 +60,7 @@ from agentraft_ray.cluster._stores import store_of
 from agentraft_ray.errors import InvalidConfig, StoreUnavailable
 from agentraft_ray.limits import DEPLOYMENT_LIMITS, ProviderLimits
 from agentraft_ray.pipeline import StepOptions
-from agentraft_ray.serve._cluster_host import ClusterHost, opened_on_cluster
+from agentraft_ray.serve._cluster_host import ClusterHost, cluster_services
 from agentraft_ray.serve.app import from_settings
 from agentraft_ray.serve.settings import ServeSettings
 from agentraft_ray.verifier import CallableVerifier
@@ -71,12 +74,13 @@ ROOT = Path(__file__).resolve().parents[2]
 REJECT = VerificationResult.fail(ErrorType.INCOMPLETE)
 PASS = VerificationResult.ok()
 
-# --- scenarios ---
+# --- Scenarios ---
 
 
 class Runner:
-    """Runs a scenario through `wrap`, in this process or on an in-process cluster, and records the
-    calls of its verifier.
+    """A runner for scenarios, in this process or on an in-process cluster.
+
+    It records the calls of its verifier.
     """
 
     def __init__(self, client: Any, options: dict[str, Any]) -> None:
@@ -87,7 +91,7 @@ class Runner:
     def coordinator(
         self, pipeline: Pipeline, verifier: Verifier, settings: RunSettings, on_event: None
     ) -> Any:
-        """See `ClusterPort`."""
+        """Compile the pipeline for the in-process cluster, as `wrap` expects of a cluster."""
         return SimpleNamespace(
             compiled=load_compiled(
                 encode(Definition(path_to(pipeline), path_to(verifier), settings))
@@ -136,7 +140,7 @@ async def rollbacks_of_a_rejected_step(run: Runner) -> int:
 
 
 async def first_output_after_blame(run: Runner) -> str:
-    """The second step blames the first, whose first output is rejected when it is verified again."""
+    """Report whether a step is rolled back after a later step blames it."""
 
     def verdict(request: VerifyInput) -> VerificationResult:
         if request.step.name == "a":
@@ -171,7 +175,7 @@ async def status_after_an_abstention(run: Runner) -> str:
 
 
 async def fate_after_rejected_runs(run: Runner) -> str:
-    """Three runs are rejected, and the verifier would accept all later ones."""
+    """Return the outcome of a valid run that follows three rejected runs."""
     result = await run(
         Step("a", fresh, max_retries=0),
         verdict=lambda _: PASS if len(run.verified) > 3 else REJECT,
@@ -206,7 +210,7 @@ async def calls_of_a_failing_verifier(run: Runner) -> int:
 
 
 async def pauses_after_a_fault(run: Runner) -> bool:
-    """Return whether the pause is at least 0.6 seconds, which is longer than the default."""
+    """Return True if the pause after a verifier fault is about 0.6 s, above the default."""
     loop, times = asyncio.get_running_loop(), []
 
     def verdict(_: VerifyInput) -> VerificationResult:
@@ -217,13 +221,14 @@ async def pauses_after_a_fault(run: Runner) -> bool:
     return times[1] - times[0] >= 0.55
 
 
-# --- kinds of entries ---
+# --- Kinds of table entries ---
 
 
 @dataclass(frozen=True)
 class Runs:
-    """A scenario that returns `expected` if `wrap` receives `given`, and `default` without it.
-    `default=None` skips that run.
+    """A scenario that returns `expected` with the `given` settings, and `default` without.
+
+    With `default=None`, the run without the settings is skipped.
     """
 
     scenario: Callable[[Runner], Awaitable[Any]]
@@ -235,7 +240,7 @@ class Runs:
 
 @dataclass(frozen=True)
 class Reaches:
-    """A cluster setting that `read` finds in the object that applies it. These checks need no Ray."""
+    """A cluster setting whose value `read` must find in the object that applies it."""
 
     value: Any
     read: Callable[[Deployment], Any]
@@ -243,8 +248,9 @@ class Reaches:
 
 @dataclass(frozen=True)
 class ShownBy:
-    """A test that shows the effect: its file under `tests`, and its name. It must mention the
-    setting.
+    """A reference to another test that covers the setting and mentions it by name.
+
+    `file` is relative to the `tests` directory.
     """
 
     file: str
@@ -264,12 +270,14 @@ def children(deployed: Deployment, role: str) -> list[Any]:
 
 
 def placement(deployed: Deployment, role: str) -> Any:
-    return deployed._actor_factory.places[children(deployed, role)[0].name]
+    return deployed._actor_factory.placements[children(deployed, role)[0].name]
 
 
 def isolated_keys(deployed: Deployment) -> tuple[str, ...]:
     deployed._worker("isolated", names.group_of(None, None, {}, "process"))
-    return tuple(decode(deployed._actor_factory.places["isolated"].args()[0], WorkerSettings).keeps)
+    return tuple(
+        decode(deployed._actor_factory.placements["isolated"].args()[0], WorkerSettings).keeps
+    )
 
 
 def store_limit(name: str) -> Callable[[Deployment], Any]:
@@ -280,26 +288,22 @@ FAILS_FAST = {"on_breaker_open": "fail"}
 OPENS_FAST = {"failure_threshold": 3}
 NO_PAUSE = {"verifier_retry_delay_s": 0.0}
 HTTP = "serve/test_http_api.py"
-TOO_MUCH = ShownBy(HTTP, "test_requests_that_are_too_large_too_slow_or_too_many_are_refused")
-PROXY = ShownBy(HTTP, "test_a_proxy_that_signs_people_in_says_who_asks")
+TOO_MUCH = ShownBy(HTTP, "test_size_time_and_rate_limits_are_enforced")
+PROXY = ShownBy(HTTP, "test_proxy_header_identifies_user")
 PROVIDER_BREAKER = ShownBy(
     "providers/test_connections.py",
-    "test_the_breaker_of_a_model_opens_on_failures_of_its_provider_and_one_request_tries_again",
+    "test_breaker_opens_on_failures_and_sends_one_probe",
 )
 SPREAD = ShownBy(
     "ray/test_nodes.py",
-    "test_workers_and_verifiers_are_spread_over_the_nodes_and_all_others_stay_with_the_program_that_launched_them",
+    "test_workers_are_spread_and_control_plane_is_colocated",
 )
-TELEMETRY = ShownBy(
-    "ray/test_telemetry.py", "test_a_run_on_ray_shows_its_trace_its_metrics_and_its_logs"
-)
+TELEMETRY = ShownBy("ray/test_telemetry.py", "test_run_on_ray_exports_trace_metrics_and_logs")
 EXPIRY = ShownBy(
-    "unit/test_store_memory.py",
-    "test_a_finished_run_leaves_its_tombstone_after_retention_and_nothing_after_the_idempotency_time",
+    "checkpoint/test_memory.py",
+    "test_finished_run_expires_to_tombstone_and_then_vanishes",
 )
-SCALING = ShownBy(
-    "ray/test_nodes.py", "test_workers_come_while_steps_wait_for_them_and_go_when_nobody_does"
-)
+SCALING = ShownBy("ray/test_nodes.py", "test_worker_group_scales_up_and_down_with_demand")
 RAY_OPTIONS = here("test_ray_options_reach_a_new_ray")
 
 SETTINGS: dict[str, dict[str, Runs | Reaches | ShownBy]] = {
@@ -338,23 +342,23 @@ SETTINGS: dict[str, dict[str, Runs | Reaches | ShownBy]] = {
             status_after_an_abstention, {"on_undecided": "fail"}, "failed", "waiting"
         ),
         "outage_timeout_s": ShownBy(
-            "actors/test_providers.py", "test_a_run_is_given_back_when_short_waits_have_no_end"
+            "actors/test_providers.py", "test_run_reports_waiting_when_short_retries_never_end"
         ),
         "prices": ShownBy("ray/test_prices.py", "test_workers_and_child_runs_use_the_prices"),
         "rate_limits": ShownBy(
             "actors/test_rate_limits.py", "test_workers_and_verifiers_share_a_limit"
         ),
         "require_model": ShownBy(
-            "unit/test_agentraft_sdk.py",
-            "test_high_steps_without_a_model_warn_once_and_require_model_refuses",
+            "api/test_agentraft_sdk.py",
+            "test_high_criticality_without_model_warns_or_raises",
         ),
         "require_calibration": ShownBy(
             "actors/test_verdict_costs.py",
-            "test_high_steps_on_a_cluster_need_their_calibration_too",
+            "test_high_criticality_step_requires_calibration_on_cluster",
         ),
         "keep_rejected": ShownBy(
-            "unit/test_fork_resume.py",
-            "test_a_run_continues_when_rejected_outputs_are_to_be_kept_from_now_on",
+            "runtime/test_fork_resume.py",
+            "test_run_resumes_after_keep_rejected_is_enabled",
         ),
         "redact": ShownBy(
             "runtime/journal/test_trace.py",
@@ -364,19 +368,19 @@ SETTINGS: dict[str, dict[str, Runs | Reaches | ShownBy]] = {
             "runtime/journal/test_trace.py", "test_events_report_calls_without_values"
         ),
         "store": ShownBy(
-            "store/test_runtime_durable.py",
-            "test_a_server_that_cannot_be_reached_fails_the_run_as_a_value",
+            "checkpoint/test_durable_runs.py",
+            "test_unreachable_server_returns_failed_result",
         ),
         "archive": ShownBy("archive/test_schedule.py", "test_wrap_passes_the_archive_to_its_store"),
         "durability": ShownBy(
-            "unit/test_runtime_review.py", "test_a_store_of_ones_own_promises_no_durability"
+            "runtime/test_edge_cases.py", "test_durability_setting_is_rejected_for_custom_store"
         ),
         "encryption_key": ShownBy(
             "runtime/journal/test_trace.py",
-            "test_large_arguments_are_encrypted_blobs_that_forks_and_audits_keep",
+            "test_large_arguments_are_encrypted_and_kept_by_forks",
         ),
         "cluster": ShownBy(
-            "ray/test_providers.py", "test_runs_wait_for_a_provider_that_limits_us_and_go_on"
+            "ray/test_providers.py", "test_runs_wait_out_provider_rate_limit_and_continue"
         ),
     },
     "AgentRaftConfig": {
@@ -429,15 +433,15 @@ SETTINGS: dict[str, dict[str, Runs | Reaches | ShownBy]] = {
         ),
         "max_worker_losses": here("test_max_worker_losses_counts_a_loss_as_an_error"),
         "max_claims": ShownBy(
-            "unit/test_fork_resume.py",
-            "test_a_run_claimed_again_and_again_without_progress_is_parked_as_poisoned",
+            "runtime/test_fork_resume.py",
+            "test_repeated_crashes_without_progress_mark_run_as_poisoned",
         ),
         "verifier_wait_s": ShownBy(
-            "providers/test_runs.py", "test_a_submitted_run_continues_by_itself"
+            "providers/test_runs.py", "test_submitted_run_resumes_after_rate_limit"
         ),
         "verifier_park_retry_s": ShownBy(
-            "unit/test_runtime_review.py",
-            "test_a_submitted_run_asks_its_verifier_again_after_a_while",
+            "runtime/test_edge_cases.py",
+            "test_submitted_run_retries_failed_verifier_after_delay",
         ),
         "outage_retry_s": ShownBy(
             "runtime/journal/test_outages.py",
@@ -448,79 +452,73 @@ SETTINGS: dict[str, dict[str, Runs | Reaches | ShownBy]] = {
             "test_replay_waits_for_a_timer_that_covers_several_calls",
         ),
         "retention_s": EXPIRY,
-        "archive_retention_s": ShownBy("archive/test_archive.py", "test_archive_retention"),
+        "archive_retention_s": ShownBy(
+            "archive/test_archive.py", "test_archived_runs_expire_after_retention"
+        ),
         "idempotency_ttl_s": EXPIRY,
         "store_wait_s": ShownBy(
-            "store/test_runtime_durable.py",
-            "test_a_server_that_cannot_be_reached_fails_the_run_as_a_value",
+            "checkpoint/test_durable_runs.py",
+            "test_unreachable_server_returns_failed_result",
         ),
         "lease_ttl_s": here("test_lease_comes_from_wrap_or_from_the_store"),
     },
     "Step": {
         "goal": ShownBy(
-            "unit/test_fork_resume.py",
-            "test_a_fork_behind_a_rollback_keeps_what_led_to_it_or_is_refused",
+            "runtime/test_fork_resume.py",
+            "test_fork_after_rollback_requires_compatible_pipeline",
         ),
-        "criticality": ShownBy(
-            "unit/test_verifier_tiered.py", "test_criticality_decides_who_is_asked"
-        ),
+        "criticality": ShownBy("verifier/test_tiered.py", "test_criticality_selects_the_tier"),
         "max_retries": Runs(attempts_with_a_step_limit, {}, 1, None),
-        "after": ShownBy(
-            "unit/test_runtime_dag.py", "test_steps_that_do_not_need_each_other_overlap"
-        ),
+        "after": ShownBy("runtime/test_dag.py", "test_independent_steps_run_concurrently"),
         "timeout_s": ShownBy(
             "runtime/journal/test_replay.py",
             "test_timeout_replays_the_whole_journal_and_keeps_the_hint",
         ),
         "max_errors": ShownBy(
-            "unit/test_runtime_failures.py",
-            "test_rejections_and_raises_share_the_retries_unless_max_errors_is_given",
+            "runtime/test_failures.py",
+            "test_errors_count_toward_max_retries_unless_max_errors_is_set",
         ),
         "needs_approval": ShownBy(
             "runtime/journal/test_children.py", "test_approval_of_the_child_wakes_the_parent"
         ),
         "approve_before": ShownBy(
-            "unit/test_protocol_costs.py", "test_a_step_that_nobody_let_run_cannot_be_committed"
+            "protocol/test_costs.py", "test_fold_rejects_commit_without_approval_to_run"
         ),
         "vote": ShownBy(
             "runtime/journal/test_trace.py",
             "test_vote_is_verified_with_the_calls_of_a_winning_sample",
         ),
         "version": ShownBy(
-            "unit/test_fork_resume.py",
-            "test_a_changed_function_is_not_a_changed_pipeline_but_a_changed_version_is",
+            "runtime/test_fork_resume.py",
+            "test_fingerprint_covers_step_version_but_not_function",
         ),
-        "isolate": ShownBy(
-            "ray/test_runs.py", "test_the_place_that_raised_on_a_worker_is_in_the_result"
-        ),
-        "num_cpus": ShownBy(
-            "ray/test_runs.py", "test_steps_run_pipelines_whose_steps_need_the_same_worker"
-        ),
+        "isolate": ShownBy("ray/test_runs.py", "test_worker_traceback_is_in_the_result"),
+        "num_cpus": ShownBy("ray/test_runs.py", "test_child_pipeline_can_use_its_parents_worker"),
         "num_gpus": SPREAD,
         "resources": ShownBy(
             "ray/test_nodes.py",
-            "test_steps_run_where_their_resources_are_and_move_when_the_node_goes",
+            "test_steps_follow_their_resources_when_node_is_lost",
         ),
         "verifier": ShownBy(
-            "unit/test_step_verifier.py",
-            "test_high_steps_are_judged_by_a_model_where_they_have_one_of_their_own",
+            "runtime/test_step_verifier.py",
+            "test_require_model_accepts_model_in_step_verifier",
         ),
         "may_be_empty": ShownBy(
-            "unit/test_verifier_rules.py",
-            "test_a_step_may_say_that_nothing_can_be_the_right_answer",
+            "verifier/test_rules.py",
+            "test_empty_output_passes_with_may_be_empty",
         ),
     },
     "ProviderLimits": {
         "max_connections": ShownBy(
             "providers/test_connections.py",
-            "test_a_limiter_has_so_many_requests_under_way_and_the_others_wait_in_order",
+            "test_requests_beyond_max_connections_wait_in_order",
         ),
         "max_waiting": ShownBy(
             "providers/test_connections.py",
-            "test_a_limiter_that_is_full_refuses_and_says_when_to_come_back",
+            "test_full_queue_returns_fault_with_retry_delay",
         ),
         "call_timeout_s": ShownBy(
-            "providers/test_faults.py", "test_a_slow_answer_is_a_fault_in_time"
+            "providers/test_faults.py", "test_slow_response_is_a_timeout_fault"
         ),
         "connect_timeout_s": here("test_provider_limits_reach_the_request"),
         "thinking_tokens": here("test_provider_limits_reach_the_request"),
@@ -532,7 +530,7 @@ SETTINGS: dict[str, dict[str, Runs | Reaches | ShownBy]] = {
         "coordinators": Reaches(3, lambda deployed: len(children(deployed, "coordinator"))),
         "workers": Reaches(3, lambda deployed: len(children(deployed, "worker"))),
         "worker_cpus": Reaches(0.3, lambda deployed: placement(deployed, "worker").num_cpus),
-        "group_workers": Reaches(3, lambda deployed: deployed._groups._count_min),
+        "group_workers": Reaches(3, lambda deployed: deployed._groups._min_count),
         "max_group_workers": SCALING,
         "group_idle_s": SCALING,
         "verifiers": Reaches(3, lambda deployed: len(children(deployed, "verifier"))),
@@ -571,42 +569,34 @@ SETTINGS: dict[str, dict[str, Runs | Reaches | ShownBy]] = {
         "json_logs": TELEMETRY,
         "telemetry": TELEMETRY,
         "resume_all": ShownBy(
-            "ray/test_programs.py", "test_another_cluster_recovers_the_runs_of_one_that_was_killed"
+            "ray/test_programs.py", "test_another_cluster_recovers_runs_of_killed_program"
         ),
     },
     "ServeSettings": {
-        "host": ShownBy(
-            HTTP, "test_a_server_without_tokens_makes_one_on_loopback_and_does_not_start_elsewhere"
-        ),
-        "port": ShownBy(
-            "cli/test_commands.py", "test_the_servers_start_in_a_new_project_and_end_in_good_order"
-        ),
+        "host": ShownBy(HTTP, "test_token_is_generated_only_on_loopback"),
+        "port": ShownBy("cli/test_commands.py", "test_servers_start_and_stop_cleanly"),
         "pipelines": ShownBy("serve/test_questions.py", "test_answer_to_child_resumes_parent"),
-        "tokens_file": ShownBy(HTTP, "test_tokens_are_read_from_lines_that_make_sense"),
+        "tokens_file": ShownBy(HTTP, "test_read_tokens_parses_and_validates_lines"),
         "tokens": PROXY,
         "allowed_hosts": ShownBy(
             HTTP,
-            "test_a_server_with_a_token_of_its_own_answers_under_its_names_and_no_page_of_another_site",
+            "test_local_server_rejects_foreign_host_and_origin",
         ),
         "proxy_token": PROXY,
         "proxy_header": PROXY,
-        "approvers": ShownBy(HTTP, "test_two_people_approve_what_a_rule_says_that_two_must"),
-        "calibrations": ShownBy(
-            HTTP, "test_the_board_of_verifiers_has_the_recall_that_their_calibrations_measured"
-        ),
+        "approvers": ShownBy(HTTP, "test_approvers_rule_can_require_two_reviewers"),
+        "calibrations": ShownBy(HTTP, "test_verifier_list_includes_calibrated_recall"),
         "cases": ShownBy(
             "serve/test_cases.py",
-            "test_outputs_in_doubt_are_read_by_pages_and_a_label_is_there_for_the_terminal",
+            "test_cases_are_paginated_and_labels_reach_cli",
         ),
         "max_connections": here("test_max_connections_evicts_the_oldest_idle_connection"),
         "client_timeout_s": ShownBy(
-            "serve/test_connections.py", "test_who_does_not_send_a_whole_request_is_disconnected"
+            "serve/test_connections.py", "test_client_with_incomplete_request_is_disconnected"
         ),
         "max_body_bytes": TOO_MUCH,
         "requests_per_s": TOO_MUCH,
-        "max_streams": ShownBy(
-            HTTP, "test_streams_are_limited_and_one_that_its_client_leaves_makes_room"
-        ),
+        "max_streams": ShownBy(HTTP, "test_stream_limit_frees_slot_on_disconnect"),
         "max_runs": TOO_MUCH,
         "adopt_s": here("test_server_on_a_cluster_resumes_runs_periodically"),
     },
@@ -639,7 +629,7 @@ OWNERS = pytest.mark.parametrize(
     "owner", [wrap, AgentRaftConfig, Limits, Step, ProviderLimits, ClusterSettings, ServeSettings]
 )
 
-# --- the table ---
+# --- Table checks ---
 
 
 @OWNERS
@@ -654,10 +644,10 @@ def test_documentation_names_every_setting(owner: Any) -> None:
 
 
 @pytest.mark.server
-@pytest.mark.parametrize("place", ["process", "cluster"])
+@pytest.mark.parametrize("mode", ["process", "cluster"])
 @entries(Runs)
-async def test_setting_changes_a_run(name: str, entry: Runs, place: str, start: Start) -> None:
-    client = await (await start(workers=1)).client() if place == "cluster" else None
+async def test_setting_changes_a_run(name: str, entry: Runs, mode: str, start: Start) -> None:
+    client = await (await start(workers=1)).client() if mode == "cluster" else None
     async with asyncio.timeout(WAIT_S):
         assert await entry.scenario(Runner(client, entry.base | entry.given)) == entry.expected
         if entry.default is not None:
@@ -683,7 +673,7 @@ async def test_cluster_setting_reaches_its_user(
     assert entry.read(deployment(**{name: entry.value})) == entry.value
     try:
         default = entry.read(deployment())
-    except KeyError:  # a store's description omits defaults
+    except KeyError:  # A store spec omits default values.
         return
     assert default != entry.value
 
@@ -704,7 +694,7 @@ def test_named_test_uses_the_setting(name: str, entry: ShownBy) -> None:
     assert re.search(rf"\b{name}\b", sources_in(entry.file)[entry.test])
 
 
-# --- effects that no other test shows ---
+# --- Effects that no other test covers ---
 
 
 async def test_config_supplies_objects() -> None:
@@ -781,7 +771,7 @@ async def test_engine_reserves_engine_cpus(
     deployed = deployment(engine_cpus=3.0)
     monkeypatch.setattr(deployed._supervisor, "add", lambda _: asyncio.sleep(0))
     await deployed.start_engine("engine", EngineSettings(model="/models/judge"))
-    assert deployed._actor_factory.places["engine"].num_cpus == 3.0
+    assert deployed._actor_factory.placements["engine"].num_cpus == 3.0
 
 
 def test_ray_options_reach_a_new_ray(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -837,7 +827,7 @@ def test_retention_variable_applies_beside_other_limits(monkeypatch: pytest.Monk
     ] == [7, 7, 8]
 
 
-# --- settings that cannot take effect ---
+# --- Settings that cannot take effect ---
 
 
 @pytest.mark.parametrize("name", DEPLOYMENT_LIMITS)
@@ -926,7 +916,7 @@ def test_map_rejects_settings_beside_a_coordinator() -> None:
 
 def test_server_on_a_cluster_rejects_max_runs() -> None:
     with pytest.raises(InvalidConfig, match="max_runs must be left unset"):
-        opened_on_cluster(ServeSettings(max_runs=7), settings_of())
+        cluster_services(ServeSettings(max_runs=7), settings_of())
 
 
 @pytest.mark.parametrize("owner", [Limits, ProviderLimits])
@@ -939,7 +929,7 @@ def test_invalid_limits_are_rejected_by_name(owner: Any) -> None:
                 owner(**{one.name: value})
 
 
-# --- typed keyword arguments ---
+# --- Typed keyword arguments ---
 
 
 def test_typed_options_match_the_settings() -> None:

@@ -1,4 +1,4 @@
-"""The default number of workers."""
+"""Tests for the default number of workers."""
 
 from __future__ import annotations
 

@@ -1,6 +1,4 @@
-"""The store actor without a server: what it is made of, and that what goes wrong crosses its
-boundary as a value.
-"""
+"""Tests of the store actor's spec and error handling, without a server."""
 
 from __future__ import annotations
 
@@ -15,9 +13,9 @@ from agentraft_ray.actors.checkpoint_store import (
     ErrorValue,
     StoreSpec,
     error_from,
+    error_value_of,
     limits_of,
     open_store,
-    refusal_of,
 )
 from agentraft_ray.actors.rpc.messages import decode, encode
 from agentraft_ray.errors import InvalidConfig, PayloadTooLarge, StoreError, StoreUnavailable
@@ -30,15 +28,15 @@ async def refusal(actor: CheckpointStoreActor) -> Exception:
     return error_from(decode(await actor.delete_run("run"), CallResult).refusal)
 
 
-def test_an_error_keeps_its_class_and_one_of_an_unknown_class_is_a_failure_of_the_store() -> None:
+def test_error_round_trips_and_unknown_class_is_store_error() -> None:
     error = error_from(
-        refusal_of(PayloadTooLarge("too large", document="d", size_bytes=2, limit_bytes=1))
+        error_value_of(PayloadTooLarge("too large", document="d", size_bytes=2, limit_bytes=1))
     )
     assert (type(error), str(error), error.limit_bytes) == (PayloadTooLarge, "too large", 1)
     assert type(error_from(ErrorValue("SystemExit", "text"))) is StoreError
 
 
-def test_a_spec_is_plain_data_and_says_which_limits_differ() -> None:
+def test_store_spec_round_trips_with_changed_limits() -> None:
     spec = StoreSpec.embedded("data", prefix="p", durability="memory", limits=Limits(retention_s=7))
     assert decode(encode(spec), StoreSpec) == spec
     assert spec.limits == {"retention_s": 7}
@@ -55,7 +53,7 @@ def test_a_spec_is_plain_data_and_says_which_limits_differ() -> None:
         limits_of(msgspec.structs.replace(spec, limits={"no_such_limit": 1}))
 
 
-async def test_an_actor_is_made_without_io_and_a_store_that_is_not_there_is_a_value() -> None:
+async def test_unreachable_store_is_returned_as_error_value() -> None:
     actor = CheckpointStoreActor(encode(NOWHERE))
     for call in (
         actor.put_document("name", b"data"),
@@ -66,12 +64,12 @@ async def test_an_actor_is_made_without_io_and_a_store_that_is_not_there_is_a_va
         refusal = decode(await call, CallResult).refusal
         assert refusal is not None
         assert refusal.kind == "StoreUnavailable"
-    figures = await actor.stats()
-    assert (figures["calls"], figures["refused"], figures["in_flight"]) == (2, 2, 0)
+    statistics = await actor.stats()
+    assert (statistics["calls"], statistics["refused"], statistics["in_flight"]) == (2, 2, 0)
     await actor.drain()
 
 
-async def test_a_spec_that_this_machine_cannot_use_does_not_keep_the_actor_from_answering() -> None:
+async def test_unusable_spec_is_returned_as_error_value() -> None:
     spec = msgspec.structs.replace(StoreSpec.embedded("data"), machine="elsewhere")
     actor = CheckpointStoreActor(encode(spec))
     value = await refusal(actor)
@@ -79,7 +77,7 @@ async def test_a_spec_that_this_machine_cannot_use_does_not_keep_the_actor_from_
     assert "elsewhere" in str(value)
 
 
-async def test_a_store_that_failed_to_open_is_opened_again_at_the_next_call(
+async def test_failed_open_is_retried_on_next_call(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     actor = CheckpointStoreActor(encode(NOWHERE))
@@ -88,7 +86,7 @@ async def test_a_store_that_failed_to_open_is_opened_again_at_the_next_call(
         raise OSError(errno.EMFILE, "too many open files")
 
     with monkeypatch.context() as patch:
-        patch.setattr(actor._made(), "open", fail)
+        patch.setattr(actor._get_store(), "open", fail)
         with pytest.raises(OSError, match="too many"):
             await refusal(actor)
     value = await refusal(actor)

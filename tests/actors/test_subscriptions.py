@@ -1,6 +1,4 @@
-"""A coordinator's notifications for programs: batching, back-pressure, and clients that stop
-reading.
-"""
+"""Tests for the batching and backpressure of a coordinator's notifications."""
 
 from __future__ import annotations
 

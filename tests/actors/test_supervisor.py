@@ -1,6 +1,4 @@
-"""The supervisor: decisions as a table and under random use, and its loop over a scripted actor
-factory with a virtual clock.
-"""
+"""Tests of the supervisor's decisions, and of its loop with a virtual clock."""
 
 from __future__ import annotations
 
@@ -17,9 +15,9 @@ from agentraft_ray.actors.supervisor import (
     ChildSpec,
     Create,
     Drain,
+    HealthCheck,
     Kill,
-    RestartLedger,
-    Seen,
+    RestartHistory,
     Supervisor,
     SupervisorEvent,
     decide,
@@ -46,90 +44,95 @@ def pong(incarnation: str = "a", lag_s: float = 0.0) -> Pong:
 @pytest.mark.parametrize(
     ("child", "seen", "now_s", "expected"),
     [
-        (ALIVE, Seen(pong()), 101.0, ()),
-        (ALIVE, Seen(), 109.0, ()),
-        (ALIVE, Seen(), 110.0, (Kill("no answer for 10 s", restart=True),)),
+        (ALIVE, HealthCheck(pong()), 101.0, ()),
+        (ALIVE, HealthCheck(), 109.0, ()),
+        (ALIVE, HealthCheck(), 110.0, (Kill("no response for 10 s", restart=True),)),
         (
             ALIVE,
-            Seen(pong(lag_s=11.0)),
+            HealthCheck(pong(lag_s=11.0)),
             101.0,
-            (Kill("its work loop is blocked for 11 s", restart=True),),
+            (Kill("its work loop has been blocked for 11 s", restart=True),),
         ),
-        (ALIVE, Seen(is_gone=True), 101.0, (Create("it had ended"),)),
-        (ALIVE, Seen(pong("b")), 101.0, ()),
-        (ALIVE, Seen(pong(), figures={"overdue_threads": 4}), 101.0, ()),
-        (ALIVE, Seen(pong(), figures={"overdue_threads": 5, "step_threads": 900}), 101.0, ()),
+        (ALIVE, HealthCheck(is_gone=True), 101.0, (Create("it had ended"),)),
+        (ALIVE, HealthCheck(pong("b")), 101.0, ()),
+        (ALIVE, HealthCheck(pong(), statistics={"overdue_threads": 4}), 101.0, ()),
         (
             ALIVE,
-            Seen(pong(), figures={"overdue_threads": 5}),
+            HealthCheck(pong(), statistics={"overdue_threads": 5, "step_threads": 900}),
             101.0,
-            (Drain("5 threads run past their time-out"),),
+            (),
         ),
-        (Child(0.0), Seen(), 29.0, ()),
-        (Child(0.0), Seen(), 30.0, (Kill("no answer for 30 s", restart=True),)),
-        (Child(0.0, stopped_until_s=50.0), Seen(is_gone=True), 49.0, ()),
+        (
+            ALIVE,
+            HealthCheck(pong(), statistics={"overdue_threads": 5}),
+            101.0,
+            (Drain("5 threads are still running after their timeout"),),
+        ),
+        (Child(0.0), HealthCheck(), 29.0, ()),
+        (Child(0.0), HealthCheck(), 30.0, (Kill("no response for 30 s", restart=True),)),
+        (Child(0.0, stopped_until_s=50.0), HealthCheck(is_gone=True), 49.0, ()),
         (
             Child(0.0, stopped_until_s=50.0),
-            Seen(is_gone=True),
+            HealthCheck(is_gone=True),
             50.0,
-            (Create("its back-off has ended"),),
+            (Create("its backoff has ended"),),
         ),
     ],
 )
-def test_what_is_to_be_done_about_a_child(
-    child: Child, seen: Seen, now_s: float, expected: tuple[object, ...]
+def test_decide_returns_expected_action(
+    child: Child, seen: HealthCheck, now_s: float, expected: tuple[object, ...]
 ) -> None:
     assert decide(SPEC, child, seen, now_s)[1] == expected
 
 
-def test_a_crash_loop_is_stopped_and_made_anew_after_a_back_off_that_grows() -> None:
+def test_crash_loop_is_restarted_with_growing_backoff() -> None:
     child, now_s, waits = ALIVE, 100.0, []
     for _ in range(9):
         decisions: tuple[object, ...] = ()
         while decisions == ():
             now_s += 1.0
-            child, decisions = decide(SPEC, child, Seen(pong(f"incarnation {now_s}")), now_s)
+            child, decisions = decide(SPEC, child, HealthCheck(pong(f"incarnation {now_s}")), now_s)
         assert decisions == (Kill("it is in a crash loop", restart=False),)
         assert child.stopped_until_s is not None
         waits.append(child.stopped_until_s - now_s)
         now_s = child.stopped_until_s
-        child, decisions = decide(SPEC, child, Seen(is_gone=True), now_s)
-        assert decisions == (Create("its back-off has ended"),)
+        child, decisions = decide(SPEC, child, HealthCheck(is_gone=True), now_s)
+        assert decisions == (Create("its backoff has ended"),)
     assert waits == [5.0, 10.0, 20.0, 40.0, 80.0, 160.0, 300.0, 300.0, 300.0]
 
 
-def test_a_child_that_has_run_well_for_long_begins_with_the_short_back_off_again() -> None:
+def test_backoff_resets_after_long_stable_period() -> None:
     child = Child(0.0, loops=5)
     for now_s in range(0, 400, 5):
-        child, _ = decide(SPEC, child, Seen(pong()), float(now_s))
+        child, _ = decide(SPEC, child, HealthCheck(pong()), float(now_s))
     assert child.loops == 0
 
 
-def test_one_restart_is_counted_once_however_it_was_seen() -> None:
-    child, decisions = decide(SPEC, ALIVE, Seen(), 110.0)
+def test_restart_is_counted_once() -> None:
+    child, decisions = decide(SPEC, ALIVE, HealthCheck(), 110.0)
     assert decisions
     for now_s in (111.0, 112.0, 113.0):
-        child, decisions = decide(SPEC, child, Seen(), now_s)
+        child, decisions = decide(SPEC, child, HealthCheck(), now_s)
         assert decisions == ()
-    child, decisions = decide(SPEC, child, Seen(pong("b")), 114.0)
+    child, decisions = decide(SPEC, child, HealthCheck(pong("b")), 114.0)
     assert (decisions, len(child.ledger.times_s)) == ((), 1)
 
 
-@pytest.mark.parametrize(("figures", "now_s", "is_killed"), [
+@pytest.mark.parametrize(("statistics", "now_s", "is_killed"), [
     ({"running": 1, "queued": 0}, 110.0, False),
     ({"running": 0, "queued": 1}, 110.0, False),
     ({"running": 0, "queued": 0}, 110.0, True),
     ({"running": 9, "queued": 9}, 121.0, True),
     (None, 110.0, False),
 ])  # fmt: skip
-def test_a_child_with_overdue_threads_finishes_what_it_has_and_is_replaced_without_being_counted(
-    figures: Mapping[str, int] | None, now_s: float, is_killed: bool
+def test_child_with_overdue_threads_drains_before_replacement(
+    statistics: Mapping[str, int] | None, now_s: float, is_killed: bool
 ) -> None:
     child, _ = decide(
-        SPEC, ALIVE, Seen(pong(), figures={"overdue_threads": 5, "running": 3}), 101.0
+        SPEC, ALIVE, HealthCheck(pong(), statistics={"overdue_threads": 5, "running": 3}), 101.0
     )
-    after, decisions = decide(SPEC, child, Seen(pong(), figures=figures), now_s)
-    assert decisions == ((Kill("it is replaced", restart=True),) if is_killed else ())
+    after, decisions = decide(SPEC, child, HealthCheck(pong(), statistics=statistics), now_s)
+    assert decisions == ((Kill("it is being replaced", restart=True),) if is_killed else ())
     assert after.ledger.times_s == ()
 
 
@@ -138,10 +141,10 @@ def test_a_child_with_overdue_threads_finishes_what_it_has_and_is_replaced_witho
     max_restarts=st.integers(0, 5),
     period_s=st.floats(0.1, 200),
 )
-def test_the_ledger_is_exceeded_exactly_when_more_restarts_lie_in_one_period(
+def test_restart_history_detects_too_many_restarts_in_period(
     times: list[float], max_restarts: int, period_s: float
 ) -> None:
-    ledger = RestartLedger()
+    ledger = RestartHistory()
     for index, now_s in enumerate(times):
         ledger = ledger.add(now_s, period_s, max_restarts)
         recent = [one for one in times[: index + 1] if now_s - period_s <= one]
@@ -149,21 +152,22 @@ def test_the_ledger_is_exceeded_exactly_when_more_restarts_lie_in_one_period(
         assert len(ledger.times_s) <= max_restarts + 1
 
 
-_SEEN = st.one_of(
+_CHECKS = st.one_of(
     st.builds(
-        Seen, st.builds(Pong, st.sampled_from("abc"), st.just(1), st.sampled_from([0.0, 99.0]))
+        HealthCheck,
+        st.builds(Pong, st.sampled_from("abc"), st.just(1), st.sampled_from([0.0, 99.0])),
     ),
-    st.just(Seen()),
-    st.just(Seen(is_gone=True)),
+    st.just(HealthCheck()),
+    st.just(HealthCheck(is_gone=True)),
 )
 
 
-@given(looks=st.lists(st.tuples(_SEEN, st.sampled_from([0.5, 3.0, 11.0, 31.0])), max_size=80))
-def test_whatever_is_seen_restarts_stay_within_the_intensity(
-    looks: list[tuple[Seen, float]],
+@given(checks=st.lists(st.tuples(_CHECKS, st.sampled_from([0.5, 3.0, 11.0, 31.0])), max_size=80))
+def test_restart_rate_never_exceeds_limit(
+    checks: list[tuple[HealthCheck, float]],
 ) -> None:
     child, now_s, since_stop = Child(0.0), 0.0, list[float]()
-    for seen, passed_s in looks:
+    for seen, passed_s in checks:
         now_s += passed_s
         was_stopped = child.stopped_until_s is not None
         child, decisions = decide(SPEC, child, seen, now_s)
@@ -177,29 +181,30 @@ def test_whatever_is_seen_restarts_stay_within_the_intensity(
             since_stop.clear()
         assert sum(now_s - SPEC.period_s <= one for one in since_stop) <= SPEC.max_restarts
         if child.stopped_until_s is not None:
-            assert child.stopped_until_s - now_s <= SPEC.back_off_max_s
+            assert child.stopped_until_s - now_s <= SPEC.max_backoff_s
 
 
 @pytest.mark.parametrize(
-    "bad", [{"max_restarts": -1}, {"unresponsive_timeout_s": 0.0}, {"back_off_max_s": 1.0}]
+    "bad", [{"max_restarts": -1}, {"unresponsive_timeout_s": 0.0}, {"max_backoff_s": 1.0}]
 )
-def test_a_spec_refuses_numbers_that_mean_nothing(bad: dict[str, float]) -> None:
+def test_child_spec_rejects_invalid_values(bad: dict[str, float]) -> None:
     with pytest.raises(InvalidConfig, match=next(iter(bad))):
         ChildSpec("w", "worker", **bad)  # type: ignore[arg-type]
 
 
-# --- the loop ---
+# --- Supervision loop ---
 
 
 class ActorFactory:
-    """Children by script: name -> incarnation, or None while it is silent; not there = gone. Time
-    passes only in `sleep`.
+    """A fake actor factory whose clock advances only in `sleep`.
+
+    `alive` maps each existing child to its incarnation, or to None while it is unresponsive.
     """
 
     def __init__(self) -> None:
         self.now_s = 0.0
         self.alive: dict[str, str | None] = {}
-        self.figures: dict[str, float | int | str] = {}
+        self.statistics: dict[str, float | int | str] = {}
         self.calls: list[tuple[str, str]] = []
         self.starts = 0
         self.waits: list[float] = []
@@ -240,7 +245,7 @@ class ActorFactory:
         return name in self.restarting
 
     async def stats(self, name: str) -> Mapping[str, float | int | str] | None:
-        return self.figures
+        return self.statistics
 
     async def drain(self, name: str) -> None:
         self.noted("drain", name)
@@ -256,7 +261,7 @@ class ActorFactory:
         self.live(spec.name)
 
 
-class Home:
+class Harness:
     def __init__(self, *specs: ChildSpec) -> None:
         self.actor_factory = ActorFactory()
         self.events: list[SupervisorEvent] = []
@@ -272,32 +277,36 @@ class Home:
     async def rounds(self, count: int) -> None:
         for _ in range(count):
             await self.actor_factory.sleep(1.0)
-            await self.supervisor.look()
+            await self.supervisor.check_once()
 
     def kinds(self) -> list[str]:
         return [event.kind for event in self.events]
 
 
-async def test_children_start_from_left_to_right_and_stop_from_right_to_left() -> None:
-    home = Home(
+async def test_children_start_in_order_and_stop_in_reverse() -> None:
+    harness = Harness(
         ChildSpec("c", "worker", 2), ChildSpec("a", "store", 0), ChildSpec("b", "breaker", 1)
     )
-    await home.supervisor.start()
-    assert [name for verb, name in home.actor_factory.calls if verb == "create"] == ["a", "b", "c"]
-    assert home.kinds() == ["created", "started"] * 3
-    await home.supervisor.stop()
-    assert [name for verb, name in home.actor_factory.calls if verb == "kill"] == ["c", "b", "a"]
-    assert home.actor_factory.alive == {}
+    await harness.supervisor.start()
+    assert [name for verb, name in harness.actor_factory.calls if verb == "create"] == [
+        "a",
+        "b",
+        "c",
+    ]
+    assert harness.kinds() == ["created", "started"] * 3
+    await harness.supervisor.stop()
+    assert [name for verb, name in harness.actor_factory.calls if verb == "kill"] == ["c", "b", "a"]
+    assert harness.actor_factory.alive == {}
 
 
-async def test_a_restart_by_ray_is_noticed_and_only_counted() -> None:
-    home = Home(SPEC)
-    await home.supervisor.start()
-    home.actor_factory.live("w")
-    await home.rounds(3)
-    assert home.kinds() == ["created", "started", "restarted"]
-    assert home.events[-1].restarts == 1
-    assert [verb for verb, _ in home.actor_factory.calls] == ["create"]
+async def test_restart_by_ray_is_counted_without_action() -> None:
+    harness = Harness(SPEC)
+    await harness.supervisor.start()
+    harness.actor_factory.live("w")
+    await harness.rounds(3)
+    assert harness.kinds() == ["created", "started", "restarted"]
+    assert harness.events[-1].restarts == 1
+    assert [verb for verb, _ in harness.actor_factory.calls] == ["create"]
 
 
 @pytest.mark.parametrize(
@@ -306,90 +315,93 @@ async def test_a_restart_by_ray_is_noticed_and_only_counted() -> None:
 async def test_child_that_ray_is_restarting_gets_the_startup_timeout(
     silent_s: int, kinds: list[str]
 ) -> None:
-    home = Home(SPEC)
-    await home.supervisor.start()
-    home.actor_factory.alive["w"] = None
-    home.actor_factory.restarting.add("w")
-    await home.rounds(silent_s)
-    home.actor_factory.live("w")
-    await home.rounds(1)
-    assert home.kinds()[2:] == kinds
-    assert home.events[-1].restarts == 1
+    harness = Harness(SPEC)
+    await harness.supervisor.start()
+    harness.actor_factory.alive["w"] = None
+    harness.actor_factory.restarting.add("w")
+    await harness.rounds(silent_s)
+    harness.actor_factory.live("w")
+    await harness.rounds(1)
+    assert harness.kinds()[2:] == kinds
+    assert harness.events[-1].restarts == 1
 
 
-async def test_a_silent_child_is_killed_once_and_a_new_one_takes_its_place() -> None:
-    home = Home(SPEC)
-    await home.supervisor.start()
-    home.actor_factory.alive["w"] = None
-    await home.rounds(20)
-    assert home.kinds() == ["created", "started", "killed", "restarted"]
-    assert home.actor_factory.calls.count(("restart", "w")) == 1
+async def test_unresponsive_child_is_killed_once_and_replaced() -> None:
+    harness = Harness(SPEC)
+    await harness.supervisor.start()
+    harness.actor_factory.alive["w"] = None
+    await harness.rounds(20)
+    assert harness.kinds() == ["created", "started", "killed", "restarted"]
+    assert harness.actor_factory.calls.count(("restart", "w")) == 1
 
 
-async def test_a_crash_loop_is_stopped_and_tried_again_later_while_the_others_run_on() -> None:
-    home = Home(SPEC, ChildSpec("other", "worker"))
-    await home.supervisor.start()
-    home.actor_factory.crashes = {"w"}
-    await home.rounds(60)
-    stops = [event for event in home.events if event.kind == "stopped"]
+async def test_crash_loop_does_not_affect_other_children() -> None:
+    harness = Harness(SPEC, ChildSpec("other", "worker"))
+    await harness.supervisor.start()
+    harness.actor_factory.crashes = {"w"}
+    await harness.rounds(60)
+    stops = [event for event in harness.events if event.kind == "stopped"]
     assert 3 <= len(stops) <= 5
     assert {event.name for event in stops} == {"w"}
-    home.actor_factory.crashes = set()
-    await home.rounds(60)
-    assert home.supervisor.child("w").incarnation == home.actor_factory.alive["w"]
-    assert [event.kind for event in home.events if event.name == "other"] == ["created", "started"]
+    harness.actor_factory.crashes = set()
+    await harness.rounds(60)
+    assert harness.supervisor.child("w").incarnation == harness.actor_factory.alive["w"]
+    assert [event.kind for event in harness.events if event.name == "other"] == [
+        "created",
+        "started",
+    ]
 
 
-async def test_what_ray_gave_up_is_made_anew() -> None:
-    home = Home(SPEC)
-    await home.supervisor.start()
-    del home.actor_factory.alive["w"]
-    await home.rounds(2)
-    assert home.kinds() == ["created", "started", "created", "restarted"]
+async def test_dead_child_is_recreated() -> None:
+    harness = Harness(SPEC)
+    await harness.supervisor.start()
+    del harness.actor_factory.alive["w"]
+    await harness.rounds(2)
+    assert harness.kinds() == ["created", "started", "created", "restarted"]
 
 
-async def test_a_child_that_never_comes_ends_in_a_back_off_not_in_a_storm() -> None:
-    home = Home(SPEC)
-    home.actor_factory.refuses = {"create"}
-    await home.supervisor.start()
-    await home.rounds(100)
-    assert home.actor_factory.calls.count(("create", "w")) <= 20
-    home.actor_factory.refuses = set()
-    await home.rounds(200)
-    assert home.actor_factory.alive
+async def test_repeated_creation_failures_back_off() -> None:
+    harness = Harness(SPEC)
+    harness.actor_factory.refuses = {"create"}
+    await harness.supervisor.start()
+    await harness.rounds(100)
+    assert harness.actor_factory.calls.count(("create", "w")) <= 20
+    harness.actor_factory.refuses = set()
+    await harness.rounds(200)
+    assert harness.actor_factory.alive
 
 
-async def test_a_kill_that_could_not_be_carried_out_is_tried_again() -> None:
-    home = Home(SPEC)
-    await home.supervisor.start()
-    home.actor_factory.alive["w"] = None
-    home.actor_factory.refuses = {"restart"}
-    await home.rounds(15)
-    assert "failed" in home.kinds()
-    home.actor_factory.refuses = set()
-    await home.rounds(2)
-    assert home.actor_factory.alive["w"] is not None
-    assert home.events[-1].restarts == 1
+async def test_failed_kill_is_retried() -> None:
+    harness = Harness(SPEC)
+    await harness.supervisor.start()
+    harness.actor_factory.alive["w"] = None
+    harness.actor_factory.refuses = {"restart"}
+    await harness.rounds(15)
+    assert "failed" in harness.kinds()
+    harness.actor_factory.refuses = set()
+    await harness.rounds(2)
+    assert harness.actor_factory.alive["w"] is not None
+    assert harness.events[-1].restarts == 1
 
 
-async def test_a_worker_with_overdue_threads_is_drained_and_replaced() -> None:
-    home = Home(SPEC)
-    await home.supervisor.start()
-    home.actor_factory.figures = {"overdue_threads": 5, "running": 1}
-    await home.rounds(3)
-    assert home.kinds()[2:] == ["draining"]
-    home.actor_factory.figures = {"overdue_threads": 5, "running": 0}
-    await home.rounds(1)
-    home.actor_factory.figures = {}
-    await home.rounds(2)
-    assert home.kinds()[2:] == ["draining", "killed", "started"]
+async def test_worker_with_overdue_threads_is_drained_and_replaced() -> None:
+    harness = Harness(SPEC)
+    await harness.supervisor.start()
+    harness.actor_factory.statistics = {"overdue_threads": 5, "running": 1}
+    await harness.rounds(3)
+    assert harness.kinds()[2:] == ["draining"]
+    harness.actor_factory.statistics = {"overdue_threads": 5, "running": 0}
+    await harness.rounds(1)
+    harness.actor_factory.statistics = {}
+    await harness.rounds(2)
+    assert harness.kinds()[2:] == ["draining", "killed", "started"]
 
 
-async def test_the_loop_runs_until_it_is_cancelled() -> None:
-    home = Home(SPEC)
-    await home.supervisor.start()
-    task = asyncio.create_task(home.supervisor.run())
-    while home.actor_factory.now_s < 5.0:
+async def test_supervisor_runs_until_cancelled() -> None:
+    harness = Harness(SPEC)
+    await harness.supervisor.start()
+    task = asyncio.create_task(harness.supervisor.run())
+    while harness.actor_factory.now_s < 5.0:
         await asyncio.sleep(0)
     task.cancel()
     await asyncio.gather(task, return_exceptions=True)
@@ -409,20 +421,20 @@ async def test_the_loop_runs_until_it_is_cancelled() -> None:
 async def test_only_healthy_children_are_checked_less_often(
     timeout_s: float, incarnation: str | None, waits: set[float]
 ) -> None:
-    home = Home(ChildSpec("child", "worker", unresponsive_timeout_s=timeout_s))
-    await home.supervisor.start()
-    home.actor_factory.alive["child"] = incarnation
-    await home.actor_factory.sleep(1.0)
-    task = asyncio.create_task(home.supervisor.run())
-    while home.actor_factory.now_s < 20.0:
+    harness = Harness(ChildSpec("child", "worker", unresponsive_timeout_s=timeout_s))
+    await harness.supervisor.start()
+    harness.actor_factory.alive["child"] = incarnation
+    await harness.actor_factory.sleep(1.0)
+    task = asyncio.create_task(harness.supervisor.run())
+    while harness.actor_factory.now_s < 20.0:
         await asyncio.sleep(0)
     task.cancel()
     await asyncio.gather(task, return_exceptions=True)
-    assert set(home.actor_factory.waits) == waits
+    assert set(harness.actor_factory.waits) == waits
 
 
-class SlowLook(ActorFactory):
-    """A ping takes until `answer` is set, as that of an actor that waits for resources does."""
+class SlowPingFactory(ActorFactory):
+    """A fake actor factory whose pings block until `answer` is set."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -435,21 +447,25 @@ class SlowLook(ActorFactory):
 
 
 @pytest.mark.parametrize("comes_back", [False, True])
-async def test_a_child_that_is_removed_while_it_is_looked_at_is_not_made_by_that_look(
+async def test_child_removed_during_check_is_not_recreated(
     comes_back: bool,
 ) -> None:
-    home = Home()
-    home.actor_factory = actor_factory = SlowLook()
-    home.supervisor = Supervisor(
-        actor_factory, [], home.events.append, clock=actor_factory.clock, sleep=actor_factory.sleep
+    harness = Harness()
+    harness.actor_factory = actor_factory = SlowPingFactory()
+    harness.supervisor = Supervisor(
+        actor_factory,
+        [],
+        harness.events.append,
+        clock=actor_factory.clock,
+        sleep=actor_factory.sleep,
     )
-    await home.supervisor.add(SPEC)
-    look = asyncio.create_task(home.supervisor.look())
+    await harness.supervisor.add(SPEC)
+    look = asyncio.create_task(harness.supervisor.check_once())
     await actor_factory.asked.wait()
-    await home.supervisor.remove("w")
+    await harness.supervisor.remove("w")
     if comes_back:
         actor_factory.refuses = {"create"}  # it is not there yet when the look ends
-        await home.supervisor.add(SPEC)
+        await harness.supervisor.add(SPEC)
         actor_factory.refuses = set()
     actor_factory.answer.set()
     await look
@@ -457,28 +473,28 @@ async def test_a_child_that_is_removed_while_it_is_looked_at_is_not_made_by_that
     assert actor_factory.alive == {}
 
 
-async def test_a_child_that_is_removed_while_it_is_made_is_ended_afterwards() -> None:
-    home = Home(SPEC)
-    await home.supervisor.start()
-    begun, go_on = asyncio.Event(), asyncio.Event()
-    create = home.actor_factory.create
+async def test_child_removed_during_creation_is_killed() -> None:
+    harness = Harness(SPEC)
+    await harness.supervisor.start()
+    started, go_on = asyncio.Event(), asyncio.Event()
+    create = harness.actor_factory.create
 
     async def slowly(spec: ChildSpec) -> None:
-        begun.set()
+        started.set()
         await go_on.wait()
         await create(spec)
 
-    home.actor_factory.create = slowly  # type: ignore[method-assign]
-    del home.actor_factory.alive["w"]
-    look = asyncio.create_task(home.supervisor.look())
-    await begun.wait()
-    removal = asyncio.create_task(home.supervisor.remove("w"))
+    harness.actor_factory.create = slowly  # type: ignore[method-assign]
+    del harness.actor_factory.alive["w"]
+    look = asyncio.create_task(harness.supervisor.check_once())
+    await started.wait()
+    removal = asyncio.create_task(harness.supervisor.remove("w"))
     await asyncio.sleep(0)
     go_on.set()
     await asyncio.gather(look, removal)
-    assert home.actor_factory.alive == {}
+    assert harness.actor_factory.alive == {}
 
 
-def test_two_children_of_one_name_are_refused() -> None:
-    with pytest.raises(InvalidConfig, match="share a name"):
-        Home(ChildSpec("a", "x"), ChildSpec("a", "y"))
+def test_duplicate_child_names_are_rejected() -> None:
+    with pytest.raises(InvalidConfig, match="names must be unique"):
+        Harness(ChildSpec("a", "x"), ChildSpec("a", "y"))

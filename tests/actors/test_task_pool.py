@@ -1,4 +1,4 @@
-"""TaskPool whose event loop ends under them."""
+"""Tests for a `TaskPool` whose event loop closes while it has jobs."""
 
 from __future__ import annotations
 
@@ -13,33 +13,33 @@ from agentraft_ray.actors.hosting import Request
 from agentraft_ray.actors.rpc.messages import Returning
 
 
-class Ask:
+class FakeMessage:
     ticket = 1
     run_id = "run"
 
 
 class Waiting:
-    """A host whose requests wait for ever."""
+    """A job host whose requests never finish."""
 
     def begin(self, request: Request) -> Any:
         return asyncio.get_running_loop().create_future()
 
     def waits(self, request: Request) -> None:
-        """It has no time-out."""
+        """Do nothing, because these requests have no timeout."""
 
     def reply(self, request: Request, done: Any) -> Returning:
-        return Returning(request.ask.ticket)
+        return Returning(request.message.ticket)
 
     def failed(self, request: Request, error: BaseException) -> Returning:
-        return Returning(request.ask.ticket)
+        return Returning(request.message.ticket)
 
 
 @pytest.mark.filterwarnings("error::pytest.PytestUnraisableExceptionWarning")
-def test_what_waits_when_the_event_loop_ends_is_dropped_silently() -> None:
+def test_pending_jobs_are_dropped_silently_when_loop_closes() -> None:
     async def begin() -> TaskPool:
         pool = TaskPool(Waiting(), slots=1)
         for _ in range(2):
-            pool.add(Request(None, None, Ask(), None, None))  # type: ignore[arg-type]
+            pool.add(Request(None, None, FakeMessage(), None, None))  # type: ignore[arg-type]
         pool.go()
         await asyncio.sleep(0.01)
         assert (pool.busy, pool.queued) == (1, 1)
@@ -47,7 +47,7 @@ def test_what_waits_when_the_event_loop_ends_is_dropped_silently() -> None:
 
     loop = asyncio.new_event_loop()
     pool = loop.run_until_complete(begin())
-    loop.close()  # as a program that does not wait for its tasks
+    loop.close()  # Simulate a program that does not wait for its tasks.
     task = next(iter(pool._workers)).task
     task._log_destroy_pending = False
     task.get_coro().close()

@@ -1,6 +1,4 @@
-"""Spans across actors: client, coordinator, worker and verifier make one connected trace of a run,
-over retries, losses and owners.
-"""
+"""Tests that a run's spans form one trace across actors, retries and owners."""
 
 from __future__ import annotations
 
@@ -28,19 +26,19 @@ RUN = "invoke_workflow pipeline"
 
 @pytest.fixture
 def spans() -> Iterator[Spans]:
-    with recorded() as made:
-        yield made
+    with recorded() as recording:
+        yield recording
 
 
-def say(name: str, spans: Spans, **words: Any) -> Step:
-    """A step whose own code makes a span, as an instrumented client of a model does."""
+def say(name: str, spans: Spans, **options: Any) -> Step:
+    """Return a step that creates its own span, as an instrumented model client does."""
 
     async def run(ctx: StepContext) -> str:
         with spans.tracer.start_as_current_span(f"chat {name}"):
             await asyncio.sleep(0)
             return f"{name} {ctx.attempt} {ctx.lineage}"
 
-    return Step(name, run, **words)
+    return Step(name, run, **options)
 
 
 def held(name: str, gate: asyncio.Event) -> Step:
@@ -51,9 +49,7 @@ def held(name: str, gate: asyncio.Event) -> Step:
     return Step(name, run)
 
 
-async def test_client_coordinator_worker_and_verifier_make_one_connected_trace(
-    spans: Spans, cluster: LocalCluster
-) -> None:
+async def test_spans_of_all_actors_form_one_trace(spans: Spans, cluster: LocalCluster) -> None:
     async def judge(request: VerifyInput) -> VerificationResult:
         with spans.tracer.start_as_current_span(f"chat judge of {request.step.name}"):
             await asyncio.sleep(0)
@@ -87,7 +83,7 @@ async def test_client_coordinator_worker_and_verifier_make_one_connected_trace(
     await cluster.check("run")
 
 
-async def test_spans_of_many_runs_at_a_time_keep_apart(spans: Spans, cluster: LocalCluster) -> None:
+async def test_concurrent_runs_have_separate_traces(spans: Spans, cluster: LocalCluster) -> None:
     client = await cluster.client()
     compiled = client.host([say("a", spans), say("b", spans)])
     results = await asyncio.gather(*(client.run(compiled, f"run{number}") for number in range(20)))
@@ -105,9 +101,7 @@ async def test_spans_of_many_runs_at_a_time_keep_apart(spans: Spans, cluster: Lo
         assert root.attributes["agentraft.run.id"] == run_id
 
 
-async def test_a_lost_worker_is_an_event_of_the_attempt_that_continues_elsewhere(
-    spans: Spans, cluster: LocalCluster
-) -> None:
+async def test_lost_worker_is_recorded_as_span_event(spans: Spans, cluster: LocalCluster) -> None:
     gate = asyncio.Event()
     client = await cluster.client()
     subscriber = await client.submit(client.host([held("a", gate)]), "run")
@@ -123,15 +117,13 @@ async def test_a_lost_worker_is_an_event_of_the_attempt_that_continues_elsewhere
     spans.check_one_trace()
 
 
-async def test_a_run_that_another_owner_takes_over_stays_in_its_trace_linked_to_the_epoch_before(
-    spans: Spans, start: Start
-) -> None:
+async def test_takeover_keeps_trace_and_links_previous_epoch(spans: Spans, start: Start) -> None:
     cluster, gate = await start(), asyncio.Event()
     client = await cluster.client()
     compiled = client.host([say("a", spans), held("b", gate), say("c", spans)])
     subscriber = await client.submit(compiled, "run")
     await until(lambda: cluster.tally.count("b") == 1, "b")
-    cluster.kill(names.coordinator("local", 0))  # its open spans are lost with it
+    cluster.kill(names.coordinator("local", 0))  # The coordinator's open spans are lost with it.
     await until(lambda: cluster.tally.count("b") == 2, "b again")
     gate.set()
     assert (await client.result(subscriber)).success
@@ -146,9 +138,7 @@ async def test_a_run_that_another_owner_takes_over_stays_in_its_trace_linked_to_
     await cluster.check("run")
 
 
-async def test_a_drained_run_ends_its_spans_and_the_next_owner_is_linked_to_them(
-    spans: Spans, start: Start
-) -> None:
+async def test_drain_ends_spans_and_next_owner_links_to_them(spans: Spans, start: Start) -> None:
     cluster, gate = await start(), asyncio.Event()
     client = await cluster.client()
     compiled = client.host([say("a", spans), held("b", gate)])
@@ -167,9 +157,7 @@ async def test_a_drained_run_ends_its_spans_and_the_next_owner_is_linked_to_them
     assert spans.path(after) == ["submit pipeline", RUN]
 
 
-async def test_approval_on_a_cluster_leaves_the_wait_out_of_every_span(
-    spans: Spans, cluster: LocalCluster
-) -> None:
+async def test_approval_wait_is_excluded_from_spans(spans: Spans, cluster: LocalCluster) -> None:
     client = await cluster.client()
     compiled = client.host([say("a", spans, needs_approval=True), say("b", spans)])
     assert (await client.run(compiled, "run", until_waiting=True)).is_parked

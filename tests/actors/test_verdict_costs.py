@@ -1,6 +1,4 @@
-"""On a cluster too: what verdicts cost is booked once and in full, budgets hold, and the cache is
-in the verifier actor.
-"""
+"""Tests of verification costs, budgets and caching on a cluster."""
 
 from __future__ import annotations
 
@@ -25,7 +23,7 @@ from agentraft_ray.verifier import (
 )
 from tests.actors import hosted
 from tests.actors.local_cluster import LocalCluster, until
-from tests.verifier.scripted_models import Model, judge, says
+from tests.verifier.scripted_models import Model, judge, verdict_json
 
 server = pytest.mark.server
 
@@ -34,18 +32,18 @@ async def text(ctx: StepContext) -> str:
     return f"Text {ctx.attempt}."
 
 
-def step(name: str, **words: Any) -> Step:
-    return Step(name, text, **words)
+def step(name: str, **options: Any) -> Step:
+    return Step(name, text, **options)
 
 
-# --- the verifier actor by itself ---
+# --- The verifier actor alone ---
 
 
 async def actor(verifier: Any, **settings: Any) -> hosted.Client:
     of = hosted.compiled([step("a")], verifier)
-    made = hosted.Client(hosted.verifier(of, **settings), of)
-    await made.load()
-    return made
+    loaded_client = hosted.Client(hosted.verifier(of, **settings), of)
+    await loaded_client.load()
+    return loaded_client
 
 
 def answer(reply: Any) -> VerdictReturned:
@@ -54,7 +52,7 @@ def answer(reply: Any) -> VerdictReturned:
     return reply
 
 
-async def test_the_actor_begins_no_call_that_the_allowance_does_not_cover() -> None:
+async def test_verifier_actor_makes_no_call_beyond_allowance() -> None:
     model = Model()
     here = await actor(judge(model))
     short = answer(await here.ask(here.judge(allowance=Allowance(tokens=300)))).result
@@ -69,9 +67,9 @@ async def test_the_actor_begins_no_call_that_the_allowance_does_not_cover() -> N
     )
 
 
-async def test_a_verdict_that_is_called_off_or_overdue_comes_back_with_its_bill() -> None:
+async def test_cancelled_or_timed_out_verdict_reports_its_cost() -> None:
     class Deaf(Model):
-        """Answers nothing, and does not let itself be cancelled."""
+        """A model that never responds and ignores cancellation."""
 
         async def __call__(self, system: str, user: str) -> Any:
             self.asked += 1
@@ -81,17 +79,17 @@ async def test_a_verdict_that_is_called_off_or_overdue_comes_back_with_its_bill(
                     await done.wait()
                 except asyncio.CancelledError:
                     self.cancelled += 1
-            return says()
+            return verdict_json()
 
     done = asyncio.Event()
     model = Deaf()
     here = await actor(judge(model))
-    called_off = here.judge()
-    await here.exchange(called_off)
+    cancelled_event = here.judge()
+    await here.exchange(cancelled_event)
     await until(lambda: model.asked == 1, "the first call")
-    await here.actor.cancel("client", [called_off.ticket])
+    await here.actor.cancel("client", [cancelled_event.ticket])
     overdue = here.judge(timeout_s=0.5)
-    for request in (called_off, overdue):
+    for request in (cancelled_event, overdue):
         result = answer(
             await here.ask(request) if request is overdue else await here.reply(request.ticket)
         ).result
@@ -101,7 +99,7 @@ async def test_a_verdict_that_is_called_off_or_overdue_comes_back_with_its_bill(
     done.set()
 
 
-async def test_the_cache_is_in_the_actor() -> None:
+async def test_verifier_actor_caches_verdicts() -> None:
     model = Model()
     here = await actor(CachedVerifier(judge(model)))
     results = [answer(await here.ask(here.judge())).result for _ in range(3)]
@@ -109,15 +107,15 @@ async def test_the_cache_is_in_the_actor() -> None:
     assert model.asked == 1
 
 
-# --- runs ---
+# --- Runs ---
 
 
 @server
-async def test_a_run_books_what_its_verdicts_cost_and_its_certificates_say_so(
+async def test_run_records_verdict_costs_in_certificates(
     cluster: LocalCluster,
 ) -> None:
     client = await cluster.client()
-    verifier = judge(Model(says("GOAL_DRIFT"), says()))
+    verifier = judge(Model(verdict_json("GOAL_DRIFT"), verdict_json()))
     result = await client.run(client.host([step("a"), step("b")], verifier), "run")
     assert (result.success, result.cost.tokens, result.cost.usd) == (
         True,
@@ -134,9 +132,12 @@ async def test_a_run_books_what_its_verdicts_cost_and_its_certificates_say_so(
 async def test_calibrated_threshold_applies_on_a_cluster(cluster: LocalCluster) -> None:
     cases = [LabelledCase.of(f"right {n}", step="a") for n in range(9)]
     calibration = await Calibration.measure(
-        judge(Model(says(confidence=0.9))), cases, max_false_alarm_rate=0.1
+        judge(Model(verdict_json(confidence=0.9))), cases, max_false_alarm_rate=0.1
     )
-    client, model = await cluster.client(), Model(says(confidence=0.8), says(confidence=0.9))
+    client, model = (
+        await cluster.client(),
+        Model(verdict_json(confidence=0.8), verdict_json(confidence=0.9)),
+    )
     result = await client.run(
         client.host([step("a")], CalibratedVerifier(judge(model), calibration)), "run"
     )
@@ -146,7 +147,7 @@ async def test_calibrated_threshold_applies_on_a_cluster(cluster: LocalCluster) 
 
 
 @server
-async def test_a_run_on_a_cluster_begins_no_verdict_that_would_exceed_its_budget(
+async def test_cluster_run_starts_no_verdict_beyond_budget(
     cluster: LocalCluster,
 ) -> None:
     client = await cluster.client()
@@ -182,7 +183,7 @@ async def test_panel_is_charged_for_cancelled_calls_on_a_cluster(cluster: LocalC
 
 
 @server
-async def test_a_verdict_that_is_remembered_serves_the_next_run_and_is_free(
+async def test_cached_verdict_is_free_for_next_run(
     cluster: LocalCluster,
 ) -> None:
     client, model = await cluster.client(), Model()
@@ -201,7 +202,7 @@ async def test_a_verdict_that_is_remembered_serves_the_next_run_and_is_free(
 
 
 @server
-async def test_a_verdict_whose_verifier_died_makes_the_cost_unknown(cluster: LocalCluster) -> None:
+async def test_verifier_crash_makes_cost_unknown(cluster: LocalCluster) -> None:
     client, model = await cluster.client(), Model(gate=asyncio.Event())
     subscriber = await client.submit(client.host([step("a")], judge(model)), "run")
     await until(lambda: model.asked == 1, "the verdict")
@@ -219,13 +220,13 @@ async def test_a_verdict_whose_verifier_died_makes_the_cost_unknown(cluster: Loc
 
 
 @server
-async def test_a_verdict_under_way_for_an_attempt_that_a_rollback_closes_is_booked(
+async def test_verdict_in_flight_during_rollback_is_charged(
     cluster: LocalCluster,
 ) -> None:
     model = Model(gate=asyncio.Event())
 
     class Both(type(judge(model))):  # type: ignore[misc]
-        """Step "slow" is with the model when "b" accuses the source of both."""
+        """A verifier that keeps step "slow" waiting while step "b" blames their common parent."""
 
         async def verify(self, request: Any) -> Any:
             from agentraft_ray.taxonomy import VerificationResult
@@ -257,9 +258,9 @@ async def test_a_verdict_under_way_for_an_attempt_that_a_rollback_closes_is_book
 
 
 @server
-async def test_high_steps_on_a_cluster_need_their_calibration_too(cluster: LocalCluster) -> None:
+async def test_high_criticality_step_requires_calibration_on_cluster(cluster: LocalCluster) -> None:
     client = await cluster.client()
-    with pytest.raises(InvalidConfig, match="calibrated models only"):
+    with pytest.raises(InvalidConfig, match="must be verified by calibrated models"):
         client.host(
             [step("a", criticality=Criticality.HIGH)],
             judge(Model()),

@@ -1,4 +1,4 @@
-"""The verifier: the same verdicts as in one process, within their time, whatever the verifier does."""
+"""Tests that the verifier actor matches local verification and enforces timeouts."""
 
 from __future__ import annotations
 
@@ -35,8 +35,8 @@ from tests.actors.hosted import Client, compiled, until, verifier
 STEPS = [Step("a", lambda ctx: "first " * 400), Step("b", lambda ctx: "second " * 400)]
 
 
-class By(Verifier):
-    """Asks a function."""
+class FunctionVerifier(Verifier):
+    """A verifier that delegates to a function."""
 
     def __init__(
         self, fn: Callable[[VerifyInput], Awaitable[Any]], opinions: dict[str, Any] | None = None
@@ -53,9 +53,9 @@ class By(Verifier):
 
 async def client(judge: Verifier, store: Any = None, **settings: Any) -> Client:
     of = compiled(STEPS, judge)
-    made = Client(verifier(of, store, **settings), of)
-    await made.load()
-    return made
+    loaded_client = Client(verifier(of, store, **settings), of)
+    await loaded_client.load()
+    return loaded_client
 
 
 def verdict(reply: Any) -> VerificationResult:
@@ -64,17 +64,17 @@ def verdict(reply: Any) -> VerificationResult:
     return reply.result
 
 
-async def test_a_batch_of_instant_verdicts_comes_back_whole(
+async def test_instant_verdicts_return_in_one_batch(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(step_runner, "HELD_S_MAX", 60.0)
+    monkeypatch.setattr(step_runner, "MAX_LOOP_HOLD_S", 60.0)
     here = await client(RulesVerifier())
     replies = await here.exchange(*(here.judge("" if k % 2 else "A sentence.") for k in range(100)))
     assert [verdict(reply).passed for reply in replies] == [True, False] * 50
 
 
-async def test_a_verdict_sees_all_that_it_may_depend_on_and_has_its_wall_time() -> None:
-    async def looks(request: VerifyInput) -> VerificationResult:
+async def test_verifier_receives_full_input_and_reports_duration() -> None:
+    async def inspects(request: VerifyInput) -> VerificationResult:
         await asyncio.sleep(0.02)
         assert isinstance(request.step, Step)
         seen = [
@@ -88,7 +88,7 @@ async def test_a_verdict_sees_all_that_it_may_depend_on_and_has_its_wall_time() 
         ]
         return VerificationResult.ok(reasoning=repr(seen))
 
-    here = await client(By(looks))
+    here = await client(FunctionVerifier(inspects))
     reply = await here.ask(
         here.judge({"x": 1}, 1, parents=((0, encode_output("up")),), attempt=3, timeout_s=9.0)
     )
@@ -99,7 +99,7 @@ async def test_a_verdict_sees_all_that_it_may_depend_on_and_has_its_wall_time() 
     assert 0.02 <= reply.seconds < 5
 
 
-async def test_what_a_verifier_does_wrong_is_a_fault() -> None:
+async def test_misbehaving_verifier_produces_fault() -> None:
     async def odd(request: VerifyInput) -> Any:
         if request.attempt == 0:
             raise SystemExit("no more")
@@ -112,14 +112,14 @@ async def test_what_a_verifier_does_wrong_is_a_fault() -> None:
             await asyncio.sleep(1)
         return [None, True, VerificationResult(True, confidence=7.0)][request.attempt - 3]
 
-    here = await client(By(odd))
+    here = await client(FunctionVerifier(odd))
     for attempt in range(6):
         found = verdict(await here.ask(here.judge(attempt=attempt)))
-        assert (found.kind, found.verifier) == (VerdictKind.FAULT, "By"), attempt
+        assert (found.kind, found.verifier) == (VerdictKind.FAULT, "FunctionVerifier"), attempt
         assert found.reasoning
 
 
-async def test_a_verifier_that_hangs_is_answered_for() -> None:
+async def test_hanging_verifier_times_out_with_fault() -> None:
     async def hangs(request: VerifyInput) -> Any:
         while request.attempt:
             try:
@@ -128,7 +128,7 @@ async def test_a_verifier_that_hangs_is_answered_for() -> None:
                 return None
         return VerificationResult.ok()
 
-    here = await client(By(hangs))
+    here = await client(FunctionVerifier(hangs))
     hanging, fine = here.judge(attempt=1, timeout_s=0.05), here.judge()
     await here.exchange(hanging, fine)
     assert verdict(await here.reply(fine.ticket)).passed
@@ -138,32 +138,32 @@ async def test_a_verifier_that_hangs_is_answered_for() -> None:
     assert reply.seconds >= 0.05
 
 
-async def test_a_verifier_that_keeps_its_own_deadline_answers_for_itself() -> None:
+async def test_verifier_that_meets_own_deadline_returns_own_verdict() -> None:
     async def punctual(request: VerifyInput) -> Any:
         await asyncio.sleep(request.deadline_s or 0)
         return VerificationResult.abstain("my own time is over")
 
-    here = await client(By(punctual))
+    here = await client(FunctionVerifier(punctual))
     assert verdict(await here.ask(here.judge(timeout_s=0.05))).kind is VerdictKind.ABSTAIN
 
 
-async def test_verdicts_are_bounded_in_number_and_can_be_called_off() -> None:
-    opened, begun = asyncio.Event(), 0
+async def test_verifications_are_limited_and_cancellable() -> None:
+    opened, started = asyncio.Event(), 0
 
     async def waits(request: VerifyInput) -> Any:
-        nonlocal begun
-        begun += 1
+        nonlocal started
+        started += 1
         await opened.wait()
         return VerificationResult.ok()
 
-    here = await client(By(waits), slots=3)
+    here = await client(FunctionVerifier(waits), slots=3)
     requests = [here.judge() for _ in range(5)]
     await here.exchange(*requests)
-    await until(lambda: begun == 3, "three are asked")
+    await until(lambda: started == 3, "three are asked")
     await here.actor.cancel("client", [requests[0].ticket, requests[4].ticket])
-    for called_off in (requests[0], requests[4]):
-        assert verdict(await here.reply(called_off.ticket)).kind is VerdictKind.FAULT
-    await until(lambda: begun == 4, "the fourth takes a place")
+    for cancelled_event in (requests[0], requests[4]):
+        assert verdict(await here.reply(cancelled_event.ticket)).kind is VerdictKind.FAULT
+    await until(lambda: started == 4, "the fourth takes a place")
     await here.actor.drain()
     assert await here.ask(late := here.judge()) == Returning(late.ticket)
     opened.set()
@@ -172,17 +172,17 @@ async def test_verdicts_are_bounded_in_number_and_can_be_called_off() -> None:
 
 
 async def test_verifier_warns_once_when_verdicts_queue(caplog: pytest.LogCaptureFixture) -> None:
-    begun = []
+    started = []
 
     async def waits(request: VerifyInput) -> Any:
-        begun.append(request)
+        started.append(request)
         await opened.wait()
         return VerificationResult.ok()
 
-    opened, here = asyncio.Event(), await client(By(waits), slots=2)
+    opened, here = asyncio.Event(), await client(FunctionVerifier(waits), slots=2)
     requests = [here.judge() for _ in range(5)]
     await here.exchange(*requests[:2])
-    await until(lambda: len(begun) == 2, "both slots are taken")
+    await until(lambda: len(started) == 2, "both slots are taken")
     assert not caplog.messages
     await here.exchange(*requests[2:])
     await until(lambda: bool(caplog.messages), "the warning")
@@ -193,34 +193,36 @@ async def test_verifier_warns_once_when_verdicts_queue(caplog: pytest.LogCapture
     assert "setting verifiers" in message
 
 
-async def test_an_unknown_definition_is_asked_for() -> None:
+async def test_unknown_definition_is_reported_as_missing() -> None:
     of = compiled(STEPS)
     here = Client(verifier(of), of)
     assert await here.ask(request := here.judge()) == DefinitionMissing(request.ticket)
 
 
-# --- second opinions ---
+# --- Second opinions ---
 
 
 @pytest.mark.parametrize("position", [-1, 5], ids=["output", "suspect"])
 @pytest.mark.parametrize("previous", ["", "by another", "by the same"])
-async def test_second_opinions_are_those_of_one_process(previous: str, position: int) -> None:
+async def test_second_opinions_match_local_verification(previous: str, position: int) -> None:
     async def first(request: VerifyInput) -> Any:
         return VerificationResult.ok(reasoning="first")
 
     here = await client(
-        By(first, {"by another": VerificationResult.fail(ErrorType.GOAL_DRIFT, reasoning="second")})
+        FunctionVerifier(
+            first, {"by another": VerificationResult.fail(ErrorType.GOAL_DRIFT, reasoning="second")}
+        )
     )
     reply = await here.ask(here.judge(previous=previous, position=position))
     assert isinstance(reply, VerdictReturned)
     if previous == "by the same" and position < 0:
-        # There is no other mechanism; a suspect is then judged by the same one again.
+        # Without another mechanism, the same verifier rechecks a suspect output.
         assert reply.result is None
     else:
         assert verdict(reply).reasoning == ("second" if previous == "by another" else "first")
 
 
-async def test_a_tier_above_gives_the_second_opinion() -> None:
+async def test_higher_tier_gives_second_opinion() -> None:
     here = await client(TieredVerifier(l2=MockVerifier(default=ErrorType.GOAL_DRIFT)))
     assert verdict(await here.ask(here.judge(previous="rules"))).error_type is ErrorType.GOAL_DRIFT
     reply = await here.ask(here.judge(previous="mock"))
@@ -228,7 +230,7 @@ async def test_a_tier_above_gives_the_second_opinion() -> None:
     assert reply.result is None
 
 
-# --- what lies in the store ---
+# --- Reading from the store ---
 
 
 @pytest.mark.parametrize("max_inline_bytes", [100, 100_000], ids=["blobs", "inline"])
@@ -239,7 +241,7 @@ async def test_suspects_tasks_and_ancestors_are_read_from_the_store(
         "agentraft_ray._runtime.compiled_pipeline._MAX_INLINE_BYTES", max_inline_bytes
     )
 
-    async def looks(request: VerifyInput) -> Any:
+    async def inspects(request: VerifyInput) -> Any:
         return VerificationResult.ok(
             reasoning=(
                 f"{request.output[:6]} {request.task.goal} "
@@ -248,7 +250,7 @@ async def test_suspects_tasks_and_ancestors_are_read_from_the_store(
         )
 
     store = InMemoryCheckpointStore()
-    here = await client(By(looks), store)
+    here = await client(FunctionVerifier(inspects), store)
     assert (
         await wrap(here.compiled.pipeline, store=store, verifier=RulesVerifier()).run(
             Task("its goal", id="run")
@@ -268,17 +270,15 @@ async def test_suspects_tasks_and_ancestors_are_read_from_the_store(
         )
         assert verdict(await here.ask(proposed)).reasoning == "second the goal ['first ']"
     lost = here.judge(step=1, output=Payload(digest(b"?"), 1, None))
-    assert "not in the store any more" in verdict(await here.ask(lost)).reasoning
+    assert "no longer in the store" in verdict(await here.ask(lost)).reasoning
 
 
-async def test_a_suspect_is_judged_again_by_another_mechanism_than_the_one_in_its_certificate() -> (
-    None
-):
+async def test_suspect_output_is_rechecked_by_different_verifier() -> None:
     async def first(request: VerifyInput) -> Any:
         return VerificationResult.ok(verifier="by another")
 
     store = InMemoryCheckpointStore()
-    verifier = By(
+    verifier = FunctionVerifier(
         first, {"by another": VerificationResult.fail(ErrorType.GOAL_DRIFT, reasoning="second")}
     )
     here = await client(verifier, store)
@@ -297,7 +297,7 @@ async def test_a_suspect_is_judged_again_by_another_mechanism_than_the_one_in_it
     assert verdict(await here.ask(suspect)).reasoning == "second"
 
 
-async def test_while_the_store_does_not_answer_requests_are_handed_back() -> None:
+async def test_requests_are_returned_while_store_is_unavailable() -> None:
     class Down(InMemoryCheckpointStore):
         def read_blocking(self, run_id: str, index: int) -> bytes | None:
             raise StoreUnavailable("down")
@@ -307,10 +307,10 @@ async def test_while_the_store_does_not_answer_requests_are_handed_back() -> Non
     assert await here.ask(request) == Returning(request.ticket, "down")
 
 
-async def test_requests_are_handed_back_when_the_store_has_not_answered_for_some_seconds(
+async def test_requests_are_returned_when_store_read_times_out(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(hosting, "READ_S_MAX", 0.05)
+    monkeypatch.setattr(hosting, "READ_TIMEOUT_S", 0.05)
     is_over = threading.Event()
 
     class Silent(InMemoryCheckpointStore):
@@ -322,4 +322,6 @@ async def test_requests_are_handed_back_when_the_store_has_not_answered_for_some
     request = here.judge(task=None)
     reply = await here.ask(request)
     is_over.set()
-    assert reply == Returning(request.ticket, "the store has not answered this process for 0.05 s")
+    assert reply == Returning(
+        request.ticket, "The store did not respond to this process within 0.05 s."
+    )

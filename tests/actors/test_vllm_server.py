@@ -1,6 +1,4 @@
-"""Supervision of a server process: startup errors, restarts, hangs, and that no process is left
-behind.
-"""
+"""Tests for the supervision of a vLLM server process: startup, restarts and cleanup."""
 
 from __future__ import annotations
 
@@ -51,7 +49,7 @@ async def test_killed_server_restarts_without_leftovers(path: Path) -> None:
     verifier, server = served(path)
     assert (await verifier.verify(request("an apple"))).kind is VerdictKind.REJECT
     first = server.state.pid
-    assert len(alive(first)) == 3  # the server, its child and the watchdog
+    assert len(alive(first)) == 3  # These are the server, its child and the watchdog.
     os.kill(first, signal.SIGKILL)
     await until(lambda: server.state.restarts == 1 and not alive(first), "the end of the group")
     assert (await verifier.verify(request("a pear"))).passed
@@ -83,7 +81,7 @@ async def test_failed_restart_is_an_outage(path: Path) -> None:
     assert (await verifier.verify(request())).failure.kind is FaultKind.SERVER_ERROR
 
 
-async def test_startup_timeout(path: Path) -> None:
+async def test_slow_server_startup_times_out(path: Path) -> None:
     (path / "loading").touch()
     with pytest.raises(InvalidConfig, match=r"did not start within 0\.1 s"):
         await served(path, startup_timeout_s=0.1)[0].start()
@@ -136,7 +134,7 @@ os._exit(0)
     assert not Path(folder).exists()
 
 
-async def test_servers_on_one_gpu_start_in_turn(
+async def test_servers_on_one_gpu_start_one_at_a_time(
     path: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "test")

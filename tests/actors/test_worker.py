@@ -1,6 +1,4 @@
-"""The worker: instant steps share a task, those that wait hold nobody back, and nothing that a step
-does ends the actor.
-"""
+"""Tests for the worker actor: batching, cancellation, timeouts and step isolation."""
 
 from __future__ import annotations
 
@@ -22,7 +20,7 @@ from agentraft_ray.actors.worker import WorkerActor
 from agentraft_ray.checkpoint._codec import decode_output, encode_output
 from agentraft_ray.errors import InvalidPipeline
 from agentraft_ray.limits import Limits
-from tests.actors.hosted import Client, at_work, compiled, until, worker
+from tests.actors.hosted import Client, compiled, running_worker, until, worker
 
 ONE_THREAD = Limits(max_step_threads=1)
 
@@ -37,15 +35,15 @@ async def instant(ctx: StepContext) -> str:
 
 
 class Gate:
-    """A step that waits for others to let it continue."""
+    """A step that blocks until the test opens the gate."""
 
     def __init__(self) -> None:
         self.opened = asyncio.Event()
-        self.begun = 0
+        self.started = 0
         self.cancelled = 0
 
     async def step(self, ctx: StepContext) -> str:
-        self.begun += 1
+        self.started += 1
         try:
             await self.opened.wait()
         except asyncio.CancelledError:
@@ -54,28 +52,29 @@ class Gate:
         return "through"
 
 
-# --- requests ---
+# --- Requests ---
 
 
-async def test_a_batch_of_instant_steps_comes_back_whole_in_one_task(
+async def test_batch_of_instant_steps_runs_in_one_task(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(step_runner, "HELD_S_MAX", 60.0)  # however slow this machine is
+    # Make the test independent of machine speed.
+    monkeypatch.setattr(step_runner, "MAX_LOOP_HOLD_S", 60.0)
     tasks = set()
 
     async def step(ctx: StepContext) -> str:
         tasks.add(asyncio.current_task())
         return await instant(ctx)
 
-    async with at_work(compiled([Step("a", step)])) as client:
+    async with running_worker(compiled([Step("a", step)])) as client:
         replies = await client.exchange(*(client.work(run_id=f"r{k}") for k in range(100)))
         assert [output(reply) for reply in replies] == [f"r{k} a the goal 1" for k in range(100)]
         assert len(tasks) == 1
 
 
-async def test_steps_that_wait_hold_nobody_back() -> None:
+async def test_waiting_steps_do_not_block_other_steps() -> None:
     gate = Gate()
-    async with at_work(
+    async with running_worker(
         compiled([Step("gate", gate.step, after=()), Step("a", instant, after=())])
     ) as client:
         requests = [client.work(k % 2) for k in range(20)]
@@ -83,34 +82,34 @@ async def test_steps_that_wait_hold_nobody_back() -> None:
         while len(replies) < 10:
             replies += await client.exchange()
         assert sorted(client.replies) == [request.ticket for request in requests[1::2]]
-        assert (await client.actor.stats())["running"] == gate.begun == 10
+        assert (await client.actor.stats())["running"] == gate.started == 10
         gate.opened.set()
         for request in requests[::2]:
             assert output(await client.reply(request.ticket)) == "through"
         assert (await client.actor.stats())["done"] == 20
 
 
-async def test_a_long_batch_lets_what_is_done_leave_early() -> None:
+async def test_long_batch_sends_finished_replies_early() -> None:
     async def busy(ctx: StepContext) -> int:
         time.sleep(0.005)
         return 1
 
-    async with at_work(compiled([Step("a", busy)])) as client:
+    async with running_worker(compiled([Step("a", busy)])) as client:
         requests = [client.work() for _ in range(40)]
         assert 0 < len(await client.exchange(*requests)) < 40
         for request in requests:
             assert output(await client.reply(request.ticket)) == 1
 
 
-async def test_a_step_that_waits_for_a_run_lends_its_slot_and_its_thread() -> None:
-    wanted, begun = threading.Event(), []
+async def test_step_waiting_for_child_run_releases_slot_and_thread() -> None:
+    wanted, started = threading.Event(), []
 
     def outer(ctx: StepContext) -> str:
         with waits_for_run(), waits_for_run():
             return "through" if wanted.wait(10) else "in vain"
 
     def inner(ctx: StepContext) -> str:
-        begun.append(ctx.run_id)
+        started.append(ctx.run_id)
         wanted.set()
         return "done"
 
@@ -123,22 +122,22 @@ async def test_a_step_that_waits_for_a_run_lends_its_slot_and_its_thread() -> No
         ],
         limits=ONE_THREAD,
     )
-    async with at_work(of, slots=1) as client:
+    async with running_worker(of, slots=1) as client:
         first, second = client.work(0), client.work(1)
         await client.exchange(first, second)
         assert output(await client.reply(first.ticket)) == "through"
         assert output(await client.reply(second.ticket)) == "done"
         gates = [client.work(2), client.work(2)]
         await client.exchange(*gates)
-        assert gate.begun == 1, "its slot is taken again"
+        assert gate.started == 1, "its slot is taken again"
         gate.opened.set()
         for request in gates:
             assert output(await client.reply(request.ticket)) == "through"
 
 
-async def test_two_clients_have_tickets_of_their_own() -> None:
+async def test_tickets_of_two_clients_do_not_collide() -> None:
     of = compiled([Step("a", instant)])
-    async with at_work(of) as one:
+    async with running_worker(of) as one:
         other = Client(one.actor, of, "other")
         replies = await asyncio.gather(
             one.ask(one.work(run_id="x")), other.ask(other.work(run_id="y"))
@@ -146,10 +145,10 @@ async def test_two_clients_have_tickets_of_their_own() -> None:
         assert [output(reply) for reply in replies] == ["x a the goal 1", "y a the goal 1"]
 
 
-# --- definitions and draining ---
+# --- Definitions and draining ---
 
 
-async def test_what_is_not_loaded_is_not_run() -> None:
+async def test_step_of_unloaded_definition_is_not_run() -> None:
     of = compiled([Step("a", instant)])
     client = Client(worker(of), of)
     request = client.work()
@@ -163,7 +162,7 @@ async def test_what_is_not_loaded_is_not_run() -> None:
     [InvalidPipeline("two steps named 'a'"), ModuleNotFoundError("No module named 'x'")],
     ids=repr,
 )
-async def test_a_definition_that_does_not_load_is_a_value(error: Exception) -> None:
+async def test_load_failure_is_returned_as_error_value(error: Exception) -> None:
     def load(definition: bytes) -> Any:
         raise error
 
@@ -172,9 +171,9 @@ async def test_a_definition_that_does_not_load_is_a_value(error: Exception) -> N
     assert str(error) in loaded.message
 
 
-async def test_a_worker_that_drains_ends_what_runs_and_gives_the_rest_back() -> None:
+async def test_draining_worker_finishes_running_and_returns_queued() -> None:
     gate = Gate()
-    async with at_work(compiled([Step("a", gate.step)]), slots=1) as client:
+    async with running_worker(compiled([Step("a", gate.step)]), slots=1) as client:
         runs, queued, late = client.work(), client.work(), client.work()
         assert await client.exchange(runs, queued) == []
         await client.actor.drain()
@@ -182,12 +181,10 @@ async def test_a_worker_that_drains_ends_what_runs_and_gives_the_rest_back() -> 
         assert await client.ask(late) == Returning(late.ticket)
         gate.opened.set()
         assert output(await client.reply(runs.ticket)) == "through"
-        assert gate.begun == 1
+        assert gate.started == 1
 
 
-async def test_with_slots_only_so_many_steps_run_at_a_time_and_the_others_do_not_start_their_clocks() -> (
-    None
-):
+async def test_slots_limit_concurrency_and_queue_time_is_not_timed() -> None:
     running, most = 0, 0
 
     async def step(ctx: StepContext) -> int:
@@ -198,27 +195,29 @@ async def test_with_slots_only_so_many_steps_run_at_a_time_and_the_others_do_not
         running -= 1
         return 1
 
-    async with at_work(compiled([Step("a", step)]), slots=2) as client:
+    async with running_worker(compiled([Step("a", step)]), slots=2) as client:
         requests = [client.work(timeout_s=0.15) for _ in range(8)]
         await client.exchange(*requests)
         assert [output(await client.reply(request.ticket)) for request in requests] == [1] * 8
         assert most == 2
 
 
-# --- cancellation and time ---
+# --- Cancellation and timeouts ---
 
 
-async def test_one_step_is_cancelled_and_the_others_continue() -> None:
+async def test_cancelling_one_step_does_not_affect_others() -> None:
     gate = Gate()
-    async with at_work(compiled([Step("a", gate.step)]), slots=2) as client:
+    async with running_worker(compiled([Step("a", gate.step)]), slots=2) as client:
         first, second, third = (client.work() for _ in range(3))
         await client.exchange(first, second, third)
         await client.actor.cancel("client", [first.ticket, 999])
         cancelled = await client.reply(first.ticket)
         assert isinstance(cancelled, StepRaised)
-        assert cancelled.message == "it was cancelled"
+        assert cancelled.message == "the attempt was cancelled"
         assert cancelled.cost.seconds > 0
-        await until(lambda: gate.begun == 3, "the queued step takes the place of the cancelled one")
+        await until(
+            lambda: gate.started == 3, "the queued step takes the place of the cancelled one"
+        )
         gate.opened.set()
         assert (
             output(await client.reply(second.ticket))
@@ -228,9 +227,9 @@ async def test_one_step_is_cancelled_and_the_others_continue() -> None:
         assert gate.cancelled == 1
 
 
-async def test_a_queued_step_that_is_cancelled_never_begins() -> None:
+async def test_cancelled_queued_step_never_starts() -> None:
     gate = Gate()
-    async with at_work(compiled([Step("a", gate.step)]), slots=1) as client:
+    async with running_worker(compiled([Step("a", gate.step)]), slots=1) as client:
         runs, queued = client.work(), client.work()
         await client.exchange(runs, queued)
         await client.actor.cancel("client", [queued.ticket])
@@ -238,33 +237,33 @@ async def test_a_queued_step_that_is_cancelled_never_begins() -> None:
         gate.opened.set()
         assert isinstance(reply, StepRaised)
         assert output(await client.reply(runs.ticket)) == "through"
-        assert gate.begun == 1
+        assert gate.started == 1
 
 
-async def test_a_cancellation_that_overtakes_its_request_still_counts() -> None:
+async def test_cancellation_before_its_request_is_applied() -> None:
     gate = Gate()
-    async with at_work(compiled([Step("a", gate.step)])) as client:
+    async with running_worker(compiled([Step("a", gate.step)])) as client:
         await client.exchange()
         request = client.work()
         await client.actor.cancel("client", [request.ticket])
         await asyncio.sleep(0)
         assert isinstance(await client.ask(request), StepRaised)
-        assert gate.begun == 0
+        assert gate.started == 0
 
 
-async def test_cancel_comes_from_another_thread() -> None:
+async def test_cancel_works_from_another_thread() -> None:
     gate = Gate()
-    async with at_work(compiled([Step("a", gate.step)])) as client:
+    async with running_worker(compiled([Step("a", gate.step)])) as client:
         request = client.work()
         reply = asyncio.create_task(client.ask(request))
-        await until(lambda: gate.begun, "it runs")
+        await until(lambda: gate.started, "it runs")
         await asyncio.to_thread(
             lambda: asyncio.run(client.actor.cancel("client", [request.ticket]))
         )
         assert isinstance(await reply, StepRaised)
 
 
-async def test_a_step_that_ignores_its_cancellation_answers_once() -> None:
+async def test_step_that_ignores_cancellation_gets_one_reply() -> None:
     ended = asyncio.Event()
 
     async def stubborn(ctx: StepContext) -> str:
@@ -274,7 +273,7 @@ async def test_a_step_that_ignores_its_cancellation_answers_once() -> None:
             ended.set()
         return "done all the same"
 
-    async with at_work(
+    async with running_worker(
         compiled([Step("a", stubborn, after=()), Step("b", instant, after=())])
     ) as client:
         request = client.work()
@@ -286,7 +285,7 @@ async def test_a_step_that_ignores_its_cancellation_answers_once() -> None:
         assert await client.exchange() == []
 
 
-async def test_async_and_sync_steps_are_timed_out() -> None:
+async def test_async_and_sync_steps_time_out() -> None:
     opened = threading.Event()
     gate = Gate()
 
@@ -294,7 +293,7 @@ async def test_async_and_sync_steps_are_timed_out() -> None:
         ctx.spend(tokens=7)
         opened.wait(10)
 
-    async with at_work(
+    async with running_worker(
         compiled([Step("a", gate.step, after=()), Step("b", blocks, after=())])
     ) as client:
         for step in (0, 1):
@@ -303,15 +302,15 @@ async def test_async_and_sync_steps_are_timed_out() -> None:
             assert (reply.cause, reply.cost.tokens) == ("timed_out", 7 * step)
             assert reply.cost.seconds >= 0.05
         await until(
-            lambda: client.actor._figures()["overdue_threads"] == 1, "the thread is given up"
+            lambda: client.actor._statistics()["overdue_threads"] == 1, "the thread is given up"
         )
         assert gate.cancelled == 1
         opened.set()
-        await until(lambda: client.actor._figures()["overdue_threads"] == 0, "the thread ends")
+        await until(lambda: client.actor._statistics()["overdue_threads"] == 0, "the thread ends")
 
 
-async def test_a_sync_step_waits_for_a_thread_on_nobodys_time() -> None:
-    async with at_work(
+async def test_waiting_for_thread_does_not_count_toward_timeout() -> None:
+    async with running_worker(
         compiled([Step("a", lambda ctx: time.sleep(0.1))], limits=ONE_THREAD)
     ) as client:
         requests = [client.work(timeout_s=0.19) for _ in range(3)]
@@ -324,18 +323,19 @@ async def test_worker_applies_max_step_threads_of_the_pipeline(
     limits: Limits, expected: int, caplog: pytest.LogCaptureFixture
 ) -> None:
     release = threading.Event()
-    async with at_work(
+    async with running_worker(
         compiled([Step("a", lambda ctx: release.wait(60))], limits=limits)
     ) as client:
         requests = [client.work() for _ in range(50)]
         await client.exchange(*requests)
         await until(
             lambda: (
-                client.actor._figures()["running"] == 50 and not client.actor._figures()["queued"]
+                client.actor._statistics()["running"] == 50
+                and not client.actor._statistics()["queued"]
             ),
             "all steps are accepted",
         )
-        assert client.actor._figures()["step_threads"] == expected
+        assert client.actor._statistics()["step_threads"] == expected
         release.set()
         assert [output(await client.reply(request.ticket)) for request in requests] == [True] * 50
     assert caplog.text.count("Limits(max_step_threads=)") == (expected < 50)
@@ -352,7 +352,7 @@ async def test_asyncio_timeout_works_inside_a_step() -> None:
             return f"gave up, {sum(task.result() for task in tasks)}"
         return "never"
 
-    async with at_work(compiled([Step("a", impatient)])) as client:
+    async with running_worker(compiled([Step("a", impatient)])) as client:
         requests = [client.work() for _ in range(10)]
         await client.exchange(*requests)
         assert {output(await client.reply(request.ticket)) for request in requests} == {
@@ -360,10 +360,10 @@ async def test_asyncio_timeout_works_inside_a_step() -> None:
         }
 
 
-# --- what steps may do to their surroundings ---
+# --- Side effects of steps on the worker ---
 
 
-async def test_context_variables_do_not_leak_from_step_to_step() -> None:
+async def test_context_variables_do_not_leak_between_steps() -> None:
     tenant: contextvars.ContextVar[str] = contextvars.ContextVar("tenant", default="nobody")
     tenant.set("the test")
 
@@ -380,7 +380,9 @@ async def test_context_variables_do_not_leak_from_step_to_step() -> None:
         tenant.set(ctx.run_id)
         return found
 
-    async with at_work(compiled([Step("a", step, after=()), Step("b", sync, after=())])) as client:
+    async with running_worker(
+        compiled([Step("a", step, after=()), Step("b", sync, after=())])
+    ) as client:
         requests = [client.work(k % 2, attempt=k % 3, run_id=f"r{k}") for k in range(30)]
         await client.exchange(*requests)
         assert {output(await client.reply(request.ticket)) for request in requests} == {"nobody"}
@@ -413,8 +415,8 @@ async def cancels_itself(ctx: StepContext) -> str:
     return "returned"
 
 
-async def test_whatever_a_step_raises_is_a_value() -> None:
-    async with at_work(
+async def test_any_step_exception_is_returned_as_value() -> None:
+    async with running_worker(
         compiled([Step("a", raises, after=()), Step("b", cancels_itself, after=())])
     ) as client:
         requests = [client.work(attempt=attempt) for attempt in range(6)]
@@ -433,11 +435,11 @@ async def test_whatever_a_step_raises_is_a_value() -> None:
         assert output(await client.ask(client.work(1))) == "returned"
 
 
-async def test_outputs_that_cannot_be_stored_are_values() -> None:
+async def test_unstorable_output_is_returned_as_step_error() -> None:
     async def typed(ctx: StepContext) -> Any:
         return {"bad": object()} if ctx.attempt else "x" * 2_000
 
-    async with at_work(
+    async with running_worker(
         compiled([Step("a", typed)], limits=Limits(max_payload_bytes=1_000))
     ) as client:
         large, odd = await client.ask(client.work()), await client.ask(client.work(attempt=1))
@@ -447,7 +449,7 @@ async def test_outputs_that_cannot_be_stored_are_values() -> None:
         assert 'output["bad"]' in odd.message
 
 
-async def test_a_step_sees_its_context_and_its_parents() -> None:
+async def test_step_receives_context_and_parent_outputs() -> None:
     async def second(ctx: StepContext) -> dict[str, Any]:
         ctx.spend(tokens=5, usd=0.25)
         return {
@@ -457,7 +459,7 @@ async def test_a_step_sees_its_context_and_its_parents() -> None:
             "all": list(ctx.outputs),
         }
 
-    async with at_work(compiled([Step("a", instant), Step("b", second)])) as client:
+    async with running_worker(compiled([Step("a", instant), Step("b", second)])) as client:
         parents = ((0, encode_output([1, 2])),)
         reply = await client.ask(
             client.work(1, parents=parents, hint="again", attempt=2, lineage=1, sample=3)
@@ -469,20 +471,20 @@ async def test_a_step_sees_its_context_and_its_parents() -> None:
 
 async def test_steps_are_cancelled_when_their_channel_closes() -> None:
     gate = Gate()
-    async with at_work(compiled([Step("a", gate.step)])) as client:
+    async with running_worker(compiled([Step("a", gate.step)])) as client:
         await client.exchange(*(client.work() for _ in range(3)))
         client._receiver.channel_closed(PeerLost("broken"))
         await until(lambda: gate.cancelled == 3, "its steps are cancelled")
         assert (await client.actor.stats())["clients"] == 0
 
 
-async def test_thousands_of_steps_that_wait_and_do_not_all_come_back() -> None:
+async def test_thousands_of_mixed_steps_all_return() -> None:
     async def mixed(ctx: StepContext) -> int:
         for _ in range(ctx.attempt % 4):
             await asyncio.sleep(0)
         return ctx.attempt
 
-    async with at_work(compiled([Step("a", mixed)])) as client:
+    async with running_worker(compiled([Step("a", mixed)])) as client:
         requests = [client.work(attempt=k) for k in range(2_000)]
         for start in range(0, 2_000, 250):
             await client.exchange(*requests[start : start + 250])

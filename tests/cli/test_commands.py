@@ -468,7 +468,7 @@ def test_invalid_arguments_are_usage_errors(agentraft: Agentraft, project: Path)
         (("run", "memo", "--goal", "g", "--id", "bad id"), "not allowed"),
         (("run", "memo", "--goal", "g", "--budget", "time=1"), "no limit 'time'"),
         (("run", "memo", "--goal", "g", "--input", "x"), "must be NAME=VALUE"),
-        (("run", "memo", "--goal", "g", "--store", "mysql://x"), "is not one of"),
+        (("run", "memo", "--goal", "g", "--store", "mysql://x"), "must have one of these forms"),
         (("ls", "--limit", "0"), "limit"),
         (("prune", "--older-than", "soon"), "must be a duration"),
         (("audit",), "Pass exactly one of"),
@@ -655,7 +655,7 @@ def test_doctor_reports_passed_and_failed_checks(agentraft: Agentraft) -> None:
     }
     [extras] = [one["found"] for one in found["findings"] if one["what"] == "extras"]
     assert {"openai", "serve", "vllm"} <= set(re.split("[:;,] ", extras))
-    assert "rules judge alone" in agentraft("doctor").out
+    assert "only rule-based verifiers run" in agentraft("doctor").out
     ill = agentraft("doctor", "--store", "redis://127.0.0.1:1/0", "--json", code=1).document
     [store] = [one for one in ill["findings"] if one["what"] == "store"]
     assert store["state"] == "missing"

@@ -155,7 +155,7 @@ async def test_unreadable_run_is_listed_with_its_error(
     [run] = (await Client(store).page()).runs
     assert (run.run_id, run.status, run.pipeline) == ("secret", "succeeded", "")
     assert run.error is not None
-    assert "give it the key" in run.error
+    assert "Pass the encryption key" in run.error
     [run] = (await Client(store, EncryptingCipher(bytes(32))).page()).runs
     assert (run.pipeline, run.goal, run.error) == ("chain", "secret", None)
 
@@ -524,7 +524,7 @@ async def test_exported_log_is_audited_without_store(store: InMemoryCheckpointSt
     assert swapped.problems
     sealed = await Client(store, EncryptingCipher(key)).export("sealed")
     assert (await audit_file(sealed, EncryptingCipher(key))).is_sound
-    assert "give it the key" in (await audit_file(sealed)).problems[0]
+    assert "Pass the encryption key" in (await audit_file(sealed)).problems[0]
     for text in (
         "",
         "{}",

@@ -1,11 +1,10 @@
-"""Runs go on over several hosts while networks, hosts and the store's server fail; then the logs
-and an outside tally are judged.
+"""A fault campaign that runs pipelines on several hosts and then audits their logs.
 
     python -m tests.hosts.campaign [FAULT ...]
 
-Needs root, iproute2, nftables and util-linux. The hosts: `head` has Ray's head and the program,
-`node1` and `node2` have a Ray node with a CPU each, `store` has the server with the logs, and
-`spare` joins when a host is lost, and `replica` takes the place of `store`.
+Requires root, iproute2, nftables and util-linux. The host `head` runs Ray's head node and the
+program, `node1` and `node2` each run a Ray node with one CPU, and `store` runs the log server.
+`spare` joins when a host is lost, and `replica` replaces `store` in a failover.
 """
 
 from __future__ import annotations
@@ -38,15 +37,15 @@ __all__ = ["FAULTS", "Campaign", "Findings"]
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 JOB = "campaign"
-AT_A_TIME = 8
-_UP_S = 240  # until the first run ends
-_ON_S = 90  # until runs end again after a fault
-# The commit of a step that ended so long before a replica was cut off may be lost, too.
+CONCURRENCY = 8
+_UP_S = 240  # The timeout for the first run to end.
+_ON_S = 90  # The timeout for runs to end again after a fault.
+# The commit of a step that ended this long before the replica was cut off may be lost too.
 _LAG_BEFORE_S = 1
-# What no log may have, however much it has lost.
+# Violations that must not occur even in a log that lost records.
 _SPARED_BY_FAILOVER = ("doubled commits", "unverified commits", "wrong outputs")
 
-# Ray needs 65 s to see that a host is gone; with these settings, 9 s.
+# These settings cut Ray's time to detect a lost host from 65 s to 9 s.
 _HEALTH_CHECKS = {
     "RAY_health_check_period_ms": "1000",
     "RAY_health_check_timeout_ms": "2000",
@@ -64,22 +63,26 @@ _TLS = {
 
 @dataclass
 class Findings:
-    """`stood_still_s` = the longest time without a commit since each fault began, until the next
-    one. `stuck` = what did not go on.
+    """The results of a campaign.
 
-    `shortened` = runs that were at work while the replica got no writes; `gone` = those of them
-    that began and ended in that time.
+    Attributes:
+        audited: The result of the log audit.
+        stalled_s: For each fault, the longest time without a commit until the next fault.
+        stuck: Descriptions of work that made no progress.
+        shortened: The number of runs that were active while the replica received no writes.
+        gone: The number of those runs that started and ended entirely in that period.
     """
 
     audited: Audited = field(default_factory=Audited)
-    stood_still_s: dict[str, float] = field(default_factory=dict)
+    stalled_s: dict[str, float] = field(default_factory=dict)
     stuck: list[str] = field(default_factory=list)
     shortened: int = 0
     gone: int = 0
 
     def add(self, case: Case, lag: tuple[float, float]) -> None:
-        """Judge a run. `lag` = from when to when the replica that became the primary got no writes,
-        seconds since the epoch.
+        """Audit one run.
+
+        `lag` is the period, in Unix time, during which the promoted replica received no writes.
         """
         in_lag = [lag[0] - _LAG_BEFORE_S < line.at < lag[1] for line in case.lines]
         if not any(in_lag):
@@ -94,8 +97,8 @@ class Findings:
             or not case.reported
         ):
             self.stuck.append(
-                f"{case.run}: it has neither ended nor does it wait since the failover; told: "
-                f"{case.reported!r}"
+                f"{case.run} has neither ended nor started waiting since the failover. Reported "
+                f"result: {case.reported!r}"
             )
         else:
             violations = audit([case]).violations
@@ -104,7 +107,7 @@ class Findings:
 
 
 class Campaign:
-    """A deployment over the hosts of a network, and the faults. Use it with `with`."""
+    """A context manager that runs a deployment on virtual hosts and injects faults."""
 
     def __init__(
         self,
@@ -115,9 +118,9 @@ class Campaign:
         lean: bool = False,
         **cluster: str,
     ) -> None:
-        """`lean`: Ray runs without the helper processes that a job does not need."""
-        self._tell = tell
-        self._cluster = {"workers": "2", **cluster}  # settings of the cluster
+        """Prepare the hosts. With `lean`, Ray runs without unneeded helper processes."""
+        self._report = tell
+        self._cluster = {"workers": "2", **cluster}  # The cluster settings.
         self._server = find_server()
         bin_folder = Path(sys.executable).parent
         env = {
@@ -128,8 +131,9 @@ class Campaign:
             "RAY_AUTH_TOKEN": secrets.token_hex(32),
             "RAY_ENABLE_UV_RUN_RUNTIME_ENV": "0",
             "RAY_USAGE_STATS_ENABLED": "0",
-            "RAY_raylet_start_wait_time_s": "300",  # on a busy machine
-            "RAY_worker_niceness": "5",  # at Ray's 15, all else on that machine would go first
+            "RAY_raylet_start_wait_time_s": "300",  # Allow for a busy machine.
+            # At Ray's default of 15, every other process would run first.
+            "RAY_worker_niceness": "5",
             **_HEALTH_CHECKS,
             **(_TLS if tls else {}),
         }
@@ -149,7 +153,7 @@ class Campaign:
             self.network.hosts.values()
         )
         self._tls, self._lean = tls, lean
-        self._lag = (0.0, 0.0)  # when the replica got no writes
+        self._lag = (0.0, 0.0)  # The period during which the replica received no writes.
         self._faults: list[tuple[str, float]] = []
         self.found = Findings()
 
@@ -163,12 +167,12 @@ class Campaign:
                     *(host.address for host in self.network.hosts.values()),
                 )
             )
-            words = (
+            arguments = (
                 "req -x509 -newkey rsa:2048 -nodes -days 2 -subj /CN=ray -addext "
                 f"subjectAltName={addresses} -keyout key.pem -out cert.pem"
             )
             subprocess.run(
-                ["openssl", *words.split()],
+                ["openssl", *arguments.split()],
                 cwd=self.network.directory,
                 check=True,
                 capture_output=True,
@@ -183,7 +187,7 @@ class Campaign:
     def __exit__(self, *_: object) -> None:
         self.network.__exit__()
 
-    # --- the deployment ---
+    # --- Deployment ---
 
     def _start(self) -> None:
         for host in (self.head, self.node1, self.node2, self.store):
@@ -202,10 +206,10 @@ class Campaign:
             shutil.copy(self.network.directory / name, host.files)
 
     def start_store(self, host: Host, *more: str) -> None:
-        """Start the server with the logs, on the data that the host has."""
+        """Start the log server on a host, using the data that is already there."""
         data = Path("/tmp/data")
         (host.files / "data").mkdir(exist_ok=True)
-        words = [
+        arguments = [
             *settings(self._server, data, data / "socket"),
             "--daemonize",
             "no",
@@ -215,16 +219,14 @@ class Campaign:
             "no",
             *more,
         ]
-        host.spawn("store", str(self._server.path), *words)
+        host.spawn("store", str(self._server.path), *arguments)
 
     def join(self, node: Host) -> None:
-        """Have a host join the Ray cluster."""
+        """Add a host to the Ray cluster."""
         self._start_ray(node, f"--address={self.head.address}:6379", "--num-cpus=1")
 
-    def _start_ray(self, host: Host, *words: str) -> None:
-        """Run Ray as a service: a node that was cut off for too long ends itself, and something has
-        to start it again.
-        """
+    def _start_ray(self, host: Host, *arguments: str) -> None:
+        """Run Ray in a restart loop, because a node exits if it is cut off for too long."""
         wait = (
             ""
             if host is self.head
@@ -232,7 +234,7 @@ class Campaign:
         )
         command = (
             f"{wait}while :; do ray start --block --object-store-memory=100000000 "
-            f"{' '.join(words)}; sleep 1; done"
+            f"{' '.join(arguments)}; sleep 1; done"
         )
         takes_jobs = ("dashboard", "dashboard_agent") if host is self.head else ()
         host.spawn(
@@ -250,62 +252,78 @@ class Campaign:
         variables = {"AGENTRAFT_STORE": f"redis://{self.store.address}:6379"}
         variables |= {f"AGENTRAFT_{name.upper()}": value for name, value in self._cluster.items()}
         command = (
-            "ray", "job", "submit", "--address", "http://127.0.0.1:8265", "--no-wait", "--submission-id", JOB, "--working-dir", "/tmp/job",
-            "--runtime-env-json", json.dumps({"env_vars": variables}), "--", "python", "program.py", str(AT_A_TIME), "2",
-        )  # fmt: skip
+            "ray",
+            "job",
+            "submit",
+            "--address",
+            "http://127.0.0.1:8265",
+            "--no-wait",
+            "--submission-id",
+            JOB,
+            "--working-dir",
+            "/tmp/job",
+            "--runtime-env-json",
+            json.dumps({"env_vars": variables}),
+            "--",
+            "python",
+            "program.py",
+            str(CONCURRENCY),
+            "2",
+        )
 
         def is_submitted() -> bool:
             try:
                 self.head.run("bash", "-c", ": </dev/tcp/127.0.0.1/8265")
                 self.head.run(*command)
-            except RuntimeError:  # the agent that takes jobs comes later than the server
+            except RuntimeError:  # The job agent starts later than the server.
                 return False
             return True
 
-        self._until(is_submitted, _UP_S, "Ray takes a job")
+        self._until(is_submitted, _UP_S, "Ray accepts a job")
 
     def log(self) -> str:
-        """What the program has printed."""
+        """Return the program's output so far."""
         found = list(self.head.files.glob(f"ray/session_2*/logs/job-driver-{JOB}.log"))
         return found[0].read_text(errors="replace") if found else ""
 
     def ended(self) -> int:
-        """How many runs have ended, as the program was told."""
+        """Return the number of runs that the program has reported as ended."""
         return sum(line.startswith("hosts-") for line in self.log().splitlines())
 
-    def _until(self, is_so: Callable[[], bool], limit_s: float, what: str) -> None:
+    def _until(self, condition: Callable[[], bool], limit_s: float, what: str) -> None:
         deadline = time.monotonic() + limit_s
-        while not is_so():
+        while not condition():
             if time.monotonic() > deadline:
-                said = "\n".join(
+                output = "\n".join(
                     line for line in self.log().splitlines()[-200:] if not line.startswith("hosts-")
                 )
                 raise TimeoutError(
-                    f"not within {limit_s:g} s: {what}. The program has said:\n{said[-2_000:]}"
+                    f"Timed out after {limit_s:g} s waiting until {what}. Program output:\n"
+                    f"{output[-2_000:]}"
                 )
             time.sleep(0.2)
 
-    # --- the faults ---
+    # --- Faults ---
 
     def strike(self, name: str) -> None:
-        """Have a fault happen, and wait until runs end that began after it."""
-        began = time.time()
-        self._faults.append((name, began))
+        """Inject a fault, then wait until runs that started after it have ended."""
+        started = time.time()
+        self._faults.append((name, started))
         FAULTS[name](self)
         over, ended = time.time(), self.ended()
         try:
             self._until(
-                lambda: self.ended() > ended + AT_A_TIME,
+                lambda: self.ended() > ended + CONCURRENCY,
                 _ON_S,
                 f"runs end after the fault {name!r}",
             )
-            self._tell(
-                f"{name}: {over - began:.0f} s long; {AT_A_TIME + 1} runs have ended within "
-                f"{time.time() - over:.1f} s after it"
+            self._report(
+                f"{name}: lasted {over - started:.0f} s, and {CONCURRENCY + 1} runs ended within "
+                f"{time.time() - over:.1f} s afterwards"
             )
         except TimeoutError as error:
             self.found.stuck.append(str(error))
-            self._tell(f"{name}: STUCK, {error}")
+            self._report(f"{name}: STUCK, {error}")
 
     def _during(self, fault: Callable[[], None], seconds: float) -> None:
         fault()
@@ -313,13 +331,13 @@ class Campaign:
         self.network.heal()
 
     def lose_host(self) -> None:
-        """A host is lost for good; another one joins."""
+        """Power off a host permanently and add a spare host."""
         self.node2.power_off()
         self._power_on(self.spare)
         self.join(self.spare)
 
     def lose_verifier(self) -> None:
-        """The host with the only verifier is lost. The workers could fill the one that is left."""
+        """Power off the host of the only verifier. Workers may fill the remaining host."""
         host = next(
             host
             for host in self.network.hosts.values()
@@ -328,19 +346,19 @@ class Campaign:
         host.power_off()
 
     def stop_host(self, seconds: float) -> None:
-        """All processes of a host stand still."""
+        """Suspend all processes of a host for some seconds."""
         self.node1.signal(signal.SIGSTOP)
         time.sleep(seconds)
         self.node1.signal(signal.SIGCONT)
 
     def kill_store(self) -> None:
-        """The store's server is killed, and started again on the same data."""
+        """Kill the store's server and restart it on the same data."""
         self.store.signal(signal.SIGKILL, "-server")
         time.sleep(2)
         self.start_store(self.store)
 
     def fail_over(self) -> None:
-        """The store's host is lost, and a replica that lacks the last two seconds takes its place."""
+        """Power off the store's host and promote a replica that lacks the last two seconds."""
         self._power_on(self.replica)
         self.start_store(self.replica, "--replicaof", self.store.address, "6379")
         with redis.Redis(unix_socket_path=str(self.replica.files / "data/socket")) as server:
@@ -355,10 +373,10 @@ class Campaign:
         self.replica.take_address(self.store.address)
         self.store = self.replica
 
-    # --- what must hold ---
+    # --- Audit ---
 
     def judge(self) -> Findings:
-        """Let all runs end, and judge them."""
+        """Wait for all runs to end, and audit them."""
         (self.head.files / "enough").touch()
         report = self.head.files / "runs.json"
         try:
@@ -366,8 +384,14 @@ class Campaign:
         except TimeoutError as error:
             self.found.stuck.append(str(error))
             return self.found
-        made, told = json.loads(report.read_text())
-        runs = Runs(Path(), lambda _number: None, 0, made=dict.fromkeys(made), reported=told)
+        made, reported_results = json.loads(report.read_text())
+        runs = Runs(
+            Path(),
+            lambda _number: None,
+            0,
+            submitted=dict.fromkeys(made),
+            reported=reported_results,
+        )
         tally = [
             line
             for host in self.network.hosts.values()
@@ -385,17 +409,17 @@ class Campaign:
                 record.at for record, _ in case.records if isinstance(record, StepCommitted)
             ]
         commits.sort()
-        for (name, began), (_, end) in pairwise([*self._faults, ("", time.time())]):
-            times = [began, *(at for at in commits if began < at < end)]
-            self.found.stood_still_s[name] = max(
-                (later - earlier for earlier, later in pairwise(times)), default=end - began
+        for (name, started), (_, end) in pairwise([*self._faults, ("", time.time())]):
+            times = [started, *(at for at in commits if started < at < end)]
+            self.found.stalled_s[name] = max(
+                (later - earlier for earlier, later in pairwise(times)), default=end - started
             )
 
 
 def _is_in_sync(server: redis.Redis) -> bool:
     try:
         return bool(server.info("replication").get("master_link_status") == "up")
-    except redis.RedisError:  # it is starting
+    except redis.RedisError:  # The server is still starting.
         return False
 
 
@@ -421,7 +445,7 @@ FAULTS: dict[str, Callable[[Campaign], None]] = {
 
 
 def main() -> int:
-    """The program; 0 when everything held."""
+    """Run the campaign, and return 0 if it found no problems."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
@@ -433,7 +457,7 @@ def main() -> int:
         nargs="*",
         default=[],
         metavar="NAME=VALUE",
-        help="settings of the cluster, such as verifiers=2",
+        help="cluster settings, such as verifiers=2",
     )
     parser.add_argument(
         "--tls",
@@ -450,7 +474,7 @@ def main() -> int:
         for name in options.faults or FAULTS:
             campaign.strike(name)
         found = campaign.judge()
-    for name, seconds in found.stood_still_s.items():
+    for name, seconds in found.stalled_s.items():
         print(f"{name}: at most {seconds:.1f} s without a commit")
     audited = found.audited
     print(
@@ -459,13 +483,13 @@ def main() -> int:
     )
     if found.shortened:
         print(
-            f"{found.shortened} more were at work while the replica got no writes; {found.gone} "
-            "began and ended then, and have no log"
+            f"{found.shortened} more runs were active while the replica received no writes; "
+            f"{found.gone} of them started and ended in that period and have no log"
         )
     problems = [*found.stuck, *(text for texts in audited.violations.values() for text in texts)]
-    print("\n".join(f"NOT AS IT MUST BE: {one}" for one in problems[:20]))
+    print("\n".join(f"PROBLEM: {one}" for one in problems[:20]))
     if problems:
-        print(f"what is left of it: {directory}")
+        print(f"Logs and files are in {directory}")
         return 1
     shutil.rmtree(directory)
     return 0

@@ -1,10 +1,11 @@
-"""Several hosts on one machine, made of Linux namespaces, and the network between them. Needs root,
-iproute2, nftables and util-linux.
+"""Virtual hosts and a faulty network on one machine, built from Linux namespaces.
 
-Each host has its own network, process ids, host name, /tmp and /dev/shm, so what works here needs
-no shared disk and no shared process table. All of them hang on a bridge that has no way out: no
-packet leaves the machine. Nothing is left behind, because the kernel removes a namespace with its
-last process, and all processes end with the program that started them.
+Requires root, iproute2, nftables and util-linux.
+
+Each host has its own network, process ids, host name, /tmp and /dev/shm, so code that works here
+needs no shared disk or process table. All hosts are attached to an isolated bridge, so no packet
+leaves the machine. Nothing is left behind, because the kernel removes a namespace with its last
+process, and all processes end with the program that started them.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ _START_S = 20.0
 
 
 def missing() -> str:
-    """Why hosts cannot be made on this machine, "" if they can."""
+    """Return the reason why this machine cannot create virtual hosts, or "" if it can."""
     if os.geteuid() != 0:
         return "network namespaces need root"
     programs = [
@@ -35,9 +36,7 @@ def missing() -> str:
         if shutil.which(name) is None
     ]
     if programs:
-        return (
-            f"{', '.join(programs)} not found; Debian has them in iproute2, nftables and util-linux"
-        )
+        return f"{', '.join(programs)} not found. Install iproute2, nftables and util-linux."
     tried = subprocess.run(
         ["unshare", "--net", "--mount", "--pid", "--fork", "nft", "add table bridge test"],
         capture_output=True,
@@ -45,7 +44,7 @@ def missing() -> str:
         check=False,
     )
     return (
-        f"this machine allows no network namespaces or no nftables: {tried.stderr.strip()}"
+        f"network namespaces or nftables are not permitted on this machine: {tried.stderr.strip()}"
         if tried.returncode
         else ""
     )
@@ -57,7 +56,7 @@ def _run(*command: str, text: str | None = None, timeout_s: float = 60) -> str:
     )
     if done.returncode:
         raise RuntimeError(
-            f"{' '.join(command)} ended with {done.returncode}:\n{done.stdout}{done.stderr}"
+            f"{' '.join(command)} exited with {done.returncode}:\n{done.stdout}{done.stderr}"
         )
     return done.stdout
 
@@ -65,7 +64,7 @@ def _run(*command: str, text: str | None = None, timeout_s: float = 60) -> str:
 def _start(
     namespaces: Iterable[str], script: str, log: Path
 ) -> tuple[subprocess.Popen[bytes], int]:
-    """Start a shell in new namespaces; the process that ends it, and its own process id."""
+    """Start a shell in new namespaces, and return its parent process and its own pid."""
     command = [
         "setpriv",
         "--pdeathsig",
@@ -86,13 +85,13 @@ def _start(
     deadline = time.monotonic() + _START_S
     while not (found := children.read_text().split()):
         if outer.poll() is not None or time.monotonic() > deadline:
-            raise RuntimeError(f"no process in new namespaces, see {log}")
+            raise RuntimeError(f"Could not start a process in new namespaces. See {log}.")
         time.sleep(0.01)
     return outer, int(found[0])
 
 
 class Host:
-    """A machine with an `address` and a `name`. `files` = its /tmp, as others see it."""
+    """A virtual host. `files` is the path of its /tmp as seen from outside."""
 
     def __init__(self, network: Network, name: str, number: int) -> None:
         self.name = name
@@ -109,11 +108,11 @@ class Host:
 
     @property
     def is_on(self) -> bool:
-        """Whether it runs."""
+        """Whether the host is powered on."""
         return self._pid != 0
 
     def power_on(self) -> None:
-        """Start it. Its files are as they were."""
+        """Start the host, keeping any files from earlier runs."""
         (self.files / "home").mkdir(parents=True, exist_ok=True)
         self._first, self._pid = _start(
             ["--net", "--mount", "--uts", "--ipc", "--pid", "--mount-proc"],
@@ -122,15 +121,15 @@ class Host:
         )
         self._network.plug(self._pid, self.port)
         self.take_address(self.address)
-        (self.files / "plugged").touch()  # the shell waits for it
+        (self.files / "plugged").touch()  # The host's first process waits for this file.
         deadline = time.monotonic() + _START_S
         while (self.files / "plugged").exists():
             if time.monotonic() > deadline:
-                raise RuntimeError(f"host {self.name} does not start, see {self._network.logs}")
+                raise RuntimeError(f"Host {self.name} did not start. See {self._network.logs}.")
             time.sleep(0.01)
 
     def _boot(self) -> str:
-        """What its first process does."""
+        """Return the shell script that the host's first process runs."""
         lines = ["set -e", "mount --make-rprivate /", f"hostname {self.name}"]
         for folder in self._network.shared:
             inside = self.files / folder.relative_to("/tmp")
@@ -149,25 +148,25 @@ class Host:
         )
 
     def take_address(self, address: str) -> None:
-        """Answer under this address from now on, as the new server does after a failover."""
+        """Change the host's IP address, as a new primary does after a failover."""
         self.address = address
         self._ip("addr", "flush", "dev", "eth0")
         self._ip("addr", "add", f"{address}/24", "dev", "eth0")
-        # As real hosts have one; nothing is behind it.
+        # Real hosts have a default route. This one leads nowhere.
         self._ip("route", "replace", "default", "via", f"{_SUBNET}.254")
         for other in self._network.hosts.values():
             if other is not self and other.is_on:
                 other._ip("neigh", "flush", "to", address)
 
-    def _ip(self, *words: str) -> None:
-        _run("nsenter", "-t", str(self._pid), "--net", "ip", *words)
+    def _ip(self, *arguments: str) -> None:
+        _run("nsenter", "-t", str(self._pid), "--net", "ip", *arguments)
 
     def power_off(self) -> None:
-        """End all its processes at once, without a farewell to anybody, as when the plug is pulled."""
+        """Kill all of the host's processes without closing connections, like a power loss."""
         if self._first is not None:
             self._network.unplug(self.port)
             self._first.kill()
-            # Nsenter stops itself when its command is stopped, and does not go on with it.
+            # nsenter stops itself when its command is stopped, and does not resume with it.
             for process in self._spawned:
                 process.send_signal(signal.SIGCONT)
             for process in (self._first, *self._spawned):
@@ -175,7 +174,7 @@ class Host:
             self._first, self._pid, self._spawned = None, 0, []
 
     def _inside(self, command: Iterable[str], env: Mapping[str, str] | None) -> list[str]:
-        words = [
+        arguments = [
             f"{name}={value}"
             for name, value in {**self._network.env, "HOME": "/tmp/home", **(env or {})}.items()
         ]
@@ -188,18 +187,18 @@ class Host:
             "--",
             "env",
             "-i",
-            *words,
+            *arguments,
             *command,
         ]
 
     def run(
         self, *command: str, env: Mapping[str, str] | None = None, timeout_s: float = 120
     ) -> str:
-        """What a command prints that runs there. Raises RuntimeError if it fails."""
+        """Run a command on the host and return its output, or raise `RuntimeError`."""
         return _run(*self._inside(command, env), timeout_s=timeout_s)
 
     def spawn(self, label: str, *command: str, env: Mapping[str, str] | None = None) -> None:
-        """Start a command there and leave it running. Its output goes to the network's `logs`."""
+        """Start a background command on the host, with its output in the network's `logs`."""
         with (self._network.logs / f"{self.name}.{label}.log").open("ab") as log:
             process = subprocess.Popen(
                 self._inside(command, env),
@@ -211,9 +210,7 @@ class Host:
         self._spawned.append(process)
 
     def processes(self) -> dict[int, str]:
-        """The command lines of its processes, without the first one, by their process ids on this
-        machine.
-        """
+        """Return the command lines of the host's processes except the first, by outer pid."""
         found = {}
         for one in Path("/proc").glob("[0-9]*"):
             try:
@@ -223,12 +220,12 @@ class Host:
                     found[int(one.name)] = (
                         (one / "cmdline").read_bytes().replace(b"\0", b" ").decode(errors="replace")
                     )
-            except OSError:  # it has ended
+            except OSError:  # The process has ended.
                 continue
         return found
 
     def signal(self, number: signal.Signals, word: str = "") -> int:
-        """Send a signal to all processes with `word` in their command line; how many there were."""
+        """Signal all processes whose command line contains `word`, and return their number."""
         pids = [pid for pid, command in self.processes().items() if word in command]
         for pid in pids:
             try:
@@ -239,10 +236,11 @@ class Host:
 
 
 class Network:
-    """Hosts by name, and the faults of the network between them. Use it with `with`.
+    """A context manager for a set of virtual hosts and the network between them.
 
-    `shared` = folders below /tmp that every host can read; what is elsewhere on the machine, they
-    all see. `env` = the environment of all commands. `directory` gets the hosts' files and `logs`.
+    `shared` lists the directories under /tmp that every host can read. Paths outside /tmp are
+    visible to all hosts. `env` is the environment of all commands, and `directory` holds the hosts'
+    files and `logs`.
     """
 
     def __init__(
@@ -267,13 +265,13 @@ class Network:
         ]
         (self.directory / "hosts").write_text("\n".join(known) + "\n")
         self._bridge, self._pid = _start(["--net", "--pid"], _WAIT, self.logs / "network.log")
-        for words in (
+        for arguments in (
             "link set lo up",
             "link add br0 type bridge",
             "link set br0 up",
             f"addr add {_SUBNET}.254/24 dev br0",
         ):
-            self._do("ip", *words.split())
+            self._do("ip", *arguments.split())
         self.heal()
         return self
 
@@ -297,7 +295,7 @@ class Network:
             _run("nsenter", "-t", str(pid), "--net", "ip", "link", "set", device, "up")
 
     def unplug(self, port: str) -> None:
-        """Remove a port, and the host's end of the cable with it."""
+        """Remove a bridge port together with the host's network interface."""
         self._do("ip", "link", "del", port)
 
     def _drop(self, rules: Iterable[str]) -> None:
@@ -309,12 +307,13 @@ class Network:
         self._do("nft", "-f", "-", text=f"flush ruleset\n{chain}\n")
 
     def heal(self) -> None:
-        """End all faults."""
+        """Remove all network faults."""
         self._drop([])
 
     def cut(self, host: Host, *others: Host, one_way: bool = False) -> None:
-        """Lose all packets between a host and these others, or all others. `one_way`: only those
-        that `host` sends.
+        """Drop all packets between `host` and `others`, which defaults to all other hosts.
+
+        With `one_way`, only packets sent by `host` are dropped.
         """
         rules = []
         for other in others or [one for one in self.hosts.values() if one is not host]:
@@ -324,5 +323,5 @@ class Network:
         self._drop(rules)
 
     def lose(self, percent: int) -> None:
-        """Lose this share of all packets."""
+        """Drop this percentage of all packets at random."""
         self._drop([f"numgen random mod 100 < {percent}"])

@@ -1,8 +1,6 @@
-"""The program of the test: it is submitted as a job, and maps tasks until the file /tmp/enough
-exists.
+"""The campaign's Ray job, which maps tasks until the file /tmp/enough exists.
 
-At the end it writes to /tmp/runs.json which runs there were, and what it was told of the end of
-each.
+At the end, it writes the ids and reported results of all runs to /tmp/runs.json.
 """
 
 from __future__ import annotations
@@ -18,34 +16,37 @@ from agentraft_ray import Task
 from agentraft_ray.cluster import Cluster
 from benchmarks.chaos.campaign import FAILURE_THRESHOLD, MAX_RETRIES, Runs
 
-TALLY = Path("/tmp/tally")  # of the host that a step runs on
+TALLY = Path("/tmp/tally")  # A directory on whichever host runs the step.
 
 
 def _long(task: Task) -> Task:
-    """The task with inputs that do not travel with each step: workers and verifiers read them from
-    the store.
-    """
+    """Return a copy of the task with 20 KB of extra inputs."""
     return Task(task.goal, {**task.inputs, "more": "x" * 20_000}, task.id)
 
 
 def main(max_concurrency: int, cpus: int) -> None:
     ray.init(address="auto", logging_level="warning")
-    while ray.cluster_resources().get("CPU", 0) < cpus:  # nodes join one after the other
+    while ray.cluster_resources().get("CPU", 0) < cpus:  # Nodes join one at a time.
         time.sleep(0.1)
     runs = Runs(TALLY, lambda _number: None, 0, "hosts")
     with Cluster.auto() as cluster:
         results = cluster.map(
-            "benchmarks.chaos.work:PIPELINE", map(_long, runs.tasks()), max_concurrency=max_concurrency,
-            verifier="benchmarks.chaos.work:JUDGE", max_retries=MAX_RETRIES, failure_threshold=FAILURE_THRESHOLD,
-        )  # fmt: skip
+            "benchmarks.chaos.work:PIPELINE",
+            map(_long, runs.tasks()),
+            max_concurrency=max_concurrency,
+            verifier="benchmarks.chaos.work:JUDGE",
+            max_retries=MAX_RETRIES,
+            failure_threshold=FAILURE_THRESHOLD,
+        )
         for result in results:
             runs.take(result)
             print(result.task_id, runs.reported[result.task_id], flush=True)
             if Path("/tmp/enough").exists():
                 runs.enough.set()
     report = Path("/tmp/runs.new")
-    report.write_text(json.dumps([list(runs.made), runs.reported]))
-    report.rename("/tmp/runs.json")  # it is read as soon as it exists
+    report.write_text(json.dumps([list(runs.submitted), runs.reported]))
+    # Rename atomically, because the file is read as soon as it exists.
+    report.rename("/tmp/runs.json")
 
 
 if __name__ == "__main__":

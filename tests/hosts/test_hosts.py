@@ -1,4 +1,4 @@
-"""Actors on several hosts, over real networks: a short campaign. `make hosts` runs all faults."""
+"""A short fault campaign on several virtual hosts. `make hosts` runs all faults."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.hosts.network import missing
 
 @pytest.fixture
 def directory() -> Iterator[Path]:
-    """Where the hosts have their files; short, for the unix sockets below it."""
+    """Yield a directory for the hosts' files, with a path short enough for Unix sockets."""
     with tempfile.TemporaryDirectory(prefix="hosts-", dir="/tmp") as found:
         yield Path(found)
 
@@ -30,7 +30,8 @@ def test_runs_continue_when_hosts_are_cut_off_or_lost(directory: Path) -> None:
             f"Cluster.connect('{campaign.head.address}:6379')"
         )
         with pytest.raises(
-            RuntimeError, match=r"this machine is no node of the Ray cluster at .* ray job submit"
+            RuntimeError,
+            match=r"This machine must be a node of the Ray cluster at .* ray job submit",
         ):
             campaign.store.run("python", "-c", join, timeout_s=50)
         for fault in ("cut off for 5 s", "host lost, another joins"):

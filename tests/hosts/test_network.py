@@ -1,4 +1,4 @@
-"""The hosts that campaigns are made of."""
+"""Tests for the virtual hosts that campaigns use."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 from tests.hosts.network import Network, missing
 
 
-def test_a_host_that_was_stopped_once_can_be_powered_off(tmp_path: Path) -> None:
+def test_previously_suspended_host_can_be_powered_off(tmp_path: Path) -> None:
     if why := missing():
         pytest.skip(why)
     with Network(
@@ -30,7 +30,7 @@ def test_a_host_that_was_stopped_once_can_be_powered_off(tmp_path: Path) -> None
         ending.start()
         ending.join(10)
         has_ended = not ending.is_alive()
-        for process in host._spawned:  # or a failure would hang this test
+        for process in host._spawned:  # Otherwise a failure would hang this test.
             process.kill()
         ending.join()
     assert has_ended

@@ -1,7 +1,7 @@
-"""For the programs that tests start: they collect garbage less often, which saves a fifth of the
-CPU that imports take.
+"""Faster startup for the Python subprocesses that tests launch.
 
-Not for tests that measure memory.
+They collect garbage less often, which saves a fifth of the CPU time of imports. Do not use this in
+tests that measure memory.
 """
 
 from __future__ import annotations
@@ -14,13 +14,14 @@ import pytest
 
 _FOLDER = Path(__file__).resolve().parent
 LEAN_PATH = os.pathsep.join([str(_FOLDER.parents[1]), str(_FOLDER)])
-"""A PYTHONPATH with which a program does so, and finds this repository."""
+"""A PYTHONPATH that enables the faster startup and includes this repository."""
 
 
 @pytest.fixture(autouse=True)
 def lean_python() -> Iterator[None]:
-    """Every program that inherits the environment does so."""
-    # Not the test's own, whose changes would then outlast its other fixtures.
+    """Enable the faster startup for every subprocess that inherits the environment."""
+    # Use a separate MonkeyPatch. Requesting the test's own would make its changes outlast other
+    # fixtures.
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("PYTHONPATH", LEAN_PATH)
         yield

@@ -1,15 +1,14 @@
-"""A Ray that is cheap to start and to keep, for tests that start one.
+"""A lightweight Ray configuration for tests that start a Ray cluster.
 
-Its server, its raylets and its workers are the real ones. Two things differ from a stock Ray, both
-through `sitecustomize.py`:
+The GCS server, raylets and workers are the real ones. `sitecustomize.py` changes two things:
 
-- The helper processes that no test uses do not run: the dashboard, the agents and the monitors.
-  Each costs one to four seconds of CPU.
+- Helper processes that no test uses do not run: the dashboard, the agents and the monitors. Each
+  costs one to four seconds of CPU.
 - A node imports Ray and the actors once, and forks its workers from that process. A worker then
   costs a third of the CPU.
 
-The test of what a Ray leaves behind (processes, files, secrets) uses a stock Ray. So do all tests
-on another release of Ray, and all tests with ``STOCK_RAY=1`` in the environment.
+An unmodified Ray is used by the test for leftover processes, files and secrets, on other Ray
+releases, and if ``STOCK_RAY=1`` is set.
 """
 
 from __future__ import annotations
@@ -22,9 +21,9 @@ from pathlib import Path
 __all__ = ["lean_ray"]
 
 _FOLDER = Path(__file__).resolve().parent
-_RELEASE = "2.60."  # whose internals this relies on; move it with constraints.txt
+_RELEASE = "2.60."  # This code relies on that release's internals. Update it with constraints.txt.
 _SETTINGS = {
-    "RAY_enable_worker_prestart": "0",  # else a node starts an idle worker for each CPU
+    "RAY_enable_worker_prestart": "0",  # Otherwise a node starts an idle worker per CPU.
     "RAY_prestart_worker_first_driver": "0",
     "RAY_event_stats": "0",
     "RAY_task_events_report_interval_ms": "0",
@@ -33,11 +32,12 @@ _SETTINGS = {
 
 
 def lean_ray(*keeps: str, preload: Iterable[str] = ()) -> dict[str, str]:
-    """The variables with which a program starts such a Ray, and finds this repository.
+    """Return the environment variables that make a program start a lightweight Ray.
 
-    `keeps` = the helpers that run all the same: "dashboard_agent" for metrics; that and "dashboard"
-    for jobs; "runtime_env_agent" for runtime environments. `preload` = further modules that a node
-    imports once for all its workers.
+    Args:
+        *keeps: The helpers to run anyway: "dashboard_agent" for metrics, that and "dashboard" for
+            jobs, and "runtime_env_agent" for runtime environments.
+        preload: Additional modules that a node imports once for all its workers.
     """
     if os.environ.get("STOCK_RAY") or not version("ray").startswith(_RELEASE):
         return {"PYTHONPATH": str(_FOLDER.parents[1]), "RAY_USAGE_STATS_ENABLED": "0"}

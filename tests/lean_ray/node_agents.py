@@ -1,5 +1,6 @@
-"""What runs instead of the two agents of a Ray node: `python node_agents.py ROLE ARGUMENTS...`; see
-`tests.lean_ray`.
+"""Replacements for the two agents of a Ray node. See `tests.lean_ray`.
+
+Usage: `python node_agents.py ROLE ARGUMENTS...`
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ ACTORS = (
 
 
 def report_ports(**ports: int) -> None:
-    """The raylet waits for these files."""
+    """Write the port files that the raylet waits for."""
     for name, port in ports.items():
         file = Path(option("session-dir"), f"{name}_{option('node-id')}")
         file.with_suffix(".new").write_text(str(port))
@@ -42,14 +43,15 @@ def report_ports(**ports: int) -> None:
 
 
 def dashboard_agent() -> None:
-    """Report "not in use", as the agent of a Ray without its extras does."""
+    """Report the agent's ports as unused, as a minimal Ray installation does."""
     report_ports(metrics_agent_port=-1, metrics_export_port=-1, dashboard_agent_listen_port=-1)
-    sys.stdin.read()  # a pipe that closes when the raylet ends
+    sys.stdin.read()  # This pipe closes when the raylet exits.
 
 
 def runtime_env_agent() -> None:
-    """Starts the node's fork servers. It takes this agent's place because the raylet starts the
-    agent before any worker, and ends it.
+    """Start the node's fork servers.
+
+    They replace this agent because the raylet starts it before any worker and stops it on exit.
     """
     with socket.create_server(node_address(), family=socket.AF_UNIX) as server:
         if "runtime_env_agent" not in KEEPS:
@@ -57,41 +59,45 @@ def runtime_env_agent() -> None:
             name_fork_servers(server)
         elif os.fork() == 0:
             name_fork_servers(server)
-    run(sys.argv[2:])  # the real agent
+    run(sys.argv[2:])  # Run the real agent.
 
 
 def name_fork_servers(server: socket.socket) -> None:
-    """Ray reads variables when it is imported, the id of the job among them. So each environment
-    gets a fork server of its own.
+    """Reply to each worker with the address of the fork server for its environment.
+
+    Ray reads variables such as the job id on import, so each environment needs its own fork server.
     """
     known: list[tuple[dict[str, str], str]] = []
-    for client, place in requests(server):
-        is_new = place not in known
-        known += [place] if is_new else []
-        address = f"{node_address()}-{known.index(place)}"
+    for client, environment in requests(server):
+        is_new = environment not in known
+        known += [environment] if is_new else []
+        address = f"{node_address()}-{known.index(environment)}"
         if is_new:
             with socket.create_server(address, family=socket.AF_UNIX) as new:
                 command = [sys.executable, __file__, "fork_server", str(new.fileno())]
-                subprocess.Popen(command, env=place[0], cwd=place[1], pass_fds=[new.fileno()])
+                subprocess.Popen(
+                    command, env=environment[0], cwd=environment[1], pass_fds=[new.fileno()]
+                )
         with contextlib.suppress(ConnectionError):
             client.sendall(address.encode())
 
 
 def fork_server() -> None:
-    """Runs each command line that it is sent in a fork."""
+    """Run each received command line in a forked process."""
     preload()
-    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # leaves no zombies
+    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # This prevents zombie processes.
     with socket.socket(fileno=int(sys.argv[2])) as server:
-        client, (words, group) = next(request for request in requests(server) if os.fork() == 0)
+        client, (arguments, group) = next(request for request in requests(server) if os.fork() == 0)
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-    os.setpgid(0, group)  # Ray ends a worker's children by its group
-    client.detach()  # it stays open until the fork ends
-    run(words)
+    os.setpgid(0, group)  # Ray kills a worker's children by process group.
+    client.detach()  # The socket stays open until the fork exits.
+    run(arguments)
 
 
 def requests(server: socket.socket) -> Iterator[tuple[socket.socket, Any]]:
-    """Who asks, and what. A connection is closed when the next request is wanted. The process ends
-    with the raylet.
+    """Yield each client socket with its request, and exit when the raylet does.
+
+    A connection is closed when the next request is fetched.
     """
     while sys.stdin not in select.select([server, sys.stdin], [], [])[0]:
         client = server.accept()[0]
@@ -105,9 +111,9 @@ def requests(server: socket.socket) -> Iterator[tuple[socket.socket, Any]]:
     os._exit(0)
 
 
-def run(words: list[str]) -> None:
-    sys.argv = words
-    runpy.run_path(words[0], run_name="__main__")
+def run(arguments: list[str]) -> None:
+    sys.argv = arguments
+    runpy.run_path(arguments[0], run_name="__main__")
 
 
 def preload() -> None:

@@ -1,7 +1,6 @@
-"""Python imports this file at the start of each process that has this folder on its PYTHONPATH; see
-`tests.lean_ray`.
+"""Startup hooks for processes with this folder on PYTHONPATH. See `tests.lean_ray`.
 
-Its imports are few and low-level because every worker pays for them.
+This file uses only a few low-level imports, because every worker pays for them.
 """
 
 import _socket
@@ -15,7 +14,7 @@ KEEPS = os.environ.get("LEAN_RAY_KEEPS", "").split()
 
 
 def option(name):
-    """The value that Ray has passed as --name=value."""
+    """Return the value that Ray passed as --name=value."""
     return next(word.partition("=")[2] for word in sys.argv if word.startswith(f"--{name}="))
 
 
@@ -23,8 +22,8 @@ def node_address():
     return f"\0lean-ray-{option('node-id')}"
 
 
-def ask(address, *request):
-    """The answer; b"" when the other end closes without one."""
+def send_request(address, *request):
+    """Send a request and return the response, or b"" if the socket closes without one."""
     server = _socket.socket(_socket.AF_UNIX)
     server.connect(address)
     server.sendall(marshal.dumps(request))
@@ -33,14 +32,14 @@ def ask(address, *request):
 
 
 def run_as_fork():
-    """Have a fork server of the node run this command line, and end when its fork ends."""
-    fork_server = ask(node_address(), dict(os.environ), os.getcwd())
-    ask(fork_server, sys.argv, os.getpgrp())
+    """Run this command line in the node's fork server, and exit when the fork does."""
+    fork_server = send_request(node_address(), dict(os.environ), os.getcwd())
+    send_request(fork_server, sys.argv, os.getpgrp())
     os._exit(0)
 
 
 def enter_runtime_environment():
-    """What Ray's setup_worker.py does, without importing Ray for it."""
+    """Apply the runtime environment like Ray's setup_worker.py, without importing Ray."""
     import json
     import re
     import shlex
@@ -48,7 +47,7 @@ def enter_runtime_environment():
     context = json.loads(option("serialized-runtime-env-context"))
     for name, value in context.get("env_vars", {}).items():
         os.environ[name] = re.sub(r"\$\{[A-Z0-9_]+\}", "", os.path.expandvars(value))
-    words = [
+    arguments = [
         word
         for word in sys.argv[1:]
         if not word.startswith(("--serialized-runtime-env-context=", "--language="))
@@ -59,7 +58,11 @@ def enter_runtime_environment():
             "bash",
             "-c",
             " ".join(
-                [*context.get("command_prefix", ()), "exec", shlex.join([sys.executable, *words])]
+                [
+                    *context.get("command_prefix", ()),
+                    "exec",
+                    shlex.join([sys.executable, *arguments]),
+                ]
             ),
         ],
     )
@@ -73,8 +76,9 @@ def run_stand_in(role):
 
 
 class WithoutHelpers:
-    """An import hook that keeps Ray from starting its monitors, its client server and its
-    dashboard. `ray.init` has no options for that.
+    """An import hook that stops Ray from starting its monitors, client server and dashboard.
+
+    `ray.init` has no options for this.
     """
 
     @staticmethod
@@ -96,7 +100,7 @@ class WithoutHelpers:
         return spec
 
 
-# At the default of 700, looking for garbage is a fifth of what imports cost.
+# At the default threshold of 700, garbage collection takes a fifth of the import time.
 gc.set_threshold(100_000)
 
 if sys.argv[0].endswith("/ray/_private/workers/default_worker.py"):
@@ -108,12 +112,12 @@ elif sys.argv[0].endswith("/ray/_private/runtime_env/agent/main.py"):
 elif sys.argv[0].endswith("/ray/dashboard/agent.py") and "dashboard_agent" not in KEEPS:
     run_stand_in("dashboard_agent")
 elif sys.argv[0].endswith("/ray/dashboard/dashboard.py") and "dashboard" in KEEPS:
-    # What jobs need; each module is a process.
+    # Load only the modules that jobs need, because each one is a process.
     sys.argv.append("--modules-to-load=JobHead,NodeHead")
 else:
     sys.meta_path.insert(0, WithoutHelpers)
-    # A third of the start of each `ray` command, which does without it.
+    # This module takes a third of each `ray` command's startup time and is optional.
     sys.modules["ray.serve.scripts"] = None
     if not {"dashboard", "dashboard_agent"} & {*KEEPS}:
-        # Ray imports all of them, only to see whether they are installed.
+        # Ray would import all optional dependencies just to check that they are installed.
         sys.modules["ray.dashboard.optional_deps"] = None

@@ -1,4 +1,4 @@
-"""One Ray for the whole folder, and one deployment on it that most tests share."""
+"""Fixtures that share one Ray cluster and one deployment among the tests of this folder."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ from agentraft_ray.checkpoint.embedded import EmbeddedServer
 from agentraft_ray.cluster import Cluster
 from tests.lean_ray import lean_ray
 
-CPUS = 8  # as far as Ray is concerned; the machine may have fewer
-# Of one phase of a test, on a machine that has much else to do; before faulthandler_timeout.
+CPUS = 8  # Logical CPUs for Ray. The machine may have fewer.
+# The limit for one phase of a test on a busy machine. It is below faulthandler_timeout.
 DEADLINE_S = 280
 
 
-TOKEN = uuid.uuid4().hex * 2  # one for all Rays of this process, which reads it once
-# Seconds for each worker that its suite kills.
+TOKEN = uuid.uuid4().hex * 2  # Shared by all Ray clusters, because Ray reads it only once.
+# Preloading these modules saves seconds for each worker that the tests kill.
 PYDANTIC_AI = ("pydantic_ai.models.openai", "openai.resources.chat")
 
 _shared: dict[str, Any] = {}
@@ -40,8 +40,9 @@ _open = ExitStack()
 def _for_the_folder(
     request: pytest.FixtureRequest, make: Callable[[], AbstractContextManager[Any]]
 ) -> Any:
-    """The value of a fixture that ends with the last test of this folder: other tests would stumble
-    over Ray's threads and variables.
+    """Create a fixture value that is torn down after the last test of this folder.
+
+    Ray's threads and environment variables would disturb other tests.
     """
     name = str(request.fixturename)
     if name not in _shared:
@@ -53,16 +54,16 @@ def _for_the_folder(
 
 @pytest.fixture(scope="module")
 def nodes(request: pytest.FixtureRequest) -> Any:
-    """The Ray of this folder: a head node, to which tests may add others of this machine."""
-    # That file comes first.
+    """Return the folder's Ray cluster, a head node to which tests may add local nodes."""
+    # That file runs first, so it determines what is preloaded.
     preload = PYDANTIC_AI if request.node.name == "test_agent_frameworks.py" else ()
     return _for_the_folder(request, lambda: running_ray(lean_ray(preload=preload)))
 
 
 @pytest.fixture(scope="module")
 def nodes_with_metrics() -> Iterator[Any]:
-    """A Ray for one file, instead of `nodes`. Its metrics keep all its processes busy."""
-    _open.close()  # a process uses one Ray at a time
+    """Start a separate Ray cluster with metrics, which are too costly for other files."""
+    _open.close()  # A process can use only one Ray cluster at a time.
     with running_ray(
         {**lean_ray("dashboard_agent"), "RAY_metrics_report_interval_ms": "2000"}
     ) as found:
@@ -71,7 +72,7 @@ def nodes_with_metrics() -> Iterator[Any]:
 
 @pytest.fixture(scope="module")
 def two_cpus() -> Iterator[Any]:
-    """A small Ray for one file, instead of `nodes`. Its workers have Ray Data imported."""
+    """Start a separate two-CPU Ray cluster whose workers have Ray Data preloaded."""
     _open.close()
     with running_ray(
         lean_ray(preload=("pandas", "ray.data", "agentraft_ray.cluster._ray_data")), num_cpus=2
@@ -81,14 +82,15 @@ def two_cpus() -> Iterator[Any]:
 
 @contextmanager
 def running_ray(variables: dict[str, str], **resources: int) -> Iterator[Any]:
-    place = tempfile.mkdtemp(prefix="ar", dir="/tmp")  # short: unix sockets live below it
+    # Keep the path short, because it holds Unix sockets.
+    place = tempfile.mkdtemp(prefix="ar", dir="/tmp")
     before = dict(os.environ)
     os.environ |= {"RAY_TMPDIR": place, "RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": TOKEN}
     os.environ["RAY_ENABLE_UV_RUN_RUNTIME_ENV"] = "0"
     os.environ |= variables
     is_cluster = ray_constants.ENABLE_RAY_CLUSTER
-    ray_constants.ENABLE_RAY_CLUSTER = False  # else Ray listens to everybody, not on loopback alone
-    Config.initialize("")  # which has read the environment when ray was imported
+    ray_constants.ENABLE_RAY_CLUSTER = False  # Make Ray listen only on the loopback interface.
+    Config.initialize("")  # Reread the environment, which Ray read when it was imported.
     found = None
     try:
         head = {
@@ -97,7 +99,7 @@ def running_ray(variables: dict[str, str], **resources: int) -> Iterator[Any]:
             "object_store_memory": 100_000_000,
             **resources,
         }
-        # No dashboard.
+        # Do not start the dashboard.
         with mock.patch.object(
             Node, "start_api_server", lambda node, **_: setattr(node, "_webui_url", "")
         ):
@@ -108,7 +110,7 @@ def running_ray(variables: dict[str, str], **resources: int) -> Iterator[Any]:
         ray.init(
             address=found.address, log_to_driver=False, logging_level="error", namespace="agentraft"
         )
-        # Further nodes and other Rays have few workers.
+        # Additional nodes and clusters have few workers, so preloading would not pay off.
         os.environ |= {"RAY_ADDRESS": found.address, "LEAN_RAY_PRELOAD": ""}
         yield found
     finally:
@@ -124,7 +126,7 @@ def running_ray(variables: dict[str, str], **resources: int) -> Iterator[Any]:
 
 @pytest.fixture
 def short_directory() -> Iterator[Path]:
-    """A data directory for one test."""
+    """Yield a data directory with a short path, for one test."""
     place = Path(tempfile.mkdtemp(prefix="arx", dir="/tmp"))
     yield place
     _remove(place)
@@ -132,14 +134,14 @@ def short_directory() -> Iterator[Path]:
 
 @pytest.fixture(scope="module")
 def module_directory() -> Iterator[Path]:
-    """The same for the tests of one file."""
+    """Yield a data directory with a short path, shared by the tests of one file."""
     place = Path(tempfile.mkdtemp(prefix="arm", dir="/tmp"))
     yield place
     _remove(place)
 
 
 def _remove(place: Path) -> None:
-    """With its server, which coordinators of this program use until it ends."""
+    """Stop a directory's embedded server and delete the directory."""
     server = EmbeddedServer(place).pid
     if server is not None:
         os.kill(server, signal.SIGTERM)
@@ -148,19 +150,20 @@ def _remove(place: Path) -> None:
 
 @pytest.fixture
 def environment(nodes: Any) -> dict[str, str]:
-    """What a program needs to find the package, these tests and the Ray of this session."""
+    """Return the environment in which a subprocess can import the tests and reach Ray."""
     return {**os.environ, "PYTHONWARNINGS": "error::RuntimeWarning"}
 
 
 @pytest.fixture(scope="module")
 def cluster(request: pytest.FixtureRequest, nodes: Any) -> Any:
-    """The deployment that tests share which leave it as it is."""
+    """Return the shared deployment, for tests that do not modify it."""
     return _for_the_folder(request, _deployment)
 
 
 @contextmanager
 def _deployment() -> Iterator[Cluster]:
-    place = Path(tempfile.mkdtemp(prefix="ars", dir="/tmp"))  # short, for the store's unix socket
+    # Keep the path short for the store's socket.
+    place = Path(tempfile.mkdtemp(prefix="ars", dir="/tmp"))
     try:
         with Cluster.launch(
             directory=place, workers=2, worker_cpus=0.25, coordinators=2, num_cpus=None
@@ -172,10 +175,10 @@ def _deployment() -> Iterator[Cluster]:
 
 @contextmanager
 def _deadline() -> Iterator[None]:
-    """What waits for what never comes fails, instead of holding up the folder."""
+    """Fail a hanging test phase instead of letting it block the whole folder."""
 
     def ring(*_: Any) -> None:
-        raise AssertionError(f"not done within {DEADLINE_S} s")
+        raise AssertionError(f"The test phase did not finish within {DEADLINE_S} s")
 
     before = signal.signal(signal.SIGALRM, ring)
     signal.alarm(DEADLINE_S)
@@ -186,8 +189,8 @@ def _deadline() -> Iterator[None]:
         signal.signal(signal.SIGALRM, before)
 
 
-# Each phase by itself: between phases nobody would catch the error, and the process that runs the
-# tests would end.
+# Each phase has its own deadline. An alarm between phases would go uncaught and end the test
+# process.
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_setup() -> Iterator[None]:
     with _deadline():

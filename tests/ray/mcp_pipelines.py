@@ -1,4 +1,4 @@
-"""Tools of an MCP server as pipelines that workers import."""
+"""Importable pipelines that wrap the tools of an MCP server."""
 
 from agentraft_ray import Pipeline, Step
 from agentraft_ray.agents import mcp_tool

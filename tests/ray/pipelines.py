@@ -1,6 +1,4 @@
-"""Pipelines that workers import by path, and an outside tally: a line in a file for every execution
-of a step.
-"""
+"""Importable test pipelines, whose steps record each execution in a tally file."""
 
 from __future__ import annotations
 
@@ -26,7 +24,7 @@ from agentraft_ray import (
 
 
 class Execution(NamedTuple):
-    """One execution of a step function, as it noted itself."""
+    """One execution of a step function, as recorded in the tally file."""
 
     run_id: str
     step: str
@@ -36,7 +34,7 @@ class Execution(NamedTuple):
 
 
 def note(ctx: StepContext) -> None:
-    """Append this execution to the file that the task names; whole lines, whatever dies meanwhile."""
+    """Atomically append this execution to the tally file that the task names."""
     line = json.dumps([ctx.run_id, ctx.step_name, ctx.lineage, os.getpid(), time.time()]) + "\n"
     file = os.open(ctx.task.inputs["tally"], os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)
     try:
@@ -46,7 +44,7 @@ def note(ctx: StepContext) -> None:
 
 
 def executions(tally: Path) -> list[Execution]:
-    """What was noted."""
+    """Read all executions from a tally file."""
     return (
         [Execution(*json.loads(line)) for line in tally.read_text().splitlines()]
         if tally.exists()
@@ -55,11 +53,11 @@ def executions(tally: Path) -> list[Execution]:
 
 
 def executions_of(tally: Path) -> Counter[str]:
-    """How often each step was executed, by its name."""
+    """Count the executions of each step, by step name."""
     return Counter(one.step for one in executions(tally))
 
 
-# --- the first quickstart ---
+# --- Quickstart ---
 
 
 def research(ctx: StepContext) -> str:
@@ -79,7 +77,7 @@ QUICKSTART = Pipeline(
 )
 
 
-# --- counting ---
+# --- Counting ---
 
 
 def _before(ctx: StepContext) -> int:
@@ -88,14 +86,14 @@ def _before(ctx: StepContext) -> int:
 
 
 async def count(ctx: StepContext) -> dict[str, int]:
-    """One more than the step before; notes itself, and takes `seconds` of the task."""
+    """Record the execution, sleep for the task's `seconds`, and increment the count."""
     note(ctx)
     await asyncio.sleep(ctx.task.inputs.get("seconds", 0.0))
     return {"n": _before(ctx) + 1}
 
 
 def count_in_thread(ctx: StepContext) -> dict[str, int]:
-    """The same as a sync step."""
+    """Do the same as `count`, as a synchronous step."""
     note(ctx)
     time.sleep(ctx.task.inputs.get("seconds", 0.0))
     return {"n": _before(ctx) + 1}
@@ -112,7 +110,7 @@ COUNT_3_ASKING = Pipeline(
 
 
 async def grumble(ctx: StepContext) -> str:
-    """Raises at the first attempt."""
+    """Raise on the first attempt and succeed on a retry."""
     if not ctx.is_retry:
         raise ValueError("not in the mood")
     return "fine"
@@ -128,11 +126,11 @@ async def vote(ctx: StepContext) -> str:
 VOTING = Pipeline([Step("vote", vote, vote=Vote(margin=2))], name="voting")
 
 
-# --- placement and isolation ---
+# --- Placement and isolation ---
 
 
 async def where(ctx: StepContext) -> str:
-    """The id of the node that it runs on."""
+    """Return the id of the node on which this step runs."""
     import ray
 
     if "tally" in ctx.task.inputs:
@@ -156,7 +154,7 @@ LINGERING = Pipeline([Step("linger", linger, resources={"seat": 1})], name="ling
 
 
 def hang(ctx: StepContext) -> str:
-    """The first attempt ticks into the tally for ever; nothing in Python can end its thread."""
+    """Loop forever in a thread on the first attempt, writing to the tally file."""
     while not ctx.is_retry:
         note(ctx)
         time.sleep(0.05)
@@ -167,29 +165,25 @@ HANGING = Pipeline([Step("hang", hang, isolate="process", timeout_s=1.0)], name=
 
 
 class Patient(Verifier):
-    """Passes everything, after a moment: a verifier that takes its time is asked in a process of
-    its own.
-    """
+    """A slow verifier that passes everything, so that it must run in a verifier actor."""
 
     async def verify(self, request: VerifyInput) -> VerificationResult:
         await asyncio.sleep(0.01)
         return VerificationResult.ok()
 
 
-# --- an agent that calls its tools through its context ---
+# --- An agent that calls tools through its context ---
 
 
 def look_up(question: str, tally: str) -> str:
-    """A tool that notes its use."""
+    """Record the call in the tally file and return an answer."""
     with Path(tally).open("a") as file:
         file.write(f"{question}\n")
     return f"the answer to {question}"
 
 
 async def agent(ctx: StepContext) -> int:
-    """Stands still after two of its calls, once each, until its process or its coordinator is
-    killed.
-    """
+    """Make several calls, and hang once after each of two of them until killed."""
     tally = ctx.task.inputs["tally"]
     found = []
     for number in range(4):
@@ -215,14 +209,14 @@ LEAF = Pipeline([Step("leaf", leaf, num_cpus=0.1)], "leaf")
 
 
 def fan_out(ctx: StepContext) -> int:
-    """Runs pipelines whose steps need the very worker that this one has."""
+    """Start child runs whose steps need the same worker as this step."""
     return sum(ctx.run(LEAF, Task("leaf", ctx.task.inputs | {"n": n})) for n in range(4))
 
 
 FAN_OUT = Pipeline([Step("fan", fan_out, num_cpus=0.1)], "fan out")
 
 
-# --- runs that begin runs ---
+# --- Child runs ---
 
 
 def spend(ctx: StepContext) -> str:

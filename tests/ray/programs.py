@@ -1,5 +1,6 @@
-"""Programs of their own process, as a user writes them; `python -m tests.ray.programs NAME ARGS...`
-runs one. Output is JSON lines.
+"""Standalone programs that tests run in subprocesses. They print JSON lines.
+
+Run one with `python -m tests.ray.programs NAME ARGS...`.
 """
 
 from __future__ import annotations
@@ -26,14 +27,14 @@ from agentraft_ray.verifier import MockVerifier
 PROGRAM_S = 200
 
 
-def say(**facts: Any) -> None:
-    """Tell the test something."""
+def emit(**facts: Any) -> None:
+    """Print one JSON line for the test to read."""
     sys.stdout.write(json.dumps(facts) + "\n")
     sys.stdout.flush()
 
 
 def descendants() -> list[int]:
-    """The processes below this one."""
+    """Return the pids of all live descendants of this process."""
     parents: dict[int, list[int]] = {}
     for stat in Path("/proc").glob("[0-9]*/stat"):
         try:
@@ -51,20 +52,21 @@ def descendants() -> list[int]:
 
 
 def launch_and_close(directory: str) -> None:
-    """A cluster comes and goes twice; what it leaves behind. The second one ends while an actor
-    that uses its server does not answer.
+    """Launch and close a cluster twice, and report what each leaves behind.
+
+    The second cluster is closed while one of its actors is unresponsive.
     """
     for hangs in (False, True):
         before = set(threading.enumerate())
         with Cluster.launch(
             directory=directory, workers=1, num_cpus=2, log_to_driver=False
         ) as cluster:
-            actors = [int(figures["pid"]) for figures in cluster.stats().values()]
+            actors = [int(statistics["pid"]) for statistics in cluster.stats().values()]
             below = descendants()
             run = wrap("tests.ray.pipelines:QUICKSTART", cluster=cluster).run_sync(
                 Task("leaving nothing")
             )
-            say(
+            emit(
                 output=run.output,
                 actors=len(actors),
                 servers=len(servers(directory)),
@@ -72,10 +74,10 @@ def launch_and_close(directory: str) -> None:
                 niceness=niceness(cluster),
             )
             if hangs:
-                deployment._DRAIN_S = 1.0  # in vain
+                deployment._DRAIN_S = 1.0  # The drain cannot succeed, so keep it short.
                 os.kill(int(cluster.stats()["default/coordinator/0"]["pid"]), signal.SIGSTOP)
-        cluster.close()  # once more does no harm
-        say(
+        cluster.close()  # A second close must be harmless.
+        emit(
             **left_of({*actors, *below}, before),
             sockets=[path.name for path in Path(directory).rglob("*.sock")],
             servers=servers(directory),
@@ -83,7 +85,7 @@ def launch_and_close(directory: str) -> None:
 
 
 def left_of(pids: set[int], before: set[threading.Thread]) -> dict[str, Any]:
-    """Those of the processes that still run, and our threads that did not run before."""
+    """Return the processes that are still running and any new AgentRaft threads."""
     threads = [
         thread.name
         for thread in threading.enumerate()
@@ -93,12 +95,12 @@ def left_of(pids: set[int], before: set[threading.Thread]) -> dict[str, Any]:
 
 
 def niceness(cluster: Cluster) -> dict[str, int]:
-    """The highest niceness among the threads of each kind of actor, and that of this program."""
+    """Return the highest thread niceness of each actor role and of this program."""
     found = {"program": os.nice(0)}
-    for name, figures in cluster.stats().items():
+    for name, statistics in cluster.stats().items():
         role = name.split("/")[1]
-        for thread in Path(f"/proc/{figures['pid']}/task").iterdir():
-            with contextlib.suppress(ProcessLookupError):  # it has just ended
+        for thread in Path(f"/proc/{statistics['pid']}/task").iterdir():
+            with contextlib.suppress(ProcessLookupError):  # The thread may have just ended.
                 found[role] = max(
                     found.get(role, -20), os.getpriority(os.PRIO_PROCESS, int(thread.name))
                 )
@@ -106,7 +108,7 @@ def niceness(cluster: Cluster) -> dict[str, int]:
 
 
 def servers(directory: str) -> list[int]:
-    """The processes that name a directory in their command line, this one aside."""
+    """Return the other processes whose command line mentions a directory."""
     found = []
     for file in Path("/proc").glob("[0-9]*/cmdline"):
         with contextlib.suppress(OSError):
@@ -125,7 +127,7 @@ def addresses() -> list[str]:
 
 
 def has_ended(pid: int) -> bool:
-    """Whether a process has ended, collected by its parent or not."""
+    """Return True if a process has exited, even if it has not been reaped."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "Z"
     except OSError:
@@ -133,23 +135,23 @@ def has_ended(pid: int) -> bool:
 
 
 def busy(name: str, directory: str, tally: str, count: str, seconds: str) -> None:
-    """Map counting runs and wait for a signal, or for the end."""
+    """Map counting tasks until they finish or a signal arrives."""
     with Cluster.launch(
         name=name, directory=directory, workers=1, num_cpus=2, log_to_driver=False
     ) as cluster:
-        say(pids=[os.getpid(), *descendants()])
+        emit(pids=[os.getpid(), *descendants()])
         inputs = {"tally": tally, "seconds": float(seconds)}
         tasks = [Task("count", inputs, id=f"{name}-{number}") for number in range(int(count))]
         for result in cluster.map("tests.ray.pipelines:COUNT_20", tasks):
-            say(done=result.task_id, status=result.status)
+            emit(done=result.task_id, status=result.status)
 
 
 def leave_open(name: str, directory: str, tally: str, count: str, seconds: str) -> None:
-    """Begin counting runs on a cluster that nobody closes, and end while they are under way."""
+    """Submit counting runs, then exit without waiting for them or closing the cluster."""
     cluster = Cluster.launch(
         name=name, directory=directory, workers=1, num_cpus=2, log_to_driver=False
     )
-    say(pids=[os.getpid(), *descendants()])
+    emit(pids=[os.getpid(), *descendants()])
     for number in range(int(count)):
         cluster.submit(
             "tests.ray.pipelines:COUNT_20",
@@ -158,43 +160,41 @@ def leave_open(name: str, directory: str, tally: str, count: str, seconds: str) 
 
 
 def visit(name: str, run_id: str, asking_id: str) -> None:
-    """Join a deployment that another process has launched, and work with it."""
-    # Has no path: it travels by value.
+    """Join a deployment that another process has launched, and use it."""
+    # This pipeline has no import path, so it is pickled.
     own = Pipeline([Step("shout", lambda ctx: ctx.task.goal.upper())], name="of the program")
     with Cluster.connect(name=name) as cluster:
-        say(output=cluster.handle(run_id).result(150).output)
+        emit(output=cluster.handle(run_id).result(150).output)
         handle = cluster.handle(asking_id)
         handle.approve("s01", by="the visitor")
-        say(approved=handle.result(150).output)
-        say(
+        emit(approved=handle.result(150).output)
+        emit(
             mapped=sorted(
                 str(result.output) for result in cluster.map(own, [Task("one"), Task("two")])
             )
         )
         with Cluster.auto(name=name) as same:
-            say(auto=same.name)
+            emit(auto=same.name)
         run = cluster.submit(own, Task("three"))
         run.result(150)
-        say(left=run.run_id)
+        emit(left=run.run_id)
         apart = Pipeline(
             [Step("apart", lambda ctx: "alone", num_cpus=0.25)], name="with workers of its own"
         )
-        say(apart=cluster.submit(apart, Task("four")).result(150).output)
+        emit(apart=cluster.submit(apart, Task("four")).result(150).output)
 
 
 def in_reach(ctx: StepContext) -> dict[str, Any]:
-    """What a step finds in its own process: secrets in the environment, a key in memory whose hash
-    is known.
-    """
+    """Report the secrets that a step can find in its own environment and memory."""
     found = False
     with Path("/proc/self/mem").open("rb", buffering=0) as memory:
         for line in Path("/proc/self/maps").read_text().splitlines():
-            place, rights, *_, inode = line.split()[:5]
+            address_range, rights, *_, inode = line.split()[:5]
             if rights.startswith("rw") and inode == "0":
-                start, end = (int(one, 16) for one in place.split("-"))
+                start, end = (int(one, 16) for one in address_range.split("-"))
                 with contextlib.suppress(OSError, OverflowError):
                     memory.seek(start)
-                    # A key ends like that.
+                    # A base64 key is 43 characters followed by "=".
                     candidates = {
                         part[-43:] + b"=" for part in memory.read(end - start).split(b"=")
                     }
@@ -213,8 +213,9 @@ def in_reach(ctx: StepContext) -> dict[str, Any]:
 
 
 def with_secrets() -> None:
-    """Launch with a key from standard input and a password from the environment; lose the
-    coordinator; work goes on; close.
+    """Run tasks on a cluster with secrets, and kill its coordinator in between.
+
+    The encryption key comes from standard input, and the password from the environment.
     """
     own = Pipeline([Step("shout", lambda ctx: ctx.task.goal.upper())], name="of the program")
     steps = [
@@ -231,7 +232,7 @@ def with_secrets() -> None:
         log_to_driver=False,
     ) as cluster:
         inputs = {"hash": hashlib.sha256(key.encode()).hexdigest(), "large": "z" * 20_000}
-        say(
+        emit(
             isolated=[
                 result.output
                 for result in cluster.map(
@@ -242,31 +243,31 @@ def with_secrets() -> None:
         first = [
             result.output for result in cluster.map(own, [Task("one")], verifier=MockVerifier())
         ]
-        for name, figures in cluster.stats().items():
+        for name, statistics in cluster.stats().items():
             if "coordinator" in name:
-                os.kill(int(figures["pid"]), signal.SIGKILL)
-        say(
+                os.kill(int(statistics["pid"]), signal.SIGKILL)
+        emit(
             outputs=first
             + [result.output for result in cluster.map(own, [Task("two")], verifier=MockVerifier())]
         )
         sys.stdin.readline()
         pids, address = (
-            {*(int(figures["pid"]) for figures in cluster.stats().values()), *descendants()},
+            {*(int(statistics["pid"]) for statistics in cluster.stats().values()), *descendants()},
             addresses(),
         )
-    say(**left_of(pids, before), address=address)
+    emit(**left_of(pids, before), address=address)
 
 
 def nowhere() -> None:
-    """Join a Ray that is not there."""
+    """Try to join Ray clusters that do not exist, and report the errors."""
     for address in ("127.0.0.1:1", "no address"):
-        began = time.monotonic()
+        started = time.monotonic()
         try:
             Cluster.connect(address)
         except InvalidConfig as error:
-            say(refused=str(error), seconds=time.monotonic() - began)
+            emit(refused=str(error), seconds=time.monotonic() - started)
 
 
 if __name__ == "__main__":
-    faulthandler.dump_traceback_later(PROGRAM_S)  # before the test times out
+    faulthandler.dump_traceback_later(PROGRAM_S)  # Dump the stacks before the test times out.
     globals()[sys.argv[1]](*sys.argv[2:])

@@ -1,6 +1,4 @@
-"""What actors of the telemetry tests call once: spans of this process go to a file of the Ray
-session, one JSON object a line.
-"""
+"""Telemetry setup functions that export each process's spans as JSON lines."""
 
 from __future__ import annotations
 
@@ -21,10 +19,10 @@ from opentelemetry.sdk.trace.export import (
 
 
 def folder() -> Path:
-    """Where the spans of this Ray session are."""
-    made = Path(ray._private.worker._global_node.get_session_dir_path()) / "spans"
-    made.mkdir(exist_ok=True)
-    return made
+    """Return the directory for the spans of this Ray session."""
+    directory = Path(ray._private.worker._global_node.get_session_dir_path()) / "spans"
+    directory.mkdir(exist_ok=True)
+    return directory
 
 
 class FileExporter(SpanExporter):
@@ -46,9 +44,7 @@ def set_up() -> None:
 
 
 def set_up_batches() -> None:
-    """As services do it: spans leave a process now and then, and here not before it is asked to
-    hand them on.
-    """
+    """Set up a batch exporter that sends spans only when it is flushed."""
     provider = TracerProvider(shutdown_on_exit=False)
     provider.add_span_processor(
         BatchSpanProcessor(

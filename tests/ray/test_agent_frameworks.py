@@ -1,6 +1,4 @@
-"""Agents on a cluster, including a sample of the differential conformance suite in which a crash
-kills the worker with SIGKILL.
-"""
+"""Tests of agent frameworks on a cluster, including workers killed with SIGKILL."""
 
 from __future__ import annotations
 
@@ -32,7 +30,7 @@ AGENT = AgentSpec(
 
 @pytest.fixture(scope="module")
 def own(nodes: Any, module_directory: Path) -> Iterator[Cluster]:
-    """A deployment whose worker may be killed."""
+    """Launch a separate deployment whose worker may be killed."""
     with Cluster.launch(
         name="adapters", directory=module_directory, workers=1, worker_cpus=0.25, num_cpus=None
     ) as found:
@@ -57,7 +55,7 @@ async def test_agent_survives_killed_workers(own: Cluster, framework: str) -> No
 
 
 @pytest.mark.drill
-async def test_tools_of_mcp_servers_keep_20_runs_apart_and_commit_no_failure(own: Cluster) -> None:
+async def test_mcp_tools_isolate_runs_and_commit_no_failures(own: Cluster) -> None:
     async with (
         wrap("tests.ray.mcp_pipelines:ADDING", cluster=own) as adding,
         wrap("tests.ray.mcp_pipelines:FAILING", cluster=own) as failing,
@@ -71,7 +69,7 @@ async def test_tools_of_mcp_servers_keep_20_runs_apart_and_commit_no_failure(own
     assert "the desk is closed" in str(failed.error)
 
 
-def test_sync_tools_do_not_wait_for_the_few_threads_that_an_event_loop_has_by_default(
+def test_sync_tools_are_not_limited_by_default_thread_pool(
     own: Cluster,
 ) -> None:
     async def agent(ctx: StepContext) -> int:

@@ -1,6 +1,4 @@
-"""A small agent end to end through a live cluster: the same outcomes as in one process, and an
-agent behind a server that workers ask.
-"""
+"""End-to-end tests of the agent benchmark on a live cluster."""
 
 from __future__ import annotations
 
@@ -13,18 +11,16 @@ import pytest
 
 from agentraft_ray.testing.model_server import ModelServer, Reply
 from benchmarks.__main__ import main
-from benchmarks.agents.answers import AgentGone, Served
-from benchmarks.agents.trials import Ended, Layer, Stage, launched, play, runner
+from benchmarks.agents.answers import AgentUnavailable, Served
+from benchmarks.agents.trials import Layer, Stage, TrialOutcome, launched, play, runner
 from benchmarks.faults.scenario import Outcome
 
 pytestmark = pytest.mark.ray
 
 
-def test_every_trial_ends_on_a_cluster_as_it_does_in_one_process(
-    nodes: Any, tmp_path: Path
-) -> None:
-    figures = tmp_path / "figures.json"
-    words = [
+def test_agent_trials_on_cluster_match_single_process(nodes: Any, tmp_path: Path) -> None:
+    report_file = tmp_path / "statistics.json"
+    arguments = [
         "--scenario",
         "back-office",
         "--scenario",
@@ -37,10 +33,21 @@ def test_every_trial_ends_on_a_cluster_as_it_does_in_one_process(
         "checks",
     ]
     assert (
-        main(["faults", "agents", "--cluster", "--trials", "8", *words, "--json", str(figures)])
+        main(
+            [
+                "faults",
+                "agents",
+                "--cluster",
+                "--trials",
+                "8",
+                *arguments,
+                "--json",
+                str(report_file),
+            ]
+        )
         == 0
     )
-    found = json.loads(figures.read_bytes())["scenarios"]
+    found = json.loads(report_file.read_bytes())["scenarios"]
     for layers in found.values():
         assert (layers["rules"]["differing"], layers["checks"]["differing"]) == (0, 0)
         assert (
@@ -49,7 +56,7 @@ def test_every_trial_ends_on_a_cluster_as_it_does_in_one_process(
         assert layers["checks"]["attempts"] > layers["checks"]["steps"]
 
 
-async def test_workers_ask_an_agent_behind_a_server_once_for_each_answer_and_bank_it(
+async def test_workers_call_served_agent_once_per_cached_answer(
     nodes: Any, short_directory: Path
 ) -> None:
     bank, asked = short_directory / "bank.jsonl", []
@@ -60,18 +67,18 @@ async def test_workers_ask_an_agent_behind_a_server_once_for_each_answer_and_ban
             Reply(text="yes\n") if len(asked) <= 6 else Reply(status=400, message="no more of that")
         )
 
-    def through_a_cluster(stage: Stage) -> tuple[list[Ended], str]:
+    def through_a_cluster(stage: Stage) -> tuple[list[TrialOutcome], str]:
         with launched(str(short_directory / "data"), workers=1) as cluster:
             run = runner(stage, Layer("rules"), 2, cluster)
             ended = asyncio.run(play(run, stage, "first", 2)) + asyncio.run(
                 play(run, stage, "again", 2)
             )
-            with pytest.raises(AgentGone, match="no more of that"):
+            with pytest.raises(AgentUnavailable, match="no more of that"):
                 asyncio.run(play(run, stage, "more", 3))
             return ended, bank.read_text(encoding="utf-8")
 
     async with ModelServer(says) as server:
         stage = Stage("trap", served=Served(server.base_url("openai"), "any", "chat", 0.7, bank))
         ended, banked = await asyncio.to_thread(through_a_cluster, stage)
-    assert ended == [Ended(Outcome.SILENT_CORRUPTION, steps=3, attempts=3)] * 4
+    assert ended == [TrialOutcome(Outcome.SILENT_CORRUPTION, steps=3, attempts=3)] * 4
     assert len(banked.splitlines()) == 6

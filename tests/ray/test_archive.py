@@ -1,4 +1,4 @@
-"""The coordinators and workers of a cluster continue runs from the archive."""
+"""Tests that a cluster can continue archived runs."""
 
 from __future__ import annotations
 
@@ -15,7 +15,8 @@ pytestmark = pytest.mark.ray
 
 async def test_archived_run_is_retried_and_forked(cluster: Cluster, tmp_path: Path) -> None:
     def draft(ctx: StepContext) -> str:
-        return "A sentence of a long report. " * 3_000  # stored as a blob
+        # This is large enough to be stored as a blob.
+        return "A sentence of a long report. " * 3_000
 
     child = Pipeline([Step("draft", draft)], name="archived-child")
 

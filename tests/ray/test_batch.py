@@ -1,4 +1,4 @@
-"""Batches on a cluster. tests/batch covers the rules, which are the same in one process."""
+"""Tests of batches on a cluster. tests/batch covers the behavior in detail."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ FIRST = Pipeline([Step("reply", first_reply, needs_approval=True)], "tickets")
 SECOND = Pipeline([Step("reply", second_reply, version="2")], "tickets")
 
 
-def test_batch_is_decided_retried_and_exported(cluster: Cluster, tmp_path: Path) -> None:
+def test_batch_is_approved_retried_and_exported(cluster: Cluster, tmp_path: Path) -> None:
     rows = [{"id": number, "folder": str(tmp_path)} for number in range(4)]
     coordinator = wrap("tests.ray.test_batch:FIRST", cluster=cluster)
     budget = Budget(tokens=1_000, reserve=Cost(10))
@@ -67,7 +67,7 @@ def test_batch_is_decided_retried_and_exported(cluster: Cluster, tmp_path: Path)
     assert sorted((tmp_path / "refunds").read_text().split()) == ["0", "1", "2", "3"]
 
 
-def test_dataset_whose_blocks_have_different_types_is_input(cluster: Cluster) -> None:
+def test_batch_accepts_dataset_with_mixed_block_types(cluster: Cluster) -> None:
     blocks = [
         pa.table({"id": [1, 2**60 + 1], "note": [None, None]}),
         pa.table({"id": ["a", None], "note": [["x"], []]}),

@@ -1,4 +1,4 @@
-"""An evaluation whose jobs run on the workers of a real cluster."""
+"""Tests of evaluations that run on the workers of a real cluster."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def test_trials_run_on_workers_and_perform_no_effect(cluster: Cluster, tmp_path:
     async def decide(ctx: StepContext) -> int:
         limits = limited_calls.current_limits.get()
         assert os.getpid() != driver
-        # The cluster's limiter.
+        # The step must use the cluster's rate limiter.
         assert limits is None or "actors" in type(limits.permits).__module__
         return await ctx.call(lambda: 10, name="lookup")
 
@@ -54,9 +54,11 @@ def test_trials_run_on_workers_and_perform_no_effect(cluster: Cluster, tmp_path:
 
 def test_evaluated_step_cannot_submit_to_a_cluster(cluster: Cluster, tmp_path: Path) -> None:
     sent = tmp_path / "sent"
-    inner = Pipeline(
-        [Step("send", lambda ctx: ctx.once("send", lambda: sent.touch()) or "sent")], "sending"
-    )
+
+    def send() -> None:
+        sent.touch()
+
+    inner = Pipeline([Step("send", lambda ctx: ctx.once("send", send) or "sent")], "sending")
 
     def submits(_: object) -> object:
         return cluster.submit(inner, Task("Send"), verifier=RulesVerifier()).result().output

@@ -1,4 +1,4 @@
-"""Simulated trials through a live deployment on a real Ray, with the same counts as in one process."""
+"""Tests that simulated trials give the same counts on Ray as in one process."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from benchmarks.faults.scenario import FaultConfig, Scenario
 pytestmark = pytest.mark.ray
 
 
-def test_trials_through_a_deployment_come_to_what_the_core_makes_of_them(cluster: Cluster) -> None:
+def test_trials_on_ray_match_single_process_counts(cluster: Cluster) -> None:
     scenarios = [Scenario(5, FaultConfig(p_fail=0.3), verifiers=2)]
     assert measure(scenarios, seed=5, trials=120, engine=through_cluster(cluster)) == measure(
         scenarios, seed=5, trials=120

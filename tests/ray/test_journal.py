@@ -1,4 +1,4 @@
-"""The journal on a cluster: waiting child runs, outages and effects that outlive their attempt."""
+"""Tests of the journal on a cluster: child runs, outages and long-running effects."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def note(file: str, what: str) -> list[str]:
 async def pay(file: str) -> str:
     if note(file, "request").count("request") == 1:
         raise ConnectionRefusedError(111, "Connection refused")
-    while Path(file).read_text().count("step") < 2:  # the first attempt ends meanwhile
+    while Path(file).read_text().count("step") < 2:  # Wait until the first attempt has ended.
         await asyncio.sleep(0.02)
     return "receipt"
 
@@ -105,7 +105,7 @@ async def test_effect_retries_in_place_and_outlives_a_timeout(
     assert file.read_text().split() == ["step", "request", "request", "step"]
 
 
-async def test_trace_redaction_and_effects(cluster: Cluster) -> None:
+async def test_calls_are_redacted_and_verified_on_cluster(cluster: Cluster) -> None:
     coordinator = wrap(
         REPLY,
         verifier=RulesVerifier(),
@@ -124,7 +124,9 @@ async def test_trace_redaction_and_effects(cluster: Cluster) -> None:
         ]
 
 
-async def test_guard_blocks_asks_and_records(cluster: Cluster, tmp_path: Path) -> None:
+async def test_guard_blocks_asks_human_and_records_effects(
+    cluster: Cluster, tmp_path: Path
+) -> None:
     guard, file = Guard(), tmp_path / "refunds"
 
     @guard.effect

@@ -1,6 +1,4 @@
-"""Starting, joining and leaving a cluster: what is refused, in which words, and what is left
-behind: nothing.
-"""
+"""Tests for launching, joining and closing a cluster."""
 
 from __future__ import annotations
 
@@ -29,7 +27,7 @@ ROOT = Path(__file__).resolve().parents[2]
 
 
 def run_program(*args: str, env: dict[str, str] | None = None) -> list[dict[str, Any]]:
-    """What a program of `tests.ray.programs` said, in order."""
+    """Run a program from `tests.ray.programs` and return its JSON output lines."""
     command = [sys.executable, "-m", "tests.ray.programs", *args]
     try:
         done = subprocess.run(
@@ -43,7 +41,7 @@ def run_program(*args: str, env: dict[str, str] | None = None) -> list[dict[str,
         )
     except subprocess.TimeoutExpired as error:
         raise AssertionError(
-            f"{args[0]} does not end; it said {error.stdout!r}, and "
+            f"{args[0]} did not exit. It printed {error.stdout!r}, and "
             f"{(error.stderr or b'').decode()}"
         ) from None
     assert done.returncode == 0, f"{done.stdout}\n{done.stderr}"
@@ -51,15 +49,16 @@ def run_program(*args: str, env: dict[str, str] | None = None) -> list[dict[str,
 
 
 def alone(environment: dict[str, str]) -> dict[str, str]:
-    """An environment in which nothing leads to the Ray of these tests."""
+    """Return the environment without the address of the shared Ray cluster."""
     return {name: value for name, value in environment.items() if name != "RAY_ADDRESS"}
 
 
-def test_a_cluster_leaves_no_process_no_thread_and_no_socket_behind(
+def test_closed_cluster_leaves_no_process_thread_or_socket(
     short_directory: Path, environment: dict[str, str]
 ) -> None:
-    """And it stops its server though an actor that uses it hangs. test_secrets.py looks for what a
-    stock Ray's helpers leave.
+    """Check also that the embedded server stops even if one of its users hangs.
+
+    test_secrets.py checks the helper processes of an unmodified Ray.
     """
     env = {
         name: value for name, value in alone(environment).items() if name != "RAY_worker_niceness"
@@ -76,36 +75,36 @@ def test_a_cluster_leaves_no_process_no_thread_and_no_socket_behind(
         assert up["address"] == ["127.0.0.1"]
         here = up["niceness"]["program"]
         assert (up["niceness"]["coordinator"], up["niceness"]["worker"]) == (here, max(here, 5)), (
-            "only steps give way"
+            "only workers run at a lower priority"
         )
     assert after_first == {"left": [], "threads": [], "sockets": [], "servers": []}
     assert after_hanging["servers"] == []
 
 
-def test_a_name_that_is_taken_is_refused(cluster: Cluster, tmp_path: Path) -> None:
+def test_launch_rejects_name_that_is_in_use(cluster: Cluster, tmp_path: Path) -> None:
     with pytest.raises(
         InvalidConfig,
         match=(
-            r"a cluster named 'default' runs here already .* join it with Cluster.connect\(\), or "
-            r"give name="
+            r"A cluster named 'default' is already running .* Join it with Cluster.connect\(\), or "
+            r"choose another name="
         ),
     ):
         Cluster.launch(directory=tmp_path)
 
 
-def test_of_two_programs_that_launch_one_name_at_the_same_moment_one_joins_the_other(
+def test_one_of_two_concurrent_launches_joins_the_other(
     nodes: Any, short_directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    both, check_room = threading.Barrier(2), ray_session.check_room
+    both, check_capacity = threading.Barrier(2), ray_session.check_capacity
 
-    def check_room_together(*args: Any) -> None:
-        check_room(*args)
+    def check_capacity_together(*args: Any) -> None:
+        check_capacity(*args)
         both.wait(150)
 
     def actors_of(cluster: Cluster) -> dict[str, int]:
-        return {name: figures["pid"] for name, figures in cluster.stats().items()}
+        return {name: statistics["pid"] for name, statistics in cluster.stats().items()}
 
-    monkeypatch.setattr(ray_session, "check_room", check_room_together)
+    monkeypatch.setattr(ray_session, "check_capacity", check_capacity_together)
     with ExitStack() as opened:
         with ThreadPoolExecutor(2) as threads:
             programs = [
@@ -119,7 +118,7 @@ def test_of_two_programs_that_launch_one_name_at_the_same_moment_one_joins_the_o
                 for _ in range(2)
             ]
         for program in programs:
-            # The other one may have failed: nothing stays for the next test.
+            # Clean up even if the other launch failed.
             if program.exception() is None:
                 opened.enter_context(program.result())
         launched, joined = sorted(
@@ -132,22 +131,18 @@ def test_of_two_programs_that_launch_one_name_at_the_same_moment_one_joins_the_o
         assert wrap(QUICKSTART, cluster=launched).run_sync(Task("who was first")).success
 
 
-def test_more_demand_than_there_is_is_refused_with_the_sum(
-    cluster: Cluster, tmp_path: Path
-) -> None:
+def test_launch_reports_insufficient_cpus(cluster: Cluster, tmp_path: Path) -> None:
     with pytest.raises(
         InvalidConfig,
         match=(
-            r"64 workers of 1 CPUs .* need 64.1 CPUs; this Ray cluster has 8, of which .* Set "
-            r"workers="
+            r"64 workers of 1 CPUs .* need 64.1 CPUs, but this Ray cluster has 8, of which .* "
+            r"Lower workers="
         ),
     ):
         Cluster.launch(name="greedy", directory=tmp_path, workers=64, worker_cpus=1)
 
 
-def test_ray_client_addresses_are_refused_with_the_reason(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_ray_client_address_is_rejected(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(InvalidConfig, match="Ray Client address.* ray job submit"):
         Cluster.connect("ray://127.0.0.1:10001")
     with pytest.raises(InvalidConfig, match="Ray Client address.* ray job submit"):
@@ -158,26 +153,26 @@ def test_ray_client_addresses_are_refused_with_the_reason(
             join(name="other")
 
 
-def test_where_no_ray_is_joining_says_so_at_once(environment: dict[str, str]) -> None:
-    said = run_program("nowhere", env=alone(environment))
-    assert len(said) == 2
-    for one in said:
-        assert "no Ray cluster can be joined at" in one["refused"]
+def test_joining_missing_ray_cluster_fails_quickly(environment: dict[str, str]) -> None:
+    reports = run_program("nowhere", env=alone(environment))
+    assert len(reports) == 2
+    for one in reports:
+        assert "Cannot join a Ray cluster at" in one["refused"]
         assert "ray start --head" in one["refused"]
         assert one["seconds"] < 10
 
 
-def test_a_deployment_that_is_not_there_is_named_with_those_that_are(cluster: Cluster) -> None:
+def test_unknown_deployment_error_lists_running_ones(cluster: Cluster) -> None:
     with pytest.raises(
         InvalidConfig,
-        match=r"no cluster named 'nobody' .* running there: default.* Cluster.launch\(\)",
+        match=r"No cluster named 'nobody' .* Running clusters: default.* Cluster.launch\(\)",
     ):
         Cluster.connect(name="nobody")
-    with pytest.raises(InvalidConfig, match="cluster name 'a/b' is not allowed"):
+    with pytest.raises(InvalidConfig, match="cluster name must be .*, got 'a/b'"):
         Cluster.connect(name="a/b")
 
 
-def test_settings_come_from_arguments_then_environment_then_file_then_pyproject(
+def test_settings_sources_follow_precedence_order(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -199,7 +194,7 @@ def test_settings_come_from_arguments_then_environment_then_file_then_pyproject(
 
 
 @pytest.mark.parametrize(
-    ("bad", "words"),
+    ("bad", "pattern"),
     [
         ({"workers": 0}, "workers: .*got 0"),
         ({"coordinators": "many"}, "coordinators: .*got 'many'"),
@@ -209,33 +204,33 @@ def test_settings_come_from_arguments_then_environment_then_file_then_pyproject(
         ({"encryption_key": "short", "name": "odd"}, "32 bytes"),
     ],
 )
-def test_settings_that_cannot_be_are_named(
-    cluster: Cluster, tmp_path: Path, bad: dict[str, Any], words: str
+def test_invalid_settings_are_named_in_error(
+    cluster: Cluster, tmp_path: Path, bad: dict[str, Any], pattern: str
 ) -> None:
-    with pytest.raises(InvalidConfig, match=words) as caught:
+    with pytest.raises(InvalidConfig, match=pattern) as caught:
         Cluster.launch(**{"directory": tmp_path, "workers": 1, "worker_cpus": 0.1, **bad})
     assert "short" not in str(caught.value), "a key is a secret"
     assert sorted({name.partition("/")[0] for name in actors()}) == ["default"]
 
 
 @pytest.mark.parametrize(
-    ("place", "text"),
+    ("file_name", "text"),
     [
         ("agentraft.toml", "workers = 0\n"),
         ("agentraft.toml", "workers = = 3\n"),
         ("pyproject.toml", "[tool.agentraft]\ncoordinators = 'x'\n"),
     ],
 )
-def test_a_bad_file_is_named(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, place: str, text: str
+def test_invalid_settings_file_is_named_in_error(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, file_name: str, text: str
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    (tmp_path / place).write_text(text)
+    (tmp_path / file_name).write_text(text)
     with pytest.raises(InvalidConfig, match=r"agentraft.toml"):
         settings_of()
 
 
-def test_another_process_joins_follows_approves_and_maps(
+def test_another_process_can_join_follow_approve_and_map(
     cluster: Cluster, tmp_path: Path, environment: dict[str, str]
 ) -> None:
     inputs = {"tally": str(tmp_path / "tally"), "seconds": 0.3}
@@ -243,8 +238,8 @@ def test_another_process_joins_follows_approves_and_maps(
         cluster.submit(COUNT_3, Task("count", inputs)),
         cluster.submit(COUNT_3_ASKING, Task("count", inputs)),
     )
-    said = run_program("visit", cluster.name, run.run_id, asking.run_id, env=environment)
-    facts = {name: value for one in said for name, value in one.items()}
+    reports = run_program("visit", cluster.name, run.run_id, asking.run_id, env=environment)
+    facts = {name: value for one in reports for name, value in one.items()}
     assert (facts["output"], facts["approved"], facts["auto"]) == ({"n": 3}, {"n": 3}, "default")
     assert facts["mapped"] == ["ONE", "TWO"]
     assert (run.result(150).output, asking.result(150).output) == ({"n": 3}, {"n": 3})
@@ -252,7 +247,7 @@ def test_another_process_joins_follows_approves_and_maps(
         "the program that launched the cluster has started workers for it"
     )
     with pytest.raises(
-        FingerprintMismatch, match="travelled by value.*a program that has the pipeline"
+        FingerprintMismatch, match="has no import path.*a program that has the pipeline"
     ):
         cluster.handle(facts["left"])
 

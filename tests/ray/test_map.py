@@ -1,6 +1,4 @@
-"""Many tasks at a time: order of results, progress, bad tasks among good ones, tasks made on the
-way, loops left early.
-"""
+"""Tests for `Cluster.map`: results, progress, invalid tasks and early exit."""
 
 from __future__ import annotations
 
@@ -20,17 +18,17 @@ from tests.ray.pipelines import QUICKSTART
 pytestmark = pytest.mark.ray
 
 
-def test_map_gives_every_result_once_with_its_progress(cluster: Cluster) -> None:
+def test_map_yields_each_result_once_and_reports_progress(cluster: Cluster) -> None:
     tasks = [Task(f"task {number}") for number in range(300)]
-    told: list[Progress] = []
-    results = list(cluster.map(QUICKSTART, tasks, progress=told.append))
+    updates: list[Progress] = []
+    results = list(cluster.map(QUICKSTART, tasks, progress=updates.append))
     assert sorted(result.task_id for result in results) == sorted(task.id for task in tasks)
     assert all(result.success for result in results)
-    last = told[-1]
-    assert (last.done, last.failed, last.under_way, last.total, last.steps) == (300, 0, 0, 300, 900)
+    last = updates[-1]
+    assert (last.done, last.failed, last.in_flight, last.total, last.steps) == (300, 0, 0, 300, 900)
 
 
-async def test_map_is_an_async_loop_as_well(cluster: Cluster) -> None:
+async def test_map_supports_async_iteration(cluster: Cluster) -> None:
     async def tasks() -> AsyncIterator[Task]:
         for number in range(40):
             yield Task(f"task {number}")
@@ -46,7 +44,7 @@ async def test_map_is_an_async_loop_as_well(cluster: Cluster) -> None:
         list(cluster.map(QUICKSTART, tasks()))
 
 
-def test_a_bad_task_is_a_result_and_holds_up_no_other(cluster: Cluster) -> None:
+def test_invalid_task_yields_failed_result_and_blocks_no_other(cluster: Cluster) -> None:
     twice = Task("twice")
     tasks = [
         Task("good"),
@@ -66,23 +64,23 @@ def test_a_bad_task_is_a_result_and_holds_up_no_other(cluster: Cluster) -> None:
     assert len(failed) == 3, failed
 
 
-def test_tasks_are_taken_as_others_end(cluster: Cluster) -> None:
-    made = 0
+def test_map_consumes_tasks_lazily(cluster: Cluster) -> None:
+    produced = 0
 
     def tasks() -> Iterator[Task]:
-        nonlocal made
+        nonlocal produced
         for number in range(30):
-            made += 1
+            produced += 1
             yield Task(f"task {number}")
 
     seen = 0
     for _ in cluster.map(QUICKSTART, tasks(), max_concurrency=5):
         seen += 1
-        assert made <= seen + 5
-    assert (seen, made) == (30, 30)
+        assert produced <= seen + 5
+    assert (seen, produced) == (30, 30)
 
 
-def test_a_loop_left_early_leaves_runs_that_go_on_and_can_be_mapped_again(cluster: Cluster) -> None:
+def test_runs_continue_after_early_exit_and_can_be_remapped(cluster: Cluster) -> None:
     tasks = [Task(f"task {number}") for number in range(50)]
     first = next(iter(cluster.map(QUICKSTART, tasks)))
     assert first.success
@@ -91,7 +89,7 @@ def test_a_loop_left_early_leaves_runs_that_go_on_and_can_be_mapped_again(cluste
     assert all(result.success for result in again)
 
 
-def test_a_generator_that_raises_raises_in_the_loop(cluster: Cluster) -> None:
+def test_map_propagates_error_from_task_generator(cluster: Cluster) -> None:
     def tasks() -> Iterator[Task]:
         yield Task("one")
         raise LookupError("no more")
@@ -101,11 +99,11 @@ def test_a_generator_that_raises_raises_in_the_loop(cluster: Cluster) -> None:
     assert list(cluster.map(QUICKSTART, [])) == []
 
 
-# --- runs that wait for people ---
+# --- Runs that wait for a human ---
 
 
 def pay(ctx: StepContext) -> int:
-    """The amount; one that names a file waits until that is there."""
+    """Return the amount, after waiting for the file in `after` if one is given."""
     wanted = ctx.task.inputs.get("after")
     while wanted and not Path(wanted).exists():
         time.sleep(0.02)
@@ -127,11 +125,11 @@ def invoices(name: str, *amounts: int, **inputs: str) -> list[Task]:
     return [Task("Pay it", {"eur": eur, **inputs}, id=f"{name}-{eur}") for eur in amounts]
 
 
-def test_a_batch_ends_when_all_that_is_left_waits_for_people(cluster: Cluster) -> None:
-    told: list[Progress] = []
+def test_map_ends_when_remaining_runs_wait_for_humans(cluster: Cluster) -> None:
+    updates: list[Progress] = []
     tasks = invoices("left", 2_000, 10, 3_000, 20)
     results = list(
-        cluster.map(**payments("left"), tasks=tasks, max_concurrency=1, progress=told.append)
+        cluster.map(**payments("left"), tasks=tasks, max_concurrency=1, progress=updates.append)
     )
     assert [result.status for result in results] == [
         "succeeded",
@@ -140,21 +138,21 @@ def test_a_batch_ends_when_all_that_is_left_waits_for_people(cluster: Cluster) -
         "waiting",
     ], "who waits comes last and keeps no room"
     assert all(result.waiting_for[0].startswith("approval:pay") for result in results[2:])
-    last = told[-1]
-    assert (last.done, last.failed, last.waiting, last.under_way, last.total) == (2, 0, 2, 0, 4)
+    last = updates[-1]
+    assert (last.done, last.failed, last.waiting, last.in_flight, last.total) == (2, 0, 2, 0, 4)
 
 
-async def test_what_is_decided_while_the_batch_goes_on_comes_with_its_end(
+async def test_run_approved_during_map_yields_final_result(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     coordinator = wrap(**payments("decided"), cluster=cluster)
     go = tmp_path / "go"
     tasks = [*invoices("decided", 2_000, 3_000), *invoices("decided", 10, after=str(go))]
-    told: list[Progress] = []
+    updates: list[Progress] = []
 
     def decide(progress: Progress) -> None:
-        if progress.waiting == 2 and not told:
-            told.append(progress)
+        if progress.waiting == 2 and not updates:
+            updates.append(progress)
             cluster.handle("decided-2000").approve("pay", by="ann")
             go.touch()
 
@@ -167,4 +165,4 @@ async def test_what_is_decided_while_the_batch_goes_on_comes_with_its_end(
         "decided-10": "succeeded",
         "decided-3000": "waiting",
     }
-    assert told[0].under_way == 1
+    assert updates[0].in_flight == 1

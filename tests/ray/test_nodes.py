@@ -1,6 +1,4 @@
-"""Several nodes: steps run where what they ask for is; a node that goes takes nothing along but
-time. And steps that hang are ended.
-"""
+"""Tests with several Ray nodes: placement, node loss, scaling and hung steps."""
 
 from __future__ import annotations
 
@@ -36,7 +34,7 @@ pytestmark = pytest.mark.ray
 
 @pytest.fixture
 def add_node(nodes: Any) -> Iterator[Callable[..., Any]]:
-    """Adds a node to the Ray of this session; what is left of them goes at the end."""
+    """Return a function that adds Ray nodes, and remove those nodes after the test."""
     added: list[Any] = []
 
     def add(**resources: Any) -> Any:
@@ -61,7 +59,7 @@ def nodes_with(resource: str) -> set[str]:
     }
 
 
-def test_steps_run_where_their_resources_are_and_move_when_the_node_goes(
+def test_steps_follow_their_resources_when_node_is_lost(
     nodes: Any, add_node: Callable[..., Any], cluster: Cluster, tmp_path: Path
 ) -> None:
     first = add_node(resources={"accelerator": 1})
@@ -73,11 +71,13 @@ def test_steps_run_where_their_resources_are_and_move_when_the_node_goes(
     assert all(result.steps[0].output not in nodes_with("accelerator") for result in results)
 
     pid = next(
-        int(figures["pid"]) for name, figures in cluster.stats().items() if "accelerator" in name
+        int(statistics["pid"])
+        for name, statistics in cluster.stats().items()
+        if "accelerator" in name
     )
     nodes.remove_node(first, allow_graceful=False)
     deadline = time.monotonic() + 100
-    while not has_ended(pid):  # it outlives its raylet for a moment
+    while not has_ended(pid):  # The worker briefly outlives its raylet.
         assert time.monotonic() < deadline, "the node's worker lives on"
         time.sleep(0.05)
     waiting = cluster.submit(ON_ACCELERATOR, Task("later", inputs))
@@ -90,12 +90,10 @@ def test_steps_run_where_their_resources_are_and_move_when_the_node_goes(
     print(f"\nthe step ran {time.monotonic() - began:.1f} s after its resource was back")
 
 
-def test_workers_and_verifiers_are_spread_over_the_nodes_and_all_others_stay_with_the_program_that_launched_them(
+def test_workers_are_spread_and_control_plane_is_colocated(
     add_node: Callable[..., Any], short_directory: Path, nodes: Any
 ) -> None:
-    """Several nodes of one machine may share the embedded store. And a step that asks for a GPU
-    runs on the node that has one.
-    """
+    """Check also that local nodes share the embedded store and GPU steps find the GPU."""
     here, there = nodes.head_node, add_node(num_cpus=4, num_gpus=1)
     with Cluster.launch(
         name="here", coordinators=4, directory=short_directory, workers=4, worker_cpus=0.1
@@ -105,9 +103,9 @@ def test_workers_and_verifiers_are_spread_over_the_nodes_and_all_others_stay_wit
             actor["Pid"]: actor["Address"]["NodeID"]
             for actor in ray._private.state.actors(actor_state_name="ALIVE").values()
         }
-        for name, figures in cluster.stats().items():
+        for name, statistics in cluster.stats().items():
             places[name.split("/")[1]][
-                [here.node_id, there.node_id].index(node_of[figures["pid"]])
+                [here.node_id, there.node_id].index(node_of[statistics["pid"]])
             ] += 1
         assert [result.output for result in cluster.map(ON_GPU, [Task("train")])] == [
             *nodes_with("GPU")
@@ -121,7 +119,7 @@ def test_workers_and_verifiers_are_spread_over_the_nodes_and_all_others_stay_wit
     }
 
 
-def test_workers_come_while_steps_wait_for_them_and_go_when_nobody_does(
+def test_worker_group_scales_up_and_down_with_demand(
     add_node: Callable[..., Any], short_directory: Path, nodes: Any
 ) -> None:
     add_node(resources={"seat": 3})
@@ -141,24 +139,24 @@ def test_workers_come_while_steps_wait_for_them_and_go_when_nobody_does(
             time.sleep(0.1)
 
 
-def test_resources_that_no_node_has_are_refused_with_what_is_missing(
+def test_unavailable_resources_are_named_in_error(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pipeline = Pipeline([Step("fly", lambda ctx: "up", resources={"wings": 2})])
-    # How long it waits for such a node.
+    # Shorten the wait for a suitable node.
     monkeypatch.setitem(cluster._deployed._settings.__dict__, "startup_timeout_s", 1.0)
-    # And for each answer of the worker that never starts.
+    # Shorten each ping of the worker that never starts.
     monkeypatch.setattr(deployment, "_CALL_S", 0.5)
     for _ in range(2):
         with pytest.raises(
             InvalidConfig,
-            match="no worker for step 'fly': it asks for wings 2, which no node .* has; add one",
+            match="no worker for step 'fly'. It requires wings 2, which no node .* has. Add such",
         ):
             wrap(pipeline, cluster=cluster)
     assert [name for name in cluster.stats() if "wings" in name] == []
 
 
-def test_a_coordinator_that_comes_back_knows_the_groups_that_were_added(
+def test_restarted_coordinator_knows_added_groups(
     add_node: Callable[..., Any], cluster: Cluster, short_directory: Path
 ) -> None:
     add_node(resources={"accelerator": 1})
@@ -169,14 +167,12 @@ def test_a_coordinator_that_comes_back_knows_the_groups_that_were_added(
     assert {result.output for result in results} == nodes_with("accelerator")
 
 
-def test_a_step_that_hangs_in_a_worker_of_its_own_is_ended_for_good(
-    cluster: Cluster, tmp_path: Path
-) -> None:
+def test_hung_isolated_step_is_killed(cluster: Cluster, tmp_path: Path) -> None:
     tally = tmp_path / "tally"
     result = next(iter(cluster.map(HANGING, [Task("hang", {"tally": str(tally)})])))
     assert (result.output, result.steps[0].attempts) == ("done", 2)
     deadline = time.monotonic() + 100
-    while True:  # it is ended when it has had its grace
+    while True:  # The worker is killed after its grace period.
         before = len(executions(tally))
         time.sleep(0.5)
         if len(executions(tally)) == before:
@@ -184,7 +180,7 @@ def test_a_step_that_hangs_in_a_worker_of_its_own_is_ended_for_good(
         assert time.monotonic() < deadline, "the step still runs"
 
 
-def test_a_verifier_finds_a_place_where_workers_fill_the_nodes_and_a_worker_without_one_is_named(
+def test_verifier_starts_on_full_nodes_and_stuck_worker_is_logged(
     add_node: Callable[..., Any],
     short_directory: Path,
     nodes: Any,
@@ -212,7 +208,7 @@ def test_a_verifier_finds_a_place_where_workers_fill_the_nodes_and_a_worker_with
         nodes.remove_node(node)
         deadline = time.monotonic() + 60
         while (
-            "full/worker//0 has waited 5 s for a node with 0.5 CPU free and does not run"
+            "full/worker//0 has waited 5 s for a node with 0.5 CPU free and is not running"
             not in caplog.text
         ):
             assert time.monotonic() < deadline, caplog.text
@@ -225,4 +221,4 @@ def test_a_verifier_finds_a_place_where_workers_fill_the_nodes_and_a_worker_with
 
 
 class Others:
-    """What else claims CPUs on a Ray cluster."""
+    """An unrelated actor that reserves CPUs on the Ray cluster."""

@@ -1,6 +1,4 @@
-"""Whole programs that are ended in the middle of their work: by Ctrl-C, by SIGTERM, by kill -9;
-another cluster resumes their runs.
-"""
+"""Tests that another cluster resumes the runs of an interrupted or killed program."""
 
 from __future__ import annotations
 
@@ -31,7 +29,7 @@ RUNS, STEPS, STEP_S = 10, 20, 0.15
 
 
 class Busy:
-    """A program that has the counting pipeline run on a cluster of its own, with a Ray of its own."""
+    """A subprocess that runs the counting pipeline on its own Ray cluster."""
 
     def __init__(
         self, name: str, directory: Path, tally: Path, environment: dict[str, str], program: str
@@ -56,20 +54,22 @@ class Busy:
         )
         self.tally = tally
         self.run_ids = [f"{name}-{number}" for number in range(RUNS)]
-        self.said: list[dict[str, Any]] = []
+        self.reports: list[dict[str, Any]] = []
         self.errors: list[str] = []
         self._readers = [
-            threading.Thread(target=self._hear, daemon=True),
-            threading.Thread(target=self._hear_errors, daemon=True),
+            threading.Thread(target=self._read_output, daemon=True),
+            threading.Thread(target=self._read_errors, daemon=True),
         ]
         for reader in self._readers:
             reader.start()
 
-    def _hear(self) -> None:
+    def _read_output(self) -> None:
         assert self.process.stdout is not None
-        self.said.extend(json.loads(line) for line in self.process.stdout if line.startswith("{"))
+        self.reports.extend(
+            json.loads(line) for line in self.process.stdout if line.startswith("{")
+        )
 
-    def _hear_errors(self) -> None:
+    def _read_errors(self) -> None:
         assert self.process.stderr is not None
         self.errors.extend(self.process.stderr)
 
@@ -81,7 +81,7 @@ class Busy:
             time.sleep(0.05)
 
     def end_when_busy(self, number: signal.Signals) -> int:
-        """Wait until its runs are well under way, then send it a signal; the exit code."""
+        """Send a signal once the runs are in progress, and return the exit code."""
         self.wait_until_busy()
         self.process.send_signal(number)
         return self.process.wait(150)
@@ -97,13 +97,14 @@ class Busy:
             pipe.close()
 
     def wait_until_gone(self, timeout_s: float, of: bytes = b"") -> None:
-        """Until nothing is left of it: its Ray, its actors; `of` = only processes with this in
-        their command line.
+        """Wait until the program's processes have exited.
+
+        With `of`, wait only for processes whose command line contains it.
         """
         deadline = time.monotonic() + timeout_s
         while left := [
             line
-            for pid in self.said[0]["pids"]
+            for pid in self.reports[0]["pids"]
             if not has_ended(pid) and of in (line := command_line(pid))
         ]:
             assert time.monotonic() < deadline, left
@@ -121,7 +122,7 @@ def command_line(pid: int) -> bytes:
 def start(
     short_directory: Path, tmp_path: Path, environment: dict[str, str]
 ) -> Iterator[Callable[..., Busy]]:
-    """Starts a program; all of them use one data directory."""
+    """Return a function that starts programs on one shared data directory."""
     programs: list[Busy] = []
 
     def begin(name: str, program: str = "busy") -> Busy:
@@ -135,7 +136,7 @@ def start(
 
 @contextmanager
 def successor(directory: Path, **settings: Any) -> Iterator[Cluster]:
-    """Another cluster over the same data."""
+    """Launch another cluster on the same data directory."""
     with Cluster.launch(
         name="successor", directory=directory, workers=1, worker_cpus=0.1, **settings
     ) as cluster:
@@ -143,7 +144,7 @@ def successor(directory: Path, **settings: Any) -> Iterator[Cluster]:
 
 
 def states(cluster: Cluster, run_ids: list[str]) -> set[tuple[str, tuple[str, ...]]]:
-    """In which states these runs are, and what they wait for."""
+    """Return the distinct (status, waiting_for) pairs of these runs."""
 
     async def look() -> set[tuple[str, tuple[str, ...]]]:
         async with wrap(COUNT_20, cluster=cluster) as coordinator:
@@ -159,7 +160,7 @@ def check_all_end(cluster: Cluster, program: Busy) -> None:
     assert len({(one.run_id, one.step) for one in executions(program.tally)}) == RUNS * STEPS
 
 
-def test_programs_that_get_a_signal_drain_their_runs_for_another_cluster(
+def test_signal_drains_runs_for_another_cluster(
     nodes: Any, start: Callable[[str], Busy], short_directory: Path
 ) -> None:
     interrupted, terminated = start("interrupted"), start("terminated")
@@ -187,7 +188,7 @@ def test_programs_that_get_a_signal_drain_their_runs_for_another_cluster(
             )
 
 
-def test_a_program_that_ends_without_closing_its_cluster_drains_its_runs_all_the_same(
+def test_runs_are_drained_when_program_exits_without_close(
     nodes: Any, start: Callable[..., Busy], short_directory: Path
 ) -> None:
     program = start("unclosed", "leave_open")
@@ -201,12 +202,12 @@ def test_a_program_that_ends_without_closing_its_cluster_drains_its_runs_all_the
         check_all_end(cluster, program)
 
 
-def test_another_cluster_recovers_the_runs_of_one_that_was_killed(
+def test_another_cluster_recovers_runs_of_killed_program(
     nodes: Any, start: Callable[[str], Busy], short_directory: Path
 ) -> None:
     lost = start("lost")
     assert lost.end_when_busy(signal.SIGKILL) == -signal.SIGKILL
-    lost.wait_until_gone(60, of=b"Actor")  # Ray's own agents take their time
+    lost.wait_until_gone(60, of=b"Actor")  # Ray's own agents take longer to exit.
     with successor(short_directory, resume_all=True) as cluster:
         deadline = time.monotonic() + 150
         while len({(one.run_id, one.step) for one in executions(lost.tally)}) < RUNS * STEPS:

@@ -1,6 +1,4 @@
-"""A provider that limits us, on a real Ray: the verifier process learns it, runs wait for the time
-that was named, and all go on.
-"""
+"""Tests that runs on Ray wait out a provider's rate limit and then continue."""
 
 from __future__ import annotations
 
@@ -20,20 +18,20 @@ from agentraft_ray import (
     wrap,
 )
 from agentraft_ray.cluster import Cluster
-from agentraft_ray.testing.model_server import PASS, Asked, ModelServer, Reply
+from agentraft_ray.testing.model_server import PASS, ModelServer, ProviderRequest, Reply
 from agentraft_ray.verifier import LLMVerifier
 
 pytestmark = pytest.mark.ray
 
 PAUSE_S = 2.0
-PROBE_S = 0.5  # how long the server takes to answer the probe
+PROBE_S = 0.5  # How long the server takes to respond to the probe.
 CITIES = ("Rome", "Oslo", "Kyiv", "Bern", "Riga")
 
 
-async def test_runs_wait_for_a_provider_that_limits_us_and_go_on(cluster: Cluster) -> None:
-    asked: list[tuple[float, str]] = []  # (when, about which city)
+async def test_runs_wait_out_provider_rate_limit_and_continue(cluster: Cluster) -> None:
+    asked: list[tuple[float, str]] = []  # The time and city of each request.
 
-    def script(request: Asked) -> Reply:
+    def script(request: ProviderRequest) -> Reply:
         asked.append(
             (
                 time.monotonic(),
@@ -69,10 +67,9 @@ async def test_runs_wait_for_a_provider_that_limits_us_and_go_on(cluster: Cluste
     assert [result.steps[0].attempts for result in results] == [1] * len(CITIES)
     (limited_at, limited), (tried_at, _), *others = asked
     assert limited == CITIES[0]
-    # Nothing was sent while the provider asked for a pause,.
+    # Nothing was sent during the pause that the provider requested.
     assert tried_at - limited_at >= PAUSE_S, asked
-    # Or while the probe was in flight.
+    # Nothing was sent while the probe was in flight.
     assert all(at - tried_at >= PROBE_S for at, _ in others), asked
-    # A verdict that is lost on its way is asked for again, so how often each was asked for is no
-    # promise.
+    # A lost verdict is requested again, so the number of requests per city may vary.
     assert {city for _, city in asked[1:]} == set(CITIES), asked

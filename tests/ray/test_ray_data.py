@@ -1,4 +1,4 @@
-"""A batch as one stage of a Ray Data job, with default settings on two CPUs."""
+"""Tests of a batch as a Ray Data stage, with default settings on two CPUs."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from agentraft_ray.cluster import Cluster
 from agentraft_ray.errors import InvalidConfig
 from tests.ray.pipelines import executions, note
 
-# About its own defaults.
+# Ray Data warns about its own defaults.
 pytestmark = [pytest.mark.ray, pytest.mark.filterwarnings("ignore::DeprecationWarning:ray.data")]
 
 SENT = dt.datetime(2026, 11, 3, 9, 30, tzinfo=dt.UTC)
@@ -45,7 +45,7 @@ async def reply(ctx: StepContext) -> Reply:
 
 
 def kill_stage(tally: Path) -> None:
-    """Kill the actor of the stage in this Ray."""
+    """Kill the stage's actor with SIGKILL."""
     for actor in ray._private.state.actors().values():
         if "RunPipeline" in actor["ActorClassName"] and actor["State"] == "ALIVE":
             os.kill(actor["Pid"], signal.SIGKILL)
@@ -68,9 +68,7 @@ def batch_on(cluster: Cluster, rows: Any = None, **options: Any) -> Batch:
     )
 
 
-def test_every_row_runs_once_although_ray_repeats_its_task(
-    cluster: Cluster, tmp_path: Path
-) -> None:
+def test_every_row_runs_once_when_ray_retries_its_task(cluster: Cluster, tmp_path: Path) -> None:
     tally, ids = tmp_path / "tally", [None, *range(300)]
     cells = {"tags": ["late"], "sent": SENT, "total": Decimal("1.25"), "tally": str(tally)}
     pq.write_table(
@@ -92,7 +90,8 @@ def test_every_row_runs_once_although_ray_repeats_its_task(
         "MissingId"
     ]
     assert set(table["total"].to_pylist()) == {Decimal("1.25")}
-    for file in (tmp_path / "out").iterdir():  # also the one without a refund or a cause
+    # This includes the file whose optional columns are all null.
+    for file in (tmp_path / "out").iterdir():
         assert pq.read_schema(file).remove(len(batch.schema())) == batch.schema()
     assert len(executions(tally)) == 300
     assert (batch.status().succeeded, batch.status().total) == (300, 301)

@@ -1,6 +1,4 @@
-"""Processes die by kill -9 while runs are under way: everything finishes, right, and no committed
-step runs again.
-"""
+"""Tests that runs finish correctly when cluster processes are killed with SIGKILL."""
 
 from __future__ import annotations
 
@@ -28,15 +26,15 @@ RUNS, STEPS, STEP_S = 20, 20, 0.05
 
 
 @pytest.fixture(scope="module")
-def hardy(nodes: Any, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """A deployment whose processes are killed; with a lease that ends while a test can wait for it."""
+def killable(nodes: Any, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    """Launch a deployment with a short lease, whose processes the tests may kill."""
     import shutil
     import tempfile
 
-    place = tempfile.mkdtemp(prefix="ark", dir="/tmp")
+    directory_name = tempfile.mkdtemp(prefix="ark", dir="/tmp")
     with Cluster.launch(
         name="hardy",
-        directory=place,
+        directory=directory_name,
         workers=2,
         worker_cpus=0.25,
         verifiers=1,
@@ -45,11 +43,11 @@ def hardy(nodes: Any, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clus
         max_restarts=50,
     ) as found:
         yield found
-    shutil.rmtree(place, ignore_errors=True)
+    shutil.rmtree(directory_name, ignore_errors=True)
 
 
 class Mapping(threading.Thread):
-    """Maps the counting pipeline over `runs` tasks in a thread of its own."""
+    """A thread that maps the counting pipeline over `runs` tasks."""
 
     def __init__(self, cluster: Cluster, tally: Path, runs: int = RUNS) -> None:
         super().__init__(daemon=True)
@@ -76,7 +74,7 @@ def pid_of(cluster: Cluster, name: str) -> int:
 
 
 def commits(cluster: Cluster, tasks: list[Task]) -> dict[tuple[str, str], float]:
-    """(run, step) -> when it was committed, from the logs; each of them is there once."""
+    """Return the commit time of each (run, step), and assert that none is duplicated."""
 
     async def read() -> dict[tuple[str, str], float]:
         coordinator = wrap(COUNT_20, cluster=cluster)
@@ -92,12 +90,10 @@ def commits(cluster: Cluster, tasks: list[Task]) -> dict[tuple[str, str], float]
     return asyncio.run(read())
 
 
-def check(mapping: Mapping, struck_at: float, what: str) -> None:
-    """Everything has come to its right end, nothing that was committed ran again; say how long it
-    took to go on.
+def check(mapping: Mapping, killed_at: float, what: str) -> None:
+    """Assert that all runs succeeded and no committed step ran again.
 
-    The longest silence of one run says that best: runs that the killed process had nothing to do
-    with go on as before.
+    Also print the shortest and longest time that a run needed to continue after the kill.
     """
     mapping.join(150)
     assert not mapping.is_alive(), f"{len(mapping.results)} of {len(mapping.tasks)} runs have ended"
@@ -111,12 +107,12 @@ def check(mapping: Mapping, struck_at: float, what: str) -> None:
     assert again == [], "steps ran after they had been committed"
     nexts = [
         min(
-            (at for (run_id, _), at in committed.items() if run_id == task.id and at > struck_at),
-            default=struck_at,
+            (at for (run_id, _), at in committed.items() if run_id == task.id and at > killed_at),
+            default=killed_at,
         )
         for task in mapping.tasks
     ]
-    first, last = min(nexts) - struck_at, max(nexts) - struck_at
+    first, last = min(nexts) - killed_at, max(nexts) - killed_at
     print(
         f"\n{what}: runs went on after {first:.2f} to {last:.2f} s; {len(ran) - len(committed)} "
         "steps ran that were not committed"
@@ -124,91 +120,88 @@ def check(mapping: Mapping, struck_at: float, what: str) -> None:
 
 
 def connections_to(pid: int) -> int:
-    """How many connections a process has accepted on its unix socket."""
+    """Count the connections that a process has accepted on its Unix socket."""
     sockets = [line.split() for line in Path("/proc/net/unix").read_text().splitlines()]
     return sum(
-        words[5] == "03" and "/agentraft-sockets-" in words[-1] and f"/{pid}-" in words[-1]
-        for words in sockets
+        fields[5] == "03" and "/agentraft-sockets-" in fields[-1] and f"/{pid}-" in fields[-1]
+        for fields in sockets
     )
 
 
-def test_new_pipelines_reuse_worker_connections(hardy: Cluster) -> None:
+def test_new_pipelines_reuse_worker_connections(killable: Cluster) -> None:
     for retries in range(10):
         assert all(
-            one.success for one in hardy.map(QUICKSTART, [Task("connections")], max_retries=retries)
+            one.success
+            for one in killable.map(QUICKSTART, [Task("connections")], max_retries=retries)
         )
-    # One for calls, one for requests.
-    assert 1 <= connections_to(pid_of(hardy, "worker//0")) <= 2 * hardy.coordinators
+    # Each coordinator has one connection for calls and one for requests.
+    assert 1 <= connections_to(pid_of(killable, "worker//0")) <= 2 * killable.coordinators
 
 
-def test_takeover_needs_no_worker_connection(hardy: Cluster) -> None:
-    """A blocked worker accepts no connection, but must get this call. It is repeated every second
-    while a coordinator is away.
-    """
-    pid = pid_of(hardy, "worker//0")
+def test_takeover_needs_no_worker_connection(killable: Cluster) -> None:
+    """Check that `disown` goes through Ray, because a blocked worker accepts no connections."""
+    pid = pid_of(killable, "worker//0")
 
     async def disown() -> int:
-        await RayPeer(f"{hardy.name}/worker//0").call("disown", "nobody", "")
+        await RayPeer(f"{killable.name}/worker//0").call("disown", "nobody", "")
         return connections_to(pid)
 
     before = connections_to(pid)
     assert asyncio.run(disown()) == before
 
 
-def test_process_exit_wakes_the_supervisor(hardy: Cluster) -> None:
+def test_process_exit_wakes_the_supervisor(killable: Cluster) -> None:
     async def kill_and_wait() -> None:
-        factory, name = RayActorFactory(), f"{hardy.name}/worker//1"
+        factory, name = RayActorFactory(), f"{killable.name}/worker//1"
         factory._handles[name] = None
         pong = await factory.ping(name)
         assert pong is not None
         waiting = asyncio.create_task(factory.wait_for_change(600.0))
-        await factory.ping(name)  # the call that `wait_for_change` leaves open is sent meanwhile
+        await factory.ping(name)  # This gives `wait_for_change` time to send its call.
         await factory.ping(name)
         assert not waiting.done()
         os.kill(pong.pid, signal.SIGKILL)
         await asyncio.wait_for(waiting, 120.0)
 
     asyncio.run(kill_and_wait())
-    eventually(lambda: "hardy/worker//1" in hardy.stats())
+    eventually(lambda: "hardy/worker//1" in killable.stats())
 
 
 @pytest.mark.parametrize("victim", ["coordinator/0", "worker//0", "verifier/0", "store", "breaker"])
-def test_runs_outlive_the_kill_of(victim: str, hardy: Cluster, tmp_path: Path) -> None:
-    pid = pid_of(hardy, victim)
-    mapping = Mapping(hardy, tmp_path / "tally")
+def test_runs_survive_actor_kill(victim: str, killable: Cluster, tmp_path: Path) -> None:
+    pid = pid_of(killable, victim)
+    mapping = Mapping(killable, tmp_path / "tally")
     mapping.wait_for_steps(RUNS * 4)
-    struck_at = time.time()
+    killed_at = time.time()
     os.kill(pid, signal.SIGKILL)
-    check(mapping, struck_at, victim)
-    eventually(lambda: f"hardy/{victim}" in hardy.stats() and pid_of(hardy, victim) != pid)
+    check(mapping, killed_at, victim)
+    eventually(lambda: f"hardy/{victim}" in killable.stats() and pid_of(killable, victim) != pid)
 
 
-def test_runs_outlive_the_kill_of_the_store_s_server(hardy: Cluster, tmp_path: Path) -> None:
-    mapping = Mapping(hardy, tmp_path / "tally")
+def test_runs_survive_store_server_kill(killable: Cluster, tmp_path: Path) -> None:
+    mapping = Mapping(killable, tmp_path / "tally")
     mapping.wait_for_steps(RUNS * 4)
-    pid = server_of(hardy)
-    struck_at = time.time()
+    pid = server_of(killable)
+    killed_at = time.time()
     os.kill(pid, signal.SIGKILL)
-    check(mapping, struck_at, "server")
-    assert server_of(hardy) != pid
+    check(mapping, killed_at, "server")
+    assert server_of(killable) != pid
 
 
-def test_a_coordinator_that_slept_past_its_lease_finds_its_runs_taken(
-    hardy: Cluster, tmp_path: Path
-) -> None:
-    pid = pid_of(hardy, "coordinator/0")
-    mapping = Mapping(hardy, tmp_path / "tally")
+def test_coordinator_suspended_past_lease_loses_its_runs(killable: Cluster, tmp_path: Path) -> None:
+    pid = pid_of(killable, "coordinator/0")
+    mapping = Mapping(killable, tmp_path / "tally")
     mapping.wait_for_steps(RUNS * 4)
-    struck_at = time.time()
+    killed_at = time.time()
     os.kill(pid, signal.SIGSTOP)
     try:
-        time.sleep(hardy_lease_s(hardy) * 2.5)  # the pause is what is tested
+        time.sleep(lease_ttl_s_of(killable) * 2.5)  # This sleep is the fault under test.
     finally:
         os.kill(pid, signal.SIGCONT)
-    check(mapping, struck_at, "SIGSTOP of coordinator/0")
+    check(mapping, killed_at, "SIGSTOP of coordinator/0")
 
 
-def hardy_lease_s(cluster: Cluster) -> float:
+def lease_ttl_s_of(cluster: Cluster) -> float:
     return cluster._spec.limits.lease_ttl_s
 
 
@@ -234,8 +227,8 @@ def eventually(holds: Callable[[], bool], timeout_s: float = 150.0) -> None:
         time.sleep(0.05)
 
 
-def test_an_agent_whose_worker_and_coordinator_are_killed_repeats_no_call(
-    hardy: Cluster, tmp_path: Path
+def test_agent_repeats_no_call_after_worker_and_coordinator_kills(
+    killable: Cluster, tmp_path: Path
 ) -> None:
     tally = tmp_path / "calls"
     task = Task("find out", {"tally": str(tally)})
@@ -247,24 +240,22 @@ def test_an_agent_whose_worker_and_coordinator_are_killed_repeats_no_call(
             os.kill(
                 int(held.read_text())
                 if number == 1
-                else pid_of(hardy, f"coordinator/{shard_of(task.id, 2)}"),
+                else pid_of(killable, f"coordinator/{shard_of(task.id, 2)}"),
                 signal.SIGKILL,
             )
 
     killer = threading.Thread(target=kill)
     killer.start()
-    (result,) = hardy.map(AGENT, [task])
+    (result,) = killable.map(AGENT, [task])
     killer.join()
     assert result.output == 5, result.error
     assert tally.read_text().split() == ["0", "1", "2", "3", "pay"]
 
 
-def test_steps_that_run_other_pipelines_leave_their_workers_to_these(
-    hardy: Cluster, tmp_path: Path
-) -> None:
+def test_parent_steps_release_workers_to_child_runs(killable: Cluster, tmp_path: Path) -> None:
     tally = tmp_path / "leaves"
     results = list(
-        hardy.map(
+        killable.map(
             FAN_OUT,
             [Task("fan out", {"tally": str(tally), "parent": number}) for number in range(3)],
         )

@@ -1,4 +1,4 @@
-"""What a program sees of a cluster when nothing goes wrong: the same calls as in one process."""
+"""Tests that the coordinator API behaves the same on a cluster as in one process."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def counting(tally: Path, seconds: float = 0.0) -> Task:
     return Task("count", {"tally": str(tally), "seconds": seconds})
 
 
-def test_the_quickstart_gives_what_it_gives_in_one_process(cluster: Cluster) -> None:
+def test_quickstart_result_matches_single_process(cluster: Cluster) -> None:
     here, there = (
         wrap(QUICKSTART).run_sync(Task("durable agents")),
         wrap(QUICKSTART, cluster=cluster).run_sync(Task("durable agents")),
@@ -62,14 +62,14 @@ def test_the_quickstart_gives_what_it_gives_in_one_process(cluster: Cluster) -> 
     assert (there.summary()["verified"], there.summary()["rollbacks"]) == ("3/3", 0)
 
 
-def test_a_pipeline_may_be_named_by_its_path(cluster: Cluster) -> None:
+def test_pipeline_can_be_given_by_import_path(cluster: Cluster) -> None:
     assert (
         wrap("tests.ray.pipelines:QUICKSTART", cluster=cluster).run_sync(Task("paths")).output
         == "A report on 4 words of findings."
     )
 
 
-def test_a_pipeline_of_the_program_itself_travels_by_value(cluster: Cluster) -> None:
+def test_pipeline_without_import_path_is_pickled(cluster: Cluster) -> None:
     word = uuid.uuid4().hex
 
     async def close_over(ctx: StepContext) -> str:
@@ -80,7 +80,7 @@ def test_a_pipeline_of_the_program_itself_travels_by_value(cluster: Cluster) -> 
     assert result.output == f"{word} travels".upper(), result.error
 
 
-def test_steps_run_pipelines_whose_steps_need_the_same_worker(cluster: Cluster) -> None:
+def test_child_pipeline_can_use_its_parents_worker(cluster: Cluster) -> None:
     def write(ctx: StepContext) -> str:
         return f"text on {ctx.task.goal}"
 
@@ -103,7 +103,7 @@ def test_steps_run_pipelines_whose_steps_need_the_same_worker(cluster: Cluster) 
     assert result.output == "text on tides, text on tides", result.error
 
 
-async def test_a_pipeline_that_was_edited_runs_its_new_code_and_so_does_a_fork(
+async def test_edited_pipeline_and_its_forks_run_new_code(
     cluster: Cluster,
 ) -> None:
     def edited(word: str) -> Pipeline:
@@ -128,7 +128,7 @@ async def test_a_pipeline_that_was_edited_runs_its_new_code_and_so_does_a_fork(
     assert (await three.resume(await three.fork(f"{task.id}.0", "b"))).output == "one goes, three"
 
 
-def test_what_cannot_travel_is_refused_with_the_way_out(cluster: Cluster) -> None:
+def test_unpicklable_pipeline_is_rejected_with_advice(cluster: Cluster) -> None:
     lock = threading.Lock()
 
     def holding(ctx: StepContext) -> str:
@@ -136,12 +136,12 @@ def test_what_cannot_travel_is_refused_with_the_way_out(cluster: Cluster) -> Non
             return "never"
 
     with pytest.raises(
-        InvalidConfig, match="cannot travel by value.*put the pipeline .* into a module"
+        InvalidConfig, match="cannot be pickled.*Move the pipeline .* into a module"
     ):
         wrap(Pipeline([Step("a", holding)]), cluster=cluster)
 
 
-async def test_run_gives_the_result_and_run_or_raise_the_output(
+async def test_run_returns_result_and_run_or_raise_returns_output(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     coordinator = wrap(COUNT_3, cluster=cluster)
@@ -153,7 +153,7 @@ async def test_run_gives_the_result_and_run_or_raise_the_output(
     ) == {"n": 13}
 
 
-async def test_a_step_that_fails_is_retried_and_one_out_of_retries_fails_the_run(
+async def test_failing_step_is_retried_until_retries_run_out(
     cluster: Cluster,
 ) -> None:
     result = await wrap(GRUMBLING, cluster=cluster).run(Task("work"))
@@ -162,7 +162,7 @@ async def test_a_step_that_fails_is_retried_and_one_out_of_retries_fails_the_run
         await wrap(GRUMBLING, cluster=cluster, max_retries=0).run_or_raise(Task("work"))
 
 
-async def test_the_place_that_raised_on_a_worker_is_in_the_result(cluster: Cluster) -> None:
+async def test_worker_traceback_is_in_the_result(cluster: Cluster) -> None:
     def divides(ctx: StepContext) -> float:
         return 1 / ctx.task.inputs["count"]
 
@@ -178,9 +178,7 @@ async def test_the_place_that_raised_on_a_worker_is_in_the_result(cluster: Clust
         assert "ZeroDivisionError" in result.failed_step.traceback
 
 
-async def test_a_verifier_that_rejects_is_asked_on_the_cluster(
-    cluster: Cluster, tmp_path: Path
-) -> None:
+async def test_rejected_output_is_retried_on_cluster(cluster: Cluster, tmp_path: Path) -> None:
     verifier = MockVerifier({"s01": [ErrorType.GOAL_DRIFT, ErrorType.NONE]})
     result = await wrap(COUNT_3, verifier=verifier, cluster=cluster).run(
         counting(tmp_path / "tally")
@@ -189,13 +187,11 @@ async def test_a_verifier_that_rejects_is_asked_on_the_cluster(
     assert executions_of(tmp_path / "tally") == {"s00": 1, "s01": 2, "s02": 1}
 
 
-async def test_samples_are_voted_on(cluster: Cluster) -> None:
+async def test_vote_returns_majority_sample(cluster: Cluster) -> None:
     assert (await wrap(VOTING, cluster=cluster).run(Task("vote"))).output == "yes"
 
 
-async def test_hooks_are_called_in_the_loop_and_the_order_of_the_caller(
-    cluster: Cluster, tmp_path: Path
-) -> None:
+async def test_hooks_are_called_in_order_on_callers_loop(cluster: Cluster, tmp_path: Path) -> None:
     seen: dict[str, list[EventType]] = {"sync": [], "async": []}
     loop = asyncio.get_running_loop()
 
@@ -220,7 +216,7 @@ async def test_hooks_are_called_in_the_loop_and_the_order_of_the_caller(
     assert [kind for kind in seen["sync"] if kind is not EventType.RUN_CLAIMED] == here
 
 
-async def test_stream_yields_events_while_the_run_goes_on(cluster: Cluster, tmp_path: Path) -> None:
+async def test_stream_yields_events_during_run(cluster: Cluster, tmp_path: Path) -> None:
     events = [
         event async for event in wrap(COUNT_3, cluster=cluster).stream(counting(tmp_path / "tally"))
     ]
@@ -232,7 +228,7 @@ async def test_stream_yields_events_while_the_run_goes_on(cluster: Cluster, tmp_
     ]
 
 
-async def test_a_stream_left_early_leaves_the_run_going(cluster: Cluster, tmp_path: Path) -> None:
+async def test_run_continues_after_stream_is_abandoned(cluster: Cluster, tmp_path: Path) -> None:
     coordinator, task = wrap(COUNT_3, cluster=cluster), counting(tmp_path / "tally", 0.2)
     async for event in coordinator.stream(task):
         if event.type is EventType.STEP_COMMITTED:
@@ -241,21 +237,17 @@ async def test_a_stream_left_early_leaves_the_run_going(cluster: Cluster, tmp_pa
     assert [event.type async for event in coordinator.events(task.id)][-1] is EventType.RUN_SUCCESS
 
 
-async def test_submit_returns_a_handle_and_result_reads_the_log(
-    cluster: Cluster, tmp_path: Path
-) -> None:
+async def test_submit_returns_handle_and_result_reads_log(cluster: Cluster, tmp_path: Path) -> None:
     coordinator, task = wrap(COUNT_3, cluster=cluster), counting(tmp_path / "tally", 0.2)
     handle = await coordinator.submit(task)
     assert (await coordinator.result(task.id)).status == "running"
     assert (await handle.result()).output == {"n": 3}
     assert (await coordinator.result(task.id)).output == {"n": 3}
-    assert (await coordinator.run(task)).output == {"n": 3}  # answered from the log
+    assert (await coordinator.run(task)).output == {"n": 3}  # The result comes from the log.
     assert executions_of(tmp_path / "tally").total() == 3
 
 
-async def test_a_run_that_waits_goes_on_when_it_is_approved(
-    cluster: Cluster, tmp_path: Path
-) -> None:
+async def test_waiting_run_continues_after_approval(cluster: Cluster, tmp_path: Path) -> None:
     coordinator, task = wrap(COUNT_3_ASKING, cluster=cluster), counting(tmp_path / "tally")
     waiting = await coordinator.run(task)
     assert (waiting.status, waiting.waiting_for) == ("waiting", ("approval:s01",)), waiting
@@ -266,7 +258,7 @@ async def test_a_run_that_waits_goes_on_when_it_is_approved(
     assert executions_of(tmp_path / "tally") == {"s00": 1, "s01": 1, "s02": 1}
 
 
-async def test_a_run_that_is_denied_is_judged_by_that(cluster: Cluster, tmp_path: Path) -> None:
+async def test_denied_run_fails_without_retries(cluster: Cluster, tmp_path: Path) -> None:
     task = counting(tmp_path / "tally")
     handle = cluster.submit(COUNT_3_ASKING, task, max_retries=0)
     await eventually(lambda: handle.status().status == "waiting")
@@ -274,19 +266,17 @@ async def test_a_run_that_is_denied_is_judged_by_that(cluster: Cluster, tmp_path
     assert handle.result(150).status == "failed"
 
 
-async def test_a_run_is_cancelled_in_the_middle_of_a_step(cluster: Cluster, tmp_path: Path) -> None:
+async def test_run_can_be_cancelled_during_step(cluster: Cluster, tmp_path: Path) -> None:
     task = counting(tmp_path / "tally", 5.0)
     handle = await wrap(COUNT_3, cluster=cluster).submit(task)
-    began = time.monotonic()
+    started = time.monotonic()
     await handle.cancel(by="ann")
     assert (await handle.result()).status == "cancelled"
-    assert time.monotonic() - began < 4.0
+    assert time.monotonic() - started < 4.0
     assert executions_of(tmp_path / "tally").total() <= 1
 
 
-async def test_a_run_that_failed_is_tried_again_where_it_failed(
-    cluster: Cluster, tmp_path: Path
-) -> None:
+async def test_failed_run_is_retried_from_failed_step(cluster: Cluster, tmp_path: Path) -> None:
     repaired, paid = str(tmp_path / "repaired"), str(tmp_path / "paid")
 
     def pay(ctx: StepContext) -> str:
@@ -312,7 +302,7 @@ async def test_a_run_that_failed_is_tried_again_where_it_failed(
     assert Path(paid).read_text() == "paid "
 
 
-async def test_a_finished_run_is_answered_whatever_was_deployed_since(cluster: Cluster) -> None:
+async def test_finished_run_returns_result_after_pipeline_changes(cluster: Cluster) -> None:
     steps = [Step("read", lambda ctx: 1), Step("pay", lambda ctx: "paid")]
     task = Task("Pay it")
     assert (await wrap(Pipeline(steps, name="deployed"), cluster=cluster).run(task)).success
@@ -329,7 +319,7 @@ async def test_a_finished_run_is_answered_whatever_was_deployed_since(cluster: C
         await longer.run(Task("Pay another"), run_id=task.id)
 
 
-async def test_a_step_that_insists_asks_a_person(cluster: Cluster) -> None:
+async def test_repeated_rejected_output_waits_for_human(cluster: Cluster) -> None:
     editor = CallableVerifier(lambda request: request.step.name != "date", "editor")
     steps = [
         Step("date", lambda ctx: "2 May"),
@@ -340,12 +330,14 @@ async def test_a_step_that_insists_asks_a_person(cluster: Cluster) -> None:
     )
     task = Task("a date")
     waiting = await coordinator.run(task)
-    assert waiting.waiting_for == ("approval:date (editor rejects it, the step insists on it)",)
+    assert waiting.waiting_for == (
+        "approval:date (the step returned the same output after editor rejected it)",
+    )
     await coordinator.approve(task.id, "date")
     assert (await coordinator.resume(task.id)).output == "See you on 2 May."
 
 
-async def test_a_fork_goes_on_from_a_step_of_another_run(cluster: Cluster, tmp_path: Path) -> None:
+async def test_fork_continues_from_step_of_another_run(cluster: Cluster, tmp_path: Path) -> None:
     coordinator, task = wrap(COUNT_3, cluster=cluster), counting(tmp_path / "tally")
     assert (await coordinator.run(task)).success
     fork = await coordinator.fork(task.id, "s02", new_id=f"{task.id}-fork")
@@ -353,9 +345,7 @@ async def test_a_fork_goes_on_from_a_step_of_another_run(cluster: Cluster, tmp_p
     assert executions_of(tmp_path / "tally") == {"s00": 1, "s01": 1, "s02": 2}
 
 
-async def test_an_id_belongs_to_one_task_and_one_that_nobody_gave_is_not_found(
-    cluster: Cluster, tmp_path: Path
-) -> None:
+async def test_conflicting_and_unknown_run_ids_raise(cluster: Cluster, tmp_path: Path) -> None:
     coordinator, task = wrap(COUNT_3, cluster=cluster), counting(tmp_path / "tally")
     assert (await coordinator.run(task)).success
     with pytest.raises(RunIdConflict):
@@ -364,9 +354,7 @@ async def test_an_id_belongs_to_one_task_and_one_that_nobody_gave_is_not_found(
         cluster.handle("no-such-run")
 
 
-def test_a_handle_of_the_cluster_gives_status_and_result_to_threads_and_coroutines(
-    cluster: Cluster, tmp_path: Path
-) -> None:
+def test_handle_works_from_threads_and_coroutines(cluster: Cluster, tmp_path: Path) -> None:
     handle = cluster.submit(COUNT_3, counting(tmp_path / "tally", 0.1))
     with pytest.raises(TimeoutError):
         handle.result(0.01)
@@ -379,9 +367,7 @@ def test_a_handle_of_the_cluster_gives_status_and_result_to_threads_and_coroutin
     assert asyncio.run(awaited()) == {"n": 3}
 
 
-async def test_the_cluster_works_inside_a_running_loop_of_the_caller(
-    cluster: Cluster, tmp_path: Path
-) -> None:
+async def test_cluster_works_inside_running_event_loop(cluster: Cluster, tmp_path: Path) -> None:
     results = await asyncio.gather(
         *(wrap(COUNT_3, cluster=cluster).run(counting(tmp_path / "tally")) for _ in range(20))
     )
@@ -389,19 +375,19 @@ async def test_the_cluster_works_inside_a_running_loop_of_the_caller(
 
 
 async def eventually(holds, timeout_s: float = 150.0) -> None:
-    """Wait until `holds()`, which may block."""
+    """Poll the blocking function `holds` in a thread until it returns True."""
     deadline = time.monotonic() + timeout_s
     while not await asyncio.to_thread(holds):
         assert time.monotonic() < deadline, "it never came to be"
         await asyncio.sleep(0.05)
 
 
-def test_runs_wait_for_a_provider_that_is_away_and_pay_once_each(cluster: Cluster) -> None:
+def test_runs_wait_out_provider_outage_and_call_it_once(cluster: Cluster) -> None:
     found = asyncio.run(provider_outage.measure(30, 3.0, cluster))
     assert (found["ends"], found["paid"], found["most_paid_by_a_run"]) == ({"succeeded": 30}, 30, 1)
 
 
-def test_a_step_fans_out_and_a_worker_that_is_killed_halfway_costs_no_document_twice(
+def test_fan_out_repeats_no_child_run_after_worker_kill(
     cluster: Cluster,
 ) -> None:
     summaries, paid, was_killed = asyncio.run(fan_out.measure(12, cluster))
@@ -410,7 +396,7 @@ def test_a_step_fans_out_and_a_worker_that_is_killed_halfway_costs_no_document_t
     assert paid == {f"Summarise document {number}": 1 for number in range(12)}
 
 
-def test_runs_that_a_step_begins_share_its_budget(cluster: Cluster) -> None:
+def test_child_runs_share_parent_budget(cluster: Cluster) -> None:
     result = wrap(SHARING, cluster=cluster, budget=Budget(tokens=100)).run_sync(
         Task("spend it all")
     )

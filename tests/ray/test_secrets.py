@@ -1,6 +1,4 @@
-"""What a deployment is launched with stays in memory: no server, file, log or command line tells
-it, nor a hash of it.
-"""
+"""Tests that secrets and their hashes appear in no file, log or command line."""
 
 from __future__ import annotations
 
@@ -33,7 +31,7 @@ SECRETS = {
 
 
 def forms(secret: bytes) -> Iterator[bytes]:
-    """A secret as it may lie about: plain, in base64 or hex, or as one of the usual hashes."""
+    """Yield the forms in which a secret could leak: plain, base64, hex and common hashes."""
     for one in (
         secret,
         *(hashlib.new(name, secret).digest() for name in ("md5", "sha1", "sha256", "sha512")),
@@ -46,30 +44,29 @@ def forms(secret: bytes) -> Iterator[bytes]:
         )
 
 
-def found_in(places: Iterable[Path]) -> list[tuple[str, str]]:
-    """(what was found, where)."""
+def found_in(paths: Iterable[Path]) -> list[tuple[str, str]]:
+    """Return the name and location of every secret found in these files."""
     wanted = [
         (name, form)
         for name, secret in {**SECRETS, "raw key": KEY}.items()
         for form in forms(secret if isinstance(secret, bytes) else secret.encode())
     ]
     found = []
-    for place in places:
+    for place in paths:
         try:
             data = place.read_bytes()
-        except OSError:  # a socket, or a process that has ended
+        except OSError:  # The path is a socket, or its process has ended.
             continue
         found += [(name, str(place)) for name, form in wanted if form in data]
     return found
 
 
 @pytest.mark.drill
-def test_secrets_are_in_no_file_of_a_server_or_of_ray_and_in_no_command_line(
-    tmp_path: Path, short_directory: Path
-) -> None:
-    """Ray keeps its own state on a server, as it does on Kubernetes; actors are lost and come back
-    meanwhile. An isolated step finds no secret in its process either. This Ray is a stock one, with
-    all its helpers: none of them outlives the cluster.
+def test_secrets_appear_in_no_file_or_command_line(tmp_path: Path, short_directory: Path) -> None:
+    """Check with Ray's state on an external server, as on Kubernetes, and actor restarts.
+
+    An isolated step must not find secrets in its process either. The test uses an unmodified Ray,
+    whose helper processes must all end with the cluster.
     """
     with ExitStack() as stack:
         words = {"bind": "127.0.0.1"}
@@ -100,16 +97,16 @@ def test_secrets_are_in_no_file_of_a_server_or_of_ray_and_in_no_command_line(
         program = stack.enter_context(
             subprocess.Popen(command, cwd=ROOT, env=env, text=True, **pipes)
         )  # type: ignore[call-overload]
-        stack.callback(program.kill)  # a test that fails does not wait for it
+        stack.callback(program.kill)  # Do not wait for the program if the test fails.
         assert program.stdin is not None
         assert program.stdout is not None
         program.stdin.write(SECRETS["encryption key"] + "\n")
         program.stdin.flush()
-        # Ray tells of lost actors there.
-        said = (json.loads(line) for line in program.stdout if line.startswith("{"))
+        # Ray logs lost actors there.
+        reports = (json.loads(line) for line in program.stdout if line.startswith("{"))
         in_reach = {"names": [], "key": False, "kept": "of the step", "first": 100_000}
-        assert next(said, None) == {"isolated": [in_reach]}, errors.read_text()
-        assert next(said, None) == {"outputs": ["ONE", "TWO"]}, errors.read_text()
+        assert next(reports, None) == {"isolated": [in_reach]}, errors.read_text()
+        assert next(reports, None) == {"outputs": ["ONE", "TWO"]}, errors.read_text()
         assert "core_worker" not in errors.read_text(), (
             "Ray complains about how actors get their arguments"
         )
@@ -128,7 +125,7 @@ def test_secrets_are_in_no_file_of_a_server_or_of_ray_and_in_no_command_line(
         assert found_in([*files, *commands]) == []
         program.stdin.write("end\n")
         program.stdin.flush()
-        assert next(said, None) == {"left": [], "threads": [], "address": ["127.0.0.1"]}, (
+        assert next(reports, None) == {"left": [], "threads": [], "address": ["127.0.0.1"]}, (
             errors.read_text()
         )
         program.communicate(timeout=100)

@@ -1,4 +1,4 @@
-"""The HTTP API in front of a cluster."""
+"""Tests of the HTTP API on a cluster."""
 
 from __future__ import annotations
 

@@ -1,6 +1,4 @@
-"""What a real Ray cluster shows of its runs: one trace over its processes, metrics where Prometheus
-scrapes Ray, logs as JSON.
-"""
+"""Tests of traces, Prometheus metrics and JSON logs on a real Ray cluster."""
 
 from __future__ import annotations
 
@@ -62,10 +60,10 @@ def spans() -> list[dict[str, Any]]:
 
 
 def scraped() -> dict[str, Sample]:
-    """The series of ours that Ray's metrics endpoint gives: one of each name."""
+    """Scrape Ray's metrics endpoint and return one sample of each AgentRaft series."""
     (node,) = (node for node in ray.nodes() if node["Alive"])
     url = f"http://{node['NodeManagerAddress']}:{node['MetricsExportPort']}/metrics"
-    # From Ray 2.61 on.
+    # Ray 2.61 and later require the token here.
     asked = urllib.request.Request(
         url, headers={"Authorization": f"Bearer {os.environ['RAY_AUTH_TOKEN']}"}
     )
@@ -87,7 +85,7 @@ def logged() -> list[dict[str, Any]]:
     return [json.loads(line) for line in lines if line.startswith('{"time"')]
 
 
-def test_a_run_on_ray_shows_its_trace_its_metrics_and_its_logs(short_directory: Path) -> None:
+def test_run_on_ray_exports_trace_metrics_and_logs(short_directory: Path) -> None:
     settings: dict[str, Any] = {
         "workers": 1,
         "worker_cpus": 0.25,
@@ -158,7 +156,7 @@ def test_a_run_on_ray_shows_its_trace_its_metrics_and_its_logs(short_directory: 
         )
 
 
-def test_a_program_that_ends_right_after_its_runs_leaves_their_whole_trace(
+def test_spans_are_flushed_when_cluster_closes(
     short_directory: Path,
 ) -> None:
     brief = Pipeline([Step("collect", collect)], "brief")
@@ -188,10 +186,10 @@ def test_a_program_that_ends_right_after_its_runs_leaves_their_whole_trace(
     assert names == names_expected | {"execute collect", "evaluate collect", "judge collect"}
 
 
-def test_a_telemetry_function_that_cannot_be_imported_is_refused_at_launch(
+def test_unimportable_telemetry_function_is_rejected_at_launch(
     short_directory: Path,
 ) -> None:
-    with pytest.raises(InvalidConfig, match="has no 'nothing'"):
+    with pytest.raises(InvalidConfig, match="has no attribute 'nothing'"):
         Cluster.launch(
             name="unwatched", directory=short_directory, telemetry="tests.ray.telemetry:nothing"
         )

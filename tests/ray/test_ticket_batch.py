@@ -1,5 +1,6 @@
-"""examples/ticket_batch.py from Parquet to Parquet on S3, with dirty rows, 429s, two kills and a
-new prompt.
+"""An end-to-end test of examples/ticket_batch.py with Parquet files on S3.
+
+It includes invalid rows, 429 responses, two kills and a changed prompt.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ pytest.importorskip("pydantic_ai")
 
 from agentraft_ray._locations import open_location
 from agentraft_ray.cluster import Cluster
-from agentraft_ray.testing.model_server import Asked, ModelServer, Reply
+from agentraft_ray.testing.model_server import ModelServer, ProviderRequest, Reply
 from examples import ticket_batch
 from tests.lean_ray import lean_ray
 from tests.ray.conftest import PYDANTIC_AI, _open, running_ray
@@ -66,12 +67,12 @@ def tickets() -> pa.Table:
 
 
 class Model:
-    """Follows the prompt, and answers every ninth request with 429."""
+    """A fake model that follows the prompt and responds to every ninth request with 429."""
 
     def __init__(self) -> None:
         self.requests = 0
 
-    def __call__(self, asked: Asked) -> Reply:
+    def __call__(self, asked: ProviderRequest) -> Reply:
         self.requests += 1
 
         messages = asked.body["messages"]
@@ -100,7 +101,7 @@ class Model:
             return Reply(
                 tools=(("final_result", {"category": "other", "reply": "How can we help?"}),)
             )
-        # Also under the new prompt, for orders that have been refunded.
+        # The model also tries this under the new prompt, for orders that are already refunded.
         if "issue_refund" not in called:
             return Reply(tools=(("issue_refund", {}),))
         ending = (
@@ -151,7 +152,7 @@ async def kill_during_payment(
     count: int,
     pids: Callable[[], Awaitable[list[int]]],
 ) -> None:
-    """Kill processes right after a payment, and after at least `count` payments in all."""
+    """Kill processes right after a payment, once at least `count` payments have been made."""
 
     async def until(wanted: int) -> None:
         while len(refunds(ledger)) < wanted:
@@ -183,7 +184,7 @@ async def test_every_row_appears_once_and_no_refund_is_paid_twice(
     for number, part in enumerate((table[:12], table[12:])):
         parquet.write_table(part, f"{root}/part-{number}.parquet", filesystem=system)
     job = ("examples.ticket_batch", f"{s3}/in/", f"{s3}/out/")
-    async with ModelServer(model, keep_asked=False) as server:
+    async with ModelServer(model, record_requests=False) as server:
         variables = {
             "OPENAI_BASE_URL": server.base_url("openai"),
             "OPENAI_API_KEY": "none",
@@ -194,7 +195,8 @@ async def test_every_row_appears_once_and_no_refund_is_paid_twice(
             "AGENTRAFT_LEASE_TTL_S": "3",
             "AGENTRAFT_WORKERS": "1",
         }
-        # A process uses one Ray at a time, and the workers of this one need the variables.
+        # A process can use only one Ray cluster at a time, and this cluster's workers need the
+        # variables.
         _open.close()
         with running_ray(lean_ray(preload=PYDANTIC_AI) | variables):
             async with program(*job) as driver:
@@ -229,7 +231,7 @@ async def test_every_row_appears_once_and_no_refund_is_paid_twice(
             async with program(
                 "agentraft_ray", *retry, *improved, "--output", f"{s3}/out/"
             ) as driver:
-                assert await driver.wait() == 1  # the dirty rows still fail
+                assert await driver.wait() == 1  # The invalid rows still fail.
             second = read_results(f"{s3}/out")
 
     dirty = [

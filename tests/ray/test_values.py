@@ -1,6 +1,4 @@
-"""On a cluster too, an output is the value that its step returned, and one that does not fit its
-type is rejected with its place.
-"""
+"""Tests that outputs keep their types on a cluster, and mismatches are rejected."""
 
 from __future__ import annotations
 
@@ -21,7 +19,7 @@ pytestmark = pytest.mark.ray
 DUE = dt.datetime(2026, 3, 1, 0, 30, tzinfo=ZoneInfo("Europe/Berlin"))
 
 
-def test_classes_that_no_process_can_import_come_back_and_what_does_not_fit_is_rejected(
+def test_local_classes_round_trip_and_mismatches_are_rejected(
     cluster: Cluster,
 ) -> None:
     class Line(msgspec.Struct):
@@ -49,7 +47,7 @@ def test_classes_that_no_process_can_import_come_back_and_what_does_not_fit_is_r
         return request.step.name == "tell" or request.output.total == 7
 
     steps = [Step("extract", extract), Step("tell", tell)]
-    # Judged by the coordinator, and by an actor for verifiers.
+    # Cover both inline verification and verification in a verifier actor.
     for verifier in (RulesVerifier(), CallableVerifier(is_right)):
         result = wrap(Pipeline(steps, "invoices"), verifier=verifier, cluster=cluster).run_sync(
             Task("Pay", {"due": DUE})
