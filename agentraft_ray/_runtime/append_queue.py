@@ -132,7 +132,7 @@ class AppendQueue(Generic[R]):
         except StoreError as error:
             # The outcome of every append is unknown. Reading the logs will show what was written.
             answers = [copy(error) for _ in entries]
-        except Exception as error:  # noqa: BLE001 - the boundary to a store that may be a user's
+        except Exception as error:  # noqa: BLE001 - a custom store may raise anything
             answers = [
                 StoreError(f"the store failed to append: {type(error).__name__}: {error}")
                 for _ in entries

@@ -94,7 +94,7 @@ class QueueReader:
                 )
                 await self._deliver(run_ids)
                 is_lost = False
-            except Exception as error:  # noqa: BLE001 - the boundary to a store that may be a user's
+            except Exception as error:  # noqa: BLE001 - a custom store may raise anything
                 if not is_lost:
                     _log.warning(
                         "cannot read the command queue of coordinator %s: %s; trying again",

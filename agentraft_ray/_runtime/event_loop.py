@@ -134,7 +134,7 @@ def run_sync_loop() -> EventLoopThread:
 
     The loop is never closed, because provider clients are bound to the loop that created them.
     """
-    global _run_sync_loop  # noqa: PLW0603 - one for the process
+    global _run_sync_loop  # noqa: PLW0603 - a process-wide singleton
     with _creation_lock:
         if _run_sync_loop is None:
             _run_sync_loop = EventLoopThread("agentraft run_sync")

@@ -61,7 +61,7 @@ async def _call_needs_approval(
         if answer is None:
             return "needs_approval must return True or False, got None"
         return APPROVAL_NEEDED if answer else APPROVAL_NOT_NEEDED
-    except Exception as error:  # noqa: BLE001 - the boundary to the user's function
+    except Exception as error:  # noqa: BLE001 - user code may raise anything
         if timer.expired():
             return f"needs_approval did not return within {_APPROVAL_TIMEOUT_S:g} s"
         return plain_text(f"needs_approval raised {brief(error)}")

@@ -86,7 +86,7 @@ _thread: threading.Thread | None = None
 
 
 def _start_thread() -> None:
-    global _thread  # noqa: PLW0603 - one for the process
+    global _thread  # noqa: PLW0603 - a process-wide singleton
     if _thread is None or not _thread.is_alive():
         _thread = threading.Thread(target=_watch_loops, name="agentraft watch", daemon=True)
         _thread.start()

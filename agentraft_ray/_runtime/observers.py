@@ -69,7 +69,7 @@ class EventSink:
         """Pass one event to the hook."""
         try:
             waiting = self._hook(event)
-        except BaseException as error:  # noqa: BLE001 - the boundary to the user's code
+        except BaseException as error:  # noqa: BLE001 - user code may raise anything
             _report(error, event)
             return
         if inspect.isawaitable(waiting):
@@ -215,7 +215,7 @@ async def _after(
         await earlier
     try:
         await waiting
-    except BaseException as error:  # noqa: BLE001 - the boundary to the user's code
+    except BaseException as error:  # noqa: BLE001 - user code may raise anything
         _report(error, event)
 
 
@@ -320,7 +320,7 @@ class Mirror:
                 if state.run_id not in self._followed:
                     await self._initialize(state, outputs, first)
                 await self._repeat(state, outputs, first, records)
-        except Exception:  # noqa: BLE001 - the boundary to the user's code
+        except Exception:  # noqa: BLE001 - user code may raise anything
             self._followed.pop(state.run_id, None)  # The next append copies all missed commits.
             what, run_id = type(self._store).__name__, state.run_id
             _log.exception(

@@ -55,11 +55,11 @@ class ProcessGuard:
                 else left_s
             )
 
-    def leave(self, leave: object, outcome: Outcome) -> None:
+    def leave(self, held: object, outcome: Outcome) -> None:
         """See `Guard`."""
-        assert isinstance(leave, _HeldPermit)
+        assert isinstance(held, _HeldPermit)
         with self._lock:
-            leave.breakers.settle(leave.permit, outcome, self._clock())
+            held.breakers.settle(held.permit, outcome, self._clock())
 
     def open_for(self, endpoint: str, limits: ProviderLimits, for_s: float) -> None:
         """See `Guard`."""

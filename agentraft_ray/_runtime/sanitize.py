@@ -123,7 +123,7 @@ def checked_verdict(result: object, verifier: str) -> VerificationResult:
             else Cost.of(given.tokens, given.usd, given.seconds, given.known_usd)
         )
         return _plain(result, cost, verifier)
-    except Exception as error:  # noqa: BLE001 - the boundary to the user's code: any of these values may be a class of theirs
+    except Exception as error:  # noqa: BLE001 - user-defined types may raise anything
         why = f"the verifier returned an invalid verdict: {described(error)}"
         return VerificationResult.fault(why[:_MAX_FAULT_CHARS], verifier=verifier, cost=cost)
 

@@ -292,7 +292,7 @@ def _instant_verdict(run: ActiveRun, command: Verify) -> VerificationResult | No
             output_bytes=len(data),
         )
         verdict = verifier.verify_now(request)
-    except Exception as error:  # noqa: BLE001 - the boundary to rules that may be a user's
+    except Exception as error:  # noqa: BLE001 - user-defined rules may raise anything
         verdict = fault(error, described(error), verifier.name, Spending())
     return None if verdict is None else hosted.checked(verdict)
 

@@ -367,7 +367,7 @@ class RunningStep:
             return self._raised(
                 FailureCause.NOT_ENCODABLE, plain_text(f"OutputNotEncodable: {error}")
             )
-        except Exception as error:  # noqa: BLE001 - the boundary to the user's code: their types take part in encoding
+        except Exception as error:  # noqa: BLE001 - user-defined types may raise anything
             return self._raised(FailureCause.NOT_ENCODABLE, described(error), error=error)
         if len(data) > max_bytes:
             message = (
@@ -696,7 +696,7 @@ class TaskPool:
                     answer = host.reply(job, await host.begin(job))
                 except GeneratorExit:
                     raise
-                except BaseException as error:  # noqa: BLE001 - the boundary: nothing that a job does ends its host
+                except BaseException as error:  # noqa: BLE001 - a job's exception must not stop the pool
                     answer = None if job.is_settled else host.failed(job, error)
                 job.worker = worker.job = None
                 self.done += 1

@@ -189,7 +189,7 @@ def test_reservation_of_timed_out_sample_stays_charged() -> None:
     assert state.committed == 1
     assert state.cost.tokens == 7
     assert state.charged.tokens == 27, (
-        "what is known, the sample that took too long, and the next step"
+        "the known costs, the timed-out sample and the next step's reservation"
     )
     assert fold(RUN, run.log) == state
 

@@ -44,5 +44,5 @@ def test_fork_can_approve_inherited_pending_output() -> None:
     another = msgspec.structs.replace(
         commit, certificate=msgspec.structs.replace(commit.certificate, confidence=0.1)
     )
-    with pytest.raises(LogCorrupted, match="about run run-1"):
+    with pytest.raises(LogCorrupted, match="belongs to run run-1"):
         fold(FORK, [*log, *ready.records[:place], encode_record(another)])

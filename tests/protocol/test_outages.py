@@ -146,7 +146,7 @@ def test_only_one_run_probes_an_unavailable_service() -> None:
     run.feed(PermitGranted(asked.call, "probe"))
     run.grants().returns("one")
     assert ReleasePermit("probe", "success") in run.open, (
-        "the others may go on before its output is judged"
+        "other runs may continue before this output is verified"
     )
 
 

@@ -71,7 +71,7 @@ async def test_run_waits_until_output_is_approved() -> None:
     await setup.elsewhere.approve("r", "asked", by="ann")
     done = await setup.elsewhere.resume("r")
     assert (done.success, done.output) == (True, "last 0")
-    assert setup.calls == ["first", "asked", "last"], "what was approved was not made again"
+    assert setup.calls == ["first", "asked", "last"], "the approved step did not run again"
 
 
 async def test_large_output_can_be_approved_after_key_rotation() -> None:
@@ -359,7 +359,9 @@ async def test_branch_continues_while_another_waits_for_approval() -> None:
             except AgentRaftError:
                 await asyncio.sleep(0.005)
         gate.set()
-        assert (await work).success, "approved while it worked on, it never parked"
+        assert (await work).success, (
+            "the run never waited, because the approval came while it was active"
+        )
 
 
 async def test_rollback_requires_new_approval() -> None:

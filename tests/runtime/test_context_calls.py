@@ -500,15 +500,15 @@ async def test_answer_is_converted_to_requested_schema() -> None:
 
 
 @pytest.mark.parametrize(
-    ("words", "why"),
+    ("kwargs", "why"),
     [
         ({"schema": int, "options": ("1",)}, "not both"),
         ({"schema": int, "default": "x", "timeout_s": 1}, "must be valid for schema"),
     ],
 )
-async def test_ask_rejects_invalid_arguments(options_: dict[str, Any], why: str) -> None:
+async def test_ask_rejects_invalid_arguments(kwargs: dict[str, Any], why: str) -> None:
     result = await Tools().run(
-        Step("ask", lambda ctx: ctx.ask("How many?", **options_), max_retries=0)
+        Step("ask", lambda ctx: ctx.ask("How many?", **kwargs), max_retries=0)
     )
     assert why in (result.error or "")
 
@@ -859,7 +859,7 @@ async def test_retried_child_is_limited_to_remaining_parent_budget() -> None:
     assert result.error_kind == "BudgetExhausted", result.error
     assert "budget of 60 tokens" in tools.used[0]
     assert result.cost.tokens == 40 + 75, (
-        "three steps of the child, the last of which was under way when the rest was used up"
+        "three child steps ran, and the budget ran out during the last"
     )
     await coordinator.close()
 

@@ -336,7 +336,7 @@ async def test_rollback_removes_only_blamed_step_and_dependents() -> None:
         "accuser": 2,
     }
     assert hints == [None, "Only what was given."]
-    assert len(keys["suspect"]) == 2, "another lineage is another effect"
+    assert len(keys["suspect"]) == 2, "a new lineage gets a new idempotency key"
     assert {one.name: one.attempts for one in result.steps} == {
         "root": 1,
         "aside": 1,

@@ -383,7 +383,7 @@ async def test_hung_threads_keep_their_slots_and_are_logged(
         await until(lambda: "stuck in abandoned steps (hang)" in caplog.text)
         release.set()
         async with asyncio.timeout(5):
-            assert (await work).success, "with the threads came room for the next attempt"
+            assert (await work).success, "the released threads allow the next attempt to start"
     assert most <= 2
 
 
@@ -470,7 +470,7 @@ async def test_resume_reports_log_rewound_after_lost_records() -> None:
     assert (found.error_kind, setup.calls) == ("LogRewound", ["first"])
     again = await setup.coordinator.resume("r")
     assert (again.waiting_for, setup.calls) == (("approval:asked",), ["first", "first"]), (
-        "a person who resumes it accepts the loss"
+        "a manual resume accepts the lost records"
     )
 
 
@@ -512,7 +512,7 @@ async def test_vanished_log_is_reported_as_log_rewound() -> None:
     assert (await setup.coordinator.resume("r")).error_kind == "LogRewound"
     again = await setup.coordinator.run(Task("t", id="r"))
     assert (again.error_kind, setup.calls) == ("LogRewound", ["first"]), (
-        "what was lost is not silently made anew"
+        "lost work is not silently repeated"
     )
 
 

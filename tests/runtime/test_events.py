@@ -456,12 +456,12 @@ async def test_custom_store_keeps_parallel_commits_after_rollback(
     mirror, first = Mirror(store), len(log) - 1
     await mirror.follow(state, outputs, first, (decode_record(log[-1]),))
     assert store.seen == ["aside", "back to -1", "aside"], (
-        "it begins with what stands before the rollback"
+        "the mirror starts with the commits from before the rollback"
     )
     store.seen, log = [], list(scripted.log)
     await mirror.follow(state, outputs, first, tuple(map(decode_record, log[first:])))
     assert store.seen == ["back to -1", "aside", "late"], (
-        "what comes with the rollback is saved once"
+        "commits in the rollback's append are saved once"
     )
     log = []
     with caplog.at_level(logging.ERROR, "agentraft_ray"):

@@ -129,7 +129,7 @@ async def test_errors_count_toward_max_retries_unless_max_errors_is_set() -> Non
     assert (await run([mixed], verifier=verifier, max_retries=3)).steps[0].attempts == 4
     apart = await run([Step("mixed", mixed, max_retries=1, max_errors=5)], verifier=verifier)
     assert apart.steps[0].attempts == 3, (
-        "two rejections are the end, the raise between them has a budget of its own"
+        "two rejections end the step, and the exception is counted separately"
     )
 
 
@@ -178,7 +178,7 @@ async def test_retries_back_off_with_a_growing_delay() -> None:
         config=AgentRaftConfig(retry=RetryPolicy(max_retries=2, base_delay=0.04, max_delay=1.0)),
     )
     first, second = times[1] - times[0], times[2] - times[1]
-    assert first >= 0.02, "half of the delay at the least"
+    assert first >= 0.02, "the wait is at least half of the delay"
     assert second >= 0.04
 
 
@@ -302,7 +302,7 @@ def test_hanging_sync_step_does_not_block_process_exit() -> None:
     )
     assert done.stdout.strip() == "False"
     warnings = done.stderr.splitlines()
-    assert len(warnings) == 2, "about the step and about the run, and nothing else"
+    assert len(warnings) == 2, "only the step and the run log a warning"
     assert "did not return within 0.05 s" in warnings[0]
     assert "MaxRetriesExceeded" in warnings[1]
 
@@ -328,7 +328,7 @@ async def test_oversized_output_fails_without_retry() -> None:
     result = await wrap(Pipeline([big]), limits=limits).run(Task("t"))
     assert result.error is not None
     assert "PayloadTooLarge" in result.error
-    assert len(calls) == 1, "another attempt would end alike"
+    assert len(calls) == 1, "a retry would fail in the same way"
 
 
 async def test_run_raises_for_unstorable_task_inputs() -> None:

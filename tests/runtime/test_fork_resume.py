@@ -156,7 +156,7 @@ async def test_run_id_conflicts_with_different_task_or_pipeline() -> None:
         (
             "abcd",
             Task("u", id="r"),
-            r"another task and pipeline \(its goal differs, step 'd' is new\)",
+            r"a different task and pipeline \(its goal differs, step 'd' is new\)",
         ),
     ):
         with pytest.raises(RunIdConflict, match=changed):
@@ -319,7 +319,7 @@ async def test_repeated_crashes_without_progress_mark_run_as_poisoned() -> None:
     assert chain.calls == ["b"] * Limits().max_claims
     chain.block = False
     assert (await chain.coordinator("bc").resume("r")).success, (
-        "a person who resumes it gives it another chance"
+        "a manual resume restarts a poisoned run"
     )
 
 
@@ -339,7 +339,7 @@ async def test_fork_reuses_earlier_commits() -> None:
         "3/3",
     )
     assert chain.calls == ["a", "b", "c", "c"]
-    assert (await coordinator.result("r")).success, "the first run is as it was"
+    assert (await coordinator.result("r")).success, "the original run is unchanged"
 
 
 async def test_fork_of_failed_run_succeeds_with_fixed_function() -> None:
@@ -630,7 +630,7 @@ async def test_fork_after_rollback_requires_compatible_pipeline() -> None:
     assert (await patient.resume(await patient.fork("r", "first", new_id="f"))).success
     with pytest.raises(FingerprintMismatch, match="'second' differs .*Fork at an earlier step"):
         await coordinator(goal="another").fork("r", "second")
-    with pytest.raises(FingerprintMismatch, match="fork at 'second' or before it"):
+    with pytest.raises(FingerprintMismatch, match="Fork at 'second' or before it"):
         await coordinator(goal="another").fork("r", "third")
 
 

@@ -201,7 +201,7 @@ async def test_coordinator_approves_only_the_reviewed_output() -> None:
     async with asyncio.timeout(WAIT_S), coordinator_for(InMemoryCheckpointStore()) as coordinator:
         await coordinator.run(Task("quick", id="r"))
         _, digest = await coordinator.client.awaited("r", "work")
-        with pytest.raises(AgentRaftError, match="another output"):
+        with pytest.raises(AgentRaftError, match="does not match the given digest"):
             await coordinator.approve("r", "work", digest="00" * 32)
         await coordinator.handle("r").approve("work", digest=digest)
         assert (await coordinator.handle("r").result()).success

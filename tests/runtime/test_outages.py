@@ -52,7 +52,7 @@ async def test_concurrent_runs_wait_for_provider_and_are_served_once() -> None:
         )
     assert {result.status for result in results} == {"succeeded"}
     assert provider.paid == {f"r{number}": 1 for number in range(30)}
-    assert provider.refused.total() <= 30 + 5, "one run at a time tries for all"
+    assert provider.refused.total() <= 30 + 5, "only one run at a time probes the provider"
 
 
 async def test_outage_does_not_affect_parallel_branch_or_budget() -> None:

@@ -144,7 +144,7 @@ async def test_replayed_call_is_not_counted(granted: Granted) -> None:
 async def test_every_http_request_is_counted(
     client: str, server: ModelServer, granted: Granted
 ) -> None:
-    server.script = lambda _: BUSY if len(server.asked) < 5 else Reply(text="Hello there.")
+    server.script = lambda _: BUSY if len(server.requests) < 5 else Reply(text="Hello there.")
     url = server.base_url("openai")
 
     async def with_async() -> object:
@@ -181,7 +181,7 @@ async def test_every_http_request_is_counted(
 
     limit = RateLimit(requests_per_minute=60_000, max_concurrency=1)
     assert (await limited(work, {"api": limit}).run(Task("go"))).status == "succeeded"
-    assert granted.requests("api") == len(server.asked) == 5
+    assert granted.requests("api") == len(server.requests) == 5
 
 
 async def test_late_request_needs_a_new_permit(
@@ -192,7 +192,7 @@ async def test_late_request_needs_a_new_permit(
     await limited(Step("work", lambda _: "Hello there."), {"openai": MANY}, verifier=verifier).run(
         Task("go")
     )
-    assert granted.requests("openai") == 2 * len(server.asked)
+    assert granted.requests("openai") == 2 * len(server.requests)
 
 
 async def test_nested_call_shares_the_slot(granted: Granted) -> None:
@@ -215,7 +215,7 @@ async def test_verifier_requests_are_counted(
         Step("work", lambda _: "Hello there."), {name: MANY, "anthropic": ONE}, verifier=verifier
     ).run(Task("go"))
     assert result.status == "succeeded"
-    assert granted.ended == [((name,), 150)] * len(server.asked)
+    assert granted.ended == [((name,), 150)] * len(server.requests)
 
 
 async def test_verdict_that_waits_too_long_is_requested_again(

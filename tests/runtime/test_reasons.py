@@ -152,7 +152,7 @@ async def test_verifier_reasoning_is_in_event_result_and_client(kind: str) -> No
 
 
 @pytest.mark.parametrize(
-    ("verifier", "said"),
+    ("verifier", "expected"),
     [
         (
             MockVerifier({"pay": [ErrorType.GOAL_DRIFT]}),
@@ -198,7 +198,7 @@ async def test_wait_reason_explains_malformed_verifier_reply() -> None:
         Pipeline([lambda ctx: "a draft"]), verifier=verifier, store="memory", limits=NO_DELAY
     ).run(Task("t"))
     assert result.status == "waiting"
-    assert "the confidence is 'sure', not a number from 0 to 1" in str(result.waiting_for)
+    assert "the confidence must be a number from 0 to 1, got 'sure'" in str(result.waiting_for)
 
 
 def breaks(ctx: Any) -> str:

@@ -189,7 +189,7 @@ async def test_higher_tier_verifies_repeat_before_human_is_asked() -> None:
     )
 
 
-@pytest.mark.parametrize("says", ["the pipeline", "wrap"])
+@pytest.mark.parametrize("set_on", ["the pipeline", "wrap"])
 async def test_on_undecided_fail_fails_run_and_keeps_output(
     set_on: str,
 ) -> None:

@@ -32,7 +32,7 @@ from agentraft_ray.client import Client
 from agentraft_ray.errors import FingerprintMismatch, InvalidConfig
 from agentraft_ray.verifier import AllOf, CallableVerifier, CompletenessVerifier, SchemaVerifier
 from agentraft_ray.verifier.composite import StepVerifier
-from tests.verifier.scripted_models import Model, judge, request, says
+from tests.verifier.scripted_models import Model, judge, request, verdict_json
 
 
 @dataclass
@@ -93,7 +93,7 @@ async def test_step_and_pipeline_verifiers_combine_hints_and_names() -> None:
 
 async def test_cheap_rejection_skips_model_verifier() -> None:
     for own, general in [(judge, wants("thanks")), (lambda _: wants("thanks"), None)]:
-        model = Model(says())
+        model = Model(verdict_json())
         result = await run(
             Step("letter", Writer(), verifier=own(model)), verifier=general or judge(model)
         )
@@ -103,8 +103,8 @@ async def test_cheap_rejection_skips_model_verifier() -> None:
 
 async def test_step_and_pipeline_models_are_both_called_and_charged() -> None:
     general, own = (
-        Model(says("GOAL_DRIFT", hint="Stay with it."), says()),
-        Model(says("INCOMPLETE", hint="Say more."), says()),
+        Model(verdict_json("GOAL_DRIFT", hint="Stay with it."), verdict_json()),
+        Model(verdict_json("INCOMPLETE", hint="Say more."), verdict_json()),
     )
     writer = Writer()
     result = await run(Step("letter", writer, verifier=judge(own)), verifier=judge(general))
@@ -124,7 +124,7 @@ async def test_step_verifier_abstention_overrides_pipeline_pass() -> None:
 
 
 async def test_step_verifier_works_with_tiers_votes_budgets_and_repeats() -> None:
-    model = Model(says())
+    model = Model(verdict_json())
     tiers = TieredVerifier(
         l1=AllOf(RulesVerifier(), CompletenessVerifier(values=["Dear"])), l2=judge(model)
     )
@@ -183,7 +183,7 @@ async def test_objective_rejection_by_either_verifier_skips_approval() -> None:
 
 
 async def test_higher_tier_of_step_verifier_can_overrule_lower_tier() -> None:
-    small, large = Model(says("GOAL_DRIFT")), Model(says())
+    small, large = Model(verdict_json("GOAL_DRIFT")), Model(verdict_json())
     own = TieredVerifier(l2=judge(small), l3=judge(large, name="dear"))
     result = await run(Step("letter", lambda ctx: "the same", verifier=own))
     assert (result.success, small.asked, large.asked) == (True, 1, 1)

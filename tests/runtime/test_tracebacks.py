@@ -24,7 +24,7 @@ HERE = f"{__file__}:{share.__code__.co_firstlineno + 1} in share"
 
 
 def raised_by(function: Callable[[], Any]) -> BaseException:
-    with pytest.raises(BaseException) as caught:  # noqa: PT011 - any
+    with pytest.raises(BaseException) as caught:  # noqa: PT011 - the helper accepts any exception
         function()
     return caught.value
 
@@ -40,7 +40,7 @@ def while_handling_another() -> None:
     try:
         share()
     except ZeroDivisionError:
-        raise RuntimeError("the rows cannot be read")  # noqa: B904 - the case
+        raise RuntimeError("the rows cannot be read")  # noqa: B904 - implicit chaining is under test
 
 
 def in_a_task_group() -> None:

@@ -38,7 +38,7 @@ from agentraft_ray.verifier import (
     LabelledCase,
     QuorumVerifier,
 )
-from tests.verifier.scripted_models import Model, judge, says, until
+from tests.verifier.scripted_models import Model, judge, until, verdict_json
 
 pytestmark = pytest.mark.usefixtures("fast_polling", "short_drain")
 
@@ -62,7 +62,7 @@ def text(ctx: StepContext) -> str:
 
 async def test_verdict_step_and_run_report_their_costs() -> None:
     events = []
-    verifier = judge(Model(says("GOAL_DRIFT"), says()))
+    verifier = judge(Model(verdict_json("GOAL_DRIFT"), verdict_json()))
 
     def work(ctx: StepContext) -> str:
         ctx.spend(tokens=5, usd=0.5)
@@ -82,7 +82,7 @@ async def test_verdict_step_and_run_report_their_costs() -> None:
 
 
 async def test_unknown_price_makes_total_unknown_with_lower_bound() -> None:
-    result = await run([text, Step("b", text)], judge(Model(DOWN, says())))
+    result = await run([text, Step("b", text)], judge(Model(DOWN, verdict_json())))
     assert (result.cost.usd, result.cost.usd_at_least) == (None, pytest.approx(0.22))
 
 
@@ -177,7 +177,12 @@ async def test_cached_verdict_is_free_and_marked_in_certificate() -> None:
 
 async def test_blamed_step_is_reverified_without_cache() -> None:
     for remembers in (False, True):
-        model = Model(says(), says("CONTRADICTION", blame="a"), says("HALLUCINATION"), says())
+        model = Model(
+            verdict_json(),
+            verdict_json("CONTRADICTION", blame="a"),
+            verdict_json("HALLUCINATION"),
+            verdict_json(),
+        )
         events = []
         verifier = CachedVerifier(judge(model)) if remembers else judge(model)
         result = await run([Step("a", text), Step("b", text)], verifier, on_event=events.append)

@@ -249,7 +249,7 @@ class StepCall:
                     await self.bridge.on_host(_verify(spec.verify, self, outcome.data))
         except spec.passthrough:
             raise
-        except Exception as error:  # noqa: BLE001 - the boundary to the user's function
+        except Exception as error:  # noqa: BLE001 - user code may raise anything
             output, outcome = None, self.failed(error)
         finally:
             current_scope.reset(token)

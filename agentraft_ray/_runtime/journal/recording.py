@@ -119,7 +119,7 @@ class ArgumentEncoder:
             if isinstance(masked, Mapping):
                 return masked
             problem = f"returned {type(masked).__name__} instead of a mapping"
-        except Exception as error:  # noqa: BLE001 - the boundary to the user's function
+        except Exception as error:  # noqa: BLE001 - user code may raise anything
             problem = f"raised {type(error).__name__}"  # its message may contain an argument
         _log.warning(
             "The redaction hook %s for call %r, so all its arguments are masked.", problem, name

@@ -229,7 +229,9 @@ async def test_coordinator_closes_after_invalid_child_pipeline() -> None:
             returns=str,
         )
 
-    assert "isolate=" in str((await run_with_answers(coordinator_for(step))).error)
+    assert "isolate must be left unset" in str(
+        (await run_with_answers(coordinator_for(step))).error
+    )
 
 
 async def test_child_cannot_use_the_context_of_its_parent() -> None:
