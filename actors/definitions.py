@@ -73,8 +73,9 @@ def pickled(value: Any) -> bytes:
                 reduced[2][0]["__qualname__"] = obj.__qualname__
                 if "__pydantic_core_schema__" in reduced[2][0]:
                     reduced[2][0]["__pydantic_core_schema__"] = _copy_schema(
-                        obj.__pydantic_core_schema__, {}
-                    )  # type: ignore[attr-defined]
+                        obj.__pydantic_core_schema__,  # type: ignore[attr-defined]
+                        {},
+                    )
             if hasattr(obj, "__annotations__"):
                 for part in reduced[2]:
                     if "__annotations__" in part:

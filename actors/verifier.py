@@ -154,8 +154,16 @@ class VerifierActor(RequestActor):
             else ()
         )
         make = partial(
-            _input, message, compiled, outputs, task, parent_outputs, data, calls, running.spending
-        )  # type: ignore[arg-type]
+            _input,
+            message,
+            compiled,
+            outputs,
+            task,
+            parent_outputs,  # type: ignore[arg-type]
+            data,
+            calls,
+            running.spending,
+        )
         checked, is_suspect = partial(_checked, compiled), command.position >= 0
         with in_verdict_scope(
             VerdictScope(self._provider_connections(), self._jobs.leave_slot, self._jobs.take_slot)

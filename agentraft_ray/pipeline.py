@@ -716,9 +716,8 @@ if TYPE_CHECKING:
             kind: Literal["tool", "model"] = "tool",
             rate_limit: str | None = None,
         ) -> T: ...
-        def call(self, *_: Any, **__: Any) -> Any:
+        def call(self, *_: Any, **__: Any) -> Any:  # type: ignore[misc]
             """Call a function and record its outcome. See `StepContext.call`."""
-            ...  # type: ignore[misc]
 
         @overload
         def once(
@@ -786,9 +785,8 @@ if TYPE_CHECKING:
             keyed: bool = False,
             guard: EffectGuard | None = None,
         ) -> T: ...
-        def once(self, *_: Any, **__: Any) -> Any:
+        def once(self, *_: Any, **__: Any) -> Any:  # type: ignore[misc]
             """Perform an effect once in the run. See `StepContext.once`."""
-            ...  # type: ignore[misc]
 
         @overload
         def ask(

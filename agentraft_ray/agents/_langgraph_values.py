@@ -130,8 +130,8 @@ class GraphCodec(Codec):
             )
         return artifact
 
-    def _of_a_class(self, code: int, name: str, content: Any, *rest: Any) -> Any:
-        value = super()._of_a_class(code, name, content, *rest)
+    def _restore_instance(self, code: int, name: str, content: Any, *rest: Any) -> Any:
+        value = super()._restore_instance(code, name, content, *rest)
         if isinstance(value, _Send):
             return Send(value.node, value.arg, timeout=value.timeout)
         if isinstance(value, _Array):

@@ -1,8 +1,8 @@
-"""Creates redis-py clients for a single server, Sentinel or Redis Cluster.
+"""A factory of redis-py clients for a single server, Sentinel or Redis Cluster.
 
 A client never retries: a timeout is an unknown outcome, and the store decides whether to resend. It
 uses RESP2, ignores maintenance notifications and has a timeout on every wait. A full pool makes
-callers wait, where redis-py's default pool raises an error.
+callers wait, whereas redis-py's default pool raises an error.
 
 `_ResolvingConnection` overrides two private methods of redis-py's asyncio connection, `_connect`
 and `_connection_arguments`.
@@ -39,7 +39,7 @@ AsyncClient = redis.asyncio.Redis | redis.asyncio.RedisCluster
 BlockingClient = redis.Redis | redis.RedisCluster
 
 _RESP = 2
-# Else every new connection reads the version from the disk.
+# Without this, every new connection reads the package version from disk.
 _DRIVER = DriverInfo(lib_version=redis.__version__)
 _POOL_WAIT_S = 60.0
 
@@ -70,28 +70,35 @@ def connect(
     timeout_s: float = 5.0,
     pool_wait_s: float = _POOL_WAIT_S,
 ) -> AsyncClient | BlockingClient:
-    """A client for `url` (see `parse_url`); replies are bytes. Nothing is sent yet, but for a
-    blocking cluster client, which asks for the slots.
+    """Create a Redis client whose replies are bytes.
 
-    A command fails with redis-py's ConnectionError or TimeoutError after `timeout_s` at the latest,
-    and then may have run or not. At most `max_connections` are open (per node of a cluster); who
-    comes when all are busy waits up to `pool_wait_s`.
+    The client connects on first use, except that a blocking cluster client fetches the slot map
+    immediately.
+
+    Args:
+        url: The store URL. See `parse_url`.
+        blocking: Whether to create a synchronous client instead of an asyncio client.
+        max_connections: The maximum number of open connections, per node on a cluster.
+        timeout_s: The timeout of a command. A command that times out may or may not have been
+            executed.
+        pool_wait_s: How long a caller waits when all connections are busy.
 
     Raises:
-        InvalidConfig: a URL that is not understood, or a certificate file that is not there.
+        InvalidConfig: The URL or a limit is invalid, or a certificate file does not exist.
     """
     target = parse_url(url)
     if max_connections < 1 or timeout_s <= 0 or pool_wait_s <= 0:
         raise InvalidConfig(
-            f"max_connections={max_connections}, timeout_s={timeout_s} and "
-            f"pool_wait_s={pool_wait_s} must be positive"
+            f"max_connections, timeout_s and pool_wait_s must be positive, got {max_connections}, "
+            f"{timeout_s} and {pool_wait_s}."
         )
     for name in TLS_FILES & set(target.tls or ()):
-        if not Path(target.tls[name]).is_file():  # type: ignore[index]
+        path = target.tls[name]  # type: ignore[index]
+        if not Path(path).is_file():
             raise InvalidConfig(
-                f"store URL {target}: {name} names {target.tls[name]}, which is no file"
-            )  # type: ignore[index]
-    every: dict[str, Any] = {
+                f"{name} in store URL {target} must be an existing file, got {path}."
+            )
+    common: dict[str, Any] = {
         "socket_timeout": timeout_s,
         "socket_connect_timeout": timeout_s,
         "protocol": _RESP,
@@ -101,30 +108,31 @@ def connect(
     }
     pool = {"max_connections": max_connections, "timeout": pool_wait_s}
     if target.kind == "cluster":
-        return _cluster(target, every, pool, blocking=blocking)
+        return _cluster(target, common, pool, blocking=blocking)
     if target.kind == "sentinel":
-        return _sentinel(target, every, pool, blocking=blocking)
+        return _sentinel(target, common, pool, blocking=blocking)
     kinds: Any = redis if blocking else redis.asyncio
-    words: dict[str, Any] = {**every, **target.login, **(target.tls or {}), "db": target.db}
+    options: dict[str, Any] = {**common, **target.login, **(target.tls or {}), "db": target.db}
     if target.path:
-        words |= {"connection_class": kinds.UnixDomainSocketConnection, "path": target.path}
+        options |= {"connection_class": kinds.UnixDomainSocketConnection, "path": target.path}
     else:
         plain, secure = (
             (redis.Connection, redis.SSLConnection)
             if blocking
             else (_ResolvingConnection, _ResolvingSSLConnection)
         )
-        words["connection_class"] = plain if target.tls is None else secure
-        words["host"], words["port"] = target.hosts[0]
+        options["connection_class"] = plain if target.tls is None else secure
+        options["host"], options["port"] = target.hosts[0]
     return cast(
         "AsyncClient | BlockingClient",
-        kinds.Redis.from_pool(kinds.BlockingConnectionPool(**pool, **words)),
+        kinds.Redis.from_pool(kinds.BlockingConnectionPool(**pool, **options)),
     )
 
 
 class _ResolvingConnection(redis.asyncio.Connection):
-    """A connection that resolves its host in a runtime thread. asyncio would use the default
-    executor, which user code can fill.
+    """A connection that resolves its host name in a runtime thread.
+
+    asyncio would use the default executor, which user code can exhaust.
     """
 
     _address = ""
@@ -150,18 +158,16 @@ class _ResolvingConnection(redis.asyncio.Connection):
 
 
 class _ResolvingSSLConnection(_ResolvingConnection, redis.asyncio.SSLConnection):
-    """The same with TLS. The certificate is checked against the host name, not the address."""
+    """A `_ResolvingConnection` with TLS, which checks the certificate against the host name."""
 
 
-# --- sentinel and cluster ---
+# --- Sentinel and Redis Cluster ---
 
 
 class _AsyncSentinelPool(
     redis.asyncio.sentinel.SentinelConnectionPool, redis.asyncio.BlockingConnectionPool
 ):
-    """redis-py's Sentinel pool, but waiting when it is full, and closing its connections to the
-    sentinels too.
-    """
+    """An asyncio Sentinel pool that waits when full and closes its sentinel connections."""
 
     async def disconnect(self, inuse_connections: bool = True) -> None:
         await super().disconnect(inuse_connections)
@@ -171,7 +177,7 @@ class _AsyncSentinelPool(
 
 
 class _SentinelPool(redis.sentinel.SentinelConnectionPool, redis.BlockingConnectionPool):
-    """Likewise without an event loop."""
+    """A blocking Sentinel pool that waits when full and closes its sentinel connections."""
 
     def disconnect(self, inuse_connections: bool = True) -> None:
         super().disconnect(inuse_connections)
@@ -181,26 +187,29 @@ class _SentinelPool(redis.sentinel.SentinelConnectionPool, redis.BlockingConnect
 
 
 class _WaitingCluster(redis.asyncio.RedisCluster):
-    """redis-py's cluster client, but waiting when all connections of a node may be in use."""
+    """A Redis Cluster client that waits for a free connection instead of raising an error."""
 
-    def __init__(self, *, slots: int, slot_wait_s: float, **words: Any) -> None:
-        super().__init__(**words)
+    def __init__(self, *, slots: int, slot_wait_s: float, **options: Any) -> None:
+        super().__init__(**options)
         self._slots = asyncio.Semaphore(slots)
         self._slot_wait_s = slot_wait_s
 
-    async def initialize(self, *args: Any, **words: Any) -> Any:
-        """Says why no node could be asked, as a node would: redis-py's own error for it is no
-        RedisError.
+    async def initialize(self, *args: Any, **options: Any) -> Any:
+        """Fetch the cluster topology, and raise a `RedisError` if that fails.
+
+        redis-py's own exception for this failure is not a `RedisError`.
         """
         try:
-            return await super().initialize(*args, **words)
+            return await super().initialize(*args, **options)
         except redis.exceptions.RedisClusterException as error:
             cause = error.__cause__
             if isinstance(cause, redis.RedisError):
                 raise cause from None
-            # A server that is no cluster.
-            is_none = isinstance(cause, redis.exceptions.RedisClusterException)
-            raise (redis.ResponseError if is_none else redis.ConnectionError)(str(error)) from None
+            # In this case the server responded but is not in cluster mode.
+            is_not_cluster = isinstance(cause, redis.exceptions.RedisClusterException)
+            raise (redis.ResponseError if is_not_cluster else redis.ConnectionError)(
+                str(error)
+            ) from None
 
     async def execute_command(self, *args: Any, **kwargs: Any) -> Any:
         try:
@@ -215,45 +224,45 @@ class _WaitingCluster(redis.asyncio.RedisCluster):
 
 
 def _sentinel(
-    target: Target, every: dict[str, Any], pool: dict[str, Any], *, blocking: bool
+    target: Target, common: dict[str, Any], pool: dict[str, Any], *, blocking: bool
 ) -> AsyncClient | BlockingClient:
     tls = target.tls or {}
     secure = {"ssl": True} if target.tls is not None else {}
-    # Redis-py's Sentinel has no types.
+    # redis-py's Sentinel classes have no type annotations.
     plain, loop = cast("Any", redis.sentinel), cast("Any", redis.asyncio.sentinel)
-    sentinels = {**every, **target.sentinel_login, **tls, **secure}
-    words = {**every, **target.login, **tls, **secure, **pool, "db": target.db}
+    sentinels = {**common, **target.sentinel_login, **tls, **secure}
+    options = {**common, **target.login, **tls, **secure, **pool, "db": target.db}
     if blocking:
         pool_of: Any = _SentinelPool
         return redis.Redis.from_pool(
             pool_of(
-                target.service, plain.Sentinel(target.hosts, sentinel_kwargs=sentinels), **words
+                target.service, plain.Sentinel(target.hosts, sentinel_kwargs=sentinels), **options
             )
         )
     pool_of = _AsyncSentinelPool
     return redis.asyncio.Redis.from_pool(
-        pool_of(target.service, loop.Sentinel(target.hosts, sentinel_kwargs=sentinels), **words)
+        pool_of(target.service, loop.Sentinel(target.hosts, sentinel_kwargs=sentinels), **options)
     )
 
 
 def _cluster(
-    target: Target, every: dict[str, Any], pool: dict[str, Any], *, blocking: bool
+    target: Target, common: dict[str, Any], pool: dict[str, Any], *, blocking: bool
 ) -> AsyncClient | BlockingClient:
-    words = {**every, **target.login, **(target.tls or {}), "ssl": target.tls is not None}
+    options = {**common, **target.login, **(target.tls or {}), "ssl": target.tls is not None}
     if blocking:
         nodes = [cast("Any", redis.cluster.ClusterNode)(host, port) for host, port in target.hosts]
         pool_of: Any = functools.partial(redis.BlockingConnectionPool, timeout=pool["timeout"])
         size = pool["max_connections"]
         return redis.RedisCluster(
-            startup_nodes=nodes, connection_pool_class=pool_of, max_connections=size, **words
+            startup_nodes=nodes, connection_pool_class=pool_of, max_connections=size, **options
         )
     async_nodes = [redis.asyncio.cluster.ClusterNode(host, port) for host, port in target.hosts]
-    # The slots keep a node's connections below the number at which redis-py raises; one more is for
-    # reading the topology.
+    # The semaphore keeps a node's connections below the limit at which redis-py raises. The extra
+    # connection is for reading the topology.
     return _WaitingCluster(
         startup_nodes=async_nodes,
         max_connections=pool["max_connections"] + 1,
         slots=pool["max_connections"],
         slot_wait_s=pool["timeout"],
-        **words,
+        **options,
     )

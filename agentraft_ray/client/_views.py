@@ -686,7 +686,9 @@ def entry_view(plan: Plan, position: int, record: Record) -> EntryView:
         more: dict[str, Any] = describe(plan, record)
         name = _name(plan, step)
     except IndexError:
-        what = f"record {position} refers to a step that pipeline {plan.spec.name!r} does not have"
+        problem = (
+            f"record {position} refers to a step that pipeline {plan.spec.name!r} does not have"
+        )
         raise LogCorrupted(problem, index=position) from None
     cost = getattr(record, "cost", None)
     return EntryView(

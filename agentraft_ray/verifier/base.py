@@ -192,7 +192,11 @@ def fault(
 ) -> VerificationResult:
     """Return the fault verdict for an exception from a verifier, and log the traceback.
 
-    The verdict includes the cost that the verifier has incurred so far.
+    Args:
+        problem: The exception.
+        reason: The verdict's reasoning.
+        verifier: The verifier's name.
+        spending: The tracker whose cost so far is attached to the verdict.
     """
     resource = (
         str(problem.fields.get("resource", "")) if isinstance(problem, BudgetExhausted) else ""
@@ -211,7 +215,12 @@ def fault(
 
 
 def billed(verdict: VerificationResult, spending: Spending) -> VerificationResult:
-    """Return the verdict with the cost from `spending`, unless it reports its own cost."""
+    """Return the verdict with the cost from `spending`, unless it reports its own cost.
+
+    Args:
+        verdict: The verifier's result.
+        spending: The tracker that recorded the verifier's calls.
+    """
     if verdict.cost == FREE and spending.so_far() != FREE:
         return replace(verdict, cost=spending.so_far())
     return verdict
@@ -238,7 +247,10 @@ class CalibrationSummary(Protocol):
     def flaw(self, wanted: FreshCalibration, step: str, now: float) -> str | None:
         """Return the requirement that the calibration of `step` fails to meet, or None.
 
-        `now` is in seconds since the epoch.
+        Args:
+            wanted: The required age, number of cases and recall.
+            step: The step's name.
+            now: The current time, in seconds since the epoch.
         """
 
 
@@ -370,16 +382,22 @@ def nonblocking(
             return await verify(self, request)
         context = contextvars.copy_context()
         context.run(_caller_loop.set, asyncio.get_running_loop())
-        return await read_in_time(
+        return await read_in_time(  # type: ignore[no-any-return]
             self, request, lambda: context.run(asyncio.run, verify(self, request))
-        )  # type: ignore[no-any-return]
+        )
 
     vars(call)["is_nonblocking"] = True
     return call
 
 
 async def read_in_time(verifier: Verifier, request: VerifyInput, read: Callable[[], Any]) -> Any:
-    """Call `read` in a thread. Return its result, or an abstention near the deadline."""
+    """Call `read` in a thread. Return its result, or an abstention near the deadline.
+
+    Args:
+        verifier: The verifier that is named in the abstention.
+        request: The request that sets the deadline.
+        read: The blocking function to call.
+    """
     deadline_s = _READ_TIME_SHARE * (
         _DEADLINE_S if request.deadline_s is None else request.deadline_s
     )
@@ -594,6 +612,11 @@ async def ask(
 
     If the verdict reports no cost, the cost comes from `request.spending`. Wall time under a
     millisecond is not recorded, so that shared verdict objects need not be copied.
+
+    Args:
+        verifier: The verifier to call.
+        request: The output and its context.
+        bounded: Whether to enforce the deadline and track the call's cost separately.
     """
     started = time.perf_counter()
     if bounded:
@@ -619,7 +642,12 @@ async def ask(
 def ask_now(verifier: Verifier, request: VerifyInput) -> VerificationResult | None:
     """Call `verify_now` with the error handling of `ask`, but no timer or task.
 
-    Return None if the verifier cannot respond immediately.
+    Args:
+        verifier: The verifier to call.
+        request: The output and its context.
+
+    Returns:
+        The verdict, or None if the verifier cannot respond immediately.
     """
     if _has_long_output(request):
         return None
@@ -645,7 +673,9 @@ def _broken(verifier: Verifier, problem: BaseException, request: VerifyInput) ->
 def rest_of(request: VerifyInput, started: float) -> VerifyInput:
     """Return the request with its deadline reduced by the time since `started`.
 
-    `started` is a value of `time.monotonic`.
+    Args:
+        request: The original request.
+        started: The value of `time.monotonic` when verification began.
     """
     if request.deadline_s is None:
         return request
@@ -653,7 +683,12 @@ def rest_of(request: VerifyInput, started: float) -> VerifyInput:
 
 
 class PendingVerdict:
-    """A verifier call in its own `task`, for callers that run several and cancel some."""
+    """A verifier call in its own `task`, for callers that run several and cancel some.
+
+    Args:
+        verifier: The verifier to call.
+        request: The output and its context.
+    """
 
     def __init__(self, verifier: Verifier, request: VerifyInput) -> None:
         self._part = request.spending.part()
