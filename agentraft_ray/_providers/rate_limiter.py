@@ -223,7 +223,7 @@ class RateLimiter:
         self._paused_until = asyncio.get_running_loop().time() + seconds
 
     def in_flight(self, name: str) -> int:
-        """Return the number of slots that are taken under a name."""
+        """Return the number of requests in flight under the named limit."""
         return self._usage[name].in_flight
 
     def unused(self, names: list[str]) -> list[str]:

@@ -636,7 +636,7 @@ def family_of(kind: Any) -> Family | None:
 
 @_cached_by_class
 def splitter_of(kind: Any) -> Splitter:
-    """Return the splitter of a class that has a family."""
+    """Return the cached function that splits a data class's instances into fields."""
     family = family_of(kind)
     assert family is not None
     return family.splitter(kind)
@@ -644,7 +644,11 @@ def splitter_of(kind: Any) -> Splitter:
 
 @_cached_by_class
 def builder_of(kind: Any) -> Builder:
-    """Return the builder of a class. Raises TypeMismatch if the class has no family."""
+    """Return the cached function that rebuilds a data class's instances from fields.
+
+    Raises:
+        TypeMismatch: The class is not a data class.
+    """
     family = family_of(kind)
     if family is None:
         raise TypeMismatch(("", f"{kind.__name__} is no longer a data class"))

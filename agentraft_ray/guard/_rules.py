@@ -539,7 +539,7 @@ class Guard:
 
 
 def blocked_error(tool: str, objections: Sequence[tuple[str, str]]) -> ActionBlocked:
-    """Return the error for a call, given the name and hint of each rule that blocks it."""
+    """Return the `ActionBlocked` error, given the name and hint of each blocking rule."""
     hint = " ".join(dict.fromkeys(hint for _, hint in objections))
     message = f"The call of {tool} was blocked and did not run. {hint}"
     return ActionBlocked(

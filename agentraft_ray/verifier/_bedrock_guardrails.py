@@ -155,10 +155,12 @@ class BedrockGuardrailsVerifier(Verifier):
 
     @settable
     def name(self) -> str:
+        """The verifier's name in verdicts, which includes the guardrail's ID."""
         return f"bedrock-{self._config.model}"
 
     @property
     def identity(self) -> str:
+        """The name and settings, as recorded in certificates."""
         sources, query = (
             getattr(one, "__qualname__", type(one).__name__) if one else None
             for one in (self._sources, self._query)

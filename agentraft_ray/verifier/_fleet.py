@@ -63,10 +63,12 @@ class FleetVerifier(Verifier):
 
     @settable
     def name(self) -> str:
+        """The verifier's name in verdicts: ``fleet:<deployed name>``."""
         return f"fleet:{self._deployed_name}"
 
     @settable
     def has_score(self) -> bool:
+        """False, because the deployed version can change after a calibration."""
         # A threshold belongs to one version, so calibrate the verifier before it is deployed.
         return False
 

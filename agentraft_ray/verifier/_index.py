@@ -451,7 +451,7 @@ def _expanded(items: Sequence[tuple[str, Any]]) -> Iterator[tuple[str, Any]]:
 
 
 def _numbers_of(one: Mention) -> Iterator[tuple[Decimal, Mention]]:
-    """Yield the numbers that a value states, each with a mention that has its unit."""
+    """Yield each number contained in a mention, with a mention that carries its unit."""
     yield from (
         (value, one) for value in one.values | one.fields if value <= 0 or not one.is_accounting
     )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import builtins
 import re
+import threading
 from bisect import bisect_left
 from collections.abc import Iterator
 from itertools import pairwise
@@ -185,7 +186,7 @@ def _is_recombined(first: str, second: str, sources: Sources) -> bool:
 
 
 def _is_bound(word: str, sources: Sources) -> bool:
-    """Return whether the sources have a word only at the start of longer names."""
+    """Return whether a word appears in the sources only as part of longer names."""
     return {
         one for index in sources.indexes for one in index.capitalised.get(word.capitalize(), ())
     } == {True}
@@ -260,13 +261,19 @@ def _name(text: str, run: list[re.Match[str]], *, opens: bool, is_german: bool) 
     )
 
 
+# simplemma loads its dictionary on first use, and would do so once for each concurrent caller.
+_LEMMATIZER_LOCK = threading.Lock()
+
+
 def _is_ordinary(word: str) -> bool:
     import simplemma  # noqa: PLC0415 - slow to import
 
     parts = [part for part in word.split("-") if part[:1].isupper()]
-    return all(
-        _is_no_name(part) or simplemma.lemmatize(part, lang="en")[:1].islower() for part in parts
-    )
+    with _LEMMATIZER_LOCK:
+        return all(
+            _is_no_name(part) or simplemma.lemmatize(part, lang="en")[:1].islower()
+            for part in parts
+        )
 
 
 def _is_no_name(word: str) -> bool:

@@ -123,7 +123,7 @@ def stems_of(text: str) -> set[str]:
 
 
 def sign_support(claim: Mention, stated: Mention, *, is_negative: bool) -> Support:
-    """Return the support for a claim, negative or not, from a number with the opposite sign."""
+    """Return the support that a source number with the opposite sign gives a claim."""
     if is_decrease(stated if is_negative else claim):
         return Support.FULL
     if (

@@ -6,9 +6,11 @@ A size word is a multiplier such as "thousand" or "million".
 from __future__ import annotations
 
 import re
+import threading
+from collections.abc import Callable
 from decimal import Decimal
-from functools import cache
-from typing import Any, NamedTuple
+from functools import _lru_cache_wrapper, cache, wraps
+from typing import Any, NamedTuple, TypeVar
 
 from agentraft_ray.extras import require_extra
 
@@ -23,6 +25,8 @@ __all__ = [
     "size_of",
     "vocabulary",
 ]
+
+_T = TypeVar("_T")
 
 # If two languages disagree about a word, the later one wins, so a billion is 10**9.
 _LANGUAGES = "ko ja zh el tr uk ru ro hu fi nb da sv cs pl nl pt it es fr de en_GB en".split()
@@ -190,7 +194,23 @@ def size_of(word: str, language: str = "") -> Decimal | None:
     return sizes.get(folded(word)) or sizes.get(word.lower())
 
 
-@cache
+def _load_once(load: Callable[[], _T]) -> _lru_cache_wrapper[_T]:
+    """Cache the result of `load`, and make concurrent first calls wait for one load.
+
+    With `cache` alone, each of a batch's first hundred verdicts would load its own copy.
+    """
+    cached, lock = cache(load), threading.Lock()
+
+    @cache
+    @wraps(load)
+    def load_once() -> _T:
+        with lock:
+            return cached()
+
+    return load_once
+
+
+@_load_once
 def vocabulary() -> Vocabulary:
     """Load the vocabulary. This takes most of a second, and happens once per process."""
     # An unpickled verifier has skipped the check in its constructor.
@@ -261,7 +281,7 @@ def names_of_place(name: str) -> frozenset[str]:
     return _places().get(name.lower(), frozenset())
 
 
-@cache
+@_load_once
 def _places() -> dict[str, frozenset[str]]:
     from babel import Locale  # noqa: PLC0415
 
@@ -360,7 +380,7 @@ def conversions(unit: str) -> tuple[tuple[str, Decimal], ...]:
     return tuple((f"{kind}-{other}", measured.to(_in_pint(other)).magnitude) for other in others)
 
 
-@cache
+@_load_once
 def _registry() -> Any:
     import pint  # noqa: PLC0415 - slow to import, and rarely needed
 

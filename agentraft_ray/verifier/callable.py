@@ -81,7 +81,13 @@ class CallableVerifier(Verifier):
 
 
 def verdict_of(answer: Any, name: str, error_type: ErrorType) -> VerificationResult:
-    """Convert a function's return value to a verdict, or to a fault if its type is wrong."""
+    """Convert a function's return value to a verdict, or to a fault if its type is wrong.
+
+    Args:
+        answer: A bool, an `ErrorType` or a `VerificationResult`.
+        name: The verifier's name.
+        error_type: The error type of the rejection if `answer` is False.
+    """
     if isinstance(answer, VerificationResult):
         return answer if answer.verifier else answer.by(name)
     if isinstance(answer, ErrorType):

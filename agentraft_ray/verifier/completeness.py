@@ -269,6 +269,10 @@ def sections_of(text: str, titles: Iterable[str] = ()) -> dict[str, bool]:
     Headings are Markdown headings, bold lines,
     ``Label: text`` lines, and lines that consist of one of `titles`. Fenced code has no headings,
     unless the fence surrounds the whole document. Comments and placeholders are not content.
+
+    Args:
+        text: The document.
+        titles: Titles that count as headings even without any markup.
     """
     filled: dict[str, bool] = {}
     open_titles: list[tuple[int, str]] = []

@@ -181,7 +181,7 @@ async def test_abnormal_stop_reason_never_gives_a_verdict(
 
 
 @pytest.mark.parametrize(
-    ("provider", "said"),
+    ("provider", "refusal_text"),
     [
         ("openai", "I can't help with that."),
         ("anthropic", "It is about weapons."),

@@ -17,7 +17,7 @@ from agentraft_ray._providers import PROVIDERS
 from agentraft_ray.testing.model_server import PASS, ModelServer, ProviderRequest, Reply
 from agentraft_ray.verifier import DEFAULT_MODELS
 from examples import document_workflow
-from tests.examples.test_document_workflow import SEED_TRACE
+from tests.examples.test_document_workflow import EXPECTED_TRACE
 from tests.lean_python import lean_python  # noqa: F401 - a fixture
 from tests.providers.helpers import KEY
 
@@ -65,7 +65,7 @@ async def test_live_example_uses_provider_from_environment(
     server.script = judge
     keys = dict.fromkeys(PROVIDERS[provider].credentials[0], KEY)
     code, out, err = await live(**keys, **{ADDRESSES[provider]: server.base_url(provider)})
-    assert (code, out) == (0, SEED_TRACE), err
+    assert (code, out) == (0, EXPECTED_TRACE), err
     assert [(asked.provider, asked.model) for asked in server.requests] == [
         (provider, DEFAULT_MODELS[provider])
     ] * 6
@@ -80,7 +80,7 @@ async def test_live_example_works_with_openai_compatible_server(
         OPENAI_API_KEY="none",
         AGENTRAFT_VERIFIER_MODEL="qwen3:4b",
     )
-    assert (code, out) == (0, SEED_TRACE), err
+    assert (code, out) == (0, EXPECTED_TRACE), err
     assert {asked.model for asked in server.requests} == {"qwen3:4b"}
 
 

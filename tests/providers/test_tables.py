@@ -157,7 +157,7 @@ FULL = ModelTraits(Mechanism.SCHEMA, Thinking.OFF)
 
 
 @pytest.mark.parametrize(
-    ("provider", "said", "changed"),
+    ("provider", "error_message", "changed"),
     [
         ("openai", "Unsupported value: 'temperature' does not support 0.0", {"temperature": False}),
         (

@@ -135,10 +135,10 @@ async def test_unsure_or_conflicting_verdicts_flag_case_for_review() -> None:
     assert (await coordinator.resume("r")).status == "failed"  # the step repeats the same output
     doubts = {case.request.output: case.doubt for case in await all_cases(store)}
     assert doubts == {
-        "in Rome": "known said pass, known reject",
+        "in Rome": "known returned pass, known reject",
         "in Oslo": "",
-        "checked": "known said pass, and was 60% sure",
-        "To Bern": "known said pass, human:ann reject",
+        "checked": "known returned pass with only 60% confidence",
+        "To Bern": "known returned pass, human:ann reject",
     }
 
 

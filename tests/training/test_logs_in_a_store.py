@@ -18,7 +18,7 @@ pytestmark = pytest.mark.server
 
 
 @pytest.mark.parametrize(
-    ("settings", "words"),
+    ("settings", "arguments"),
     [
         ({}, []),
         (
@@ -59,7 +59,7 @@ def test_encrypted_embedded_store_is_read_with_its_key(
     )
     assert main(["replay", "--verifier", "short:rules", *arguments]) == 0
     printed = capsys.readouterr().out.splitlines()
-    assert "    rules-l1: SCOPE_CREEP, 7 characters, more than 5" in printed
+    assert "    rules-l1: SCOPE_CREEP, the output has 7 characters, more than 5" in printed
     assert "would have rejected 1/1 = 100.0% (20.7 to 100.0) of the committed outputs" in printed
     assert (
         "these logs contain no rejected outputs; `agentraft run --keep-rejected` keeps them"

@@ -320,7 +320,7 @@ def state(value: Any) -> Any:
 
 
 @pytest.mark.parametrize(
-    ("data", "kind", "made"),
+    ("data", "kind", "expected"),
     [
         ({"text": "a", "total": 1, "other": 5}, Line, Line("a", 1)),
         ({"items": [{"text": "a", "total": 1.5}]}, Invoice | None, Invoice([Line("a", 1.5)])),
@@ -421,7 +421,7 @@ def test_multiple_of_has_no_float_rounding_error(price: float) -> None:
 
 
 @pytest.mark.parametrize(
-    ("kind", "words"),
+    ("kind", "fragment"),
     [
         (Iterator[int], "Iterator"),
         (threading_lock := type(open), "cannot be stored"),
@@ -588,7 +588,7 @@ def test_task_inputs_that_lose_their_class_are_logged(
     }
     assert [
         name in caplog.text
-        for name in ("Status: its steps get its value", "Line: its steps get its data")
+        for name in ("Status. Steps receive only its value", "Line. Steps receive only its data")
     ] == [True, True]
 
 

@@ -67,7 +67,7 @@ def test_model_and_region_come_from_the_environment(installed):
 
 
 @pytest.mark.parametrize(
-    ("there", "provider"),
+    ("packages", "provider"),
     [({"openai"}, "openai"), ({"anthropic", "google.genai"}, "anthropic"), (set(), None)],
 )
 def test_detect_skips_provider_without_its_package(installed, packages, provider):
@@ -115,7 +115,7 @@ def test_unknown_provider_raises(installed):
 
 
 @pytest.mark.parametrize(
-    ("environ", "words"),
+    ("environ", "fragments"),
     [
         (
             {**AWS, "AWS_REGION": "eu-central-1"},

@@ -118,7 +118,7 @@ async def test_wrong_number_is_rejected_despite_unknown_name():
 
 
 @pytest.mark.parametrize(
-    ("source", "output", "stands"),
+    ("source", "output", "should_pass"),
     [
         ("Alert at 02:14, solved at 02:47.", "It took 33 minutes.", True),
         ("Alert at 02:14, solved at 02:47.", "It took 43 minutes.", False),
@@ -134,7 +134,7 @@ async def test_derived_durations_and_cents_are_grounded(source, output, should_p
 
 
 @pytest.mark.parametrize(
-    ("source", "quoted", "stands"),
+    ("source", "quoted", "should_pass"),
     [
         ("Acme is unable to pay its debts.", "able to pay its debts", False),
         ("Acme is unable to pay its debts.", "unable to pay its debt", False),
@@ -311,7 +311,7 @@ async def test_json_text_in_sources_is_read_as_data():
 
 
 @pytest.mark.parametrize(
-    ("source", "output", "stands"),
+    ("source", "output", "should_pass"),
     [
         ("We met José there", "we met Jose\u0301 there", True),
         ("We met Jean-Luc Picard there", "we met Jean\u2011Luc Picard there", True),

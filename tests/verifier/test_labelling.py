@@ -155,7 +155,7 @@ def test_review_command_labels_doubtful_cases(
     file: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     doubtful = [
-        replace(case("in Rome", run=run), doubt="rules said pass, and was 55% sure")
+        replace(case("in Rome", run=run), doubt="rules returned pass with only 55% confidence")
         for run in ("r5", "r6", "r7", "r8")
     ]
     write_cases(file, [case("in Oslo"), *doubtful])
@@ -164,7 +164,8 @@ def test_review_command_labels_doubtful_cases(
     printed = capsys.readouterr().out
     assert "4 of 5 cases need a review" in printed
     assert (
-        "r5  letter  attempt 0: right (log:committed; rules said pass, and was 55% sure)" in printed
+        "r5  letter  attempt 0: right (log:committed; rules returned pass with only 55% confidence)"
+        in printed
     )
     assert labels(file) == [
         ("NONE", "log:committed"),

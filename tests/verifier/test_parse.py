@@ -202,7 +202,7 @@ def test_hedged_prose_is_not_a_rejection(reply):
 
 
 @pytest.mark.parametrize(
-    ("begin", "end"),
+    ("opening", "end"),
     [
         ("<think>", "</think>"),
         ("", "</think>"),

@@ -70,7 +70,7 @@ def test_model_digest_depends_on_files_not_location(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("spoil", "said"),
+    ("spoil", "expected_error"),
     [
         (lambda path: (path / "config.json").unlink(), "config.json is missing"),
         (lambda path: (path / "config.json").write_text("{"), "cannot be read"),
@@ -259,7 +259,7 @@ def test_model_defaults_to_environment_variable(
 
 
 @pytest.mark.parametrize(
-    ("words", "said"),
+    ("options", "expected_error"),
     [
         ({"mode": "guess"}, "mode must be 'classify' or 'generate'"),
         ({"max_prompt_tokens": -1}, "max_prompt_tokens must be positive"),

@@ -55,7 +55,7 @@ def test_calls_in_flight_count_toward_spending() -> None:
 
 
 @pytest.mark.parametrize(
-    ("allowance", "most", "resource"),
+    ("allowance", "max_cost", "resource"),
     [
         (Allowance(tokens=99), Cost(100, 0.0), "tokens"),
         (Allowance(tokens=100), Cost(100, None), ""),
@@ -82,7 +82,7 @@ def test_call_exceeding_the_allowance_does_not_start(
 
 
 @pytest.mark.parametrize(
-    ("allowance", "most", "is_unpriced"),
+    ("allowance", "max_cost", "is_unpriced"),
     [
         (Allowance(usd=5.0), Cost(1, None), True),
         (Allowance(usd=5.0), Cost(1, 6.0), False),

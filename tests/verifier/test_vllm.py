@@ -190,7 +190,7 @@ def test_invalid_scores_are_a_fault(judge: VLLMVerifier, answer: Scores) -> None
 
 
 @pytest.mark.parametrize(
-    ("kind", "said"),
+    ("kind", "expected_kind"),
     [
         (FaultKind.SERVER_ERROR, VerdictKind.FAULT),
         (FaultKind.OVERLOADED, VerdictKind.FAULT),

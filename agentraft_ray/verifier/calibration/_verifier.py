@@ -67,16 +67,19 @@ class CalibratedVerifier(Verifier):
 
     @settable
     def name(self) -> str:
+        """The name of the wrapped verifier."""
         return self.verifier.name
 
     @property
     def identity(self) -> str:
+        """The wrapped verifier's identity, the calibration's version and the error type."""
         return (
             f"calibrated({self.verifier.identity}, {self.calibration.version}, {self._error_type})"
         )
 
     @property
     def has_score(self) -> bool:
+        """False, because a calibrated verifier cannot be calibrated again."""
         return False
 
     def uses_model(self, criticality: Criticality) -> bool:

@@ -113,10 +113,12 @@ class VLLMVerifier(ThresholdVerifier):
 
     @settable
     def name(self) -> str:
+        """The model's name, with the digests of its weights."""
         return self._model.name
 
     @property
     def identity(self) -> str:
+        """The name and all settings that can change a verdict."""
         facts = [
             self._settings.flags,
             f"prompt={self._prompt_version}",
