@@ -11,7 +11,7 @@ from agentraft_ray.errors import MissingExtra
 from agentraft_ray.extras import require_extra
 
 PROGRAMS = {
-    "faults": "How much does AgentRaft help when agents and verifiers err? (default)",
+    "faults": "How much does AgentRaft help if models err? (default)",
     "detection": "What does it cost to test a fault in a recorded run?",
     "concurrency": "How many steps can be in progress at the same time?",
     "commands": "How soon does an approval or a cancellation take effect?",

@@ -55,7 +55,7 @@ class _ToolReportedError(ToolReport):
     """
 
     def text(self) -> str:
-        """See `ToolReport.text`."""
+        """Return the error text that the model sees."""
         return text_of(self.args[0])
 
 

@@ -150,7 +150,7 @@ class JournaledSdkModel(Model):  # type: ignore[misc]
         return getattr(vars(self).get("_model"), name)
 
     async def get_response(self, *args: Any, **kwargs: Any) -> ModelResponse:
-        """See `Model.get_response`."""
+        """Return the model's response, from the journal or from a live request."""
         options = dict(zip(_PARAMETERS, args, strict=False)) | kwargs
 
         async def send(receipt: _Receipt, items: Any, tracing: ModelTracing) -> dict[str, Any]:
@@ -293,7 +293,7 @@ class JournaledProvider(ModelProvider):  # type: ignore[misc]
         self._journal = journal
 
     def get_model(self, model_name: str | None) -> Model:
-        """See `ModelProvider.get_model`."""
+        """Return the named model, wrapped so that its calls are journaled."""
         return JournaledSdkModel(self._provider.get_model(model_name), self._journal)
 
 

@@ -179,7 +179,7 @@ class Journaled(AbstractCapability[Any]):  # type: ignore[misc]
     # --- tool calls ---
 
     def get_wrapper_toolset(self, toolset: AbstractToolset[Any]) -> AbstractToolset[Any]:
-        """See `IsolatingToolset`."""
+        """Wrap the toolset so that each tool call's changes to the run are kept separate."""
         return IsolatingToolset(toolset, self._note_tools)
 
     def _note_tools(self, names: Collection[str]) -> None:

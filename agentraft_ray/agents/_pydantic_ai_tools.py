@@ -279,7 +279,7 @@ class ToolSignal(ToolReport):
         return signal
 
     def text(self) -> str | None:
-        """See `ToolReport.text`."""
+        """Return the error text that the model sees, or None if the tool paused for a human."""
         record = json.loads(str(self))
         if "invalid" in record:
             return "; ".join(

@@ -124,7 +124,7 @@ class ToolFailed(ToolReport):
     """
 
     def text(self) -> str:
-        """See `ToolReport.text`."""
+        """Return the error text that the model sees."""
         return text_of(json.loads(str(self)))
 
 
@@ -136,7 +136,7 @@ class ToolInterrupted(ToolReport):
     """
 
     def text(self) -> None:
-        """See `ToolReport.text`."""
+        """Return None, because a pause is not an error and does not appear in the trace."""
 
 
 class _Refusal(str):

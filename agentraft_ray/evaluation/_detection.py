@@ -36,11 +36,11 @@ class Detector:
         self._checked = HostedPipeline(compiled).checked
 
     def value(self, step: int) -> Any:
-        """See `CommittedOutputs.value`."""
+        """Return the decoded output that a step committed in the clean run."""
         return self.decode(step, self._clean.output(step))
 
     def decode(self, step: int, data: bytes) -> Any:
-        """See `CommittedOutputs.decode`."""
+        """Decode an output using the step's declared type."""
         return PastType(self._compiled.output_types[step % self.plan.width]).decode(data)
 
     async def output(self, injection: Injection) -> tuple[TrialRun, Cost]:

@@ -85,7 +85,7 @@ class InjectedRateLimitError(Exception):
 
 
 class TrialInterceptor:
-    """See `Interceptor`. It serves one run.
+    """The `Interceptor` for one trial, which injects its fault and stubs its effects.
 
     Args:
         clean: The run whose receipts effects return, or None.
@@ -137,7 +137,7 @@ class TrialInterceptor:
         self._children: dict[int, tuple[Pipeline, Pipeline]] = {}
 
     def output(self, ctx: StepContext) -> bytes | None:
-        """See `Interceptor.output`."""
+        """Return a replacement for an attempt's encoded output, or None to run the step."""
         injection = self.injection
         if self._is_stopped or (self._stops_at_guard and not self._is_at_step(ctx)):
             raise NonRetryableError("the evaluation has ended this run")
@@ -154,7 +154,7 @@ class TrialInterceptor:
     def arguments(
         self, ctx: StepContext, scope: Scope, checked: Mapping[str, Any]
     ) -> ChangedArguments | None:
-        """See `Interceptor.arguments`."""
+        """Return faulty arguments for a requested effect, or None to leave them unchanged."""
         injection = self._due(ctx, scope)
         if injection is None or injection.disruption is not None:
             return None
@@ -178,7 +178,7 @@ class TrialInterceptor:
         guard: GuardCheck,
         run_rules: Callable[[], Awaitable[list[RuleVerdict]]],
     ) -> list[RuleVerdict]:
-        """See `Interceptor.check`."""
+        """Return the verdicts of a guard's rules on an effect."""
         if not self.verifies:
             return [RuleVerdict(rule, "pass") for rule in guard.rules]
         verdicts = await run_rules()
@@ -188,7 +188,7 @@ class TrialInterceptor:
         return verdicts
 
     async def result(self, call: InterceptedCall) -> Substitute | None:
-        """See `Interceptor.result`."""
+        """Return a substitute result for a call, or None to run its function."""
         trace, is_effect = call.spec.trace, call.is_effect
         if self._is_stopped or (
             self._stops_at_guard and trace is not None and not call.scope.is_in_guard
@@ -213,7 +213,7 @@ class TrialInterceptor:
         return None
 
     def child(self, pipeline: Pipeline) -> Pipeline:
-        """See `Interceptor.child`."""
+        """Return the pipeline to use for a child run in this trial."""
         if self.verifies:
             return pipeline
         if id(pipeline) not in self._children:

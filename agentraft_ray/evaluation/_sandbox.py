@@ -43,15 +43,15 @@ class NoVerifier(Verifier):
     _PASS = VerificationResult.ok(verifier="none")
 
     async def verify(self, request: VerifyInput) -> VerificationResult:
-        """See `Verifier.verify`."""
+        """Return a passing verdict."""
         return self._PASS
 
     def verify_now(self, request: VerifyInput) -> VerificationResult:
-        """See `Verifier.verify_now`."""
+        """Return a passing verdict synchronously."""
         return self._PASS
 
     def uses_model(self, criticality: Criticality) -> bool:
-        """See `Verifier.uses_model`."""
+        """Return False, because this verifier never calls a model."""
         return False
 
 

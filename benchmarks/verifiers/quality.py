@@ -130,6 +130,7 @@ def _auroc(right: Sequence[VerificationResult], wrong: Sequence[VerificationResu
 def table_of(found: Sequence[VerifierScores]) -> str:
     """Format a table with one row per verifier and a baseline row without a verifier."""
     nothing = Proportion(0, 1)
+    baseline = VerifierScores("", nothing, nothing, nothing, 0.5, 0.5, 0.0, nothing)
     rows = [
         [
             "no judge",
@@ -138,9 +139,7 @@ def table_of(found: Sequence[VerifierScores]) -> str:
             "-",
             "-",
             "-",
-            (
-                f"{VerifierScores('', nothing, nothing, nothing, 0.5, 0.5, 0.0, nothing).ships_errors:.0%}"
-            ),
+            f"{baseline.ships_errors:.0%}",
         ]
     ]
     for one in found:

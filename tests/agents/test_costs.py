@@ -25,7 +25,7 @@ from agentraft_ray.agents.adapter import step_function, within
 from agentraft_ray.agents.costs import ModelUsage, charge
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.verifier import Completion
-from tests.verifier.scripted_models import Model, judge, says
+from tests.verifier.scripted_models import Model, judge, verdict_json
 
 GPT = ModelUsage("openai", "gpt-5", 100_000, 1_000)
 SONNET = ModelUsage("anthropic", "claude-sonnet-4-5", 100_000, 0)
@@ -202,7 +202,9 @@ def test_prices_do_not_change_the_fingerprint() -> None:
 async def test_verifier_falls_back_to_the_prices_of_wrap(
     own: dict[str, Price] | None, usd: float
 ) -> None:
-    verifier = judge(Model(Completion(says(), 1_000, 10, tokens_cache_write=1_000)), prices=own)
+    verifier = judge(
+        Model(Completion(verdict_json(), 1_000, 10, tokens_cache_write=1_000)), prices=own
+    )
     pipeline = Pipeline([Step("draft", lambda ctx: "Rome is old.")])
     result = await wrap(
         pipeline, verifier=verifier, store="memory", prices={"m": Price(10, 0, cache_write=30)}

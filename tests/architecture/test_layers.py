@@ -449,7 +449,7 @@ def test_importing_library_loads_no_optional_packages() -> None:
     assert found.stdout.strip() == "[]"
 
 
-@pytest.mark.parametrize("room", sorted(RAY_LAYERS))
+@pytest.mark.parametrize("layer", sorted(RAY_LAYERS))
 def test_ray_packages_reject_top_level_import(layer: str) -> None:
     found = subprocess.run(
         [sys.executable, "-c", f"import {layer}"],
@@ -459,7 +459,7 @@ def test_ray_packages_reject_top_level_import(layer: str) -> None:
         check=False,
     )
     assert found.returncode != 0
-    assert f"ImportError: import agentraft_ray.{layer} instead of {layer}" in found.stderr
+    assert f"ImportError: Import agentraft_ray.{layer} instead of {layer}" in found.stderr
     assert (PACKAGE / layer).is_symlink()
     assert not (PACKAGE / layer).readlink().is_absolute()
     assert importlib.import_module(f"agentraft_ray.{layer}").__name__ == f"agentraft_ray.{layer}"

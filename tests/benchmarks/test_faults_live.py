@@ -185,7 +185,7 @@ async def test_live_benchmark_measures_model_over_http(
 
 
 @pytest.mark.parametrize(
-    ("reply", "said"),
+    ("reply", "expected"),
     [
         (
             Reply(status=401, message="Incorrect API key provided: a-wrong-key."),

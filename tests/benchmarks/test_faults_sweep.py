@@ -106,7 +106,7 @@ def test_wrong_prediction_fails_benchmark(
 
 
 @pytest.mark.parametrize(
-    ("words", "said"),
+    ("arguments", "expected"),
     [
         (
             ["--report", "nonsense"],

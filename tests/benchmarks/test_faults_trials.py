@@ -236,7 +236,7 @@ async def test_higher_recall_reduces_silent_corruption() -> None:
 
 
 @pytest.mark.parametrize(
-    ("words", "said"),
+    ("kwargs", "expected"),
     [
         ({"n_steps": 0}, "n_steps must be an integer from 1 to 4,096, got 0"),
         ({"recall": 1.5}, r"recall must be at least 0 and at most 1, got 1\.5"),
