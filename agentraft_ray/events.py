@@ -120,7 +120,13 @@ class Event:
 
 
 def event_of(run_id: str, plan: Plan, announce: Announce) -> Event:
-    """Convert an announcement of the protocol state machine to a public `Event`."""
+    """Convert an announcement of the protocol state machine to a public `Event`.
+
+    Args:
+        run_id: The id of the run.
+        plan: The plan of the run's pipeline.
+        announce: The announcement.
+    """
     step = announce.step
     verdict = verdict_of(announce.certificate) if announce.certificate is not None else None
     return Event(

@@ -57,13 +57,15 @@ _MAX_HTML_ROWS = 20
 class StepRun:
     """The outcome of one step in a run.
 
-    Attributes:
+    Args:
         index: The position of the step in the pipeline.
         name: The name of the step.
         status: "committed", "failed", "waiting" or "pending".
         attempts: The number of attempts that ran.
         elapsed_ms: The duration of the committed attempt and its verification, in milliseconds.
         cost: The cost that was recorded with the commit.
+        load_verdict: A function that loads the value of `verification`.
+        load: A function that loads the value of `output`.
         error: Why the last attempt of an uncommitted step failed, with the file and line if it
             raised an exception. It is "" if nothing failed.
         traceback: The truncated traceback of that exception, or "".
@@ -391,7 +393,14 @@ class Commits:
 async def result_of(
     state: RunState, outputs: ReadableOutputs, commits: Commits, started: float
 ) -> RunResult:
-    """Return a run's current result. `started` is the `time.perf_counter()` at its start."""
+    """Return a run's current result.
+
+    Args:
+        state: The state of the run.
+        outputs: The reader for its outputs.
+        commits: The commits in its log.
+        started: The value of `time.perf_counter()` when the run started.
+    """
     last, has_output = (
         state.plan.size - 1,
         state.finished is not None and state.finished.outcome == "succeeded",
@@ -417,7 +426,12 @@ def result_with(
 ) -> RunResult:
     """Return a run's result without its effects, which require a store read.
 
-    `output` is the encoded output of a run that has succeeded.
+    Args:
+        state: The state of the run.
+        outputs: The reader for its outputs.
+        commits: The commits in its log.
+        started: The value of `time.perf_counter()` when the run started.
+        output: The encoded output, if the run has succeeded.
     """
     result = status_result_of(state)
     result.totals = RunTotals.of(state).with_output(output)
@@ -432,6 +446,10 @@ def add_actions(result: RunResult, actions: Sequence[Action]) -> None:
     """Set the effects and blocked calls of a result.
 
     The error of a failed or cancelled run is extended to name the effects that were not undone.
+
+    Args:
+        result: The result to update.
+        actions: The effects and blocked calls of the run and its child runs.
     """
     result.effects = tuple(action for action in actions if not isinstance(action, BlockedAction))
     result.blocked = tuple(action for action in actions if isinstance(action, BlockedAction))
@@ -452,7 +470,13 @@ def add_actions(result: RunResult, actions: Sequence[Action]) -> None:
 
 
 def steps_of(state: RunState, outputs: ReadableOutputs, commits: Commits) -> Sequence[StepRun]:
-    """Return the outcome of each step. A very long run reads them from the log on access."""
+    """Return the outcome of each step. A very long run reads them from the log on access.
+
+    Args:
+        state: The state of the run.
+        outputs: The reader for its outputs.
+        commits: The commits in its log.
+    """
     if commits.by_step is None:
         return _LoggedSteps(state, outputs)
     return [
@@ -516,7 +540,12 @@ def error_result(
 ) -> RunResult:
     """Return the result of a run that stopped without a recorded outcome after a store error.
 
-    `commits` holds the commits that were known at that time.
+    Args:
+        run_id: The id of the run.
+        error: The error that stopped it.
+        steps_total: The number of steps in its pipeline.
+        started: The value of `time.perf_counter()` when the run started.
+        commits: The commits that were known when it stopped.
     """
     return RunResult(
         task_id=run_id,

@@ -16,7 +16,7 @@ PIPELINE = Pipeline([lambda ctx: "done"])
     ("settings", "message"),
     [
         ({"verifier": RulesVerifier}, r"Use RulesVerifier\(\)"),
-        ({"verifier": lambda request: True}, "Wrap a function in CallableVerifier"),
+        ({"verifier": lambda request: True}, "wrap it in CallableVerifier"),
         ({"budget": 20}, "budget must be a Budget, got 20"),
         ({"max_retries": "3"}, "non-negative numbers, got .*'3'"),
     ],
@@ -30,9 +30,9 @@ def test_wrap_rejects_setting_of_wrong_type(settings: dict[str, Any], message: s
 @pytest.mark.parametrize(
     ("task", "message"),
     [
-        ("Sell it", r"write Task\('Sell it'\)"),
-        ({"goal": "Sell it"}, "not dict"),
-        (None, "not NoneType"),
+        ("Sell it", r"Write Task\('Sell it'\)"),
+        ({"goal": "Sell it"}, "got dict"),
+        (None, "got NoneType"),
     ],
 )
 async def test_run_rejects_argument_that_is_not_a_task(task: Any, message: str) -> None:

@@ -378,7 +378,7 @@ def test_number_of_remembered_attempts_is_bounded() -> None:
 
 
 def test_snapshot_with_unknown_version_is_rejected() -> None:
-    with pytest.raises(InvalidConfig, match="version 99"):
+    with pytest.raises(InvalidConfig, match="must have version 2, got 99"):
         ScopedBreakers().restore({"version": 99})
 
 

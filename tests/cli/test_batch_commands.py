@@ -196,12 +196,13 @@ def test_rate_limits_and_prices_from_file_and_options(
         ("--rate-limit", "openai.rpm=600"),
         ("--rate-limit", "openai.max_concurrency=many"),
         ("--rate-limit", "openai.max_concurrency=0"),
-        ("--rate-limit", "OpenAI.max_concurrency=1"),
         ("--price", "other.input=1"),
         ("--budget", "reserve_usd=1"),
         ("--row-budget", "usd=nan"),
     ]:
         assert "must" in agentraft(*command, option, value, code=2).err
+    misspelled = agentraft(*command, "--rate-limit", "OpenAI.max_concurrency=1", code=2)
+    assert "misspelled provider: 'OpenAI'" in misspelled.err
     (project / "limits.toml").write_text(
         '[serve.pipelines.orders]\npath = "orders:pipeline"\nrate_limits.openai = { '
         "max_concurrency = 1, rpm = 6 }"

@@ -297,7 +297,7 @@ def test_retry_with_larger_budget(agentraft: Agentraft) -> None:
         for entry in agentraft("show", "short", "--json").document["log"]
         if entry["kind"] == "reopened"
     ]
-    assert reopened[-1]["detail"] == "by ann, with another budget"
+    assert reopened[-1]["detail"] == "by ann, with a new budget"
 
 
 def test_finished_run_returns_result_after_pipeline_change(
@@ -451,21 +451,21 @@ def test_invalid_arguments_are_usage_errors(agentraft: Agentraft, project: Path)
         (("resume", "some", "--verifier", "more:lenient"), "require --pipeline"),
         (("run", "nothing", "--goal", "g"), "must be module:variable or a name under"),
         (("run", "no.module:x", "--goal", "g"), "cannot be imported"),
-        (("run", "more:nothing", "--goal", "g"), "has no 'nothing'"),
+        (("run", "more:nothing", "--goal", "g"), "has no attribute 'nothing'"),
         (("run", "more.py:gated", "--goal", "g"), "Use 'more:gated'"),
         (("run", "/any/where/more.py:gated", "--goal", "g"), "Use 'more:gated'"),
         (("run", "unfinished:it", "--goal", "g"), "SyntaxError: '(' was never closed"),
-        (("run", "more:MORE", "--goal", "g"), "has no 'MORE'"),
+        (("run", "more:MORE", "--goal", "g"), "has no attribute 'MORE'"),
         (
             ("run", "more:lenient", "--goal", "g"),
-            "'more:lenient' names a MockVerifier, not a Pipeline",
+            "'more:lenient' must refer to a Pipeline, got MockVerifier",
         ),
         (
             ("run", "more:gated", "--goal", "g", "--verifier", "more:broken"),
-            "'more:broken' names a Pipeline, not a Verifier",
+            "'more:broken' must refer to a Verifier, got Pipeline",
         ),
         (("run", "more:alone", "--goal", "g"), "isolate must be left unset without a cluster"),
-        (("run", "memo", "--goal", "g", "--id", "bad id"), "not allowed"),
+        (("run", "memo", "--goal", "g", "--id", "bad id"), "run id must have"),
         (("run", "memo", "--goal", "g", "--budget", "time=1"), "no limit 'time'"),
         (("run", "memo", "--goal", "g", "--input", "x"), "must be NAME=VALUE"),
         (("run", "memo", "--goal", "g", "--store", "mysql://x"), "must have one of these forms"),

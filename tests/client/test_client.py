@@ -120,7 +120,7 @@ async def test_page_filters_by_status_pipeline_and_text(
     for cursor in ("", "u.1", "x.1.a", "u.-1.a", "u.1.a b"):
         with pytest.raises(InvalidConfig, match="not a valid cursor"):
             await client.page(after=cursor)
-    with pytest.raises(InvalidConfig, match="no status 'done'"):
+    with pytest.raises(InvalidConfig, match=r"status must be one of .* got 'done'"):
         statuses_of(["done"])
 
 
@@ -184,7 +184,7 @@ async def test_unknown_and_expired_runs_raise_different_errors(
             await call("r")
         with pytest.raises(RunNotFound):
             await call("nowhere")
-        with pytest.raises(InvalidConfig, match="not allowed"):
+        with pytest.raises(InvalidConfig, match="run id must have"):
             await call("no such/run")
 
 
@@ -405,7 +405,7 @@ async def test_interrupted_fork_does_not_run_until_repeated(
             self.appends_left -= 1
             return await super().append(entry)
 
-    monkeypatch.setattr("agentraft_ray._runtime.forking._COPY_RECORDS_MAX", 2)
+    monkeypatch.setattr("agentraft_ray._runtime.forking._MAX_COPY_RECORDS", 2)
     store, calls = Breaking(limits=QUICK), []
     steps = [
         Step(name, lambda ctx: calls.append(ctx.step_name) or ctx.step_name) for name in "abcd"
@@ -696,7 +696,7 @@ async def test_verdict_counts_once_across_resume_and_fork(
     assert sum((await judged(client)).values()) == 4
     await coordinator.resume(await coordinator.fork("r", "publish"))
     assert sum((await judged(client)).values()) == 4, (
-        "the fork waits for its own approval, the rest is its origin's"
+        "verdicts that the fork copied are counted in the original run"
     )
 
 

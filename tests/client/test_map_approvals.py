@@ -19,7 +19,7 @@ line = ProgressLine()
 line(Progress(1, 0, 2, 6, 3, 1.0))
 line.end(Progress(3, 1, 0, 6, 9, 2.0, waiting=2))
 """
-LAST = "3/6 runs, 1 did not succeed, 2 wait for a person, 0 running, 4 steps/s, 2 s"
+LAST = "3/6 runs, 1 did not succeed, 2 waiting for a human, 0 running, 4 steps/s, 2 s"
 
 
 @pytest.mark.parametrize(

@@ -84,7 +84,7 @@ async def test_label_requires_operate_scope_and_existing_case(file: Path) -> Non
             await server.client.post("/v1/runs/r1/label", json=label_body, headers=as_reader)
         ).status_code == 403
         answer = await server.client.post("/v1/runs/r1/label", json={**label_body, "attempt": 7})
-        assert (answer.status_code, "no output of attempt 7" in answer.json()["detail"]) == (
+        assert (answer.status_code, "no output for attempt 7" in answer.json()["detail"]) == (
             422,
             True,
         )
