@@ -54,18 +54,16 @@ class Cluster(ClusterClient):
 
     Closing a cluster that this program launched suspends every run in progress. Call `resume_all`
     on another cluster with the same store to continue them.
+
+    Args:
+        spec: The settings of the deployment's coordinators.
+        deployed: The actors that this object owns, or None if it joined a deployment.
+        owns_ray: Whether closing this object also disconnects from Ray.
     """
 
     def __init__(
         self, spec: CoordinatorSettings, deployed: Deployment | None, *, owns_ray: bool
     ) -> None:
-        """Initialize the cluster object. Use `launch`, `connect` or `auto` instead.
-
-        Args:
-            spec: The settings of the deployment's coordinators.
-            deployed: The actors that this object owns, or None if it joined a deployment.
-            owns_ray: Whether closing this object also disconnects from Ray.
-        """
         super().__init__(spec)
         ray_session.keep_sigterm_graceful()
         self._deployed = deployed

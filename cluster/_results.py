@@ -27,6 +27,13 @@ class Results:
     cluster is closed during iteration, the runs in progress yield waiting results, and the next
     task raises `StoreUnavailable`. Leaving the loop early does not stop the runs that the cluster
     has accepted.
+
+    Args:
+        cluster: The cluster that runs the tasks.
+        coordinator: The coordinator of the pipeline.
+        tasks: The tasks to run.
+        max_concurrency: The maximum number of runs in progress, or None for the default.
+        progress: True to print a progress line, or a function that receives each `Progress`.
     """
 
     def __init__(

@@ -1,7 +1,7 @@
-"""Stores: they keep the logs of runs. Importing this imports no server client;
-`RedisCheckpointStore` is loaded when first named.
+"""Stores that hold the logs of runs.
 
-`base.py` has the port, and says how to add a store.
+Importing this package does not import a Redis client: `RedisCheckpointStore` is loaded on first
+access. `base.py` defines the store interface and explains how to add a store.
 """
 
 from __future__ import annotations

@@ -1,16 +1,17 @@
-"""The catalog of archive files on a Redis server: which files exist, and which of their rows count.
+"""The catalog of archive files on a Redis server.
 
-It is one hash in the slot of the index of runs, so one script moves runs from the index to a file,
-and lists and totals have each run exactly once. Its fields are:
+The catalog records which files exist and which of their rows are current. It is one hash in the
+same slot as the run index, so a single script can move runs from the index to a file, and lists and
+totals include each run exactly once. Its fields are:
 
 - `version`: changes with every write, so that readers can cache the rest.
-- `p:NAME`: a `FileEntry` of a pending file, whose runs are still in the index.
-- `f:NAME`: a `FileEntry` of a published file.
-- `w:NAME:RUN`: the outcome of a withdrawn row. That run was retried, deleted, or never moved there.
+- `p:NAME`: the `FileEntry` of a pending file, whose runs are still in the index.
+- `f:NAME`: the `FileEntry` of a published file.
+- `w:NAME:RUN`: the outcome of a withdrawn row, whose run was retried, deleted or never moved.
 - `n:NAME`: the number of withdrawn rows.
 
 Every script starts with a command that frees memory, because a full server rejects a script whose
-first write could add to it.
+first write could allocate memory.
 """
 
 from __future__ import annotations
@@ -35,18 +36,22 @@ _FIELDS_PER_SCRIPT = 1_000
 # KEYS of all scripts: the catalog, then the index. ARGV: the version that the caller knows.
 _SURVEY = f"""{INDEX_FUNCTIONS}
 local has_more, version = unlist_expired(), redis.call('HGET', KEYS[1], 'version') or ''
-local sizes = {{redis.call('ZCARD', FINISHED), redis.call('ZCARD', FAILED), redis.call('ZCARD', CANCELLED)}}
-return {{has_more and 1 or 0, ms_from_now(0), sizes, version ~= ARGV[1] and redis.call('HGETALL', KEYS[1])}}
+local sizes = {{redis.call('ZCARD', FINISHED), redis.call('ZCARD', FAILED),
+  redis.call('ZCARD', CANCELLED)}}
+return {{has_more and 1 or 0, ms_from_now(0), sizes,
+  version ~= ARGV[1] and redis.call('HGETALL', KEYS[1])}}
 """
 
-# ARGV: the new version, the name of a file, the time at which it expires in milliseconds; then
-# those of the script.
+# ARGV: the new version, the name of a file, its expiry time in milliseconds, and then the arguments
+# of the specific script.
 _CHANGE = f"""{INDEX_FUNCTIONS}
 local CATALOG, NAME, EXPIRES_MS = KEYS[1], ARGV[2], ARGV[3]
 redis.call('HDEL', CATALOG, 'version')
 redis.call('HSET', CATALOG, 'version', ARGV[1])
 local ttl_ms = EXPIRES_MS - ms_from_now(0)
-if redis.call('PTTL', CATALOG) < math.max(ttl_ms, 0) then redis.call('PEXPIRE', CATALOG, string.format('%d', math.max(ttl_ms, 1000))) end
+if redis.call('PTTL', CATALOG) < math.max(ttl_ms, 0) then
+  redis.call('PEXPIRE', CATALOG, string.format('%d', math.max(ttl_ms, 1000)))
+end
 
 local function withdraw(run, outcome)
   local is_new = redis.call('HSETNX', CATALOG, 'w:' .. NAME .. ':' .. run, outcome) == 1
@@ -56,14 +61,19 @@ end
 
 # ARGV: the entry.
 _ANNOUNCE = f"""{_CHANGE}
-if redis.call('HEXISTS', CATALOG, 'f:' .. NAME) == 0 then redis.call('HSET', CATALOG, 'p:' .. NAME, ARGV[4]) end
+if redis.call('HEXISTS', CATALOG, 'f:' .. NAME) == 0 then
+  redis.call('HSET', CATALOG, 'p:' .. NAME, ARGV[4])
+end
 """
 
 # ARGV: the entry; then for each row its run id, and '' if its tombstone points to the file, else
 # '-' and its outcome. A file that is no longer pending was published by another archiver, and may
 # have been deleted since.
 _PUBLISH = f"""{_CHANGE}
-if redis.call('HDEL', CATALOG, 'p:' .. NAME) == 0 or redis.call('HSETNX', CATALOG, 'f:' .. NAME, ARGV[4]) == 0 then return end
+if redis.call('HDEL', CATALOG, 'p:' .. NAME) == 0
+    or redis.call('HSETNX', CATALOG, 'f:' .. NAME, ARGV[4]) == 0 then
+  return
+end
 local moved = {{}}
 for i = 5, #ARGV, 2 do
   if ARGV[i + 1] ~= '' then
@@ -75,19 +85,26 @@ end
 for from = 1, #moved, 1000 do unlist(unpack(moved, from, math.min(from + 999, #moved))) end
 """
 
-# ARGV: run id, outcome, and 1 if the run returns to the index. Only the first call lists it: after
-# that it may have been reopened. A file without an entry was deleted after all its runs had left
-# it.
+# ARGV: run id, outcome, and 1 if the run returns to the index. Only the first call lists the run,
+# because it may have been reopened afterwards. A file without an entry was deleted after all its
+# rows were withdrawn.
 _WITHDRAW = f"""{_CHANGE}
-if redis.call('HEXISTS', CATALOG, 'f:' .. NAME) + redis.call('HEXISTS', CATALOG, 'p:' .. NAME) == 0 then return {{0, false}} end
+if redis.call('HEXISTS', CATALOG, 'f:' .. NAME)
+    + redis.call('HEXISTS', CATALOG, 'p:' .. NAME) == 0 then
+  return {{0, false}}
+end
 local is_new, count = withdraw(ARGV[4], ARGV[5])
-if is_new and ARGV[6] == '1' then list_finished({{{{ARGV[4], next_score(), ARGV[5], EXPIRES_MS}}}}) end
+if is_new and ARGV[6] == '1' then
+  list_finished({{{{ARGV[4], next_score(), ARGV[5], EXPIRES_MS}}}})
+end
 return {{count, redis.call('HGET', CATALOG, 'f:' .. NAME)}}
 """
 
 # ARGV: the entry. If it has changed, the file was written after all.
 _ABANDON = f"""{_CHANGE}
-if redis.call('HGET', CATALOG, 'p:' .. NAME) == ARGV[4] then redis.call('HDEL', CATALOG, 'p:' .. NAME) end
+if redis.call('HGET', CATALOG, 'p:' .. NAME) == ARGV[4] then
+  redis.call('HDEL', CATALOG, 'p:' .. NAME)
+end
 """
 
 # ARGV: fields.
@@ -98,10 +115,11 @@ if redis.call('HLEN', CATALOG) == 1 then redis.call('DEL', CATALOG) end
 
 
 class FileEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A file: its location, whether a setting named that, the finish times of its runs, and their
-    number by outcome.
+    """The catalog entry of one archive file.
 
-    `is_written` is set before any tombstone points to the file.
+    It holds the file's location, whether that location was configured explicitly, the range of its
+    runs' finish times, and the number of runs by outcome. `is_written` is set before any tombstone
+    points to the file.
     """
 
     url: str
@@ -114,20 +132,18 @@ class FileEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 @dataclass(slots=True)
 class CatalogFile:
-    """The fields of the catalog about one file. `withdrawn` maps run ids to outcomes."""
+    """All catalog fields for one file. `withdrawn` maps run ids to outcomes."""
 
     name: str
     entry: FileEntry | None = None
     is_pending: bool = False
     withdrawn: dict[str, str] = field(default_factory=dict)
-    # Of the rows that are listed, by `RunPart`.
+    # The number of listed rows in each `RunPart`.
     counts: Counter[str] = field(default_factory=Counter)
 
 
 class Survey(NamedTuple):
-    """The server's time, the sizes of the finished parts of the index, and the catalog, all at one
-    instant.
-    """
+    """A consistent snapshot of the server time, the finished-run counts and the catalog."""
 
     now_s: float
     indexed: dict[RunPart, int]
@@ -151,7 +167,7 @@ class Survey(NamedTuple):
 
 
 class Catalog:
-    """The catalog of one store. Writes are durable on return, and may be repeated."""
+    """The archive catalog of one store. Writes are idempotent and durable on return."""
 
     def __init__(self, calls: ServerCalls, keys: Keys) -> None:
         self._calls = calls
@@ -176,7 +192,7 @@ class Catalog:
                 )
 
     def url_of(self, name: str) -> str | None:
-        """Return the location to which a file was written, if the catalog has it. Blocks."""
+        """Return the location of an archive file, or None if unknown. This call blocks."""
         key = self._keys[0]
         entries = self._calls.read_blocking(
             lambda client: client.hmget(key, (f"f:{name}", f"p:{name}")), key
@@ -190,8 +206,9 @@ class Catalog:
     async def publish(
         self, name: str, entry: FileEntry, rows: Sequence[IndexRow], moved: Sequence[bool]
     ) -> None:
-        """List the runs that have `moved` from the file instead of the index, and withdraw its
-        other rows.
+        """Publish a file, so that its `moved` runs are listed from it instead of the index.
+
+        The file's other rows are withdrawn.
         """
         pairs = (
             word
@@ -201,17 +218,18 @@ class Catalog:
         await self._change(_PUBLISH, name, msgspec.msgpack.encode(entry), *pairs)
 
     async def withdraw(self, name: str, run_id: str, outcome: str, *, to_index: bool) -> bool:
-        """Stop listing a row. Return True if the file has no other rows that are listed."""
+        """Stop listing a row, and return True if the file has no listed rows left."""
         count, entry = await self._change(_WITHDRAW, name, run_id, outcome, int(to_index))
         return bool(entry and count >= sum(_decode_entry(entry).outcomes.values()))
 
     async def abandon(self, name: str, entry: FileEntry) -> None:
-        """Forget a pending file, unless its entry has changed."""
+        """Remove a pending file from the catalog, unless its entry has changed."""
         await self._change(_ABANDON, name, msgspec.msgpack.encode(entry))
 
     async def forget(self, file: CatalogFile) -> None:
-        """Remove all fields of a file. Its entry goes first, so that no withdrawn row is listed
-        again.
+        """Remove all catalog fields of a file.
+
+        The entry is removed first, so that withdrawn rows are never listed again.
         """
         fields = [
             *(f"{kind}:{file.name}" for kind in "fpn"),

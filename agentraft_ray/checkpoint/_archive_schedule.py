@@ -1,7 +1,7 @@
-"""Decides when a process that hosts runs writes to the archive.
+"""Scheduling of archive writes in a process that hosts runs.
 
-Runs are collected until they fill a file, so most short programs only check the backlog once and
-never import pyarrow.
+Runs accumulate until they fill a file, so most short programs check the backlog once and never
+import pyarrow.
 """
 
 from __future__ import annotations
@@ -35,29 +35,33 @@ _log = logging.getLogger("agentraft_ray")
 _CHECK_S = 1.0
 _MEASURE_S = 10.0
 _MAX_BACKOFF_S = 30.0
-_ACTIVE_S = 90.0  # how long checks continue after the last renewal of a lease
-_MIN_AGE_S = 2.0  # the submitter of a run reads its result from the server
+_ACTIVE_S = 90.0  # How long checks continue after the last lease renewal.
+_MIN_AGE_S = 2.0  # Leaves the submitter time to read the result from the server.
 _SMALL_FILE_BYTES, _SMALL_FILE_WAIT_S = 4 * 1024 * 1024, 60.0
 _MAX_WAIT_S = 3600.0
-# Below it, runs in the default archive would expire about as soon as they arrive.
+# With a shorter retention, runs would expire almost as soon as they reach the default archive.
 _MIN_RETENTION_S = 300
 _CLEANUP_S = 600.0
 _DEFER_S = 24 * 3600
-_FINISH_S = 10.0  # how long closing the store or exiting waits for the file in progress
+_FINISH_S = 10.0  # How long closing the store or exiting waits for the file in progress.
 _SAMPLE_RUNS = 32
-_OVERHEAD_BYTES = 1_500  # of the keys of one run
+_OVERHEAD_BYTES = 1_500  # The approximate memory overhead of one run's keys.
 
 # KEYS: finished. ARGV: ranks. Returns the run id and the score at each rank.
 _AT_RANKS = """
 local found = {}
-for i, rank in ipairs(ARGV) do found[i] = redis.call('ZRANGE', KEYS[1], rank, rank, 'WITHSCORES') end
+for i, rank in ipairs(ARGV) do
+  found[i] = redis.call('ZRANGE', KEYS[1], rank, rank, 'WITHSCORES')
+end
 return found
 """
 
 
 class Backlog(NamedTuple):
-    """The finished runs on the server: their estimated size, how long they have waited, and the
-    server's memory (0: no limit).
+    """The finished runs that are waiting to be archived.
+
+    It holds their estimated size, their waiting time, and the server's memory use and limit (0
+    means no limit).
     """
 
     size_bytes: float
@@ -67,7 +71,7 @@ class Backlog(NamedTuple):
 
     @property
     def is_urgent(self) -> bool:
-        """True if the server is nearly full."""
+        """Whether the server is nearly out of memory."""
         return 0 < 0.8 * self.limit_bytes < self.used_bytes
 
     def is_due(self, max_wait_s: float) -> bool:
@@ -80,8 +84,9 @@ class Backlog(NamedTuple):
 
 
 class ArchiveSchedule:
-    """The periodic checks of one store object. They run on the event loop that first renews a
-    lease.
+    """A background task that archives the finished runs of one store when a file is due.
+
+    The periodic checks run on the event loop that first renews a lease.
     """
 
     def __init__(
@@ -118,7 +123,7 @@ class ArchiveSchedule:
         self._failure = ThrottledWarning()
 
     def keep_active(self) -> None:
-        """Start the checks on the running event loop, or let them continue."""
+        """Start the periodic checks on the running event loop, or extend them."""
         self._active_until = time.monotonic() + _ACTIVE_S
         if self._is_enabled and (self._loop is None or not self._loop.is_running()):
             self._loop = asyncio.get_running_loop()
@@ -126,12 +131,14 @@ class ArchiveSchedule:
             self._arm(self._loop)
 
     async def stop(self) -> None:
-        """End the checks. A file in progress gets some time, or a series of short programs would
-        never complete one.
+        """Stop the periodic checks, waiting briefly for a file in progress.
+
+        Without the wait, a series of short programs would never complete a file.
         """
         self._active_until = 0.0
         task = self._task
-        if self._loop is not asyncio.get_running_loop():  # its next check ends them
+        # The checks run on another loop and stop at their next tick.
+        if self._loop is not asyncio.get_running_loop():
             return
         if self._timer is not None:
             self._timer.cancel()
@@ -142,7 +149,7 @@ class ArchiveSchedule:
         self._loop = None
 
     def finish_blocking(self) -> None:
-        """End the checks from another thread, and wait for a file in progress."""
+        """Stop the checks from another thread, and wait for a file in progress."""
         self._active_until = 0.0
         if self._loop is not None and self._loop.is_running():
             self._not_writing.wait(_FINISH_S)
@@ -192,14 +199,14 @@ class ArchiveSchedule:
         try:
             survey = await self._catalog.survey()
             backlog = await self._backlog(survey) if self._has_changed(survey) else Backlog(0, 0)
-        except StoreError as error:  # the runs report an outage of the store
-            _log.debug("The backlog of the archive is unknown: %s", error)
+        except StoreError as error:  # The runs themselves report a store outage.
+            _log.debug("Cannot measure the archive backlog: %s", error)
             return
         try:
             if backlog.is_due(self._max_wait_s) and not self._defers(survey):
                 await self._write(0.0 if backlog.is_urgent else min(_MIN_AGE_S, self._max_wait_s))
         except (OSError, StoreError):
-            await self._clean()  # a full archive needs the space
+            await self._clean()  # The archive may be full, so free some space.
             raise
         await self._clean()
 
@@ -209,14 +216,14 @@ class ArchiveSchedule:
             await self._archiver.delete_expired()
 
     def _has_changed(self, survey: Survey) -> bool:
-        """Return True if the backlog should be measured again. On an idle store that is rare."""
+        """Return True if the backlog should be measured again, which is rare on an idle store."""
         state = (survey.indexed["finished"], time.monotonic() // min(_MEASURE_S, self._max_wait_s))
         has_changed, self._measured = state != self._measured, state
         return has_changed
 
     async def _write(self, older_than_s: float) -> None:
         atexit.unregister(_finish_all)
-        atexit.register(_finish_all)  # last, so that it runs before an embedded server is stopped
+        atexit.register(_finish_all)  # Registered last, so it runs before an embedded server stops.
         self._not_writing.clear()
         self._measured = (0, 0.0)
         try:
@@ -228,8 +235,9 @@ class ArchiveSchedule:
             self._not_writing.set()
 
     def _defers(self, survey: Survey) -> bool:
-        """Return True if this is the default archive, and another process has recently written to a
-        named one.
+        """Return True if this default archive should yield to an explicitly configured one.
+
+        That is the case if another process has recently written to a configured archive.
         """
         recent = (
             entry
@@ -262,7 +270,7 @@ class ArchiveSchedule:
             survey.now_s - float(sample[0][1]) / 1_000_000, time.monotonic() - self._written_at
         )
         memory = {}
-        with contextlib.suppress(StoreError):  # the user may not be allowed to ask
+        with contextlib.suppress(StoreError):  # The server may deny the INFO command.
             memory = await self._calls.read(lambda client: client.info("memory"), "")
         return Backlog(
             count * sum(sizes) / len(sample),

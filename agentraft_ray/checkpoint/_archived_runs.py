@@ -1,6 +1,4 @@
-"""The archived runs of a Redis store: reads that continue in the archive, and the return of a run
-to the server.
-"""
+"""Reading archived runs, and restoring them to the Redis server."""
 
 from __future__ import annotations
 
@@ -42,13 +40,13 @@ _CACHED_GROUPS = 4
 
 @dataclass(frozen=True, slots=True)
 class ArchiveSettings:
-    """The archive of a store object.
+    """The resolved archive settings of a store object.
 
     Attributes:
         location: Where to look for files first, and where to write them.
-        is_named: Whether a setting named the location.
-        is_written: Whether this object moves runs to the archive.
-        retention_s: How long a run that this object finishes is kept, on the server or in the
+        is_named: Whether the location was configured explicitly.
+        is_written: Whether this store object moves runs to the archive.
+        retention_s: How long a run finished through this object is kept, on the server or in the
             archive.
     """
 
@@ -61,7 +59,7 @@ class ArchiveSettings:
 def archive_settings(
     archive: str | os.PathLike[str] | None, data_directory: Path | None, limits: Limits
 ) -> ArchiveSettings:
-    """Resolve the setting `archive` for a store. `data_directory` is that of an embedded server.
+    """Resolve a store's `archive` setting. `data_directory` is set for an embedded server.
 
     Raises:
         InvalidConfig: The location is invalid, the extra is missing, or a retention is set without
@@ -86,19 +84,20 @@ def archive_settings(
 
 
 def limits_for_writes(settings: ArchiveSettings, limits: Limits) -> Limits:
-    """Return the limits under which a log stays on the server until it is archived, or until the
-    archive would delete it.
+    """Return `limits` with the archive's retention period.
+
+    A log then stays on the server until it is archived, or until the archive would have deleted it.
     """
     return replace(limits, retention_s=settings.retention_s)
 
 
 class ArchivedRuns:
-    """The reader of a store's archive. A file is read from `location` if it is there, else from
-    where it was written.
+    """The reader of a store's archive.
 
-    Methods raise `ArchiveFileMissing` if the file is in neither place, `StoreUnavailable` if it
-    cannot be read, and `MissingExtra`. Methods that are not coroutines block; `run` calls them in a
-    thread.
+    A file is read from `location` if it exists there, and otherwise from the location to which it
+    was written. Methods raise `ArchiveFileMissing` if the file is in neither place,
+    `StoreUnavailable` if it cannot be read, and `MissingExtra` if pyarrow is not installed. Methods
+    that are not coroutines block, so call them through `run`.
     """
 
     def __init__(self, calls: ServerCalls, keys: Keys, location: Location | None) -> None:
@@ -109,31 +108,34 @@ class ArchivedRuns:
         self.files_at = lru_cache(_CACHED_LOCATIONS)(
             lambda url: ArchiveFiles(open_location(url), keys.prefix)
         )
-        # Replaced, never changed, because threads share it.
+        # Threads share this dict, so it is replaced instead of modified.
         self._indexes: dict[str, tuple[ArchiveFiles, FileIndex]] = {}
         self._group = lru_cache(_CACHED_GROUPS)(self._read_group)
         self._missing = ThrottledWarning()
 
     def clear_caches(self) -> None:
-        """Release the files that were read last."""
+        """Clear the cached file indexes and row groups."""
         self._indexes = {}
         self._group.cache_clear()
 
     async def run(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-        """Call a blocking function in a thread. An archive that hangs holds only a few threads."""
-        async with (await self._calls.here()).archive_reads:
+        """Call a blocking function in a thread.
+
+        Concurrency is limited, so a hanging archive blocks only a few threads.
+        """
+        async with (await self._calls.loop_state()).archive_reads:
             return await runtime_threads.run(function, *args, **kwargs)
 
-    # --- one run ---
+    # --- Single runs ---
 
     async def pointer(self, run_id: str) -> ArchivePointer | None:
-        """Return the place of a run in the archive, or None if it is not archived."""
+        """Return a run's location in the archive, or None if it is not archived."""
         return ArchivePointer.decode(
             await self._calls.run_script(POINTER, (self._keys.run(run_id).tombstone,), ())
         )
 
     def pointer_blocking(self, run_id: str) -> ArchivePointer | None:
-        """Return the same as `pointer`, without an event loop."""
+        """Return a run's location in the archive, or None, without using an event loop."""
         key = self._keys.run(run_id).tombstone
         return ArchivePointer.decode(
             self._calls.read_blocking(lambda client: client.eval(POINTER, 1, key), key)
@@ -152,9 +154,7 @@ class ArchivedRuns:
         return self._group(pointer.file, row.group).blobs(row.run_id, name)
 
     def briefs(self, pointers: Sequence[ArchivePointer]) -> list[RunBrief]:
-        """Return the briefs of runs from the indexes of their files. The brief of a run without a
-        file is empty.
-        """
+        """Return the `RunBrief` of each run, which is empty if the run's file is missing."""
         found = dict.fromkeys(pointers, RunBrief())
         for pointer in sorted(pointers):
             with contextlib.suppress(ArchiveFileMissing):
@@ -163,7 +163,11 @@ class ArchivedRuns:
         return [found[pointer] for pointer in pointers]
 
     async def restore(self, run_id: str, pointer: ArchivePointer) -> None:
-        """Copy a run back to the server, unless it has left this place meanwhile. Raises StoreFull."""
+        """Copy an archived run back to the server, unless its pointer has changed.
+
+        Raises:
+            StoreFull: The server is out of memory.
+        """
         try:
             row, records, blobs = await self.run(
                 lambda: (self._row(pointer), self.records(pointer), self.blobs(pointer))
@@ -181,19 +185,20 @@ class ArchivedRuns:
             *frame_list(records),
             *frame_list(flat),
         )
-        reply = await (await self._calls.here()).writer.submit(
+        reply = await (await self._calls.loop_state()).writer.submit(
             one_write(Op.RESTORE, run_id, fields, self._keys.run(run_id))
         )
         if isinstance(reply, list):
             raise refused(run_id, reply, self._calls.shown_url)
 
-    # --- lists ---
+    # --- Lists ---
 
     async def merge(
         self, indexed: list[Listed], part: RunPart, count: int, before: RunPlace | None
     ) -> list[Listed]:
-        """Add the archived runs to a page of the index. Read that first, so that no run is missed
-        while it moves.
+        """Merge archived runs into a page of runs from the index.
+
+        The caller must read the index first, so that a run that is being archived is not missed.
         """
         found = indexed
         for file, entry in (await self.catalog.survey()).published():
@@ -212,7 +217,8 @@ class ArchivedRuns:
                 await self.run(self.index, file.name)
             except ArchiveFileMissing:
                 missing.add(file.name)
-        survey = await self.catalog.survey()  # without the files that have expired meanwhile
+        # Survey again to exclude files that have just expired.
+        survey = await self.catalog.survey()
         return sum(
             file.counts["finished"] for file, _ in survey.published() if file.name in missing
         )
@@ -240,14 +246,14 @@ class ArchivedRuns:
             for row in itertools.islice(wanted, count)
         ]
 
-    # --- files ---
+    # --- Files ---
 
     def index(self, name: str) -> FileIndex:
-        """Return the index of a file."""
+        """Return the row index of an archive file."""
         return self._open(name)[1]
 
     def delete(self, name: str) -> None:
-        """Delete a file if it exists."""
+        """Delete an archive file if it exists."""
         with contextlib.suppress(ArchiveFileMissing):
             files = self._open(name)[0]
             with _reading(files, name):

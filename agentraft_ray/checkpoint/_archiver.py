@@ -1,9 +1,9 @@
-"""Moves finished runs from a Redis server to the archive. See decision 0060.
+"""The archiver, which moves finished runs from a Redis server to the archive.
 
-For each file: announce it in the catalog, write it, replace each log by a pointer, and publish the
-file. A log is replaced only if its head is still the one in the file. After a crash, the next
-archiver completes the announced file instead of writing its runs again. A lock keeps archivers from
-duplicating work, but no guarantee depends on it.
+For each file, the archiver announces it in the catalog, writes it, replaces each log with a
+pointer, and publishes it. A log is replaced only if its head is still the one in the file. After a
+crash, the next archiver completes the announced file instead of writing its runs again. A lock
+keeps archivers from duplicating work, but no guarantee depends on it. See decision 0060.
 """
 
 from __future__ import annotations
@@ -46,12 +46,10 @@ FILE_BYTES = 32 * 1024 * 1024
 """The size of the logs in a full file, before compression."""
 
 MAX_RUN_BYTES = 256 * 1024 * 1024
-"""The size of the largest run that is archived. One script must be able to copy it back to the
-server.
-"""
+"""The size limit of an archived run, which one script must be able to restore."""
 
 _MAX_FILE_RUNS = 10_000
-_CHUNK_RUNS = 500  # in one round trip
+_CHUNK_RUNS = 500  # Runs per round trip.
 _CHUNK_BYTES = 4 * 1024 * 1024
 _PAGE_RECORDS = 5_000
 # How much longer than its retention a run may be kept, to share a file.
@@ -69,7 +67,7 @@ return 1
 
 
 class _Candidate(NamedTuple):
-    place: RunPlace
+    position: RunPlace
     meta: RunMeta
 
 
@@ -83,8 +81,9 @@ class _Exported(NamedTuple):
 
 
 class Archiver:
-    """The writer of one store's archive. Its methods raise `StoreError`, and `OSError` if the
-    archive fails.
+    """The writer of one store's archive.
+
+    Its methods raise `StoreError` if the server fails, and `OSError` if the archive fails.
     """
 
     def __init__(
@@ -137,15 +136,17 @@ class Archiver:
         finally:
             renewal.cancel()
             await asyncio.gather(renewal, return_exceptions=True)
-            with contextlib.suppress(StoreError, TimeoutError):  # then it expires
+            # On failure, the lock expires instead.
+            with contextlib.suppress(StoreError, TimeoutError):
                 async with asyncio.timeout(1):
                     await hold(0)
 
     async def archive(
-        self, older_than_s: float, goes_on: Callable[[], bool] = lambda: True
+        self, older_than_s: float, should_continue: Callable[[], bool] = lambda: True
     ) -> ArchiveReport:
-        """Move the runs that finished at least `older_than_s` ago. `goes_on` is called after each
-        file.
+        """Archive the runs that finished at least `older_than_s` seconds ago.
+
+        Archiving stops early if `should_continue` returns False after a file.
         """
         survey = await self._catalog.survey()
         for file in survey.files:
@@ -159,36 +160,41 @@ class Archiver:
             exported = [one for chunk in _chunks(candidates) for one in await self._export(chunk)]
             written += [await self._write(group) for group in _by_expiry(exported)]
             del exported
-            if not goes_on():
+            if not should_continue():
                 break
         await self._restore(strays)
         return ArchiveReport(
             sum(runs for runs, _ in written), len(written), sum(size for _, size in written)
         )
 
-    # --- reading the server ---
+    # --- Reading from the server ---
 
     async def _backlog(
         self, until_us: int, strays: list[_Candidate]
     ) -> AsyncIterator[list[_Candidate]]:
-        """Yield the finished runs, oldest first, one file at a time. Runs that are archived but
-        still indexed go to `strays`.
+        """Yield the finished runs, oldest first, in groups that each fill one file.
+
+        Runs that are already archived but still indexed are added to `strays`.
         """
         found: list[_Candidate] = []
         size, after = 0, "-inf"
-        while places := await self._places(after, until_us):
-            after = f"({places[-1].number}"
-            for place, meta in zip(
-                places, await self._metas([place.run_id for place in places]), strict=True
+        while positions := await self._positions(after, until_us):
+            after = f"({positions[-1].number}"
+            for position, meta in zip(
+                positions,
+                await self._metas([position.run_id for position in positions]),
+                strict=True,
             ):
                 if isinstance(meta, StoreUnavailable):
                     raise meta
-                if not isinstance(meta, RunMeta) or not await self._is_movable(place.run_id, meta):
+                if not isinstance(meta, RunMeta) or not await self._is_movable(
+                    position.run_id, meta
+                ):
                     continue
                 if meta.archived is not None:
-                    strays.append(_Candidate(place, meta))
+                    strays.append(_Candidate(position, meta))
                     continue
-                found.append(_Candidate(place, meta))
+                found.append(_Candidate(position, meta))
                 size += meta.size_bytes
                 if size >= FILE_BYTES or len(found) == _MAX_FILE_RUNS:
                     yield found
@@ -196,7 +202,7 @@ class Archiver:
         if found:
             yield found
 
-    async def _places(self, after: str, until_us: int) -> list[RunPlace]:
+    async def _positions(self, after: str, until_us: int) -> list[RunPlace]:
         key = self._keys.finished
         found = await self._calls.read(
             lambda client: client.zrangebyscore(
@@ -208,14 +214,15 @@ class Archiver:
 
     async def _is_movable(self, run_id: str, meta: RunMeta) -> bool:
         if meta.expired or meta.status != "finished":
-            here = await self._calls.here()
-            # Elsewhere the index is exact, and the run has changed since it was read.
-            if here.connections.is_cluster:
-                here.writer.note("drop" if meta.expired else "reopen", run_id)
+            state = await self._calls.loop_state()
+            # Only a Redis Cluster has stale index entries. On a single server, the run has just
+            # changed.
+            if state.connections.is_cluster:
+                state.writer.note("drop" if meta.expired else "reopen", run_id)
             return False
         if meta.size_bytes > MAX_RUN_BYTES:
             self._too_large.log(
-                "Run %s stays in the store, because the archive takes runs of at most %d MiB.",
+                "Run %s stays in the store, because the archive accepts runs of at most %d MiB.",
                 run_id,
                 MAX_RUN_BYTES >> 20,
             )
@@ -223,14 +230,12 @@ class Archiver:
         return True
 
     async def _export(self, candidates: Sequence[_Candidate]) -> list[_Exported]:
-        """Read the runs in one round trip. Runs that have changed since their metas were read are
-        left out.
-        """
+        """Read the runs in one round trip, omitting any that changed after their meta was read."""
 
-        async def ask(client: Any) -> list[Any]:
+        async def fetch(client: Any) -> list[Any]:
             pipeline = client.pipeline(transaction=False)
-            for place, meta in candidates:
-                keys = self._keys.run(place.run_id)
+            for position, meta in candidates:
+                keys = self._keys.run(position.run_id)
                 pipeline.hmget(keys.meta, ("label", "committed", "restored")).pttl(
                     keys.meta
                 ).hgetall(keys.blobs)
@@ -239,8 +244,8 @@ class Archiver:
             return list(await pipeline.execute())
 
         seconds, micros = await self._calls.read(lambda client: client.time(), "")
-        replies, found = iter(await self._calls.read(ask, "")), []
-        for place, meta in candidates:
+        replies, found = iter(await self._calls.read(fetch, "")), []
+        for position, meta in candidates:
             (label, committed, restored), ttl_ms, blobs = itertools.islice(replies, 3)
             records = [
                 record for _ in range(0, meta.index, _PAGE_RECORDS) for record in next(replies)
@@ -249,16 +254,16 @@ class Archiver:
             if ttl_ms > 0 and (len(records), size) == (meta.index, meta.size_bytes):
                 fields = (label or b"", committed and int(committed), restored or b"")
                 run = FinishedRun(
-                    place.run_id,
+                    position.run_id,
                     meta.outcome,
-                    place.number,
+                    position.number,
                     meta.head,
                     *fields,
                     size,
                     records,
                     blobs,
                 )
-                retention_s = seconds + (micros - place.number) / 1_000_000 + ttl_ms / 1000
+                retention_s = seconds + (micros - position.number) / 1_000_000 + ttl_ms / 1000
                 found.append(
                     _Exported(
                         run,
@@ -270,10 +275,10 @@ class Archiver:
                 )
         return found
 
-    # --- one file ---
+    # --- Writing one file ---
 
     async def _write(self, exported: Sequence[_Exported]) -> tuple[int, int]:
-        """Move runs to a new file. Return the number of runs that moved, and the size of the file."""
+        """Move runs to a new file, and return the number moved and the file size in bytes."""
         runs = [one.run for one in exported]
         name = new_name(runs[0].finished_us, math.ceil(max(one.expires_s for one in exported)))
         outcomes = dict(Counter(run.outcome for run in runs))
@@ -290,11 +295,13 @@ class Archiver:
         return await self._complete(name, entry, index.rows), len(data)
 
     async def _complete(self, name: str, entry: FileEntry, rows: Sequence[IndexRow]) -> int:
-        """Replace the logs of a written file by pointers, and publish the file. Return the number
-        of runs that moved.
+        """Replace a written file's logs with pointers, and publish the file.
+
+        Returns:
+            The number of runs that moved.
         """
         entry = msgspec.structs.replace(entry, is_written=True)
-        await self._catalog.announce(name, entry)  # another archiver may have abandoned it
+        await self._catalog.announce(name, entry)  # Another archiver may have abandoned it.
         expires_ms, run_ids = b"%d" % (expiry_of(name) * 1000), [row.run_id for row in rows]
         pointers = (
             ArchivePointer(name, number, row.record_count, row.size_bytes)
@@ -304,7 +311,7 @@ class Archiver:
             Op.ARCHIVE + frame((row.head, row.restored, at.encode(), expires_ms))
             for row, at in zip(rows, pointers, strict=True)
         ]
-        writer = (await self._calls.here()).archive_writer
+        writer = (await self._calls.loop_state()).archive_writer
         replies = await writer.submit_all(
             Write(Op.ARCHIVE, run_ids, items, [self._keys.run(run_id) for run_id in run_ids])
         )
@@ -315,7 +322,7 @@ class Archiver:
         return replies.count(1)
 
     async def _recover(self, file: CatalogFile) -> None:
-        """Complete a file whose archiver was interrupted, or forget it if it was not written."""
+        """Complete a file whose archiver was interrupted, or discard it if it was not written."""
         assert file.entry is not None
         is_own = file.entry.url == self.files.location.url
         files = self.files if is_own else self._archived.files_at(file.entry.url)
@@ -326,7 +333,7 @@ class Archiver:
         except OSError:
             if is_own:
                 raise
-            return  # a location that was replaced because it failed must not block the new one
+            return  # A failed former location must not block the current one.
         if index is not None:
             await self._complete(file.name, file.entry, index.rows)
         elif is_own and not file.entry.is_written:
@@ -334,15 +341,13 @@ class Archiver:
             await self._catalog.abandon(file.name, file.entry)
 
     async def _restore(self, strays: Sequence[_Candidate]) -> None:
-        """Complete the restoration of runs whose retry was interrupted, so that the next file can
-        take them.
-        """
-        for place, meta in strays:
+        """Finish restoring runs whose retry was interrupted, so they can be archived again."""
+        for position, meta in strays:
             assert meta.archived is not None
             with contextlib.suppress(ArchiveFileMissing):
-                await self._archived.restore(place.run_id, meta.archived)
+                await self._archived.restore(position.run_id, meta.archived)
 
-    # --- retention ---
+    # --- Retention ---
 
     async def delete_expired(self) -> None:
         """Delete the files that have passed their retention, and those without a current row."""
@@ -364,8 +369,9 @@ class Archiver:
                 await self._catalog.forget(file)
 
     async def _is_referenced(self, file: CatalogFile) -> bool:
-        """Return True if a tombstone may still point to the file, as it does until a withdrawn run
-        is restored.
+        """Return True if a tombstone may still point to the file.
+
+        A withdrawn run's tombstone does so until the run is restored.
         """
         for meta in await self._metas(list(file.withdrawn)):
             if isinstance(meta, StoreError) or (
@@ -376,8 +382,9 @@ class Archiver:
 
 
 def _by_expiry(exported: Sequence[_Exported]) -> list[list[_Exported]]:
-    """Split runs into files, each oldest first. A file expires with its last run, so its runs must
-    expire at similar times.
+    """Group runs into files by expiry time, with each group sorted oldest first.
+
+    A file expires with its last run, so its runs must expire at similar times.
     """
     groups: list[list[_Exported]] = []
     deadline_s = -math.inf
@@ -404,8 +411,10 @@ def _chunks(candidates: Sequence[_Candidate]) -> Iterator[Sequence[_Candidate]]:
 
 
 async def _encode(runs: Sequence[FinishedRun]) -> tuple[bytes, FileIndex]:
-    """Encode a file in a thread. Cancellation waits for the thread, so that the interpreter does
-    not exit while it is in pyarrow.
+    """Encode an archive file in a thread.
+
+    Cancellation waits for the thread, so that the interpreter does not exit while the thread is
+    inside pyarrow.
     """
     future = asyncio.wrap_future(runtime_threads.submit(encode_file, runs))
     try:

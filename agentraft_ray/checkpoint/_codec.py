@@ -1,9 +1,8 @@
-"""Values as bytes, and back exactly as they were: msgpack, with extension types for values that
-JSON does not have. No pickle.
+"""Lossless serialization of step outputs and task inputs, without pickle.
 
-`encode_output` and `decode_output` are for all values that go into a log: outputs and the inputs of
-tasks. Which class an instance gets back is the business of `declared`; how it is taken apart and
-put together that of `instances`.
+Values are encoded as msgpack, with extension types for values that JSON lacks. `encode_output` and
+`decode_output` handle every value that goes into a log. The module `declared` determines which
+class an instance is restored as, and `instances` converts instances to and from their fields.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ from msgspec.msgpack import Ext
 
 from agentraft_ray._values.instances import (
     OF_TEXT,
-    Misfit,
+    TypeMismatch,
     builder_of,
     builtin_of,
     builtin_value,
@@ -32,35 +31,36 @@ from agentraft_ray._values.instances import (
     family_of,
     is_url,
     json_value,
-    kept_as,
     python_scalar,
     splitter_of,
+    stored_type_of,
 )
 from agentraft_ray.checkpoint.encryption import Cipher, EncryptingCipher, NoCipher
 from agentraft_ray.errors import LogCorrupted, OutputNotEncodable
 
 __all__ = [
-    "NESTING_MAX",
+    "MAX_NESTING",
     "Cipher",
     "Classes",
     "Codec",
     "EncryptingCipher",
     "Kept",
     "NoCipher",
-    "as_first_written",
     "decode_output",
+    "decode_raw",
     "encode_output",
     "is_kept",
+    "legacy_encoding",
     "output_as_json",
-    "taken_apart",
 ]
 
-NESTING_MAX = 200
-"""Levels of containers in one value, an instance of a class counts twice; well below where C code
-or Python runs out of stack.
+MAX_NESTING = 200
+"""The maximum nesting depth of a value. An instance of a class counts as two levels.
+
+The limit is well below the depth at which C code or Python overflows the stack.
 """
 
-_PATH_CHARS_MAX = 200
+_MAX_PATH_CHARS = 200
 _SCALARS = frozenset({type(None), bool, int, float, str, bytes})
 _JSON_LIKE = _SCALARS | {list, dict}
 _KEYS = frozenset({str, int})
@@ -68,7 +68,7 @@ _KEYS = frozenset({str, int})
 _UNCHECKED = _SCALARS - _KEYS
 _INT_MIN, _INT_MAX = -(2**63), 2**64 - 1
 
-# The extension types. A number never changes its meaning: logs live longer than releases.
+# The extension type codes. Never change the meaning of a code, because logs outlive releases.
 (
     _TUPLE,
     _SET,
@@ -82,7 +82,7 @@ _INT_MIN, _INT_MAX = -(2**63), 2**64 - 1
     _EXTENDED,
     _COLLECTION,
 ) = range(1, 12)
-_OF_CLASSES = frozenset({_INSTANCE, _MEMBER, _EXTENDED})
+_CLASS_CODES = frozenset({_INSTANCE, _MEMBER, _EXTENDED})
 
 _KINDS = dict(
     enumerate(
@@ -111,33 +111,35 @@ _COLLECTIONS: dict[type, str] = {
 _FACTORIES = {kind.__name__: kind for kind in (int, float, str, list, dict, set)}
 
 _ADVICE: tuple[tuple[Any, str], ...] = (
-    (types.CoroutineType, "await it before you return it"),
+    (types.CoroutineType, "await it before returning it"),
     ((Iterator, Generator, types.AsyncGeneratorType), "collect it into a list"),
-    (complex, "return the two parts"),
-    (memoryview, "make bytes of it"),
+    (complex, "return the real and imaginary parts separately"),
+    (memoryview, "convert it to bytes"),
     (types.FunctionType, "return data, not code"),
 )
 
 
 _AS_DATA = {"tolist": ".tolist()", "to_dicts": ".to_dicts()", "iterrows": '.to_dict("records")'}
-"""What arrays and tables have, and how each is made plain data."""
+"""Maps a method that identifies an array or table to the call that converts it to plain data."""
 
 
 class Classes(Protocol):
-    """Which classes values may have, and what each is called in the bytes."""
+    """A registry of the classes that values may have, and of their serialized names."""
 
     def name_of(self, kind: type) -> str | None:
-        """The name of a class; None for one that could not be found again: its instances are
-        written as plain data.
+        """Return the serialized name of a class, or None if it cannot be looked up again.
+
+        Instances of a class without a name are written as plain data.
         """
 
     def find(self, name: str) -> type | None:
-        """The class of that name. It must never import anything."""
+        """Return the class with this name, or None. Implementations must not import anything."""
 
 
-class _Refused(Exception):
-    """A value that cannot be written. The path to it grows while the exception passes through what
-    is around it.
+class _Unencodable(Exception):
+    """An internal error for a value that cannot be encoded.
+
+    Each enclosing container prepends its key to `path` as the exception propagates.
     """
 
     def __init__(self, why: str) -> None:
@@ -147,41 +149,42 @@ class _Refused(Exception):
 
 
 class Codec:
-    """Writes values and reads them back. Without `classes`, instances are read as the plain data of
-    their fields.
+    """An encoder and decoder for values.
 
-    With `sort_keys`, equal dicts have equal bytes, and come back with their keys in order.
+    Without `classes`, instances are decoded as the plain data of their fields. With `sort_keys`,
+    equal dicts have equal encodings and are decoded with sorted keys.
     """
 
     def __init__(self, classes: Classes | None = None, *, sort_keys: bool = False) -> None:
         self._classes = classes
         self._sort_keys = sort_keys
-        self._read = msgspec.msgpack.Decoder(ext_hook=self._restored).decode
+        self._read = msgspec.msgpack.Decoder(ext_hook=self._restore_extension).decode
 
     def encode(self, value: Any) -> bytes:
-        """`value` as bytes; see `encode_output`."""
+        """Encode a value as bytes. See `encode_output`."""
         try:
-            # First of all, as it finds out at once that a value contains itself.
+            # Try plain msgpack first, which also detects circular references quickly.
             data = _write(value)
             if type(value) in _SCALARS or (not self._sort_keys and _is_json_like(value)):
                 return data
         except (TypeError, ValueError, OverflowError, AttributeError, RecursionError):
-            # It takes more than msgpack has.
+            # The value needs extension types.
             pass
         try:
             return _write(self._tree(value, 0))
-        except _Refused as refused:
-            raise _not_encodable(refused.path, refused.why) from None
+        except _Unencodable as unencodable:
+            raise _not_encodable(unencodable.path, unencodable.why) from None
         except RecursionError:
             raise _not_encodable("", _TOO_DEEP) from None
 
     def decode(self, data: bytes) -> Any:
-        """The value; see `decode_output`. Raises Misfit where the class of an instance has changed
-        since it was written.
+        """Decode a value. See `decode_output`.
+
+        Raises a type mismatch error if the class of an instance has changed since it was encoded.
         """
         try:
             return self._read(data)
-        except Misfit:
+        except TypeMismatch:
             raise
         except (
             msgspec.MsgspecError,
@@ -193,19 +196,19 @@ class Codec:
             RecursionError,
         ) as error:
             raise LogCorrupted(
-                f"an output in the log is not what was written ({error}): restore it, or fork the "
-                "run before it"
+                f"An output in the log is corrupted ({error}). Restore the log, or fork the run "
+                "from an earlier step."
             ) from None
 
-    # --- writing ---
+    # --- Encoding ---
 
     def _tree(self, value: Any, depth: int) -> Any:
-        """What msgpack writes for a value."""
+        """Convert a value to a structure that msgpack can encode."""
         kind = type(value)
         if kind in _SCALARS:
             return _scalar(value)
-        if depth >= NESTING_MAX:
-            raise _Refused(_TOO_DEEP)
+        if depth >= MAX_NESTING:
+            raise _Unencodable(_TOO_DEEP)
         if kind is list:
             return self._items(value, depth)
         if kind is dict:
@@ -215,7 +218,7 @@ class Codec:
         if kind in _COLLECTIONS:
             return Ext(_COLLECTION, _write([_COLLECTIONS[kind], self._collected(value, depth)]))
         if kind is set or kind is frozenset:
-            # The same bytes for the same set.
+            # Sort the items so that equal sets have equal encodings.
             items = sorted(map(_write, self._items(value, depth, "{{{}}}".format)))
             return Ext(
                 _SET if kind is set else _FROZENSET, _write([msgspec.Raw(item) for item in items])
@@ -243,12 +246,13 @@ class Codec:
         try:
             fields, rest = splitter_of(kind)(value)
         except (TypeError, ValueError, AttributeError, RecursionError) as error:
-            raise _Refused(
-                f"cannot be taken apart ({type(error).__name__}: {error}): return plain data"
+            raise _Unencodable(
+                f"cannot be split into its fields ({type(error).__name__}: {error}): return plain "
+                "data"
             ) from None
         if name is None and isinstance(value, tuple):
             return self._tree(tuple(fields.values()), depth)
-        self._convert(fields, fields.items(), depth, _field_place)
+        self._convert(fields, fields.items(), depth, _format_field)
         if name is None:
             return fields
         if rest and type(rest[-1]) is dict:
@@ -256,10 +260,10 @@ class Codec:
         return Ext(_INSTANCE, _write([name, fields, *rest]))
 
     def _items(
-        self, items: Iterable[Any], depth: int, place: Callable[[Any], str] = "[{}]".format
+        self, items: Iterable[Any], depth: int, format_key: Callable[[Any], str] = "[{}]".format
     ) -> list[Any]:
         written = list(items)
-        self._convert(written, enumerate(written), depth, place)
+        self._convert(written, enumerate(written), depth, format_key)
         return written
 
     def _mapping(self, value: dict[Any, Any], depth: int, *, has_order: bool = False) -> Any:
@@ -273,7 +277,7 @@ class Codec:
                 )
             )
         if all(_is_plain_key(key) for key in written if type(key) is not str or not key.isascii()):
-            self._convert(written, written.items(), depth, _item_place)
+            self._convert(written, written.items(), depth, _format_item)
             return written
         items = self._items(
             written.values(), depth, lambda position: f"[{list(written)[position]!r:.50}]"
@@ -291,12 +295,12 @@ class Codec:
         container: Any,
         entries: Iterable[tuple[Any, Any]],
         depth: int,
-        place: Callable[[Any], str],
+        format_key: Callable[[Any], str],
     ) -> None:
-        """Replace the items of a list or dict that msgpack cannot write as they are.
+        """Replace the items of a list or dict that msgpack cannot encode directly.
 
-        `entries` are the container's keys and items. `place` formats a key, and is called only for
-        an error.
+        `entries` are the container's keys and items. `format_key` is called only to build an error
+        path.
         """
         for key, item in entries:
             kind = type(item)
@@ -310,8 +314,8 @@ class Codec:
                 continue
             try:
                 container[key] = self._tree(item, depth + 1)
-            except _Refused as refused:
-                refused.path = place(key) + refused.path
+            except _Unencodable as unencodable:
+                unencodable.path = format_key(key) + unencodable.path
                 raise
 
     def _collected(self, value: Any, depth: int) -> Any:
@@ -328,26 +332,23 @@ class Codec:
             else [value.maxlen, self._items(value, depth)]
         )
 
-    # --- reading ---
+    # --- Decoding ---
 
-    def _restored(self, code: int, data: memoryview) -> Any:
+    def _restore_extension(self, code: int, data: memoryview) -> Any:
         content = self._read(data)
-        if code in _OF_CLASSES:
-            return self._of_a_class(code, *content)
+        if code in _CLASS_CODES:
+            return self._restore_instance(code, *content)
         if code not in _SIMPLE:
             raise ValueError(f"extension type {code} is unknown to this release")
         return _SIMPLE[code](content)
 
-    def _of_a_class(self, code: int, name: str, content: Any, *rest: Any) -> Any:
+    def _restore_instance(self, code: int, name: str, content: Any, *rest: Any) -> Any:
         kind = None if self._classes is None else self._classes.find(name)
         if kind is None and self._classes is not None:
-            raise Misfit(
+            raise TypeMismatch(
                 (
                     "",
-                    (
-                        f"it is {_a(name)}, and the step neither declares nor uses such a class "
-                        "any more"
-                    ),
+                    (f"it is {_a(name)}, but the step no longer declares or uses that class"),
                 )
             )
         if code == _EXTENDED:
@@ -358,45 +359,57 @@ class Codec:
 
 
 def encode_output(value: Any, wanted: Any = None) -> bytes:
-    """`value` as bytes, the same on every store. The same value gives the same bytes.
+    """Encode a value deterministically, in the same format for every store.
 
-    `wanted` = the `OutputType` of the step that returned it (see `runtime.outputs`), None for the
-    inputs of a task. docs/reference/values.md lists what is kept, and what is refused.
+    docs/reference/values.md lists the supported and rejected types.
+
+    Args:
+        value: The value to encode.
+        wanted: The `OutputType` of the step that returned the value, or None for task inputs.
 
     Raises:
-        OutputNotEncodable: for what cannot come back; `field` is the path to it, such as
-            ``output["rows"][3].when``.
+        OutputNotEncodable: The value could not be restored exactly. `field` is the path to the
+            offending part, such as ``output["rows"][3].when``.
     """
     data: bytes = _PLAIN.encode(value) if wanted is None else wanted.encode(value)
     return data
 
 
 def decode_output(data: bytes, wanted: Any = None) -> Any:
-    """The value that `data` was made of, always a fresh object; no constructor, validator or hook
-    of a user's class runs.
+    """Decode bytes from `encode_output` into a new object.
 
-    `wanted` as for `encode_output`; without it, instances are read as plain data.
+    No constructor, validator or hook of a user's class is called.
+
+    Args:
+        data: The encoded value.
+        wanted: The `OutputType` of the step. If None, instances are decoded as plain data.
 
     Raises:
-        LogCorrupted: the bytes are nothing that was written by `encode_output`.
-        OutputMismatch: the value does not fit the class that the step declares now.
+        LogCorrupted: The bytes were not produced by `encode_output`.
+        OutputMismatch: The value does not match the type that the step now declares.
     """
     return _PLAIN.decode(data) if wanted is None else wanted.decode(data)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Kept:
-    """A value that JSON does not know, as its bytes have it: `kind` = "tuple", "set", "instance"
-    ..., `content` = what it is written as.
+    """The raw encoded form of a value that JSON cannot represent.
+
+    `kind` names the extension type, such as "tuple", "set" or "instance", and `content` is its
+    payload.
     """
 
     kind: str
     content: Any
 
 
-def taken_apart(data: bytes) -> Any:
-    """The complete contents of a value's bytes, unchanged: for approvals, where a person must see
-    all of it. Raises LogCorrupted.
+def decode_raw(data: bytes) -> Any:
+    """Decode a value into its raw structure, without dropping or converting anything.
+
+    Approvals use this form because a reviewer must see the complete value.
+
+    Raises:
+        LogCorrupted: The bytes were not produced by `encode_output`.
     """
 
     def kept(code: int, inner: memoryview) -> Kept:
@@ -407,14 +420,15 @@ def taken_apart(data: bytes) -> Any:
         return read(data)
     except (msgspec.MsgspecError, LookupError, RecursionError) as error:
         raise LogCorrupted(
-            f"an output in the log is not what was written ({error}): restore it, or fork the run "
-            "before it"
+            f"An output in the log is corrupted ({error}). Restore the log, or fork the run from "
+            "an earlier step."
         ) from None
 
 
-def as_first_written(data: bytes) -> bytes | None:
-    """The bytes that the first release made of the same value, which had texts for dates and lists
-    for tuples; None where it made none.
+def legacy_encoding(data: bytes) -> bytes | None:
+    """Re-encode a value in the first release's format, or return None if it cannot be.
+
+    That format stored dates as strings and tuples as lists.
     """
     try:
         return _write(decode_output(data))
@@ -424,18 +438,18 @@ def as_first_written(data: bytes) -> bytes | None:
 
 _write = msgspec.msgpack.Encoder().encode
 _TOO_DEEP = (
-    f"is nested more than {NESTING_MAX} levels deep or contains itself: return something flatter"
+    f"is nested more than {MAX_NESTING} levels deep or contains itself: return a flatter value"
 )
 
 
 def _is_json_like(value: Any) -> bool:
-    """Whether msgpack alone can write a value and bring it back: what JSON knows, bytes, and whole
-    numbers as keys.
+    """Return True if plain msgpack can round-trip the value.
 
-    Goes down level by level, so that scalars, which most values are, are looked at in C.
+    That holds for JSON types, bytes and integer keys. The value is traversed level by level, so
+    that the many scalars are checked in C.
     """
     level: list[Any] = [value]
-    for _ in range(NESTING_MAX):
+    for _ in range(MAX_NESTING):
         inside: list[Iterable[Any]] = []
         for item in level:
             kind = type(item)
@@ -455,44 +469,42 @@ def _is_json_like(value: Any) -> bool:
 
 
 def _scalar(value: Any) -> Any:
-    """A number or text as msgpack can hold it."""
+    """Return a scalar in a form that msgpack can encode."""
     if type(value) is int and not _INT_MIN <= value <= _INT_MAX:
         return Ext(_TEXT, _write(["int", hex(value)]))
     if type(value) is str and not value.isascii():
         try:
             value.encode()
         except UnicodeEncodeError:
-            raise _Refused(
-                "contains a lone surrogate, which is no text: decode the bytes with "
+            raise _Unencodable(
+                "contains a lone surrogate, which is not valid Unicode: decode the bytes with "
                 "errors='replace'"
             ) from None
     return value
 
 
 def _is_plain_key(key: Any) -> bool:
-    """Return True if msgpack can write this key of a dict as it is."""
+    """Return True if msgpack can encode this dict key directly."""
     return type(key) in _KEYS and _scalar(key) is key
 
 
-_field_place = ".{}".format
+_format_field = ".{}".format
 
 
-def _item_place(key: str | int) -> str:
+def _format_item(key: str | int) -> str:
     return f'["{key}"]' if type(key) is str else f"[{key}]"
 
 
 def _member(kind: Any, name: str | None, value: Any) -> Any:
-    """The member of an enum, by its name; what is made of several flags has none, or one that is no
-    member's.
-    """
+    """Look up an enum member by name, or by value for a combination of flags."""
     if name in kind.__members__:
         return kind.__members__[name]
     if issubclass(kind, enum.Flag):
         return kind(value)
-    raise Misfit(("", f"{kind.__name__} has no member {name!r} any more"))
+    raise TypeMismatch(("", f"{kind.__name__} no longer has a member {name!r}"))
 
 
-# --- the standard library's values ---
+# --- Standard library types ---
 
 
 def _standard(value: Any, kind: type) -> Any:
@@ -509,7 +521,7 @@ def _standard(value: Any, kind: type) -> Any:
         )
         return Ext(_MOMENT, _write([plain.isoformat(), *_zone(plain)]))
     if isinstance(value, dt.timedelta):
-        _refuse_nanoseconds(value)
+        _reject_nanoseconds(value)
         parts = [
             part.__get__(value)
             for part in (dt.timedelta.days, dt.timedelta.seconds, dt.timedelta.microseconds)
@@ -520,7 +532,7 @@ def _standard(value: Any, kind: type) -> Any:
             return Ext(_TEXT, _write([name, str(value)]))
     if is_url(kind):
         return Ext(_TEXT, _write([kind.__name__, str(value)]))
-    raise _Refused(_unknown_kind(value))
+    raise _Unencodable(_unknown_kind(value))
 
 
 def _day(value: dt.date) -> str:
@@ -528,12 +540,10 @@ def _day(value: dt.date) -> str:
 
 
 def _moment(value: dt.datetime) -> list[Any]:
-    """A date and time with its offset and its zone: that of a subclass, too, as libraries for
-    tables have them.
-    """
-    if value != value:  # noqa: PLR0124 - pandas' "not a time" is a datetime by its class
-        raise _Refused("is no time: return None in its place")
-    _refuse_nanoseconds(value)
+    """Return the encoded parts of a datetime or datetime subclass, with offset and zone."""
+    if value != value:  # noqa: PLR0124 - detects pandas' NaT, a datetime subclass
+        raise _Unencodable("is NaT (not a time): return None instead")
+    _reject_nanoseconds(value)
     parts = (
         value.year,
         value.month,
@@ -547,17 +557,16 @@ def _moment(value: dt.datetime) -> list[Any]:
     return [plain.isoformat(), *_zone(plain)]
 
 
-def _refuse_nanoseconds(value: Any) -> None:
+def _reject_nanoseconds(value: Any) -> None:
     if getattr(value, "nanosecond", 0) or getattr(value, "nanoseconds", 0):
-        raise _Refused(
-            "has nanoseconds, which Python's own times do not have: round it to microseconds"
+        raise _Unencodable(
+            "has nanoseconds, which Python's datetime types cannot represent: round it to "
+            "microseconds"
         )
 
 
 def _zone(value: dt.datetime | dt.time) -> list[Any]:
-    """[key or name of the time zone, whether it is a key, fold], as far as there is something to
-    say.
-    """
+    """Return `[zone key or name, is_key, fold]`, or `[]` if the UTC offset is sufficient."""
     key = "" if value.tzinfo is None else _zone_key(value.tzinfo)
     if key:
         return [key, True, value.fold]
@@ -568,8 +577,9 @@ def _zone(value: dt.datetime | dt.time) -> list[Any]:
 
 
 def _zone_key(zone: dt.tzinfo) -> str:
-    """Under which name any process finds a time zone again; also for those of pytz, pendulum and
-    dateutil.
+    """Return the IANA key of a time zone, or "" if it has none.
+
+    Zones from pytz, pendulum and dateutil are supported too.
     """
     if isinstance(zone, dt.timezone):
         return ""
@@ -599,8 +609,9 @@ def _read_moment(parts: list[Any]) -> Any:
 
 
 def _in_zone(found: Any, key: str) -> Any:
-    """With its zone; with its offset alone where this machine has no such zone, or other rules for
-    it.
+    """Attach a named time zone to a time or datetime.
+
+    The plain UTC offset is kept if this machine lacks the zone or has different rules for it.
     """
     try:
         there = found.replace(tzinfo=zoneinfo.ZoneInfo(key))
@@ -626,7 +637,7 @@ def _read_collection(parts: list[Any]) -> Any:
             return bytearray(content)
         case "Counter":
             return Counter(content)
-        case "defaultdict":  # with a function of the user's it has none: code does not travel
+        case "defaultdict":  # A user-defined factory is dropped, because code is never serialized.
             return defaultdict(_FACTORIES.get(content[0]), content[1])
         case _:
             return OrderedDict(content)
@@ -637,16 +648,14 @@ def _read_pairs(items: list[Any]) -> dict[Any, Any]:
 
 
 def _as_key(item: Any) -> Any:
-    """What can be a key in place of an instance that is read as plain data: the values of its
-    fields.
-    """
+    """Make a decoded key hashable by converting an instance's fields to a tuple."""
     if isinstance(item, dict):
         return tuple(map(_as_key, item.values()))
     return tuple(map(_as_key, item)) if isinstance(item, (tuple, list)) else item
 
 
 def _read_set(kind: Callable[[list[Any]], Any]) -> Callable[[list[Any]], Any]:
-    """A set; of instances that are read as plain data it is a list, as a set can hold no dicts."""
+    """Return a set decoder that falls back to a list if the items are unhashable dicts."""
 
     def read(items: list[Any]) -> Any:
         return items if any(isinstance(item, dict) for item in items) else kind(items)
@@ -667,35 +676,36 @@ _SIMPLE: dict[int, Callable[[Any], Any]] = {
 
 
 def is_kept(kind: type) -> bool:
-    """Whether there can be values of a type, or of one below it, that are written as what they are.
-    Data classes aside.
+    """Return True if some values of this type or its subtypes keep their type when encoded.
+
+    Data classes are not considered.
     """
     standard = (*_SCALARS, *_TEXTS, *_COLLECTIONS, dt.date, dt.time, dt.timedelta)
     return (
-        builtin_of(kept_as(kind)) is not None
+        builtin_of(stored_type_of(kind)) is not None
         or is_url(kind)
         or any(issubclass(one, kind) or issubclass(kind, one) for one in standard)
     )
 
 
 def _url_kind(name: str) -> Callable[[str], Any]:
-    from pydantic import networks  # noqa: PLC0415 - a log may hold one where nothing has imported it yet
+    from pydantic import networks  # noqa: PLC0415 - needed only for logs that contain URLs
 
     kind = getattr(networks, name, None)
     if not isinstance(kind, type) or not is_url(kind):
-        raise ValueError(f"{name!r:.100} is no kind of value")
+        raise ValueError(f"{name!r:.100} is not a supported value type")
     return kind
 
 
-# --- naming what cannot be kept ---
+# --- Error messages for unsupported values ---
 
 
 def _not_encodable(path: str, why: str) -> OutputNotEncodable:
     path = f"output{path}"
     short = (
         path
-        if len(path) <= _PATH_CHARS_MAX
-        else f"{path[: _PATH_CHARS_MAX // 2]}...{path[-_PATH_CHARS_MAX // 2 :]}"
+        if len(path) <= _MAX_PATH_CHARS
+        else f"{path[: _MAX_PATH_CHARS // 2]}...{path[-_MAX_PATH_CHARS // 2 :]}"
     )
     return OutputNotEncodable(f"{short} {why}", field=short)
 
@@ -726,7 +736,9 @@ _PLAIN = Codec()
 
 
 def output_as_json(output: Any) -> Any:
-    """An output of any class as plain data for JSON. Raises OutputNotEncodable for a value that no
-    step can return.
+    """Convert an output of any class to JSON-compatible data.
+
+    Raises:
+        OutputNotEncodable: The value is not a valid step output.
     """
     return json_value(decode_output(encode_output(output)))

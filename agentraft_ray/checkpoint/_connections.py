@@ -1,6 +1,4 @@
-"""The connections of one Redis store on one event loop, and its retries while a server does not
-answer.
-"""
+"""Connection handling and retries for a Redis store on one event loop."""
 
 from __future__ import annotations
 
@@ -62,24 +60,25 @@ __all__ = [
 
 _FIRST_PAUSE_S = 0.02
 _LONGEST_PAUSE_S = 1.0
-_SENTINEL_CHECK_S = 1.0  # how long a writer relies on what Sentinel has reported
-_SILENCE_S = 2.0  # a longer wait is logged
-# By the URL of a store: until when nothing more is said of it, in `time.monotonic()` seconds.
+_SENTINEL_CHECK_S = 1.0  # How long a writer trusts the topology that Sentinel reported.
+_SILENCE_S = 2.0  # Longer waits are logged.
+# Warnings about each store URL are suppressed until this `time.monotonic()` time.
 _quiet_until: dict[str, float] = {}
 _log = logging.getLogger("agentraft_ray")
-# Redis 6.2 wraps the error of a command that a script called, so that its code is inside the text.
-_PASSING = re.compile(
+# Redis 6.2 wraps errors raised inside scripts, so the error code can be anywhere in the text.
+_TRANSIENT = re.compile(
     r"\b(MISCONF|NOREPLICAS|MASTERDOWN|CLUSTERDOWN|TRYAGAIN|LOADING|BUSY|UNBLOCKED)\b"
 )
 
 
 class NotDurableYet(RedisError):
-    """WAIT or WAITAOF returned before the write was as durable as promised: it is written, but may
-    still be lost.
+    """An error raised when WAIT or WAITAOF times out before a write is durable enough.
+
+    The write has been applied but may still be lost.
     """
 
 
-_PASSING_KINDS = (
+_TRANSIENT_ERRORS = (
     NotDurableYet,
     DurabilityUnverified,
     ClusterDownError,
@@ -89,7 +88,7 @@ _PASSING_KINDS = (
 
 
 class Repair(Enum):
-    """What to do about an error of the server or the connection."""
+    """The recovery action for a server or connection error."""
 
     NONE = auto()
     WAIT = auto()
@@ -99,7 +98,7 @@ class Repair(Enum):
 
 
 def repair_for(error: Exception) -> Repair:
-    """What may repair `error`; NONE if only a person can."""
+    """Return the recovery action for an error, or `Repair.NONE` if retrying cannot help."""
     text = str(error)
     if isinstance(error, (AuthenticationError, AuthorizationError)):
         return Repair.NONE
@@ -107,19 +106,20 @@ def repair_for(error: Exception) -> Repair:
         return Repair.LOAD_SCRIPTS
     if isinstance(error, (MovedError, AskError)):
         return Repair.FIND_SLOT
-    # A replica that was the primary until now: another connection may lead to the new one.
+    # After a failover, a new connection may reach the new primary.
     if isinstance(error, (ReadOnlyError, ConnectionLost, TimedOut, OSError)) or "READONLY" in text:
         return Repair.RECONNECT
-    if isinstance(error, _PASSING_KINDS) or _is_full(error):
+    if isinstance(error, _TRANSIENT_ERRORS) or _is_full(error):
         return Repair.WAIT
     return (
-        Repair.WAIT if isinstance(error, ResponseError) and _PASSING.search(text) else Repair.NONE
+        Repair.WAIT if isinstance(error, ResponseError) and _TRANSIENT.search(text) else Repair.NONE
     )
 
 
 def as_lost(error: RuntimeError) -> Exception:
-    """Uvloop raises RuntimeError for a write to a connection that was reset, and the client passes
-    it on: that is a lost connection.
+    """Convert uvloop's RuntimeError for a reset connection to a connection error.
+
+    redis-py lets that RuntimeError propagate. Other errors are returned unchanged.
     """
     return (
         ConnectionLost("the connection was reset")
@@ -133,37 +133,42 @@ def _is_full(error: Exception) -> bool:
 
 
 def is_foreign_type(error: Exception) -> bool:
-    """Whether a key held a value of a type that is not ours."""
+    """Return True if the error reports a key with an unexpected Redis type."""
     text = str(error)
     return "WRONGTYPE" in text or "wrong kind of value" in text
 
 
 def store_error(error: Exception, url: str, waited_s: float, key: str = "") -> AgentRaftError:
-    """The exception that a caller sees for `error`, after `waited_s` seconds of trying."""
+    """Convert a client error to the error raised after `waited_s` seconds of retries."""
     if isinstance(error, AgentRaftError):
         return error
     text = str(error) or type(error).__name__
     if is_foreign_type(error):
         return ForeignKey(
-            f"key {key!r} holds a value of a type that is not ours; choose another prefix=", key=key
+            f"Key {key!r} holds a value of a type that AgentRaft did not write. Choose another "
+            "prefix=.",
+            key=key,
         )
     if _is_full(error):
         return StoreFull(
-            f"the store at {url} has been out of memory for {waited_s:.1f} s; prune or give it "
-            "more, then resume"
+            f"The store at {url} has been out of memory for {waited_s:.1f} s. Run `agentraft "
+            "prune` or give the server more memory, then resume the run."
         )
     if repair_for(error) is Repair.NONE:
-        return StoreError(f"the store at {url} refused: {text}; check its permissions and settings")
+        return StoreError(
+            f"The store at {url} rejected a command: {text}. Check the server's permissions and "
+            "settings."
+        )
     return StoreUnavailable(
-        f"the store at {url} did not answer for {waited_s:.1f} s (last: {text}); when it is back, "
-        "resume the run or submit it again",
+        f"The store at {url} did not respond for {waited_s:.1f} s (last error: {text}). Once it "
+        "is available, resume the run or submit it again.",
         url=url,
         waited_s=waited_s,
     )
 
 
 class StoreRetries:
-    """Bounded waiting with growing, jittered pauses: `deadline` is in `time.monotonic()` seconds."""
+    """Exponential backoff with jitter, up to a `deadline` in `time.monotonic()` seconds."""
 
     def __init__(self, url: str, wait_s: float, since: float | None = None) -> None:
         self.url = url
@@ -172,20 +177,21 @@ class StoreRetries:
         self._pause_s = _FIRST_PAUSE_S
 
     async def wait_out(self, error: Exception, key: str = "") -> Repair:
-        """Wait a little because of `error`. Raises what the caller shall see if waiting cannot help
-        or has lasted long enough.
+        """Back off after an error, and return the recovery action to take.
+
+        Raises a store error if retrying cannot help or the deadline has passed.
         """
-        repair = self._judge(error, key)
+        repair = self._classify(error, key)
         if repair is not Repair.LOAD_SCRIPTS:
             await asyncio.sleep(self._next_pause_s())
         return repair
 
     def wait_out_blocking(self, error: Exception, key: str = "") -> None:
-        """The same for a separate thread."""
-        self._judge(error, key)
+        """Back off after an error like `wait_out`, but block the calling thread."""
+        self._classify(error, key)
         time.sleep(self._next_pause_s())
 
-    def _judge(self, error: Exception, key: str) -> Repair:
+    def _classify(self, error: Exception, key: str) -> Repair:
         repair, now = repair_for(error), time.monotonic()
         if repair is Repair.NONE or now >= self.deadline:
             raise store_error(error, self.url, now - self.since, key) from error
@@ -196,7 +202,7 @@ class StoreRetries:
         ):
             _quiet_until[self.url] = self.deadline
             _log.warning(
-                "waiting for the store at %s, up to %.0f s more: %s",
+                "Waiting for the store at %s for up to %.0f s more: %s",
                 self.url,
                 self.deadline - now,
                 error,
@@ -209,46 +215,46 @@ class StoreRetries:
 
 
 Reply = Any
-"""What a server answers to one command: plain data, or the ResponseError that it refused with."""
+"""The server's reply to one command: plain data or a `ResponseError`."""
 
 
 def pack(*words: str | bytes | float) -> bytes:
-    """A command as it goes over the wire; redis-py's own packing costs more than all the rest of an
-    append.
+    """Serialize a command to the Redis wire format.
+
+    redis-py's own packing would cost more than the rest of an append.
     """
-    packed: bytes = pack_command(words)  # type: ignore[arg-type]  # its stub says a tuple of one
+    packed: bytes = pack_command(words)  # type: ignore[arg-type]  # the stub wrongly declares a 1-tuple
     return packed
 
 
 class OwnServer(Protocol):
-    """A server that this process runs: restarted when it has ended."""
+    """A server that this process manages and restarts if it exits."""
 
     @property
     def joined(self) -> bool:
-        """Whether this process is one of its users."""
+        """Whether this process is registered as a user of the server."""
 
     def ensure(self) -> str:
-        """Start or join the server unless that is done; its URL."""
+        """Start or join the server if necessary, and return its URL."""
 
     def leave(self) -> None:
-        """Leave it; the last user stops it."""
+        """Stop using the server. The last user shuts it down."""
 
 
 @dataclass(slots=True)
 class WriteConnection:
-    """A connection that only writes use, and what a write takes there to be durable: None = to be
-    checked.
+    """A connection reserved for writes, with the barrier that makes them durable.
+
+    `barrier` is None if the server's durability must be checked again.
     """
 
     connection: Any
     barrier: Barrier | None = None
-    expires_at: float = math.inf  # of the barrier, in `time.monotonic()` seconds
+    expires_at: float = math.inf  # When the barrier expires, in `time.monotonic()` seconds.
 
 
 class ServerConnections:
-    """A client and the pinned connections of its servers; nothing is connected before the first
-    use.
-    """
+    """A Redis client with one pinned write connection per server, opened on first use."""
 
     def __init__(
         self,
@@ -259,7 +265,7 @@ class ServerConnections:
         self._verify = verify
         self._revive = revive
         self._pinned: dict[str, WriteConnection] = {}
-        # By server, like `_pinned`.
+        # Keyed by server, like `_pinned`.
         self._locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         self.client = client
         # Keys of different slots may live on different servers.
@@ -269,11 +275,11 @@ class ServerConnections:
         )
 
     def slot(self, key: str) -> int:
-        """The slot of `key` on a Redis Cluster; 0 elsewhere, where one script may take all keys."""
+        """Return the Redis Cluster slot of `key`, or 0 for a single server."""
         return int(self.client.keyslot(key)) if self.is_cluster else 0
 
     def server(self, key: str) -> str:
-        """The name of the server that has `key`, as far as is known; "" where there is only one."""
+        """Return the name of the server believed to hold `key`, or "" for a single server."""
         nodes = (
             self.client.nodes_manager.slots_cache.get(self.slot(key)) if self.is_cluster else None
         )
@@ -286,12 +292,11 @@ class ServerConnections:
     async def pipeline(
         self, key: str, commands: Sequence[bytes], wait_ms: int = 0, mark: str = ""
     ) -> list[Reply]:
-        """Send packed commands to the server that has `key`, in one round trip, and return their
-        replies.
+        """Send packed commands to the server of `key` in one round trip and return the replies.
 
-        With `wait_ms`, return only when the writes are as durable as promised. A repeated command
-        may find that a lost connection has written everything, which leaves nothing to wait for.
-        `mark` is a key to write after the commands in that case.
+        With `wait_ms`, wait until the writes reach the configured durability. A retried command may
+        write nothing because its first attempt succeeded, which leaves the barrier nothing to wait
+        for. In that case, pass `mark`, a key that is written after the commands.
 
         Raises:
             RedisError, OSError: The connection failed or durability was not reached. The outcome is
@@ -308,7 +313,7 @@ class ServerConnections:
                     return await self._send(connection, commands)
                 marks = [pack("SET", mark, "1", "PX", 1000)] if mark else []
                 replies = await self._send(
-                    connection, [*commands, *marks, pack(*barrier.words(wait_ms))]
+                    connection, [*commands, *marks, pack(*barrier.arguments(wait_ms))]
                 )
         except RuntimeError as error:
             raise as_lost(error) from None
@@ -320,14 +325,14 @@ class ServerConnections:
             isinstance(reply, Exception) for reply in replies
         ):
             raise NotDurableYet(
-                f"{barrier.command} answered {waits[-1]}, and {barrier.replicas} replicas are "
+                f"{barrier.command} returned {waits[-1]}, but {barrier.replicas} replicas are "
                 "required"
             )
         return replies
 
     async def _send(self, connection: Any, commands: Sequence[bytes]) -> list[Reply]:
-        # One deadline for all of it. With its own, the client sends from another task, after all
-        # that the last answers have woken.
+        # Use one deadline for the whole exchange. With a socket timeout, redis-py would send from
+        # another task, which runs only after all tasks woken by the previous replies.
         timeout_s, connection.socket_timeout = connection.socket_timeout, None
         replies: list[Reply] = []
         try:
@@ -336,10 +341,10 @@ class ServerConnections:
                 for _ in commands:
                     try:
                         replies.append(await connection.read_response())
-                    except ResponseError as refusal:
-                        replies.append(refusal)
-        except TimeoutError:  # the client has closed the connection
-            raise TimedOut(f"no answer within {timeout_s:g} s") from None
+                    except ResponseError as error_reply:
+                        replies.append(error_reply)
+        except TimeoutError:  # redis-py has closed the connection.
+            raise TimedOut(f"no response within {timeout_s:g} s") from None
         finally:
             connection.socket_timeout = timeout_s
         return replies
@@ -366,7 +371,7 @@ class ServerConnections:
         return pinned.connection, pinned.barrier
 
     async def repair(self, repair: Repair, scripts: Sequence[str] = ()) -> None:
-        """Do what `repair` names; a failed repair is no error, because the next attempt shows it."""
+        """Perform a recovery action. Failures are ignored because the next attempt hits them."""
         try:
             if repair is Repair.RECONNECT:
                 await self.drop()
@@ -376,29 +381,28 @@ class ServerConnections:
             elif repair is Repair.LOAD_SCRIPTS:
                 for script in scripts:
                     await self.client.script_load(script)
-        except (RedisError, RedisClusterException, OSError, RuntimeError):  # see `as_lost`
-            self._check_anew()
+        except (RedisError, RedisClusterException, OSError, RuntimeError):  # See `as_lost`.
+            self._reset_barriers()
 
     async def drop(self) -> None:
-        """Close the unused connections; the next use connects again and checks the durability
-        again.
+        """Close idle connections, so that the next use reconnects and rechecks durability.
 
-        A user of one notices by itself. It must not be taken from him: the client fails by an
-        AttributeError then.
+        Connections in use are left alone. Their users detect the failure themselves, and closing
+        them here would make redis-py raise AttributeError.
         """
-        self._check_anew()
+        self._reset_barriers()
         if self.is_cluster:
-            # Which also renews every connection before its next user.
+            # This also makes every connection reconnect before its next use.
             await self.client.nodes_manager.initialize()
             return
-        # Its own `disconnect` lets others take them meanwhile.
+        # The pool's own `disconnect` would let other tasks take the connections in the meantime.
         idle = list(self.client.connection_pool._available_connections)
         if not self._locks[""].locked():
             idle += [pinned.connection for pinned in self._pinned.values()]
         for connection in idle:
-            await connection.disconnect(nowait=True)  # which does not yield to other tasks
+            await connection.disconnect(nowait=True)  # This does not yield to other tasks.
 
-    def _check_anew(self) -> None:
+    def _reset_barriers(self) -> None:
         for pinned in self._pinned.values():
             pinned.barrier = None
 

@@ -1,11 +1,10 @@
-"""Group commit: everything that is ready goes to the server in one script execution, hence one
-fsync.
+"""Group commit: all pending writes are sent in one script call and share one fsync.
 
 A script on a Redis Cluster is limited to one slot, so each primary gets a pipeline of scripts.
 
-A lone write goes at once; batches form only while the previous one is in flight. A batch of unknown
-outcome is sent again byte for byte until the outcome is known or the retries end. No caller's
-cancellation touches the batch that carries its write.
+A single write is sent immediately, and batches form only while the previous one is in flight. A
+batch with an unknown outcome is resent byte for byte until the outcome is known or the retries are
+exhausted. Cancelling a caller never affects the batch that contains its write.
 """
 
 from __future__ import annotations
@@ -38,19 +37,21 @@ from agentraft_ray.limits import Limits
 
 __all__ = ["INDEX_GRACE_S", "CommitTally", "GroupCommit", "Write", "one_write"]
 
-_MAX_BATCH_RUNS = 256  # in one group commit
+_MAX_BATCH_RUNS = 256  # Per group commit.
 _MAX_BATCH_BYTES = 4 * 1024 * 1024
-_MAX_QUEUED_APPENDS = 10_000  # further appends wait for capacity
+_MAX_QUEUED_APPENDS = 10_000  # Further appends wait for capacity.
 
-# An open-run entry without a run is kept for so long: its admission may be in flight.
+# An index entry without a run is kept this long, because the run's creation may be in flight.
 INDEX_GRACE_S = 120
-_MOVES_MAX = 256  # finished runs that wait for their move in the index
+_MAX_MOVES = 256  # Pending index updates, above which they are sent without waiting for a pause.
 
 
 @dataclass(slots=True)
 class CommitTally:
-    """Write statistics of one store. `round_trips` counts requests to a server, including retries;
-    `server_s` is the time from request to response, including the wait for the promised durability.
+    """The write statistics of one store.
+
+    `round_trips` counts requests to a server, including retries. `server_s` is the total time from
+    request to response, including the wait for durability.
     """
 
     batches: int = 0
@@ -59,8 +60,8 @@ class CommitTally:
     sent_bytes: int = 0
     server_s: float = 0.0
 
-    def figures(self) -> dict[str, float | int | str]:
-        """The same as the figures of an actor."""
+    def statistics(self) -> dict[str, float | int | str]:
+        """Return the statistics as a dict, in the format of actor statistics."""
         return {
             "batches": self.batches,
             "items": self.items,
@@ -71,11 +72,10 @@ class CommitTally:
 
 
 class Write:
-    """Items of one kind that one caller waits for together: what the script gets, their keys, and
-    the script's answer to each.
+    """A caller's group of script items with the same operation, and their replies.
 
-    They may go out in several batches; each answer has its place, and the caller wakes once, when
-    all are there.
+    The items may be sent in several batches. The caller is woken once, when all replies have
+    arrived.
     """
 
     __slots__ = (
@@ -107,21 +107,17 @@ class Write:
         self._missing = len(items)
         self._replies: list[Reply] = [None] * len(items)
 
-    def take(self, room_runs: int, room_bytes: int, *, at_least_one: bool) -> tuple[range, int]:
-        """The next items that a batch has room for, and their bytes; they count as sent from now
-        on.
-        """
+    def take(self, free_runs: int, free_bytes: int, *, at_least_one: bool) -> tuple[range, int]:
+        """Mark the next items that fit in a batch as sent, and return their positions and size."""
         first = self.sent
-        sizes = [0, *accumulate(map(len, self.items[first : first + room_runs]))]
-        count = max(bisect_right(sizes, room_bytes) - 1, int(at_least_one))
+        sizes = [0, *accumulate(map(len, self.items[first : first + free_runs]))]
+        count = max(bisect_right(sizes, free_bytes) - 1, int(at_least_one))
         self.sent = first + count
         return range(first, self.sent), sizes[count]
 
     def settle(self, positions: Sequence[int], replies: Sequence[Reply]) -> None:
-        """Store the answers to the items at `positions`; wakes the caller when none is missing,
-        unless it has gone.
-        """
-        if len(positions) == len(self._replies):  # most writes fit one batch
+        """Store the replies for `positions`, and wake the caller once all replies are in."""
+        if len(positions) == len(self._replies):  # Most writes fit in one batch.
             self._replies = list(replies)
         else:
             for position, reply in zip(positions, replies, strict=True):
@@ -131,8 +127,9 @@ class Write:
             self.future.set_result(self._replies)
 
     def fail(self, error: AgentRaftError) -> None:
-        """Answer every item without an answer with a separate error, because raising one changes
-        it.
+        """Fail every item that has no reply yet.
+
+        Each item gets its own copy of the error, because raising an exception modifies it.
         """
         if not self.future.done():
             self.future.set_result(
@@ -141,20 +138,21 @@ class Write:
 
 
 def one_write(op: bytes, run_id: str, fields: Iterable[bytes], keys: tuple[str, ...]) -> Write:
-    """A write of one item."""
+    """Create a `Write` with a single item."""
     return Write(op, (run_id,), (op + frame(fields),), (keys,))
 
 
 class BatchPart(NamedTuple):
-    """What a batch carries of one write."""
+    """The items of one `Write` that are included in a batch."""
 
     write: Write
     positions: Sequence[int]
 
 
 class SlotBatch:
-    """The shares of one batch that go to one slot, as the command that carries them; made once, so
-    that a retry repeats it.
+    """The part of a batch that goes to one slot, with its packed command.
+
+    The command is built once, so that a retry sends identical bytes.
     """
 
     __slots__ = ("anchor", "answered", "command", "mark", "parts", "size")
@@ -191,24 +189,24 @@ class SlotBatch:
         )
 
     def is_over(self) -> bool:
-        """No caller waits for it any more: it was answered, or all its callers have gone."""
+        """Return True if the batch has a reply or none of its callers is still waiting."""
         return self.answered or all(part.write.future.done() for part in self.parts)
 
     def settle(self, answers: Sequence[Reply]) -> None:
-        """Return the answers of the script, one for each item."""
+        """Distribute the script's replies, one per item, to their writes."""
         at = 0
         for write, positions in self.parts:
             write.settle(positions, answers[at : at + len(positions)])
             at += len(positions)
 
     def fail(self, error: AgentRaftError) -> None:
-        """Answer every item with a separate error, because raising one changes it."""
+        """Fail every item with its own copy of the error, because raising one modifies it."""
         for write, positions in self.parts:
             write.settle(positions, [copy(error) for _ in positions])
 
 
 class GroupCommit:
-    """The one writer of a store on one event loop."""
+    """The writer that batches all of a store's writes on one event loop."""
 
     def __init__(
         self,
@@ -229,7 +227,7 @@ class GroupCommit:
         self._moving = asyncio.Lock()
         self._tally = tally
         self._held = 0
-        self._turn = asyncio.Lock()
+        self._capacity_lock = asyncio.Lock()
         self._freed = asyncio.Event()
         self._flusher: asyncio.Task[None] | None = None
         retention_ms = int(limits.retention_s * 1000)
@@ -240,10 +238,12 @@ class GroupCommit:
         )
 
     async def submit(self, write: Write) -> Reply:
-        """Send a write of one item with the next batch; the script's answer to it.
+        """Send a single-item write with the next batch, and return the script's reply.
 
-        Raises StoreUnavailable, StoreFull or StoreError; after the first two the outcome is
-        unknown.
+        Raises:
+            StoreUnavailable: The server is unreachable. The outcome is unknown.
+            StoreFull: The server is out of memory. The outcome is unknown.
+            StoreError: The server rejected the write.
         """
         [reply] = await self.submit_all(write)
         if isinstance(reply, Exception):
@@ -251,16 +251,15 @@ class GroupCommit:
         return reply
 
     async def submit_all(self, write: Write) -> list[Reply]:
-        """Send all items of a write with the next batches; the script's answer to each, or the
-        error that it ended with.
+        """Send all items of a write, and return the reply or error for each.
 
-        Waits for room first, which is the back-pressure; a write that is larger than all the room
-        goes when it is alone.
+        For backpressure, the call first waits for queue capacity. A write that exceeds the whole
+        capacity is sent when the queue is empty.
         """
         count = len(write.items)
-        if self._turn.locked() or self._is_full(count):
+        if self._capacity_lock.locked() or self._is_full(count):
             # First come, first served, so that small writes do not delay a large one forever.
-            async with self._turn:
+            async with self._capacity_lock:
                 while self._is_full(count):
                     self._freed.clear()
                     await self._freed.wait()
@@ -278,25 +277,27 @@ class GroupCommit:
         return self._held > 0 and self._held + more > _MAX_QUEUED_APPENDS
 
     def note(self, move: str, run_id: str) -> None:
-        """Queue a repair of the index of runs. Idempotent; after a crash the next sweep repairs it."""
+        """Queue an idempotent update of the run index.
+
+        If the update is lost in a crash, the next sweep repairs the index.
+        """
         self._moves += (move, run_id)
         self._wake()
 
     def note_end(self, run_id: str, outcome: str, ttl_ms: int | None = None) -> None:
-        """Queue the move "finish" of a run whose log expires in `ttl_ms`, by default after the
-        retention.
+        """Queue the index update for a finished run whose log expires in `ttl_ms`.
+
+        The default expiry is the retention period.
         """
         self.note(f"finish {self._settings[0] if ttl_ms is None else ttl_ms} {outcome}", run_id)
 
     async def indexed(self) -> None:
-        """Wait until all entries so far are in the index. Waits for what is on its way to the
-        server, and for no write after that.
-        """
+        """Wait until all index updates queued so far have been sent, but not for later writes."""
         await asyncio.shield(self._send_moves())
 
     async def settled(self) -> None:
         """Wait until nothing is queued or in flight."""
-        # One that was cancelled before its start has not reported it.
+        # A flusher that was cancelled before it started has not reset `_flusher`.
         while self._flusher is not None and not self._flusher.done():
             await asyncio.wait([self._flusher])
 
@@ -314,15 +315,16 @@ class GroupCommit:
                 if batch:
                     await self._commit(batch)
                     batch = []
-                if self._moves and (not self._queue or len(self._moves) >= 2 * _MOVES_MAX):
+                if self._moves and (not self._queue or len(self._moves) >= 2 * _MAX_MOVES):
                     await self._send_moves()
         except Exception as error:
-            # A mistake here or in the client: without an answer its callers would wait forever.
-            about = (
-                f"a write to the store at {self._url} failed by {type(error).__name__}: {error}; "
-                "the log shows whether it was written"
+            # This is a bug here or in the client. Fail the writes so that their callers do not
+            # hang.
+            message = (
+                f"A write to the store at {self._url} failed with {type(error).__name__}: "
+                f"{error}. Check the run's log to see whether it was written."
             )
-            failure = StoreUnavailable(about, url=self._url, waited_s=0.0)
+            failure = StoreUnavailable(message, url=self._url, waited_s=0.0)
             for write in (*(part.write for part in batch), *self._queue):
                 write.fail(failure)
             raise
@@ -334,15 +336,15 @@ class GroupCommit:
 
     def _take(self) -> list[BatchPart]:
         batch: list[BatchPart] = []
-        room_runs, room_bytes = _MAX_BATCH_RUNS, _MAX_BATCH_BYTES
-        while self._queue and room_runs:
+        free_runs, free_bytes = _MAX_BATCH_RUNS, _MAX_BATCH_BYTES
+        while self._queue and free_runs:
             write = self._queue[0]
-            positions, size = write.take(room_runs, room_bytes, at_least_one=not batch)
+            positions, size = write.take(free_runs, free_bytes, at_least_one=not batch)
             if not positions:
                 break
             batch.append(BatchPart(write, positions))
-            room_runs -= len(positions)
-            room_bytes -= size
+            free_runs -= len(positions)
+            free_bytes -= size
             if write.sent == len(write.items):
                 self._queue.popleft()
         return batch
@@ -354,7 +356,7 @@ class GroupCommit:
         opens = [
             part
             for write, positions in batch
-            # On one server the script lists them itself.
+            # On a single server, the script updates the index itself.
             if write.op == Op.ADMIT and self._connections.is_cluster
             for position in positions
             for part in ("open", write.run_ids[position])
@@ -398,7 +400,7 @@ class GroupCommit:
     async def _attempt(self, slot_batches: Sequence[SlotBatch], again: bool) -> None:
         """Send one pipeline to each server, concurrently.
 
-        Raises a temporary error after all servers have answered or failed. An error reply takes
+        A transient error is raised after all servers have responded or failed. An error reply takes
         precedence over a lost connection, because it can be repaired immediately.
         """
         by_server: dict[str, list[SlotBatch]] = {}
@@ -410,9 +412,7 @@ class GroupCommit:
             raise next((error for error in errors if isinstance(error, ResponseError)), errors[0])
 
     async def _send(self, slot_batches: Sequence[SlotBatch], again: bool) -> Exception | None:
-        """Send the batches of one server and settle them. Return the error if any must be sent
-        again.
-        """
+        """Send the batches for one server, and return an error if any must be resent."""
         first, commands = slot_batches[0], [slot_batch.command for slot_batch in slot_batches]
         sent_at, tally = time.monotonic(), self._tally
         try:
@@ -442,13 +442,15 @@ class GroupCommit:
     async def _send_moves(self) -> None:
         async with self._moving:
             moves, self._moves = self._moves, []
-            # A server that was started again knows none.
+            # A restarted server has no scripts cached.
             if moves and await self._move(moves) is Repair.LOAD_SCRIPTS:
                 await self._move(moves)
 
     async def _move(self, moves: Sequence[str]) -> Repair:
-        """Repair the index; what was done about an error. It is only a list of hints that the sweep
-        of `open_runs` puts right.
+        """Apply index updates, and return the recovery action taken if that failed.
+
+        A failure is not raised, because the index holds only hints, which the sweep in `open_runs`
+        corrects.
         """
         try:
             await self._index(moves)

@@ -1,4 +1,4 @@
-"""Reads a run's log from a store: as records, or as the checkpoints of its committed steps."""
+"""Functions that read a run's log as records or as checkpoints."""
 
 from __future__ import annotations
 
@@ -17,8 +17,10 @@ MAX_READ_RECORDS = 5_000
 
 
 async def read_records(store: RunStore, cipher: Cipher, run_id: str) -> list[tuple[Record, bytes]]:
-    """Return all records of a run, each with its stored bytes. Raises LogCorrupted if a record
-    cannot be decrypted or decoded.
+    """Return all records of a run, each with its stored bytes.
+
+    Raises:
+        LogCorrupted: A record cannot be decrypted or decoded.
     """
     found: list[tuple[Record, bytes]] = []
     head = GENESIS
@@ -32,8 +34,10 @@ async def read_records(store: RunStore, cipher: Cipher, run_id: str) -> list[tup
 
 
 async def read_blob(store: RunStore, cipher: Cipher, run_id: str, digest: bytes) -> bytes | None:
-    """Return the content of a run's blob, or None if the store does not have it. Raises
-    LogCorrupted.
+    """Return the content of a run's blob, or None if the store does not have it.
+
+    Raises:
+        LogCorrupted: The blob cannot be decrypted.
     """
     for name in cipher.blob_names(digest):
         stored = await store.blob(run_id, name)

@@ -1,7 +1,7 @@
-"""Common parts of our run stores: checkpoints and documents, which are encrypted if the logs are.
+"""The checkpoint and document handling that the built-in run stores share.
 
-Checkpoints of a task are those that were saved by hand if there are any, else a view of its run's
-log.
+Both are encrypted if the logs are. A task's checkpoints are its manually saved ones if it has any,
+and otherwise a view of its run's log.
 """
 
 from __future__ import annotations
@@ -19,28 +19,36 @@ from agentraft_ray.errors import OutputNotEncodable
 
 __all__ = ["LoggedCheckpointStore"]
 
-_ENCRYPTED = "sealed:"  # how the names of encrypted documents begin
+_ENCRYPTED = "sealed:"  # The name prefix of encrypted documents.
 _CHECKPOINT = b"checkpoint"
 
 
 class LoggedCheckpointStore(CheckpointStore, RunStore):
-    """A run store that also answers as a checkpoint store. Checkpoints saved by hand never enter a
-    log.
+    """A run store that also implements `CheckpointStore`.
+
+    Manually saved checkpoints are kept apart from the run logs.
     """
 
     own_cipher: Cipher | None = None
-    """What opens the logs of this store, and encrypts what else is written with it."""
+    """The cipher that decrypts this store's logs and encrypts its checkpoints and documents."""
 
     async def save(self, checkpoint: Checkpoint) -> None:
-        """Add a checkpoint by hand. Raises OutputNotEncodable for what JSON cannot hold."""
+        """Save a checkpoint manually.
+
+        Args:
+            checkpoint: The checkpoint to save.
+
+        Raises:
+            OutputNotEncodable: The checkpoint is not JSON-serializable.
+        """
         try:
             text = json.dumps(
                 checkpoint.to_dict(), ensure_ascii=False, separators=(",", ":")
             ).encode()
         except (TypeError, ValueError, RecursionError) as error:
             raise OutputNotEncodable(
-                f"checkpoint {checkpoint.step_index} of task {checkpoint.task_id!r} is not plain "
-                f"data: {error}; save JSON",
+                f"Checkpoint {checkpoint.step_index} of task {checkpoint.task_id!r} must be "
+                f"JSON-serializable: {error}",
                 field="output",
             ) from None
         task_id = check_run_id(checkpoint.task_id)
@@ -49,7 +57,15 @@ class LoggedCheckpointStore(CheckpointStore, RunStore):
         )
 
     async def history(self, task_id: str) -> list[Checkpoint]:
-        """Checkpoints saved by hand, oldest first; if there are none, those of the task's log."""
+        """Return the checkpoints of a task, oldest first.
+
+        Args:
+            task_id: The id of the task.
+
+        Returns:
+            The manually saved checkpoints or, if there are none, the committed steps in the run's
+            log.
+        """
         texts = await self._saved_texts(check_run_id(task_id))
         if texts:
             plain = [
@@ -60,17 +76,29 @@ class LoggedCheckpointStore(CheckpointStore, RunStore):
         return await read_checkpoints(self, self._cipher, task_id)
 
     async def rollback_to(self, task_id: str, step_index: int) -> None:
-        """Keep the hand-saved checkpoints up to `step_index` (inclusive); -1 removes all. A log is
-        not touched.
+        """Remove the manually saved checkpoints after a step. The run's log is not changed.
+
+        Args:
+            task_id: The id of the task.
+            step_index: The last step to keep. -1 removes all checkpoints.
         """
         await self._keep_texts(check_run_id(task_id), step_index)
 
     async def clear(self, task_id: str) -> None:
-        """Remove the hand-saved checkpoints. A log is not touched."""
+        """Remove all manually saved checkpoints of a task. The run's log is not changed.
+
+        Args:
+            task_id: The id of the task.
+        """
         await self._keep_texts(check_run_id(task_id), None)
 
     async def put_document(self, name: str, data: bytes) -> None:
-        """See `RunStore.put_document`. With a key, its name says nothing either."""
+        """Store a document durably. With an encryption key, its name is hidden too.
+
+        Args:
+            name: The name of the document.
+            data: The content, which replaces any previous content.
+        """
         cipher = self._cipher
         if isinstance(cipher, EncryptingCipher):
             stored = _ENCRYPTED + cipher.blob_name(digest(name.encode())).hex()
@@ -81,21 +109,25 @@ class LoggedCheckpointStore(CheckpointStore, RunStore):
         await self._put_document(name, data)
 
     async def document(self, name: str) -> bytes | None:
-        """See `RunStore.document`."""
+        """Return the decrypted content of a document, or None if it does not exist.
+
+        Args:
+            name: The name of the document.
+        """
         cipher = self._cipher
         if isinstance(cipher, EncryptingCipher):
             for one in cipher.blob_names(digest(name.encode())):
                 stored = await self._document(_ENCRYPTED + one.hex())
                 if stored is not None:
-                    return self._opened(_ENCRYPTED + one.hex(), stored)[1]
-        return await self._document(name)  # also of a release that did not encrypt them
+                    return self._decrypt_document(_ENCRYPTED + one.hex(), stored)[1]
+        return await self._document(name)  # It may have been written without encryption.
 
     async def documents(self) -> dict[str, bytes]:
-        """See `RunStore.documents`. Without the key, those that are encrypted are not there."""
+        """Return all documents by name. Without a key, encrypted documents are omitted."""
         found = await self._documents()
         encrypted = {name: found.pop(name) for name in list(found) if name.startswith(_ENCRYPTED)}
         return found | dict(
-            self._opened(*one)
+            self._decrypt_document(*one)
             for one in encrypted.items()
             if isinstance(self._cipher, EncryptingCipher)
         )
@@ -104,7 +136,7 @@ class LoggedCheckpointStore(CheckpointStore, RunStore):
     def _cipher(self) -> Cipher:
         return self.own_cipher or NoCipher()
 
-    def _opened(self, name: str, data: bytes) -> tuple[str, bytes]:
+    def _decrypt_document(self, name: str, data: bytes) -> tuple[str, bytes]:
         return msgspec.msgpack.decode(
             self._cipher.decrypt_blob("", name.encode(), data), type=tuple[str, bytes]
         )
@@ -126,4 +158,4 @@ class LoggedCheckpointStore(CheckpointStore, RunStore):
 
     @abstractmethod
     async def _keep_texts(self, task_id: str, step_index: int | None) -> None:
-        """Keep those up to `step_index`; None keeps none at all."""
+        """Remove the saved checkpoints after `step_index`, or all of them if it is None."""

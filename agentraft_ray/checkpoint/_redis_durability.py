@@ -15,13 +15,17 @@ from agentraft_ray.errors import DurabilityUnverified, InvalidConfig
 __all__ = ["Barrier", "Durability", "parse_durability", "promotable_replicas", "verify_durability"]
 
 _REPLICATED = re.compile(r"replicated\(\s*([1-9]\d{0,2})\s*\)")
-_MAX_REPLICA_LAG_S = 3  # a working replica acknowledges every second
+_MAX_REPLICA_LAG_S = 3  # A healthy replica acknowledges every second.
 
 
 @dataclass(frozen=True, slots=True)
 class Durability:
-    """``fsync``: on disk before an append returns. ``replicated(n)``: also in the memory of n replicas. ``memory``: no promise. ``trust-server``:
-    the server's settings are not checked.
+    """A durability level.
+
+    - `fsync`: An append is on disk before it returns.
+    - `replicated(n)`: An append is in the memory of n replicas before it returns.
+    - `memory`: There is no durability guarantee.
+    - `trust-server`: The server's settings are not checked.
     """
 
     level: Literal["fsync", "replicated", "memory", "trust-server"]
@@ -33,31 +37,32 @@ class Durability:
 
 @dataclass(frozen=True, slots=True)
 class Barrier:
-    """What to send after a write, on the same connection, before it counts as durable; `command` ""
-    = nothing.
+    """The command to send after a write, on the same connection, to await durability.
 
-    >>> Barrier("WAIT", 2).words(500)
+    `command` is "" if none is needed.
+
+    >>> Barrier("WAIT", 2).arguments(500)
     ('WAIT', 2, 500)
     """
 
     command: Literal["", "WAIT", "WAITAOF"] = ""
     replicas: int = 0
 
-    def words(self, timeout_ms: int) -> tuple[str | int, ...]:
-        """The command; () where nothing is needed."""
+    def arguments(self, timeout_ms: int) -> tuple[str | int, ...]:
+        """Return the command and its arguments, or `()` if no command is needed."""
         if self.command == "WAITAOF":
             return ("WAITAOF", 1, self.replicas, timeout_ms)
         return ("WAIT", self.replicas, timeout_ms) if self.command else ()
 
     def kept(self, reply: Any) -> bool:
-        """Whether the reply says that the write is as durable as was asked."""
+        """Return True if the barrier's reply confirms the requested durability."""
         if self.command == "WAITAOF":
             return int(reply[0]) >= 1 and int(reply[1]) >= self.replicas
         return not self.command or int(reply) >= self.replicas
 
 
 def parse_durability(text: str) -> Durability:
-    """Read ``durability=``. Raises InvalidConfig.
+    """Parse a `durability` setting, or raise `InvalidConfig`.
 
     >>> parse_durability("replicated(2)")
     Durability(level='replicated', replicas=2)
@@ -68,7 +73,7 @@ def parse_durability(text: str) -> Durability:
         case str() if found := _REPLICATED.fullmatch(text):
             return Durability("replicated", int(found[1]))
     raise InvalidConfig(
-        f"durability={text!r} is not one of: fsync, replicated(n), memory, trust-server"
+        f"durability must be one of fsync, replicated(n), memory or trust-server, got {text!r}."
     )
 
 
@@ -80,55 +85,59 @@ async def verify_durability(
     node: Any = None,
     replicas: int = 0,
 ) -> Barrier:
-    """Check that the server keeps `wanted`; what to send after each write. On a cluster `node` is
-    asked, or else every primary.
+    """Check that the server provides a durability level, and return the write barrier.
 
-    For ``fsync`` that is AOF with ``appendfsync always``. A server that fsyncs later, or whose
-    settings are hidden, passes only if it has WAITAOF and the caller `can_wait`, that is, sends the
-    barrier. One that may evict keys passes only for
-    ``trust-server``. With ``fsync`` and ``replicated(n)``, the barrier waits for at least `replicas`
-    replicas.
+    `fsync` requires AOF with `appendfsync always`. A server that syncs later, or hides its
+    settings, passes only if it supports WAITAOF and `can_wait` is set. A server that may evict keys
+    passes only for `trust-server`.
+
+    Args:
+        client: The client of the server.
+        wanted: The required durability.
+        can_wait: Whether the caller sends the barrier after each write.
+        node: The Redis Cluster node to check. By default, every primary is checked.
+        replicas: The minimum number of replicas that the barrier waits for, with `fsync` and
+            `replicated(n)`.
 
     Raises:
-        DurabilityUnverified: the promise is not kept or cannot be checked.
-        InvalidConfig: `wanted` is no durability.
-        redis.RedisError: the server did not answer.
+        DurabilityUnverified: The server does not provide the durability, or it cannot be checked.
+        InvalidConfig: `wanted` is not a valid durability.
+        redis.RedisError: The server did not respond.
     """
-    asked = parse_durability(wanted) if isinstance(wanted, str) else wanted
+    required = parse_durability(wanted) if isinstance(wanted, str) else wanted
     barrier = Barrier()
     for one in [node] if node else await _primaries(client):
         server = _Server(client, one)
-        await _reject_kvrocks(server, asked)
-        if asked.level != "trust-server":
-            await _refuse_eviction(server, asked)
-        if asked.level == "fsync":
-            found = await _check_fsync(server, asked, can_wait=can_wait)
+        await _reject_kvrocks(server, required)
+        if required.level != "trust-server":
+            await _reject_eviction(server, required)
+        if required.level == "fsync":
+            found = await _check_fsync(server, required, can_wait=can_wait)
             barrier = found if found.command else barrier
-        elif asked.level == "replicated":
-            barrier = await _check_replicas(server, asked)
-    if replicas > barrier.replicas and asked.level in ("fsync", "replicated"):
+        elif required.level == "replicated":
+            barrier = await _check_replicas(server, required)
+    if replicas > barrier.replicas and required.level in ("fsync", "replicated"):
         return Barrier(barrier.command or "WAIT", replicas)
     return barrier
 
 
 async def promotable_replicas(client: Any, connection: Any) -> int:
-    """Return the number of replicas that Sentinel could promote in place of the server of
-    `connection`.
+    """Return the number of replicas that Sentinel could promote to primary.
 
     Sentinel does not stop the old primary in a failover. A write that waits for all these replicas
-    is on the new primary, or is never acknowledged, because the promoted replica no longer confirms
-    it.
+    either reaches the new primary or is never acknowledged, because the promoted replica no longer
+    confirms it.
 
     Raises:
-        redis.ConnectionError: No sentinel answers, or the server is no longer the primary.
+        redis.ConnectionError: No sentinel responds, or `connection` no longer leads to the primary.
     """
     sentinel, service = client.connection_pool.sentinel_manager, client.connection_pool.service_name
-    # Also moves the sentinel that answered to the front.
+    # This also moves the sentinel that responded to the front of the list.
     primary = await sentinel.discover_master(service)
     if primary != (connection.host, connection.port):
         raise redis.ConnectionError(f"Sentinel has moved the primary to {primary[0]}:{primary[1]}")
     known = sentinel.filter_slaves(await sentinel.sentinels[0].sentinel_slaves(service))
-    # Sentinel discovers a new replica only within ten seconds, and can then promote it immediately.
+    # Sentinel can take ten seconds to discover a new replica, and may then promote it immediately.
     replication = await _Server(client, None).info("replication")
     connected = [
         one
@@ -139,14 +148,14 @@ async def promotable_replicas(client: Any, connection: Any) -> int:
 
 
 class _Server:
-    """One server to ask; what it forbids reads as empty."""
+    """A reader of one server's settings, which treats denied commands as empty results."""
 
     def __init__(self, client: AsyncClient, node: Any) -> None:
         self._client = client
         self._where = {} if node is None else {"target_nodes": node}
 
     async def config(self, pattern: str) -> dict[str, str]:
-        found = await self._ask("CONFIG GET", pattern)
+        found = await self._execute("CONFIG GET", pattern)
         return (
             {_text(name): _text(value) for name, value in found.items()}
             if isinstance(found, dict)
@@ -154,16 +163,16 @@ class _Server:
         )
 
     async def info(self, section: str) -> dict[str, Any]:
-        found = await self._ask("INFO", section)
+        found = await self._execute("INFO", section)
         return found if isinstance(found, dict) else {}
 
     async def has_waitaof(self) -> bool:
-        return await self._ask("WAITAOF", 0, 0, 0) is not None
+        return await self._execute("WAITAOF", 0, 0, 0) is not None
 
-    async def _ask(self, *words: str | int) -> Any:
+    async def _execute(self, *words: str | int) -> Any:
         try:
             return await self._client.execute_command(*words, **self._where)
-        except redis.ResponseError:  # forbidden, renamed or unknown
+        except redis.ResponseError:  # The command is forbidden, renamed or unknown.
             return None
 
 
@@ -174,30 +183,31 @@ async def _primaries(client: AsyncClient) -> list[Any]:
     return list(client.get_primaries())
 
 
-async def _reject_kvrocks(server: _Server, asked: Durability) -> None:
+async def _reject_kvrocks(server: _Server, required: Durability) -> None:
     version = (await server.info("server")).get("kvrocks_version")
     if version is not None:
         raise DurabilityUnverified(
             f"The store must be Redis or Valkey, got Kvrocks {version}. Kvrocks keeps a part of a "
             "script's writes after a crash, which corrupts run logs. Use a Redis or Valkey server.",
-            wanted=str(asked),
+            wanted=str(required),
             found="Kvrocks",
         )
 
 
-async def _refuse_eviction(server: _Server, asked: Durability) -> None:
+async def _reject_eviction(server: _Server, required: Durability) -> None:
     policy = (await server.config("maxmemory-policy")).get("maxmemory-policy")
     policy = policy or _text((await server.info("memory")).get("maxmemory_policy", ""))
     if policy not in ("", "noeviction"):
         raise DurabilityUnverified(
-            f"the server's maxmemory-policy is {policy}: when memory runs out it deletes run logs "
-            "silently. Set it to noeviction, or use a separate server for AgentRaft",
-            wanted=str(asked),
+            f"The server's maxmemory-policy must be noeviction, got {policy}, which silently "
+            "deletes run logs when memory runs out. Change the policy, or use a separate server "
+            "for AgentRaft.",
+            wanted=str(required),
             found=policy,
         )
 
 
-async def _check_fsync(server: _Server, asked: Durability, *, can_wait: bool) -> Barrier:
+async def _check_fsync(server: _Server, required: Durability, *, can_wait: bool) -> Barrier:
     settings = await server.config("append*")
     aof, fsync = settings.get("appendonly"), settings.get("appendfsync")
     if aof is None:
@@ -214,26 +224,26 @@ async def _check_fsync(server: _Server, asked: Durability, *, can_wait: bool) ->
         return Barrier("WAITAOF")
     found = f"appendonly {aof}, appendfsync {fsync}"
     raise DurabilityUnverified(
-        f"durability='fsync' was asked for, and the server has {found}. Set appendonly yes and "
-        "appendfsync always there, or, if you know that it keeps every acknowledged write, use "
-        "durability='trust-server'; durability='memory' requires nothing",
-        wanted=str(asked),
+        "durability='fsync' requires appendonly yes and appendfsync always, but the server has "
+        f"{found}. Change the server's settings, use durability='trust-server' if you know that "
+        "it keeps every acknowledged write, or use durability='memory' for no guarantee.",
+        wanted=str(required),
         found=found,
     )
 
 
-async def _check_replicas(server: _Server, asked: Durability) -> Barrier:
+async def _check_replicas(server: _Server, required: Durability) -> Barrier:
     replication = await server.info("replication")
     role, replicas = _text(replication.get("role", "unknown")), replication.get("connected_slaves")
-    if role == "slave" or (replicas is not None and replicas < asked.replicas):
+    if role == "slave" or (replicas is not None and replicas < required.replicas):
         found = "a replica" if role == "slave" else f"{replicas} connected replicas"
         raise DurabilityUnverified(
-            f"durability={str(asked)!r} was asked for, and the server has {found}. Connect the "
-            "replicas, or ask for fewer",
-            wanted=str(asked),
+            f"durability={str(required)!r} requires a primary with enough replicas, but found "
+            f"{found}. Connect more replicas, or require fewer.",
+            wanted=str(required),
             found=found,
         )
-    return Barrier("WAIT", asked.replicas)
+    return Barrier("WAIT", required.replicas)
 
 
 def _text(value: Any) -> str:

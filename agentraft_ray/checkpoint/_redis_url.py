@@ -1,4 +1,4 @@
-"""Parses store URLs, and removes their secrets for display."""
+"""Parsing and redaction of store URLs."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from agentraft_ray.errors import InvalidConfig
 
 __all__ = ["TLS_FILES", "Target", "parse_url", "redact"]
 
-# Whose value may be a secret.
+# Matches the query options whose values may be secret.
 _OPTION = re.compile(
     r"([?&](?!(?:db|client_name|username|sentinel_username|ssl_\w+)=)[^=&]*=)[^&]*"
 )
@@ -23,7 +23,7 @@ _FORMS = (
 )
 _SCHEME = re.compile(r"(rediss?)(?:\+(sentinel|cluster))?|unix")
 _HOST = re.compile(r"(\[[0-9A-Fa-f:.%]+\]|[^\[\]:/@,\s]+)(?::(\d{1,5}))?")
-_DB_MAX = 2**31 - 1
+_MAX_DB = 2**31 - 1
 _LOGIN_OPTIONS = {
     "username",
     "password",
@@ -39,12 +39,13 @@ _CERT_REQS = ("required", "optional", "none")
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """What a store URL says. `hosts` are servers, sentinels or some nodes of a cluster; `path` is a
-    unix socket.
+    """A parsed store URL.
+
+    `hosts` lists the server, the sentinels or some cluster nodes. `path` is set for a Unix socket.
     """
 
     kind: Literal["single", "sentinel", "cluster"]
-    url: str  # without secrets
+    url: str  # Redacted, so it is safe to display.
     hosts: tuple[tuple[str, int], ...] = ()
     path: str = ""
     service: str = ""
@@ -58,7 +59,7 @@ class Target:
 
 
 def redact(url: str) -> str:
-    """`url` for messages: without passwords, also where it is malformed."""
+    """Return a URL with its passwords masked, even if the URL is malformed."""
     scheme, mark, rest = url.partition("://")
     if not mark:
         return (
@@ -76,30 +77,38 @@ def redact(url: str) -> str:
 
 
 def parse_url(url: str) -> Target:
-    """Read a store URL. Options go in the query:
-    ``db``, ``client_name``, ``username`` and ``password`` (for unix sockets), ``sentinel_username`` and ``sentinel_password``, and for TLS ``ssl_ca_certs``, ``ssl_certfile``, ``ssl_keyfile`` (paths), ``ssl_cert_reqs`` (required, optional, none) and ``ssl_check_hostname``
-    (true, false). User, password and path are %-escaped.
+    """Parse a store URL.
+
+    The user name, password and path must be percent-encoded. The query string accepts these
+    options:
+
+    - `db`, `client_name`, `username` and `password`.
+    - `sentinel_username` and `sentinel_password`.
+    - For TLS: the paths `ssl_ca_certs`, `ssl_certfile` and `ssl_keyfile`, `ssl_cert_reqs`
+      (required, optional or none) and `ssl_check_hostname` (true or false).
 
     Raises:
-        InvalidConfig: anything else; the message shows no password.
+        InvalidConfig: The URL is invalid. The message never contains a password.
     """
     shown = redact(url)
     scheme, _, rest = url.partition("://")
     match = _SCHEME.fullmatch(scheme)
     if match is None or not rest:
-        raise InvalidConfig(f"store URL {shown!r} is not one of: {_FORMS}")
+        raise InvalidConfig(f"Store URL {shown!r} must have one of these forms: {_FORMS}")
     try:
         parts = urlsplit(url)
     except ValueError as error:
         raise InvalidConfig(
-            f"store URL {shown!r} is malformed ({error}); the forms are: {_FORMS}"
+            f"Store URL {shown!r} is malformed ({error}). Use one of these forms: {_FORMS}"
         ) from None
     if parts.fragment or "#" in url:
-        raise InvalidConfig(f"store URL {shown!r} has a #; write %23 for one in a password")
+        raise InvalidConfig(
+            f"Store URL {shown!r} must not contain '#'. In a password, write it as %23."
+        )
     if "@" in parts.path + parts.query:
         raise InvalidConfig(
-            f"store URL {shown!r} has an @ after its host: %-escape user, password and path (/ is "
-            "%2F, @ is %40)"
+            f"Store URL {shown!r} has an @ after its host. Percent-encode the user name, password "
+            "and path (/ is %2F, @ is %40)."
         )
     options = _options(shown, parts.query)
     tls = _tls(shown, options, wanted=match[1] == "rediss")
@@ -118,7 +127,7 @@ def parse_url(url: str) -> Target:
     if scheme == "unix":
         if address or not parts.path:
             raise InvalidConfig(
-                f"store URL {shown!r} needs three slashes and an absolute path: "
+                f"Store URL {shown!r} needs three slashes and an absolute path: "
                 "unix:///path/to/socket"
             )
         return Target(
@@ -130,22 +139,25 @@ def parse_url(url: str) -> Target:
         )
     kind = cast("Literal['single', 'sentinel', 'cluster']", match[2] or "single")
     hosts = _hosts(shown, address, 26379 if kind == "sentinel" else 6379)
-    words = [unquote(word) for word in parts.path.split("/") if word]
-    service = words.pop(0) if kind == "sentinel" and words else ""
-    database = _db(shown, options.get("db") or (words.pop(0) if words else "0"))
-    if words:
+    segments = [unquote(segment) for segment in parts.path.split("/") if segment]
+    service = segments.pop(0) if kind == "sentinel" and segments else ""
+    database = _db(shown, options.get("db") or (segments.pop(0) if segments else "0"))
+    if segments:
         raise InvalidConfig(
-            f"store URL {shown!r} has too much in its path; the forms are: {_FORMS}"
+            f"Store URL {shown!r} has too many path segments. Use one of these forms: {_FORMS}"
         )
     if kind == "sentinel" and not service:
         raise InvalidConfig(
-            f"store URL {shown!r} names no service: redis+sentinel://host:port,host:port/service"
+            f"Store URL {shown!r} must include the Sentinel service name: "
+            "redis+sentinel://host:port,host:port/service"
         )
     if kind == "cluster" and database:
-        raise InvalidConfig(f"store URL {shown!r} names db {database}, but a cluster has only db 0")
+        raise InvalidConfig(
+            f"Store URL {shown!r} selects db {database}, but a Redis Cluster has only db 0."
+        )
     if kind == "single" and len(hosts) > 1:
         raise InvalidConfig(
-            f"store URL {shown!r} has several hosts: use redis+sentinel:// or redis+cluster://"
+            f"Store URL {shown!r} has several hosts. Use redis+sentinel:// or redis+cluster://."
         )
     sentinel_login = {
         name: options[f"sentinel_{name}"]
@@ -161,7 +173,8 @@ def _options(shown: str, query: str) -> dict[str, str]:
     if unknown:
         known = ", ".join(sorted(_LOGIN_OPTIONS | _TLS_OPTIONS))
         raise InvalidConfig(
-            f"store URL {shown!r} has the unknown option {unknown[0]!r}; there are: {known}"
+            f"Store URL {shown!r} has the unknown option {unknown[0]!r}. Valid options are: "
+            f"{known}."
         )
     return options
 
@@ -171,18 +184,18 @@ def _tls(shown: str, options: dict[str, str], *, wanted: bool) -> dict[str, Any]
     if not wanted:
         if found:
             raise InvalidConfig(
-                f"store URL {shown!r} has the TLS option {min(found)!r} but no TLS: begin it with "
-                "rediss"
+                f"Store URL {shown!r} has the TLS option {min(found)!r} but does not use TLS. "
+                "Change its scheme to rediss."
             )
         return None
     if found.get("ssl_cert_reqs", "required") not in _CERT_REQS:
         raise InvalidConfig(
-            f"store URL {shown!r}: ssl_cert_reqs must be one of {', '.join(_CERT_REQS)}"
+            f"Store URL {shown!r}: ssl_cert_reqs must be one of {', '.join(_CERT_REQS)}."
         )
     check = found.get("ssl_check_hostname", "true").lower()
     if check not in ("true", "false"):
-        raise InvalidConfig(f"store URL {shown!r}: ssl_check_hostname must be true or false")
-    # Without a required certificate there is no host name to compare; Python's ssl refuses the
+        raise InvalidConfig(f"Store URL {shown!r}: ssl_check_hostname must be true or false.")
+    # Without a certificate there is no host name to check, and Python's ssl module rejects that
     # combination.
     found["ssl_check_hostname"] = check == "true" and found.get("ssl_cert_reqs") != "none"
     return found
@@ -195,13 +208,13 @@ def _hosts(shown: str, address: str, default_port: int) -> tuple[tuple[str, int]
         port = int(match[2] or default_port) if match else 0
         if match is None or not 0 < port < 2**16:
             raise InvalidConfig(
-                f"store URL {shown!r}: a host is no host:port; the forms are: {_FORMS}"
+                f"Store URL {shown!r} has an invalid host or port. Use one of these forms: {_FORMS}"
             )
         hosts.append((unquote(match[1]).strip("[]"), port))
     return tuple(hosts)
 
 
 def _db(shown: str, text: str) -> int:
-    if not text.isascii() or not text.isdigit() or int(text) > _DB_MAX:
-        raise InvalidConfig(f"store URL {shown!r}: db must be a number")
+    if not text.isascii() or not text.isdigit() or int(text) > _MAX_DB:
+        raise InvalidConfig(f"Store URL {shown!r}: db must be a non-negative integer.")
     return int(text)

@@ -1,5 +1,6 @@
-"""The Lua scripts that fence appends on a Redis server, their arguments and replies, and the
-registry of all keys. No I/O here.
+"""The Lua scripts that fence appends on a Redis server, and the layout of all keys.
+
+This module also encodes the scripts' arguments and decodes their replies. It does no I/O.
 """
 
 from __future__ import annotations
@@ -58,12 +59,12 @@ _one_record = struct.Struct(">iII32sI32sI32sII").pack
 
 @cache
 def sha1(script: str) -> str:
-    """The name under which a server caches `script`."""
+    """Return the SHA-1 digest under which a server caches a script."""
     return hashlib.sha1(script.encode(), usedforsecurity=False).hexdigest()
 
 
 class Op:
-    """What one item of a `TRANSITION` batch asks for: its first byte."""
+    """The operation codes of `TRANSITION` items. The code is an item's first byte."""
 
     APPEND = b"\x01"
     ADMIT = b"\x02"
@@ -77,20 +78,21 @@ class Op:
 
 
 def frame(fields: Iterable[bytes]) -> bytes:
-    """Fields one after another, each behind its length in four bytes."""
+    """Concatenate fields, each prefixed with its four-byte length."""
     return b"".join([_length(len(field)) + field for field in fields])
 
 
 def frame_list(elements: Sequence[bytes]) -> list[bytes]:
-    """The fields of a list."""
+    """Return the fields that encode a list: its length, followed by its elements."""
     return [b"%d" % len(elements), *elements]
 
 
-# The keys of the index of runs (`Keys.index`) are the last five of a script. Scores are the
-# server's time in microseconds. Those of EXPIRY are the times at which logs expire, in
+# The keys of the run index (`Keys.index`) are a script's last five keys. Scores are the server's
+# time in microseconds. The scores of EXPIRY are instead the expiry times of the logs in
 # milliseconds, because each writer may have its own retention.
 INDEX_FUNCTIONS = """
-local EXPIRY, FAILED, CANCELLED, OPEN, FINISHED, now = KEYS[#KEYS - 4], KEYS[#KEYS - 3], KEYS[#KEYS - 2], KEYS[#KEYS - 1], KEYS[#KEYS]
+local EXPIRY, FAILED, CANCELLED, OPEN, FINISHED, now =
+  KEYS[#KEYS - 4], KEYS[#KEYS - 3], KEYS[#KEYS - 2], KEYS[#KEYS - 1], KEYS[#KEYS]
 
 local function next_score()
   if not now then
@@ -121,11 +123,12 @@ end
 local function list_finished(entries)
   local runs, scores, expiries = {}, {}, {}
   for i, entry in ipairs(entries) do
-    runs[i], scores[2 * i - 1], scores[2 * i], expiries[2 * i - 1], expiries[2 * i] = entry[1], entry[2], entry[1], entry[4], entry[1]
+    runs[i], scores[2 * i - 1], scores[2 * i], expiries[2 * i - 1], expiries[2 * i] =
+      entry[1], entry[2], entry[1], entry[4], entry[1]
   end
   local added = redis.pcall('ZADD', FINISHED, unpack(scores))
   if type(added) ~= 'number' then return end
-  if added < #runs then  -- an id is used again
+  if added < #runs then  -- A run id is being reused.
     redis.pcall('ZREM', FAILED, unpack(runs))
     redis.pcall('ZREM', CANCELLED, unpack(runs))
   end
@@ -138,15 +141,18 @@ local function list_finished(entries)
   unlist_expired()
   local last = redis.pcall('ZRANGE', EXPIRY, -1, -1, 'WITHSCORES')[2]
   if not last then return end
-  for _, key in ipairs({FINISHED, EXPIRY, FAILED, CANCELLED}) do redis.pcall('PEXPIREAT', key, string.format('%d', last + 1)) end
+  for _, key in ipairs({FINISHED, EXPIRY, FAILED, CANCELLED}) do
+    redis.pcall('PEXPIREAT', key, string.format('%d', last + 1))
+  end
 end
 """
 
-# KEYS: tombstone. Returns its pointer into the archive, if it has one that has not expired.
+# KEYS: tombstone. Returns the tombstone's archive pointer, if it has one that has not expired.
 POINTER = """
 local packed = redis.pcall('GET', KEYS[1])
 local ok, stone = pcall(cmsgpack.unpack, type(packed) == 'string' and packed)
-return ok and type(stone) == 'table' and #stone == 7 and redis.call('TIME')[1] * 1000 < tonumber(stone[7]) and stone[6]
+return ok and type(stone) == 'table' and #stone == 7
+  and redis.call('TIME')[1] * 1000 < tonumber(stone[7]) and stone[6]
 """
 
 # KEYS: hashes. ARGV: fields. Returns the values of each hash; a key of another type has none.
@@ -162,13 +168,16 @@ end
 return found
 """
 
-# KEYS: the index. ARGV: grace in microseconds, then pairs of (move, run id). An entry that is
-# younger than the grace may belong to an admission under way, so it is not swept, and a repeated
-# admission renews an older one for the same reason. "finish" is for a run that was open until now,
-# so that an entry from before belongs to an earlier run of its id; "keep" is for one that was
-# finished when it was admitted again, and stays where it is; "reopen" is for one that is tried
-# again after its end. "finish" is followed by the milliseconds until the log expires, and the
-# outcome. "keep" never lists a run, because the run may have been archived meanwhile.
+# KEYS: the index. ARGV: the grace period in microseconds, then pairs of (move, run id).
+#
+# An entry younger than the grace period may belong to a run that is being created, so it is not
+# swept. For the same reason, a repeated submission renews an older entry. The moves include:
+#
+# - "finish": The run was open until now, so an older finished entry belongs to an earlier run with
+#   the same id. The move is followed by the milliseconds until the log expires, and the outcome.
+# - "keep": The run was already finished when it was resubmitted, and stays where it is. This move
+#   never lists a run, because the run may have been archived in the meantime.
+# - "reopen": A finished run is being retried.
 INDEX = f"""{INDEX_FUNCTIONS}
 local GRACE, entries = tonumber(ARGV[1]), {{}}
 
@@ -206,36 +215,47 @@ list_entries()
 return 1
 """
 
-# Every write of a run; `append` in it is the fence. ARGV: retention ms, tombstone ms, inbox limit,
-# number of items, all items in one string (as arguments of their own they cost Valkey more than all
-# the rest), and 1 if the script keeps the index too. On a Redis Cluster it cannot: the index is in
-# another slot. An item = its `Op` in one byte, then its fields (see `frame`). A list = its length,
-# then its elements; blobs = a list of name, data ...
-#   APPEND three bytes: wide (0/1; 2 = it reopens the run), status, lease valid (0/1); token,
-#   expected token, committed steps (four
-#          bytes, signed), index (four bytes), append id, head, new head, number of records (four bytes), records;
-#          if wide: outcome, blobs, needed blobs, taken commands
-#   ADMIT  admission, records, head, nonce, owner token, append id, label, blobs
-#   PUSH   command id, body, nonce       the nonce tells our own retry from another command with the same id
-#   DELETE the pointer of an archived run, or ''
-#   META   nothing
-#   ARCHIVE head, `restored`, pointer, expiry of the file (ms)    1 = the tombstone has this pointer now; 0 = the run has changed
-#   RESTORE pointer, label, committed steps, records, blobs
-#   PUT    name, data
-#   SWAP   expected version, new version, seconds to live or 0, list of field, value ...; its one key is the table, whose field ''
-#          is the version
-# KEYS: those of the items one after another, all six of `RunKeys`, or the first three for META and
-# for an APPEND that is not wide, or that of the documents for PUT. Then those of the index.
-# Answers: a number = done (1 for APPEND, and for an ADMIT that has made the run); an array starting
-# with a word = refused; META, and ADMIT for a run that exists, answer {created, token, index, head,
-# status, admission, outcome, expired, size}, and the pointer of an archived run. A tombstone is
-# {admission, outcome, head, token, append id}, and for an archived run its pointer and expiry.
+# The script that performs every write to a run. Its function `append` enforces the fencing.
+#
+# ARGV: retention in ms, tombstone lifetime in ms, inbox limit, number of items, all items in one
+# string, and 1 if the script also maintains the index. Separate arguments for the items would cost
+# Valkey more than the rest of the script. On a Redis Cluster, the index is in another slot, so the
+# script cannot maintain it.
+#
+# An item is its `Op` in one byte, followed by its fields (see `frame`). A list is its length
+# followed by its elements, and blobs are a list of alternating names and data. The fields are:
+#
+# - APPEND: one byte each for wide (0 or 1, or 2 to reopen the run), status and lease valid; token,
+#   expected token, committed steps (four bytes, signed), index (four bytes), append id, head, new
+#   head, number of records (four bytes), records. If wide: outcome, blobs, needed blobs, taken
+#   commands.
+# - ADMIT: admission, records, head, nonce, owner token, append id, label, blobs.
+# - PUSH: command id, body, nonce. The nonce distinguishes a retry from another command with the
+#   same id.
+# - DELETE: the pointer of an archived run, or ''.
+# - META: no fields.
+# - ARCHIVE: head, `restored`, pointer, expiry of the file in ms. Returns 1 if the tombstone now has
+#   this pointer, and 0 if the run has changed.
+# - RESTORE: pointer, label, committed steps, records, blobs.
+# - PUT: name, data.
+# - SWAP: expected version, new version, TTL in seconds or 0, a list of alternating fields and
+#   values. Its only key is the table, whose field '' holds the version.
+#
+# KEYS: the keys of each item in order, followed by the index keys. An item has all six `RunKeys`,
+# except that META and a non-wide APPEND have the first three, and PUT has the documents key.
+#
+# Replies: a number means success (1 for APPEND, and for an ADMIT that created the run). An array
+# that starts with a string means rejection. META, and ADMIT for an existing run, return {created,
+# token, index, head, status, admission, outcome, expired, size}, plus the pointer of an archived
+# run. A tombstone is {admission, outcome, head, token, append id}, plus the pointer and expiry of
+# an archived run.
 _TRANSITION = """
 local KEYS, HAS_INDEX, STATUS = KEYS, ARGV[6] == '1', {'open', 'parked', 'finished'}
 local RETENTION_MS, TOMBSTONE_MS, INBOX_MAX = ARGV[1], ARGV[2], tonumber(ARGV[3])
 local NO_OWNER, NOTHING = '0:', {}
 local items, cursor = ARGV[5], 1
-local unpack_fields, byte, format, call, try = struct.unpack, string.byte, string.format, redis.call, redis.pcall
+local unpack_fields, byte, format, call, try =
+  struct.unpack, string.byte, string.format, redis.call, redis.pcall
 
 local function take()
   local field
@@ -270,8 +290,8 @@ local function has_side_keys(at)
 end
 
 local function foreign_among(at)
-  return foreign(KEYS[at + 2], 'string') or foreign(KEYS[at + 3], 'hash') or foreign(KEYS[at + 4], 'hash')
-    or foreign(KEYS[at + 5], 'hash')
+  return foreign(KEYS[at + 2], 'string') or foreign(KEYS[at + 3], 'hash')
+    or foreign(KEYS[at + 4], 'hash') or foreign(KEYS[at + 5], 'hash')
 end
 
 local function length(key)
@@ -288,26 +308,34 @@ local function read_tombstone(at)
   end
   if type(packed) == 'table' then return nil, failed(packed.err, KEYS[at + 2]) end
   local ok, stone = pcall(cmsgpack.unpack, packed)
-  if not ok or type(stone) ~= 'table' or (#stone ~= 5 and #stone ~= 7) then return nil, {'foreign', KEYS[at + 2]} end
+  if not ok or type(stone) ~= 'table' or (#stone ~= 5 and #stone ~= 7) then
+    return nil, {'foreign', KEYS[at + 2]}
+  end
   local pointer = stone[6] and tonumber(ms_from_now(0)) < tonumber(stone[7]) and stone[6] or nil
-  return {admission = stone[1], outcome = stone[2], head = stone[3], token = stone[4], last = stone[5], pointer = pointer, ends = stone[7]}
+  return {admission = stone[1], outcome = stone[2], head = stone[3], token = stone[4],
+    last = stone[5], pointer = pointer, ends = stone[7]}
 end
 
 local function write_tombstone(at, stone, pointer, ends)
   local ttl_ms = math.max(call('PTTL', KEYS[at + 2]), (ends or stone.ends) - ms_from_now(0), 1)
-  local packed = cmsgpack.pack({stone.admission, stone.outcome, stone.head, stone.token, stone.last, pointer, ends})
+  local packed = cmsgpack.pack({stone.admission, stone.outcome, stone.head, stone.token, stone.last,
+    pointer, ends})
   call('SET', KEYS[at + 2], packed, 'PX', format('%d', ttl_ms))
 end
 
 local function describe(at, created)
-  local m = redis.pcall('HMGET', KEYS[at], 'token', 'head', 'status', 'admission', 'outcome', 'size')
+  local m = redis.pcall('HMGET', KEYS[at], 'token', 'head', 'status', 'admission', 'outcome',
+    'size')
   if m.err then return failed(m.err, KEYS[at]) end
   if m[1] then
     local index, problem = length(KEYS[at + 1])
     return problem or {created, m[1], index, m[2], m[3], m[4], m[5] or '', 0, tonumber(m[6])}
   end
   local stone, problem = read_tombstone(at)
-  if stone then return {0, stone.token, 0, stone.head, 'finished', stone.admission, stone.outcome, 1, 0, stone.pointer} end
+  if stone then
+    return {0, stone.token, 0, stone.head, 'finished', stone.admission, stone.outcome, 1, 0,
+      stone.pointer}
+  end
   return problem or {'missing'}
 end
 
@@ -334,7 +362,8 @@ end
 
 local function run_id(at) return string.match(KEYS[at], '{([^}]*)') end
 
--- The index is a list of hints that readers correct: no append fails because of it. Runs that end are moved together.
+-- The index holds only hints, which readers correct, so it never makes an append fail.
+-- Finished runs are moved in batches.
 local ended = {}
 
 local function list_ended()
@@ -343,7 +372,8 @@ local function list_ended()
 end
 
 local function finish(at, outcome, head, token, append_id, has_more)
-  local stone = cmsgpack.pack({call('HGET', KEYS[at], 'admission'), outcome, head, token, append_id})
+  local stone = cmsgpack.pack({call('HGET', KEYS[at], 'admission'), outcome, head, token,
+    append_id})
   call('SET', KEYS[at + 2], stone, 'PX', TOMBSTONE_MS)
   for k = 0, has_more and 5 or 1 do
     if k ~= 2 then call('PEXPIRE', KEYS[at + k], RETENTION_MS) end
@@ -355,7 +385,8 @@ local function finish(at, outcome, head, token, append_id, has_more)
 end
 
 local function reopen(at)
-  redis.call('DEL', KEYS[at + 2], KEYS[at + 4])  -- first, or a full server would reject only the change of the index
+  -- DEL comes first. Otherwise a full server would reject only the index update.
+  redis.call('DEL', KEYS[at + 2], KEYS[at + 4])
   if HAS_INDEX then
     list_ended()
     if type(try('ZADD', OPEN, next_score(), run_id(at))) == 'number' then unlist(run_id(at)) end
@@ -379,7 +410,7 @@ local function append_without_log(at, token, expected, append_id)
   return {stone.token == expected and 'finished' or 'fenced', stone.token, 0, stone.head}
 end
 
--- Each operation takes all its fields and keys first, whatever it answers.
+-- Each operation consumes all its fields and keys first, regardless of its result.
 local next_key = 1
 
 local function take_keys(count)
@@ -387,7 +418,8 @@ local function take_keys(count)
   return next_key - count
 end
 
--- The answer to an append that does not simply continue an open log; nil if it may be written all the same.
+-- Returns the reply to an append that does not simply continue an open log,
+-- or nil if the append may be written anyway.
 local function refusal(at, m, wide, leased, token, expected, position, append_id, head)
   if m.err then return failed(m.err, KEYS[at]) end
   local owner = m[1]
@@ -402,16 +434,18 @@ local function refusal(at, m, wide, leased, token, expected, position, append_id
 end
 
 local function append()
-  local wide, status, leased, token, expected, committed, position, append_id, head, new_head, count, outcome, blobs, needs, taken
-  wide, status, leased, token, expected, committed, position, append_id, head, new_head, count, cursor =
-    unpack_fields('>BBBI4c0I4c0i4I4I4c0I4c0I4c0I4', items, cursor)
+  local wide, status, leased, token, expected, committed, position, append_id, head, new_head,
+    count, outcome, blobs, needs, taken
+  wide, status, leased, token, expected, committed, position, append_id, head, new_head, count,
+    cursor = unpack_fields('>BBBI4c0I4c0i4I4I4c0I4c0I4c0I4', items, cursor)
   local at, records = take_keys(wide > 0 and 6 or 3), count == 1 and {take()} or take_many(count)
   if wide > 0 then outcome, blobs, needs, taken = take(), take_list(), take_list(), take_list() end
   local meta, log = KEYS[at], KEYS[at + 1]
   status = STATUS[status]
 
   local m = try('HMGET', meta, 'token', 'status', 'head', 'size', 'committed')
-  if m[1] ~= expected or m[2] ~= 'open' or m[3] ~= head or leased == 1 or count == 0 or try('LLEN', log) ~= position then
+  if m[1] ~= expected or m[2] ~= 'open' or m[3] ~= head or leased == 1 or count == 0
+      or try('LLEN', log) ~= position then
     local answer = refusal(at, m, wide, leased, token, expected, position, append_id, head)
     if answer then return answer end
   end
@@ -420,7 +454,9 @@ local function append()
     has_more = #blobs > 0 or has_side_keys(at)
     local problem = has_more and foreign_among(at)
     if problem then return problem end
-    if #needs > 0 and blob_missing(KEYS[at + 3], needs, blobs) then return {'no_blob', expected, position, head} end
+    if #needs > 0 and blob_missing(KEYS[at + 3], needs, blobs) then
+      return {'no_blob', expected, position, head}
+    end
     size = size + put_blobs(KEYS[at + 3], blobs)
     if m[2] == 'finished' then reopen(at) end
     for i = 1, #taken do call('HDEL', KEYS[at + 4], taken[i]) end
@@ -432,15 +468,16 @@ local function append()
     return 1
   end
   if status ~= 'finished' then outcome = '' end
-  call('HSET', meta, 'last', append_id, 'head', new_head, 'size', size, 'committed', committed, 'token', token, 'status', status,
-    'outcome', outcome)
+  call('HSET', meta, 'last', append_id, 'head', new_head, 'size', size, 'committed', committed,
+    'token', token, 'status', status, 'outcome', outcome)
   if status == 'finished' then finish(at, outcome, new_head, token, append_id, has_more) end
   return 1
 end
 
 local function admit()
   local at = take_keys(6)
-  local admission, records, head, nonce, token, append_id = take(), take_list(), take(), take(), take(), take()
+  local admission, records, head, nonce, token, append_id =
+    take(), take_list(), take(), take(), take(), take()
   local label, blobs = take(), take_list()
   if try('EXISTS', unpack(KEYS, at, at + 5)) ~= 0 then
     local present = describe(at, 0)
@@ -457,8 +494,8 @@ local function admit()
     call('ZADD', OPEN, next_score(), run_id(at))
   end
   local size = format('%d', put_blobs(KEYS[at + 3], blobs) + push_all(KEYS[at + 1], records))
-  call('HSET', KEYS[at], 'token', token, 'last', append_id, 'status', 'open', 'head', head, 'size', size,
-    'admission', admission, 'nonce', nonce, 'committed', '0', 'label', label)
+  call('HSET', KEYS[at], 'token', token, 'last', append_id, 'status', 'open', 'head', head,
+    'size', size, 'admission', admission, 'nonce', nonce, 'committed', '0', 'label', label)
   return 1
 end
 
@@ -487,7 +524,7 @@ local function delete()
     local stone = read_tombstone(at)
     if not stone or not stone.pointer then return 0 end
     if stone.pointer ~= pointer then return {'archived', stone.pointer, stone.outcome} end
-    call('UNLINK', KEYS[at])  -- so that a full server accepts the next write
+    call('UNLINK', KEYS[at])  -- Makes a full server accept the next write.
     write_tombstone(at, stone)
     return 0
   end
@@ -498,29 +535,36 @@ local function delete()
   return tonumber(m[2])
 end
 
--- A restored run rejects every file that was written before its restoration, because such a file may be deleted.
+-- A restored run rejects every file that was written before its restoration,
+-- because such a file may be deleted.
 local function archive()
   local at, head, restored, pointer, ends = take_keys(6), take(), take(), take(), take()
-  local m = try('HMGET', KEYS[at], 'admission', 'outcome', 'head', 'token', 'last', 'status', 'restored')
+  local m = try('HMGET', KEYS[at], 'admission', 'outcome', 'head', 'token', 'last', 'status',
+    'restored')
   if not m[1] then
     local stone = read_tombstone(at)
     return stone and stone.pointer == pointer and 1 or 0
   end
-  if m[6] ~= 'finished' or m[3] ~= head or (m[7] or '') ~= restored or foreign_among(at) then return 0 end
+  if m[6] ~= 'finished' or m[3] ~= head or (m[7] or '') ~= restored or foreign_among(at) then
+    return 0
+  end
   call('UNLINK', KEYS[at + 1], KEYS[at + 3], KEYS[at + 4], KEYS[at + 5], KEYS[at])
-  write_tombstone(at, {admission = m[1], outcome = m[2], head = head, token = m[4], last = m[5]}, pointer, ends)
+  write_tombstone(at, {admission = m[1], outcome = m[2], head = head, token = m[4], last = m[5]},
+    pointer, ends)
   return 1
 end
 
 local function restore()
-  local at, pointer, label, committed, records, blobs = take_keys(6), take(), take(), take(), take_list(), take_list()
+  local at, pointer, label, committed, records, blobs =
+    take_keys(6), take(), take(), take(), take_list(), take_list()
   local stone = try('EXISTS', KEYS[at]) == 0 and read_tombstone(at)
   if not stone or stone.pointer ~= pointer then return 0 end
   local problem = foreign(KEYS[at + 1], 'none') or foreign_among(at)
   if problem then return problem end
   local size = format('%d', put_blobs(KEYS[at + 3], blobs) + push_all(KEYS[at + 1], records))
-  call('HSET', KEYS[at], 'token', stone.token, 'last', stone.last, 'status', 'finished', 'head', stone.head, 'size', size,
-    'admission', stone.admission, 'outcome', stone.outcome, 'committed', committed, 'label', label, 'restored', pointer)
+  call('HSET', KEYS[at], 'token', stone.token, 'last', stone.last, 'status', 'finished',
+    'head', stone.head, 'size', size, 'admission', stone.admission, 'outcome', stone.outcome,
+    'committed', committed, 'label', label, 'restored', pointer)
   for _, k in ipairs({at, at + 1, at + 3}) do call('PEXPIREAT', KEYS[k], stone.ends) end
   write_tombstone(at, stone)
   return 1
@@ -560,10 +604,11 @@ return answers
 TRANSITION = INDEX_FUNCTIONS + _TRANSITION
 
 REVOKED = b"revoked"
-"""The value of a lease that was revoked; "1" for others."""
+"""The value of a revoked lease. A live lease has the value "1"."""
 
-# KEYS: lease. ARGV: milliseconds. 0: it was revoked. DEL comes first, so that a full server accepts
-# the SET. Only processes with a lease archive runs, which frees memory.
+# KEYS: lease. ARGV: TTL in milliseconds. Returns 0 if the lease was revoked. DEL comes first so
+# that a full server accepts the SET. That matters because only processes with a lease archive runs,
+# which frees memory.
 RENEW = """
 if redis.call('GET', KEYS[1]) == 'revoked' then return 0 end
 redis.call('DEL', KEYS[1])
@@ -579,32 +624,35 @@ redis.call('PEXPIRE', KEYS[2], ARGV[3])
 return 1
 """
 
-# KEYS: lease. One that was revoked stays so: its owner must not take it again.
+# KEYS: lease. A revoked lease stays revoked, so that its owner cannot acquire it again.
 RELEASE = """
 if redis.call('GET', KEYS[1]) ~= 'revoked' then redis.call('DEL', KEYS[1]) end
 return 1
 """
 
-# KEYS: any key of ours. The names of the commands that this user may not use on it: found at open,
-# because a script that is refused a command halfway has written the first half. Servers before 7.0
-# cannot be asked.
+# KEYS: any key with our prefix. Returns the commands that the user's ACL denies on that key. This
+# is checked when the store opens, because a script that is denied a command halfway leaves a
+# partial write. Servers before 7.0 do not support the check.
 DENIED = """
 local key, denied = KEYS[1], {}
 if not redis.acl_check_cmd then return denied end
 for _, words in ipairs({
-  {'TYPE', key}, {'EXISTS', key}, {'GET', key}, {'SET', key, '1', 'PX', '1'}, {'PEXPIRE', key, '1'}, {'PERSIST', key},
-  {'UNLINK', key}, {'DEL', key}, {'PEXPIREAT', key, '1'}, {'PTTL', key}, {'ZCARD', key}, {'HINCRBY', key, '1', '1'},
-  {'HMGET', key, '1'}, {'HGET', key, '1'}, {'HSET', key, '1', '1'}, {'HSETNX', key, '1', '1'}, {'HDEL', key, '1'}, {'HLEN', key},
-  {'HGETALL', key}, {'HEXISTS', key, '1'}, {'LLEN', key}, {'LRANGE', key, '0', '1'}, {'LINDEX', key, '0'}, {'RPUSH', key, '1'},
-  {'LPOS', key, '1'}, {'ZADD', key, '1', '1'}, {'ZREM', key, '1'}, {'ZSCORE', key, '1'}, {'ZRANGE', key, '0', '1'},
-  {'ZRANGEBYSCORE', key, '0', '1'}, {'XADD', key, '*', '1', '1'}, {'XREAD', 'STREAMS', key, '0'}, {'TIME'}
+  {'TYPE', key}, {'EXISTS', key}, {'GET', key}, {'SET', key, '1', 'PX', '1'}, {'PEXPIRE', key, '1'},
+  {'PERSIST', key}, {'UNLINK', key}, {'DEL', key}, {'PEXPIREAT', key, '1'}, {'PTTL', key},
+  {'ZCARD', key}, {'HINCRBY', key, '1', '1'}, {'HMGET', key, '1'}, {'HGET', key, '1'},
+  {'HSET', key, '1', '1'}, {'HSETNX', key, '1', '1'}, {'HDEL', key, '1'}, {'HLEN', key},
+  {'HGETALL', key}, {'HEXISTS', key, '1'}, {'LLEN', key}, {'LRANGE', key, '0', '1'},
+  {'LINDEX', key, '0'}, {'RPUSH', key, '1'}, {'LPOS', key, '1'}, {'ZADD', key, '1', '1'},
+  {'ZREM', key, '1'}, {'ZSCORE', key, '1'}, {'ZRANGE', key, '0', '1'},
+  {'ZRANGEBYSCORE', key, '0', '1'}, {'XADD', key, '*', '1', '1'}, {'XREAD', 'STREAMS', key, '0'},
+  {'TIME'}
 }) do
   if not redis.acl_check_cmd(unpack(words)) then denied[#denied + 1] = words[1] end
 end
 return denied
 """
 
-# KEYS: saved. ARGV: the entry, "<step index>:<nonce>:<json>"; the nonce keeps our own retry from
+# KEYS: saved. ARGV: the entry, "<step index>:<nonce>:<json>". The nonce prevents a retry from
 # saving twice.
 SAVE = """
 if not redis.call('LPOS', KEYS[1], ARGV[1]) then redis.call('RPUSH', KEYS[1], ARGV[1]) end
@@ -616,7 +664,9 @@ KEEP_SAVED = """
 local kept = {}
 if ARGV[1] ~= '' then
   for _, entry in ipairs(redis.call('LRANGE', KEYS[1], 0, -1)) do
-    if tonumber(string.match(entry, '^(-?%d+):')) <= tonumber(ARGV[1]) then kept[#kept + 1] = entry end
+    if tonumber(string.match(entry, '^(-?%d+):')) <= tonumber(ARGV[1]) then
+      kept[#kept + 1] = entry
+    end
   end
 end
 redis.call('DEL', KEYS[1])
@@ -630,9 +680,7 @@ DOCUMENTS = "documents"
 
 
 class RunKeys(NamedTuple):
-    """The keys of one run, in the order in which the script gets them. All share the hash tag
-    `{run_id}`.
-    """
+    """The Redis keys of one run, in script order. All share the hash tag `{run_id}`."""
 
     meta: str
     log: str
@@ -643,7 +691,7 @@ class RunKeys(NamedTuple):
 
 
 class Keys:
-    """Every key that we use, made here and nowhere else."""
+    """The names of all Redis keys that AgentRaft uses under one prefix."""
 
     def __init__(self, prefix: str) -> None:
         self.prefix = prefix
@@ -659,7 +707,7 @@ class Keys:
         self.documents = f"{prefix}:{{{DOCUMENTS}}}"
 
     def run(self, run_id: str) -> RunKeys:
-        """All keys of a run."""
+        """Return all keys of a run."""
         stem = f"{self.prefix}:{{{run_id}}}:"
         return RunKeys(
             stem + "meta",
@@ -671,34 +719,35 @@ class Keys:
         )
 
     def core(self, run_id: str) -> tuple[str, str, str]:
-        """The first three of `run`, which is all that most appends need."""
+        """Return a run's meta, log and tombstone keys, which suffice for most appends."""
         stem = f"{self.prefix}:{{{run_id}}}:"
         return stem + "meta", stem + "log", stem + "tombstone"
 
     def saved(self, task_id: str) -> str:
-        """Checkpoints of a task that were saved by hand."""
+        """Return the key of a task's manually saved checkpoints."""
         return f"{self.prefix}:{{{task_id}}}:saved"
 
     def table(self, name: str) -> str:
-        """The hash that holds a table."""
+        """Return the key of the hash that holds a table."""
         return f"{self.prefix}:{{{name}}}:table"
 
     def barrier(self, run_id: str) -> str:
-        """An empty write that marks a place in the replication stream; it expires after a second."""
+        """Return a short-lived key that is written to mark a position in the replication stream."""
         return f"{self.prefix}:{{{run_id}}}:barrier"
 
     def lease(self, owner: str) -> str:
-        """The lease of a coordinator."""
+        """Return the key of a coordinator's lease."""
         return f"{self.prefix}:lease:{{{owner}}}"
 
     def queue(self, owner: str) -> str:
-        """The stream of the ids of runs that a coordinator should check. It is in the slot of the
-        coordinator's lease.
+        """Return the key of the stream of run ids that a coordinator should check.
+
+        The stream is in the same slot as the coordinator's lease.
         """
         return f"{self.prefix}:queue:{{{owner}}}"
 
     def is_ours(self, key: str) -> bool:
-        """Whether a key is one that this registry can make."""
+        """Return True if the key matches one of the patterns of this class."""
         if key in {*self.index, self.catalog, self.archiver, self.documents}:
             return True
         head, _, rest = key.partition(":{")
@@ -712,7 +761,7 @@ class Keys:
         )
 
 
-_NOT_DONE = {kind.value.encode(): kind for kind in AnswerKind}
+_REJECTIONS = {kind.value.encode(): kind for kind in AnswerKind}
 _STATUS = {"open": 1, "parked": 2, "finished": 3}
 
 
@@ -724,7 +773,7 @@ def _packed(token: OwnerToken) -> bytes:
 def _append_header(
     wide: int, status: str, leased: bool, token: OwnerToken, claim: OwnerToken | None
 ) -> bytes:
-    """What most appends of one owner have in common."""
+    """Encode the header of an append item, which most appends of one owner share."""
     return (
         Op.APPEND
         + bytes((wide, _STATUS[status], leased))
@@ -733,8 +782,9 @@ def _append_header(
 
 
 def append_item(entry: AppendEntry, leased: bool, keys: Keys) -> tuple[bytes, tuple[str, ...]]:
-    """The item of an append and the keys that it touches. `leased`: the lease of the owner that it
-    claims from is alive.
+    """Encode an append as a script item, and return it with the keys that it touches.
+
+    `leased` is True if the entry claims the run from an owner whose lease is alive.
     """
     wide = (
         2
@@ -745,7 +795,7 @@ def append_item(entry: AppendEntry, leased: bool, keys: Keys) -> tuple[bytes, tu
     )
     item = _append_header(wide, entry.status, leased, entry.token, entry.claim)
     name, head, new_head, records = entry.append_id, entry.head, entry.new_head, entry.records
-    # Most are; the same bytes as below.
+    # Fast path for the common case. It produces the same bytes as the general path below.
     if len(records) == 1 and len(name) == len(head) == len(new_head) == 32:
         item += (
             _one_record(
@@ -773,7 +823,7 @@ def append_item(entry: AppendEntry, leased: bool, keys: Keys) -> tuple[bytes, tu
 
 
 def admit_item(new: NewRun, nonce: bytes) -> bytes:
-    """The item of an admission; `nonce` identifies our own retry."""
+    """Encode a new run as a script item. `nonce` lets the script recognize a retry."""
     claim = new.claim
     token, head, append_id = (
         (NO_OWNER, new.head, b"")
@@ -794,7 +844,7 @@ def admit_item(new: NewRun, nonce: bytes) -> bytes:
 
 
 def answer_of(entry: AppendEntry, reply: Any, url: str) -> Answer | StoreError:
-    """What the script's `reply` says about an append."""
+    """Decode the script's reply to an append."""
     if reply == 1:
         return Answer(
             AnswerKind.APPENDED, entry.token, entry.index + len(entry.records), entry.new_head
@@ -806,25 +856,26 @@ def answer_of(entry: AppendEntry, reply: Any, url: str) -> Answer | StoreError:
         return Answer(AnswerKind.FOREIGN, entry.token, entry.index, entry.head)
     if word == b"error":
         return StoreError(
-            f"the store at {url} refused an append to run {entry.run_id!r}: {reply[1].decode()}",
+            f"The store at {url} rejected an append to run {entry.run_id!r}: {reply[1].decode()}",
             run_id=entry.run_id,
         )
-    return Answer(_NOT_DONE[word], _token(reply[1]), reply[2], reply[3] or GENESIS)
+    return Answer(_REJECTIONS[word], _token(reply[1]), reply[2], reply[3] or GENESIS)
 
 
 def admission_of(run_id: str, reply: list[Any], url: str) -> Admission:
-    """What the script's `reply` says about an admission. Raises StoreError."""
+    """Decode the script's reply to the creation of a run, or raise `StoreError`."""
     meta = meta_of(run_id, reply, url)
     if meta is None:
         raise StoreError(
-            f"the store at {url} did not create run {run_id!r} and does not have it; read its log",
+            f"The store at {url} did not create run {run_id!r} and does not contain it. Check the "
+            "server's log.",
             run_id=run_id,
         )
     return Admission(reply[0] == 1, meta)
 
 
 def meta_of(run_id: str, reply: list[Any], url: str) -> RunMeta | None:
-    """A run as the script's `reply` shows it. Raises StoreError."""
+    """Decode a run's metadata from the script's reply, or raise `StoreError`."""
     if isinstance(reply[0], bytes):
         if reply[0] == b"missing":
             return None
@@ -855,15 +906,17 @@ def meta_of(run_id: str, reply: list[Any], url: str) -> RunMeta | None:
 
 
 def refused(run_id: str, reply: list[Any], url: str) -> StoreError:
-    """The error for a reply that begins with a word."""
+    """Convert a rejection from the script to a `StoreError`."""
     text = reply[1].decode()
     if reply[0] == b"foreign":
         return ForeignKey(
-            f"key {text!r} holds a value of a type that is not ours; choose another prefix=",
+            f"Key {text!r} holds a value of a type that AgentRaft did not write. Choose another "
+            "prefix=.",
             key=text,
         )
     return StoreError(
-        f"the store at {url} refused a write to {run_id!r}: {text}; check its permissions"
+        f"The store at {url} rejected a write to {run_id!r}: {text}. Check the permissions of the "
+        "store's user."
     )
 
 
@@ -877,7 +930,9 @@ def _flat(blobs: Sequence[tuple[bytes, bytes]]) -> list[bytes]:
 
 
 def as_store_error(error: Exception) -> StoreError:
-    """What went wrong, as the port gives it: a setting that keeps our server from starting is a
-    failure of the store too.
+    """Wrap an error in a `StoreError` unless it already is one.
+
+    For example, an invalid setting that stops the embedded server from starting is a store failure
+    too.
     """
     return error if isinstance(error, StoreError) else StoreError(str(error))

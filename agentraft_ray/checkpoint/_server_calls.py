@@ -1,4 +1,4 @@
-"""The calls of a Redis store to its server, with separate connections for each event loop."""
+"""Server calls for a Redis store, with separate connections for each event loop."""
 
 from __future__ import annotations
 
@@ -35,12 +35,12 @@ from agentraft_ray.limits import Limits
 __all__ = ["LoopState", "ServerAddress", "ServerCalls"]
 
 T = TypeVar("T")
-_VISIT_S = 1.0  # without reading
+_READER_IDLE_S = 1.0  # Idle time before leaving a server that was joined only for reading.
 # Owners on one event loop that block on their queues, each on its own connection.
 _MAX_QUEUE_READERS = 1_024
 _QUEUE_BATCH = 1_000
 _MAX_ARCHIVE_READS = 4
-# Connections that reads leave free: for the writer, the check of its durability, and leases.
+# Connections that reads must leave free: for the writer, the durability check, and leases.
 _RESERVED = 3
 
 
@@ -54,14 +54,17 @@ class LoopState:
     leases: asyncio.Semaphore
     guard: AsyncGenerator[None, None]
     queues: ServerConnections
-    # Its writes free memory, so they must not queue behind those that wait for memory.
+    # Archive writes free memory, so they must not queue behind writes that are waiting for memory.
     archive_writer: GroupCommit
     archive_reads: asyncio.Semaphore
 
 
 @dataclass(frozen=True, slots=True)
 class ServerAddress:
-    """Connection settings. `server` is the embedded server, if any, which is restarted if it exits."""
+    """The connection settings of a store.
+
+    `server` is the embedded server, if any, which is restarted if it exits.
+    """
 
     url: str
     durability: Durability
@@ -72,13 +75,14 @@ class ServerAddress:
 
 
 class ServerCalls:
-    """The calls of one store, from any number of event loops and threads."""
+    """The gateway from one store to its server, usable from any event loop or thread."""
 
     def __init__(self, address: ServerAddress, keys: Keys, limits: Limits) -> None:
         if address.max_connections <= _RESERVED:
             raise InvalidConfig(
-                f"max_connections={address.max_connections} is too few: it takes {_RESERVED} and "
-                "some to read"
+                f"max_connections must be greater than {_RESERVED}, got "
+                f"{address.max_connections}. That many connections are reserved for writes and "
+                "leases."
             )
         self.shown_url = parse_url(address.url).url
         self._address = address
@@ -90,19 +94,19 @@ class ServerCalls:
         self._loops_lock = threading.Lock()
         self._blocking: Any = None
         self._blocking_lock = threading.Lock()
-        self._readers = 0  # threads that read now, on those connections
-        # Ends the use of a server that was joined for reading alone.
-        self._visit: threading.Timer | None = None
+        self._readers = 0  # Threads that are currently using the blocking client.
+        # A timer for leaving a server that was joined only for reading.
+        self._leave_timer: threading.Timer | None = None
 
-    async def here(self) -> LoopState:
-        """The connections of the running event loop; not connected yet at the first time."""
+    async def loop_state(self) -> LoopState:
+        """Return the state for the running event loop, creating it without connecting."""
         loop = asyncio.get_running_loop()
-        here = self._loops.get(loop)
-        if here is not None:
-            return here
-        most = self._address.max_connections
+        state = self._loops.get(loop)
+        if state is not None:
+            return state
+        limit = self._address.max_connections
         connections = ServerConnections(
-            self._connect(blocking=False, max_connections=most), self.verify, self.revive
+            self._connect(blocking=False, max_connections=limit), self.verify, self.revive
         )
         wait_ms = self._wait_ms
         writer = GroupCommit(
@@ -118,10 +122,10 @@ class ServerCalls:
             connections, self._keys, self._limits, self.shown_url, CommitTally(), wait_ms
         )
         reads, archive_reads = (
-            asyncio.Semaphore(most - _RESERVED),
+            asyncio.Semaphore(limit - _RESERVED),
             asyncio.Semaphore(_MAX_ARCHIVE_READS),
         )
-        here = LoopState(
+        state = LoopState(
             connections,
             writer,
             reads,
@@ -134,75 +138,72 @@ class ServerCalls:
         with self._loops_lock:
             self._loops = {
                 one: held for one, held in self._loops.items() if not one.is_closed()
-            } | {loop: here}
-        # An event loop closes its asynchronous generators when it ends: a store that was not closed
-        # then closes its sockets.
-        await anext(here.guard)
-        return here
+            } | {loop: state}
+        # An event loop finalizes its asynchronous generators when it ends, so the sockets are
+        # closed even if the store is not.
+        await anext(state.guard)
+        return state
 
     def _connect(self, *, blocking: bool, max_connections: int) -> Any:
-        words: dict[str, Any] = {"timeout_s": self._address.timeout_s, **self._address.options}
-        words |= {"blocking": blocking, "max_connections": max_connections}
-        return connect(self._address.url, **words)
+        kwargs: dict[str, Any] = {"timeout_s": self._address.timeout_s, **self._address.options}
+        kwargs |= {"blocking": blocking, "max_connections": max_connections}
+        return connect(self._address.url, **kwargs)
 
     async def verify(self, client: Any, node: Any = None, replicas: int = 0) -> Barrier:
-        """See `verify_durability`."""
+        """Check the server's durability and return the barrier to send after writes."""
         return await verify_durability(
             client, self._address.durability, can_wait=True, node=node, replicas=replicas
         )
 
     async def revive(self) -> None:
-        """Start or join the server if it is ours."""
+        """Start or join the embedded server, if the store has one."""
         if self._address.server is not None:
             await runtime_threads.run(self._address.server.ensure)
 
     async def close(self) -> None:
-        """Finish the calls in flight on this loop, close its connections, and leave an embedded
-        server.
-        """
+        """Finish this loop's calls, close its connections, and leave the embedded server."""
         with self._blocking_lock:
             client, self._blocking = self._blocking, None
         if client is not None:
             client.close()
         with self._loops_lock:
-            here = self._loops.pop(asyncio.get_running_loop(), None)
-        if here is not None:
-            await here.archive_writer.settled()
-            await here.writer.settled()
-            await here.guard.aclose()
+            state = self._loops.pop(asyncio.get_running_loop(), None)
+        if state is not None:
+            await state.archive_writer.settled()
+            await state.writer.settled()
+            await state.guard.aclose()
         if self._address.server is not None:
             await runtime_threads.run(self._address.server.leave)
 
     async def read(
         self, call: Callable[[Any], Awaitable[T]], key: str, *, lease: bool = False
     ) -> T:
-        """Make a call that may be repeated. Bounded in number, so that there is always a connection
-        for it.
+        """Execute an idempotent call with retries.
+
+        Concurrency is limited so that a connection is always available.
         """
-        here = await self.here()
+        state = await self.loop_state()
         retries = StoreRetries(self.shown_url, self._limits.store_wait_s)
-        async with here.leases if lease else here.reads:
+        async with state.leases if lease else state.reads:
             while True:
                 try:
-                    return await _heeding_cancellation(call(here.connections.client))
+                    return await _await_cancellable(call(state.connections.client))
                 except (RedisError, OSError) as error:
-                    await here.connections.repair(
+                    await state.connections.repair(
                         await retries.wait_out(error, key), (TRANSITION, INDEX)
                     )
 
     async def read_stream(
         self, key: str, cursor: str, timeout_s: float
     ) -> list[tuple[bytes, dict[bytes, bytes]]]:
-        """Wait for the entries of a stream after `cursor`, on a connection that no other call
-        needs.
-        """
-        queues = (await self.here()).queues
+        """Wait for stream entries after `cursor`, on a dedicated connection."""
+        queues = (await self.loop_state()).queues
         # The reply must come before the socket times out.
         block_ms = max(1, int(min(timeout_s, self._address.timeout_s / 2) * 1000))
         retries = StoreRetries(self.shown_url, self._limits.store_wait_s)
         while True:
             try:
-                reply = await _heeding_cancellation(
+                reply = await _await_cancellable(
                     queues.client.xread({key: cursor}, _QUEUE_BATCH, block_ms)
                 )
             except (RedisError, OSError) as error:
@@ -213,7 +214,7 @@ class ServerCalls:
     async def run_script(
         self, script: str, keys: Sequence[str], args: Sequence[Any], *, lease: bool = False
     ) -> Any:
-        """Run a script that may be repeated."""
+        """Run an idempotent Lua script with retries."""
 
         async def run(client: Any) -> Any:
             try:
@@ -224,8 +225,10 @@ class ServerCalls:
         return await self.read(run, keys[0], lease=lease)
 
     async def load_scripts(self) -> None:
-        """Load the writer's scripts on the server. Raises StoreError where the user may not do
-        that, because no write would go.
+        """Load the writer's Lua scripts on the server.
+
+        Raises:
+            StoreError: The user may not load scripts, so no write could succeed.
         """
 
         async def load(client: Any) -> None:
@@ -235,37 +238,36 @@ class ServerCalls:
         await self.read(load, "")
 
     async def write_script(self, script: str, keys: Sequence[str], args: Sequence[Any]) -> Any:
-        """Run a repeatable script in the slot of the index of runs. Its writes are durable on
-        return.
-        """
-        return await self.ask_as_writer(
+        """Run an idempotent script in the run index's slot, and wait until it is durable."""
+        return await self.call_as_writer(
             keys[0],
             pack("EVAL", script, len(keys), *keys, *args),
             self._wait_ms,
             self._keys.barrier("runs"),
         )
 
-    async def ask_as_writer(
+    async def call_as_writer(
         self, key: str, command: bytes, wait_ms: int = 0, mark: str = ""
     ) -> Any:
-        """Make a repeatable call over the connection that writes, which connects it and has its
-        durability checked.
+        """Execute an idempotent command on the write connection, with retries.
+
+        This opens the connection and checks the server's durability if necessary.
         """
-        here = await self.here()
+        state = await self.loop_state()
         retries = StoreRetries(self.shown_url, self._limits.store_wait_s)
         while True:
             try:
-                reply = await _heeding_cancellation(
-                    here.connections.exchange(key, command, wait_ms, mark)
+                reply = await _await_cancellable(
+                    state.connections.exchange(key, command, wait_ms, mark)
                 )
                 if isinstance(reply, Exception):
                     raise reply
                 return reply
             except (RedisError, OSError) as error:
-                await here.connections.repair(await retries.wait_out(error, key))
+                await state.connections.repair(await retries.wait_out(error, key))
 
     def read_blocking(self, call: Callable[[Any], T], key: str) -> T:
-        """Make a repeatable call without an event loop, on separate connections."""
+        """Execute an idempotent call on the blocking client, with retries."""
         with self._blocking_lock:
             if self._blocking is None:
                 self._blocking = self._connect(blocking=True, max_connections=4)
@@ -281,28 +283,30 @@ class ServerCalls:
                     if self._address.server is not None:
                         self._address.server.ensure()
         finally:
-            self._has_read()
+            self._finish_read()
 
-    def _has_read(self) -> None:
-        """A read from a closed store, as by the steps of a result, may have started its server:
-        that ends soon after.
+    def _finish_read(self) -> None:
+        """Finish a blocking read, and schedule leaving the server if the store is closed.
+
+        A read from a closed store, such as loading the steps of a result, may have started the
+        embedded server.
         """
         server = self._address.server
         with self._blocking_lock:
             self._readers -= 1
             if server is None or not server.joined or self._is_open():
                 return
-            if self._visit is not None:
-                self._visit.cancel()
-            self._visit = threading.Timer(_VISIT_S, self._end_visit)
-            self._visit.daemon = True
-            self._visit.start()
+            if self._leave_timer is not None:
+                self._leave_timer.cancel()
+            self._leave_timer = threading.Timer(_READER_IDLE_S, self._leave_if_idle)
+            self._leave_timer.daemon = True
+            self._leave_timer.start()
 
     def _is_open(self) -> bool:
-        """Whether an event loop uses this store."""
+        """Return True if any event loop is using this store."""
         return any(not loop.is_closed() for loop in self._loops)
 
-    def _end_visit(self) -> None:
+    def _leave_if_idle(self) -> None:
         server = self._address.server
         with self._blocking_lock:
             if server is None or self._readers or self._is_open():
@@ -310,17 +314,17 @@ class ServerCalls:
             client, self._blocking = self._blocking, None
         if client is not None:
             client.close()
-        # The next one that uses the directory finds it.
+        # If this fails, the next user of the directory joins the running server.
         with contextlib.suppress(StoreUnavailable, OSError):
             server.leave()
 
 
-async def _heeding_cancellation(work: Awaitable[T]) -> T:
-    """Await a call of the client; a cancellation always comes through.
+async def _await_cancellable(work: Awaitable[T]) -> T:
+    """Await a redis-py call without letting it swallow a cancellation.
 
-    The client uses `asyncio.wait_for`, which before Python 3.12 swallows a cancellation that
-    arrives together with the reply (CPython issue 86296): the cancelling task would then wait
-    forever. In a separate task it can only swallow that task's.
+    redis-py uses `asyncio.wait_for`, which before Python 3.12 swallows a cancellation that arrives
+    together with the reply (CPython issue 86296). The cancelling task would then wait forever. In a
+    separate task, the call can swallow only that task's cancellation.
     """
     task = asyncio.ensure_future(work)
     try:
@@ -331,7 +335,7 @@ async def _heeding_cancellation(work: Awaitable[T]) -> T:
         task.cancel()
         await asyncio.wait([task])
         if not task.cancelled():
-            task.exception()  # its result is not needed
+            task.exception()  # Retrieve the exception so that asyncio does not log it.
         raise
 
 

@@ -1,13 +1,15 @@
-"""The store port: `RunStore`, run logs that only their owner can extend. `CheckpointStore` is a
-simpler one that only mirrors commits.
+"""The store interfaces, `RunStore` and `CheckpointStore`.
 
-To add a store, implement `RunStore`, check it with `agentraft_ray.testing.store_conformance`, and
-pass it as
-``wrap(store=)``. Names and URLs of stores are resolved in `api.py`. Appends are fenced in `scripts.py` (Redis, in Lua) and in `memory.py`.
+A `RunStore` holds run logs that only their owner can extend. A `CheckpointStore` is simpler and
+only mirrors commits.
 
-A log is a list of opaque records under a hash chain. What is in a record is the protocol's
-business; the store guards who may append, where, and that it happens once. Every call that changes
-a log is atomic: all of it or nothing.
+To add a store, implement `RunStore`, test it with `agentraft_ray.testing.store_conformance`, and
+pass it as `wrap(store=...)`. The reference implementations of fencing are in `_scripts.py` (Lua,
+for Redis) and `memory.py`.
+
+A log is a hash-chained list of records. The records are opaque to the store, which only controls
+who may append, at which position, and that each append happens once. Every call that changes a log
+is atomic.
 """
 
 from __future__ import annotations
@@ -51,23 +53,27 @@ __all__ = [
     "revoked",
 ]
 
-MAX_INBOX = 1_000  # unread commands of one run
-MAX_DOCUMENT_BYTES = 1024 * 1024  # of a breaker snapshot or a pipeline definition
-LEASE_REVOKED_S = 24 * 3600  # how long an owner that was declared dead cannot renew its lease
+MAX_INBOX = 1_000  # Unread commands per run.
+MAX_DOCUMENT_BYTES = 1024 * 1024  # The limit for a breaker snapshot or a pipeline definition.
+LEASE_REVOKED_S = 24 * 3600  # How long a revoked owner cannot renew its lease.
 
 T = TypeVar("T")
 RunStatus = Literal["open", "parked", "finished"]
 RunPart = Literal["unfinished", "finished", "failed", "cancelled"]
-"""A part of the index of runs. "failed" and "cancelled" are the finished runs with these outcomes.
-"""
+"""A partition of the run index. "failed" and "cancelled" are subsets of "finished"."""
 
 MAX_QUEUE_ENTRIES = 50_000
 """The number of entries that the queue of an owner keeps. Older entries are dropped."""
 
 
 class ArchivePointer(NamedTuple):
-    """The place of an archived run: the name of its file without `.parquet`, its row, and the size
-    of its log.
+    """The location of a run in the archive.
+
+    Attributes:
+        file: The name of the archive file, without `.parquet`.
+        row: The run's row in the file.
+        record_count: The number of records in the run's log.
+        size_bytes: The size of the run's records and blobs.
     """
 
     file: str
@@ -76,12 +82,19 @@ class ArchivePointer(NamedTuple):
     size_bytes: int
 
     def encode(self) -> bytes:
-        """Return the pointer as a tombstone holds it."""
+        """Encode the pointer for storage in a tombstone."""
         return " ".join(map(str, self)).encode()
 
     @classmethod
     def decode(cls, data: bytes | None) -> ArchivePointer | None:
-        """Return the pointer that `encode` encoded, or None for no data."""
+        """Decode a pointer.
+
+        Args:
+            data: The result of `encode`, or None.
+
+        Returns:
+            The pointer, or None if `data` is empty.
+        """
         if not data:
             return None
         file, *numbers = data.decode().split()
@@ -89,10 +102,18 @@ class ArchivePointer(NamedTuple):
 
 
 class RunMeta(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A run as the store sees it. `index` = number of records; `head` = hash chain over them;
-    `admission` = digest of the task; `outcome` is "" until the run finished; `expired` = only the
-    tombstone is left (index 0); `size_bytes` counts records and blobs. `archived` is set if the log
-    is in the archive, from where the store reads it.
+    """The store's metadata for one run.
+
+    Attributes:
+        token: The token of the current owner.
+        index: The number of records in the log.
+        head: The hash of the chain of all records.
+        status: Whether the run is open, waiting ("parked") or finished.
+        admission: The digest of the task.
+        outcome: How the run ended, or "" if it has not finished.
+        expired: Whether only the tombstone is left. `index` is then 0.
+        size_bytes: The size of the records and blobs.
+        archived: The location of the log, if the store reads it from the archive.
     """
 
     token: OwnerToken
@@ -107,21 +128,31 @@ class RunMeta(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Admission(NamedTuple):
-    """The answer to `admit`: whether this call created the run, and the run's store entry."""
+    """The result of `RunStore.admit`.
+
+    Attributes:
+        created: Whether this call created the run.
+        meta: The metadata of the new or existing run.
+    """
 
     created: bool
     meta: RunMeta
 
 
 class NewRun(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One admission: the run, the digest of its task, its first record, the head hash after it, and
-    its blobs.
+    """A request to create a run.
 
-    With a random `nonce` it can be sent again after an unknown outcome: the run that it made the
-    first time is `created` then too. `claim` = the append by which its first owner takes it, with
-    records only. A store may write it together with a run that it creates, which saves a write; the
-    answer's `meta` shows whether it has. `label` is opaque data for lists; see
-    `RunStore.list_labels`.
+    Attributes:
+        run_id: The id of the run.
+        admission: The digest of the task.
+        record: The first record of the log.
+        head: The head hash after `record`.
+        blobs: The name and content of each blob.
+        nonce: A random value that makes the request safe to resend after an unknown outcome. The
+            retry then reports `created` too.
+        claim: The append, without blobs, by which the first owner claims the run. A store may write
+            it together with the new run to save a write. The returned `meta` shows whether it did.
+        label: Opaque data for run lists. See `RunStore.list_labels`.
     """
 
     run_id: str
@@ -135,11 +166,11 @@ class NewRun(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def records(self) -> tuple[bytes, ...]:
-        """Its first record, and those of its claim."""
+        """The first record, followed by the records of the claim."""
         return (self.record,) if self.claim is None else (self.record, *self.claim.records)
 
     def meta(self) -> RunMeta:
-        """The run when it has just been created, with its claim."""
+        """Return the metadata that the run has once it is created and claimed."""
         token, head = (
             (NO_OWNER, self.head) if self.claim is None else (self.claim.token, self.claim.new_head)
         )
@@ -155,18 +186,27 @@ class NewRun(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class AppendEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One append to one run. A retry after an unknown outcome sends the very same entry again.
+    """One append to a run's log. After an unknown outcome, resend the identical entry.
 
-    `append_id` names this append among those of `token`; `index` and `head` are what the log must
-    be before it, `new_head` what it is after it. `claim` is the token that the log must still be
-    owned by when this append takes the run over (`token` becomes the owner); None = `token` must
-    own the run already. `blobs` are written with the records; `needs_blobs` must be there. `taken`
-    are ids of commands that leave the inbox with this append. `status` is the run's status after
-    it.
-
-    A finished run takes an append only if it `reopens` it: its log and its tombstone then no longer
-    expire, and unread commands in its inbox are gone. `committed` is the number of committed steps
-    after the append, for lists; -1 keeps the previous number.
+    Attributes:
+        run_id: The id of the run.
+        token: The token of the appending owner.
+        append_id: An id that is unique among the appends of `token`.
+        index: The number of records that the log must have before the append.
+        head: The head hash that the log must have before the append.
+        records: The records to append.
+        new_head: The head hash after the append.
+        claim: To take over the run, the token that must currently own it. If None, `token` must
+            already own the run.
+        blobs: The name and content of each blob to write with the records.
+        needs_blobs: The names of blobs that must exist.
+        taken: The ids of the commands to remove from the inbox.
+        status: The run's status after the append.
+        outcome: How the run ended, if `status` is "finished".
+        reopens: Whether the append may reopen a finished run. The log then no longer expires, and
+            the tombstone and unread commands are discarded.
+        committed: The number of committed steps after the append, for run lists. -1 keeps the
+            previous number.
     """
 
     run_id: str
@@ -187,13 +227,18 @@ class AppendEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class AnswerKind(str, Enum):
-    """APPENDED: it is in the log (also if a retry finds that it already was). Everything else:
-    nothing was written.
+    """The outcome of an append. Nothing was written unless it is `APPENDED`.
 
-    FENCED: another token owns the run. MOVED: the token is right but index or head are not (as
-    after a rewind of the log). FINISHED: the run has ended. LEASED: a claim was refused because the
-    owner's lease is alive and it has not parked the run. MISSING: no such run. FOREIGN: a key of
-    the run has a type that is not ours. NO_BLOB: a needed blob is not there.
+    Attributes:
+        APPENDED: The records are in the log, possibly from an earlier attempt.
+        FENCED: Another token owns the run.
+        MOVED: The token is correct but the index or head is not, for example after the log was
+            rewound.
+        FINISHED: The run has ended.
+        LEASED: A claim was rejected because the run is active and its owner's lease is alive.
+        MISSING: The run does not exist.
+        FOREIGN: A key of the run holds a value of an unexpected type.
+        NO_BLOB: A required blob does not exist.
     """
 
     APPENDED = "appended"
@@ -207,7 +252,14 @@ class AnswerKind(str, Enum):
 
 
 class Answer(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The store's answer to one append, with the state of the log after it."""
+    """The store's response to an append, with the state of the log afterwards.
+
+    Attributes:
+        kind: The outcome of the append.
+        token: The token of the run's owner.
+        index: The number of records in the log.
+        head: The head hash of the log.
+    """
 
     kind: AnswerKind
     token: OwnerToken
@@ -216,8 +268,11 @@ class Answer(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Command(NamedTuple):
-    """A command from outside that waits in a run's inbox: its id (unique per run) and its encoded
-    content.
+    """An external command that is waiting in a run's inbox.
+
+    Attributes:
+        id: An id that is unique within the run.
+        body: The encoded command.
     """
 
     id: str
@@ -225,8 +280,11 @@ class Command(NamedTuple):
 
 
 class RunPlace(NamedTuple):
-    """The position of a run in its part of the index of runs. `number` grows with the time at which
-    runs came there.
+    """The position of a run in one partition of the run index, used for pagination.
+
+    Attributes:
+        number: A sort key that increases with the time at which the run entered the partition.
+        run_id: The id of the run.
     """
 
     number: int
@@ -234,11 +292,12 @@ class RunPlace(NamedTuple):
 
 
 class RunBrief(NamedTuple):
-    """The data of one line in a list of runs. A field that the store does not keep is empty, and
-    readers then use the log.
+    """The data for one row in a list of runs.
+
+    A field that the store does not keep is empty, and readers then use the log.
 
     Attributes:
-        label: `NewRun.label`.
+        label: The run's `NewRun.label`.
         committed: The latest `AppendEntry.committed`, or None.
         last: The last record, unless it is also the first.
     """
@@ -250,7 +309,17 @@ class RunBrief(NamedTuple):
 
 @dataclass
 class Checkpoint:
-    """A committed output as seen from outside. `created_at` is in seconds since the epoch."""
+    """The committed output of one step.
+
+    Attributes:
+        task_id: The id of the task.
+        step_index: The position of the step in the pipeline, starting at 0.
+        step_name: The name of the step.
+        output: The step's output.
+        attempt: The number of the attempt that produced the output.
+        verification: The verdict on the output, as plain data.
+        created_at: The commit time, in seconds since the Unix epoch.
+    """
 
     task_id: str
     step_index: int
@@ -261,71 +330,110 @@ class Checkpoint:
     created_at: float = field(default_factory=time.time)
 
     def to_dict(self) -> dict[str, Any]:
-        """Plain data."""
+        """Return the checkpoint as a dict."""
         return asdict(self)
 
     @classmethod
     def from_dict(cls, data: dict[str, Any]) -> Checkpoint:
-        """The inverse of `to_dict`; unknown keys are ignored."""
+        """Create a checkpoint from a dict.
+
+        Args:
+            data: The result of `to_dict`. Unknown keys are ignored.
+        """
         return cls(**{name: data[name] for name in cls.__dataclass_fields__ if name in data})
 
 
 class CheckpointStore(ABC):
-    """Committed outputs by task and step. For a user's own subclass they are a mirror of the log,
-    never the truth.
+    """A store of committed outputs, by task and step.
 
-    In our stores `latest`, `at`, `history` and `outputs` read the run's log if there is one;
-    `save`, `rollback_to` and `clear` called by hand use separate keys, so that nothing unverified
-    ever enters a log.
+    A user-defined subclass receives a copy of each commit. The run's log remains the source of
+    truth.
+
+    In the built-in stores, `latest`, `at`, `history` and `outputs` read the run's log. `save`,
+    `rollback_to` and `clear` use separate keys, so that unverified data never enters a log.
     """
 
     @abstractmethod
     async def save(self, checkpoint: Checkpoint) -> None:
-        """Add a checkpoint by hand."""
+        """Save a checkpoint.
+
+        Args:
+            checkpoint: The checkpoint to save.
+        """
 
     @abstractmethod
     async def history(self, task_id: str) -> list[Checkpoint]:
-        """All checkpoints of a task, oldest first."""
+        """Return all checkpoints of a task, oldest first.
+
+        Args:
+            task_id: The id of the task.
+        """
 
     @abstractmethod
     async def rollback_to(self, task_id: str, step_index: int) -> None:
-        """Keep the checkpoints up to `step_index` (inclusive); -1 removes all."""
+        """Remove the checkpoints after a step.
+
+        Args:
+            task_id: The id of the task.
+            step_index: The last step to keep. -1 removes all checkpoints.
+        """
 
     @abstractmethod
     async def clear(self, task_id: str) -> None:
-        """Remove all checkpoints that were saved by hand."""
+        """Remove all checkpoints of a task that were added with `save`.
+
+        Args:
+            task_id: The id of the task.
+        """
 
     async def latest(self, task_id: str) -> Checkpoint | None:
-        """The last checkpoint, or None."""
+        """Return the last checkpoint of a task, or None if it has none.
+
+        Args:
+            task_id: The id of the task.
+        """
         found = await self.history(task_id)
         return found[-1] if found else None
 
     async def at(self, task_id: str, step_index: int) -> Checkpoint | None:
-        """The checkpoint of the step at `step_index`, or None."""
+        """Return the checkpoint of one step, or None if it has none.
+
+        Args:
+            task_id: The id of the task.
+            step_index: The position of the step in the pipeline.
+        """
         return next(
             (one for one in await self.history(task_id) if one.step_index == step_index), None
         )
 
     async def outputs(self, task_id: str) -> dict[str, Any]:
-        """Step name -> output, of all checkpoints."""
+        """Return the outputs of all checkpoints of a task, by step name.
+
+        Args:
+            task_id: The id of the task.
+        """
         return {one.step_name: one.output for one in await self.history(task_id)}
 
 
 class RunStore(ABC):
-    """Durable, fenced run logs. Calls may be made from any number of runs at a time; the store
-    batches appends by itself.
+    """The interface of a store for durable, fenced run logs.
 
-    Every method raises StoreUnavailable when the server cannot be reached within the store's
-    deadline; for `append` that leaves the outcome unknown until the same entry is sent again or the
-    log is read.
+    Any number of runs may call the store concurrently, and the store batches their appends.
+
+    Every method raises `StoreUnavailable` if the server cannot be reached within the store's
+    deadline. For `append`, the outcome is then unknown until the same entry is resent or the log is
+    read.
     """
 
     durability: str
 
     @abstractmethod
     async def open(self) -> None:
-        """Connect and check the promised durability. Raises StoreUnavailable, DurabilityUnverified.
-        May be called again.
+        """Connect to the store and verify its durability. This call is idempotent.
+
+        Raises:
+            StoreUnavailable: The server cannot be reached.
+            DurabilityUnverified: The server does not provide the configured durability.
         """
 
     @abstractmethod
@@ -341,18 +449,36 @@ class RunStore(ABC):
         head: bytes,
         blobs: Sequence[tuple[bytes, bytes]] = (),
     ) -> Admission:
-        """Create the run with its first record unless it exists (then nothing changes, `created` is
-        False). Durable on return.
+        """Durably create a run with its first record, unless the run exists.
 
-        `admission` is the digest of the task, `head` the hash after `record`. Raises ForeignKey.
+        Args:
+            run_id: The id of the run.
+            admission: The digest of the task.
+            record: The first record of the log.
+            head: The head hash after `record`.
+            blobs: The name and content of each blob.
+
+        Returns:
+            The run's metadata, and whether this call created the run.
+
+        Raises:
+            ForeignKey: A key of the run holds a value of an unexpected type.
         """
 
     async def admit_many(self, admissions: Sequence[NewRun]) -> list[Admission | StoreError]:
-        """Admit many runs at once, each answered alone and in order; errors are values. Raises
-        InvalidConfig for a bad run id.
+        """Create several runs independently of each other.
 
-        This one forgets `claim`, `label` and `nonce`; a store that may get the same admissions
-        twice needs its own.
+        The default implementation ignores `claim`, `label` and `nonce`. A store that may receive
+        the same request twice must override it.
+
+        Args:
+            admissions: The runs to create.
+
+        Returns:
+            The result or error for each run, in order.
+
+        Raises:
+            InvalidConfig: A run id is invalid.
         """
         return await _each(
             self.admit(new.run_id, new.admission, new.record, new.head, new.blobs)
@@ -361,82 +487,154 @@ class RunStore(ABC):
 
     @abstractmethod
     async def append(self, entry: AppendEntry) -> Answer:
-        """Append under the rules of `AppendEntry`; joins the group commit in progress. APPENDED
-        means durable.
+        """Append records to a run's log, if the conditions in the entry hold.
 
-        An owner sends its next append to a run when this one is answered: only the latest append is
-        deduplicated on a retry.
+        Only the latest append is deduplicated on a retry, so an owner must wait for the result
+        before its next append to the same run.
+
+        Args:
+            entry: The records and their preconditions.
+
+        Returns:
+            The outcome. `APPENDED` means that the records are durable.
         """
 
     async def append_many(self, entries: Sequence[AppendEntry]) -> list[Answer | StoreError]:
-        """Append to many runs at once, each answered alone and in order; errors are values.
+        """Perform several appends independently of each other.
 
-        A StoreUnavailable or StoreFull among them leaves the outcome of its entry unknown: send the
-        very same entry again. Entries of one run are appended in their order. Raises InvalidConfig
-        for a bad run id, and for several appends of one owner to one run, before anything is sent.
+        Entries for the same run are applied in order.
+
+        Args:
+            entries: The appends to perform.
+
+        Returns:
+            The outcome or error for each entry, in order. After `StoreUnavailable` or `StoreFull`,
+            the outcome is unknown and the identical entry must be resent.
+
+        Raises:
+            InvalidConfig: A run id is invalid, or one owner has several entries for one run.
+                Nothing is sent in that case.
         """
         check_entries(entries)
         return await _each(self.append(entry) for entry in entries)
 
     def append_now(self, entries: Sequence[AppendEntry]) -> list[Answer] | None:
-        """The same without waiting, for a store in memory; None from all others."""
+        """Perform several appends synchronously, if the store supports that.
+
+        Args:
+            entries: The appends to perform.
+
+        Returns:
+            The outcomes for an in-memory store. Other stores return None and write nothing.
+        """
         return None
 
     @abstractmethod
     async def meta(self, run_id: str) -> RunMeta | None:
-        """The store entry of the run, or None. An expired run answers from its tombstone. Raises
-        ForeignKey.
+        """Return a run's metadata, or None if the run does not exist.
+
+        The metadata of an expired run comes from its tombstone.
+
+        Args:
+            run_id: The id of the run.
+
+        Raises:
+            ForeignKey: A key of the run holds a value of an unexpected type.
         """
 
     async def metas(self, run_ids: Sequence[str]) -> list[RunMeta | StoreError | None]:
-        """The store entries of many runs, in order, with few round trips; an error of one of them
-        (ForeignKey) is a value.
+        """Return the metadata of several runs, using few round trips.
+
+        Args:
+            run_ids: The ids of the runs.
+
+        Returns:
+            For each run, in order: its metadata, an error such as `ForeignKey`, or None if it does
+            not exist.
         """
         return await _each(self.meta(run_id) for run_id in run_ids)
 
     @abstractmethod
     async def read(self, run_id: str, start: int = 0, count: int | None = None) -> list[bytes]:
-        """Records from position `start`, as they were stored."""
+        """Return records of a run's log, exactly as they were stored.
+
+        Args:
+            run_id: The id of the run.
+            start: The position of the first record.
+            count: The maximum number of records, or None for all.
+        """
 
     @abstractmethod
     async def blob(self, run_id: str, name: bytes) -> bytes | None:
-        """A blob of the run, or None."""
+        """Return a blob of a run, or None if it does not exist.
+
+        Args:
+            run_id: The id of the run.
+            name: The name of the blob.
+        """
 
     @abstractmethod
     def read_blocking(self, run_id: str, index: int) -> bytes | None:
-        """One record, read on a separate connection without an event loop: for outputs that a step
-        reads.
+        """Return one record without using an event loop, or None if it does not exist.
+
+        Steps use the blocking methods to read earlier outputs.
+
+        Args:
+            run_id: The id of the run.
+            index: The position of the record.
         """
 
     @abstractmethod
     def read_many_blocking(self, run_id: str, start: int, count: int) -> list[bytes]:
-        """Up to `count` records from position `start`, likewise."""
+        """Return records of a run's log without using an event loop.
+
+        Args:
+            run_id: The id of the run.
+            start: The position of the first record.
+            count: The maximum number of records.
+        """
 
     @abstractmethod
     def blob_blocking(self, run_id: str, name: bytes) -> bytes | None:
-        """One blob, likewise."""
+        """Return a blob without using an event loop, or None if it does not exist.
+
+        Args:
+            run_id: The id of the run.
+            name: The name of the blob.
+        """
 
     @abstractmethod
     async def push_command(self, run_id: str, command: Command) -> bool:
-        """Put a command into the run's inbox, and `notify` the run's owner.
+        """Add a command to a run's inbox, and `notify` the run's owner.
 
-        Returns False if the command's id was pushed before, or if the run is finished or unknown.
+        Args:
+            run_id: The id of the run.
+            command: The command to add.
+
+        Returns:
+            False if the command's id was pushed before, or if the run is finished or unknown.
         """
 
     @abstractmethod
     async def notify(self, owner: str, run_id: str) -> None:
-        """Append a run id to the queue of an owner. Does nothing unless the owner's lease is alive.
+        """Append a run id to an owner's queue, if the owner's lease is alive.
 
-        The queue is a hint and need not be durable: commands stay in the inbox of their run until
-        an append takes them.
+        The queue is only a hint and need not be durable, because commands stay in their run's inbox
+        until an append removes them.
+
+        Args:
+            owner: The id of the owner.
+            run_id: The run that the owner should check.
         """
 
     @abstractmethod
     async def read_queue(self, owner: str, cursor: str, timeout_s: float) -> tuple[str, list[str]]:
-        """Wait for entries in the queue of an owner. Reading again with the same cursor returns the
-        same entries.
+        """Wait for entries in an owner's queue.
+
+        Reading again with the same cursor returns the same entries.
 
         Args:
+            owner: The id of the owner.
             cursor: The cursor that the previous call returned, or "" to start at the beginning.
             timeout_s: The longest time to wait. The call may return earlier without entries.
 
@@ -446,11 +644,19 @@ class RunStore(ABC):
 
     @abstractmethod
     async def inbox(self, run_id: str) -> list[Command]:
-        """The commands that wait, in the order they came."""
+        """Return the pending commands of a run, oldest first.
+
+        Args:
+            run_id: The id of the run.
+        """
 
     async def inboxes(self, run_ids: Sequence[str]) -> dict[str, list[Command]]:
-        """Return the inboxes of these runs that are not empty. An unreadable inbox counts as empty,
-        so that it does not hide the others.
+        """Return the non-empty inboxes of several runs, by run id.
+
+        An unreadable inbox is treated as empty, so that it does not hide the others.
+
+        Args:
+            run_ids: The ids of the runs.
         """
         found = await _each(self.inbox(run_id) for run_id in run_ids)
         return {
@@ -461,87 +667,119 @@ class RunStore(ABC):
 
     @abstractmethod
     async def renew_lease(self, owner: str, ttl_s: float) -> None:
-        """Keep the lease of a coordinator alive for `ttl_s` seconds of the server's clock; not
-        through the batch queue.
+        """Acquire or renew a coordinator's lease. The call must not queue behind appends.
 
-        Raises OwnershipLost if it was revoked: this coordinator counts as dead, and must stop.
+        Args:
+            owner: The id of the coordinator.
+            ttl_s: The lease duration in seconds, measured on the server's clock.
+
+        Raises:
+            OwnershipLost: The lease was revoked, and the coordinator must stop.
         """
 
     @abstractmethod
     async def release_lease(self, owner: str) -> None:
-        """Give the lease back, so that others may claim its runs at once. One that was revoked
-        stays revoked.
+        """Release a lease, so that others may claim the owner's runs immediately.
+
+        A revoked lease stays revoked.
+
+        Args:
+            owner: The id of the coordinator.
         """
 
     @abstractmethod
     async def revoke_lease(self, owner: str) -> None:
-        """Declare a coordinator dead: its lease ends now, and cannot be renewed for a day, so that
-        a suspended one does not return between its successor's claims.
+        """End a coordinator's lease and prevent its renewal for a day.
+
+        This stops a suspended coordinator from resuming while its successor is claiming its runs.
+
+        Args:
+            owner: The id of the coordinator.
         """
 
     @abstractmethod
     async def lease_alive(self, owner: str) -> bool:
-        """Whether the coordinator's lease is alive."""
+        """Return True if a coordinator holds a live lease.
 
-    @abstractmethod
-    async def open_runs(self) -> list[str]:
-        """Ids of the runs that are not finished (open or parked), oldest first. Dangling entries
-        are removed, too.
+        Args:
+            owner: The id of the coordinator.
         """
 
     @abstractmethod
+    async def open_runs(self) -> list[str]:
+        """Return the ids of all unfinished runs, oldest first, and remove stale index entries."""
+
+    @abstractmethod
     async def finished_runs(self, older_than_s: float = 0) -> list[str]:
-        """Ids of the runs that finished at least `older_than_s` ago and whose logs are still there,
-        oldest first.
+        """Return the ids of finished runs whose logs still exist, oldest first.
+
+        Args:
+            older_than_s: Include only runs that finished at least this many seconds ago.
         """
 
     @abstractmethod
     async def list_runs(
         self, part: RunPart, count: int, before: RunPlace | None = None
     ) -> list[RunPlace]:
-        """Up to `count` runs of one part of the index, newest first: those after `before`, or the
-        newest.
+        """Return one page of a partition of the run index, newest first.
 
-        A shorter answer means that there are no more. What goes from one part to the other
-        meanwhile is seen in at least one of them by who reads the unfinished ones first; a run that
-        finished just now may still be missing among the finished ones.
+        A caller that lists unfinished runs before finished ones sees every run in at least one
+        list, although a run that has only just finished may not be listed as finished yet.
+
+        Args:
+            part: The partition to list.
+            count: The page size. A shorter page is the last one.
+            before: The last entry of the previous page, or None for the first page.
         """
 
     async def list_labels(
         self, part: RunPart, count: int, before: RunPlace | None = None
     ) -> list[tuple[RunPlace, bytes]]:
-        """Return the result of `list_runs` with the `NewRun.label` of each run, or b"" for a run
-        without a label.
+        """Return the same page as `list_runs`, with each run's label (b"" if it has none).
+
+        Args:
+            part: The partition to list.
+            count: The page size. A shorter page is the last one.
+            before: The last entry of the previous page, or None for the first page.
         """
         return [(place, b"") for place in await self.list_runs(part, count, before)]
 
     async def briefs(self, runs: Sequence[tuple[str, RunMeta]]) -> list[RunBrief]:
-        """Return the data that lists show for these runs, in order. `RunBrief.last` is the last
-        record as of the given meta.
+        """Return the data that run lists show for these runs, in order.
+
+        Args:
+            runs: The id and metadata of each run. `RunBrief.last` is the last record as of that
+                metadata.
         """
         return [RunBrief() for _ in runs]
 
     @abstractmethod
     async def count_finished(self) -> dict[RunPart, int]:
-        """Return the number of runs in the parts "finished", "failed" and "cancelled", without
-        reading the runs.
-        """
+        """Count the "finished", "failed" and "cancelled" runs without reading their logs."""
 
     async def count_unlisted(self) -> int:
-        """Return the number of finished runs that lists skip, because their archive files are
-        missing.
-        """
+        """Count the finished runs that lists omit because their archive files are missing."""
         return 0
 
     @abstractmethod
     async def delete_run(self, run_id: str) -> int:
-        """Remove a finished run's log and blobs but its tombstone; the bytes freed. Raises
-        StoreError if it is not finished.
+        """Delete a finished run's log and blobs, but keep its tombstone.
+
+        Args:
+            run_id: The id of the run.
+
+        Returns:
+            The number of bytes freed.
+
+        Raises:
+            StoreError: The run is not finished.
         """
 
     async def archive_finished(self, older_than_s: float = 0) -> ArchiveReport:
-        """Move the runs that finished at least `older_than_s` ago to the archive, and delete
-        expired files.
+        """Move finished runs to the archive, and delete expired archive files.
+
+        Args:
+            older_than_s: Move only runs that finished at least this many seconds ago.
 
         Raises:
             InvalidConfig: The store has no archive.
@@ -553,36 +791,55 @@ class RunStore(ABC):
 
     @abstractmethod
     async def put_document(self, name: str, data: bytes) -> None:
-        """Store a small document under a name, over the last one; durable on return, as an append
-        is.
+        """Durably store a small document that belongs to no run, such as a breaker snapshot.
 
-        For what belongs to no run: a breaker's snapshot, a pipeline's definition. Raises
-        PayloadTooLarge, ForeignKey.
+        Args:
+            name: The name of the document.
+            data: The content, which replaces any previous content.
+
+        Raises:
+            PayloadTooLarge: The content exceeds 1 MiB.
+            ForeignKey: The documents key holds a value of an unexpected type.
         """
 
     @abstractmethod
     async def document(self, name: str) -> bytes | None:
-        """A document, or None. Raises ForeignKey."""
+        """Return the content of a document, or None if it does not exist.
+
+        Args:
+            name: The name of the document.
+
+        Raises:
+            ForeignKey: The documents key holds a value of an unexpected type.
+        """
 
     @abstractmethod
     async def documents(self) -> dict[str, bytes]:
-        """All documents by their names. Raises ForeignKey."""
+        """Return all documents by name.
+
+        Raises:
+            ForeignKey: The documents key holds a value of an unexpected type.
+        """
 
     @property
     def history_s(self) -> int:
-        """How long the store keeps the id, log or archived copy of a finished run, in seconds. 0
-        means forever.
-        """
+        """How many seconds the store keeps any trace of a finished run, or 0 for forever."""
         return 0
 
     @abstractmethod
     async def read_table(
         self, name: str, fields: Sequence[str]
     ) -> tuple[bytes, list[bytes | None]]:
-        """Return the version of a table and the values of some fields, as of one moment.
+        """Atomically read the version and some fields of a table.
 
-        A table is a map, such as the rows of a batch. Its name has the form of a run id, and its
-        field names are not empty. The version of a missing table is b"".
+        A table is a versioned map, such as the rows of a batch.
+
+        Args:
+            name: The name of the table, which must be a valid run id.
+            fields: The non-empty names of the fields to read.
+
+        Returns:
+            The version, which is b"" for a missing table, and the value of each field or None.
         """
 
     @abstractmethod
@@ -594,18 +851,26 @@ class RunStore(ABC):
         values: Mapping[str, bytes],
         ttl_s: int = 0,
     ) -> bool:
-        """Set the version and some fields of a table atomically, if its version is `expected`.
+        """Atomically set the version and some fields of a table, if its version matches.
 
-        The table expires after `ttl_s` seconds unless it is written again. With 0, it never
-        expires.
+        Args:
+            name: The name of the table.
+            expected: The version that the table must have.
+            version: The new version, which must be unused and non-empty.
+            values: The fields to set.
+            ttl_s: The table expires after this many seconds without a write. 0 means never.
 
         Returns:
-            True if the table now durably has `version`, which must be new and not empty.
+            True if the table now durably has `version`.
         """
 
     @abstractmethod
     async def delete_table(self, name: str) -> None:
-        """Delete a table if it exists."""
+        """Delete a table if it exists.
+
+        Args:
+            name: The name of the table.
+        """
 
 
 async def _each(calls: Iterable[Awaitable[T]]) -> list[T | StoreError]:
@@ -623,20 +888,23 @@ _run_id = attrgetter("run_id")
 
 
 def check_entries(entries: Sequence[AppendEntry]) -> None:
-    """Raises InvalidConfig if an owner would have several appends to one run in flight; shared by
-    the stores.
-    """
+    """Raise `InvalidConfig` if the entries include several appends by one owner to one run."""
     if len(set(map(_run_id, entries))) < len(entries) and len(
         {(entry.run_id, entry.token) for entry in entries}
     ) < len(entries):
         raise InvalidConfig(
-            "a call holds several appends of one owner to one run; send each when the one before "
-            "it is answered"
+            "A call must not contain several appends by one owner to one run. Send each append "
+            "after the previous one has completed."
         )
 
 
 def check_document(name: str, data: bytes) -> None:
-    """Raises PayloadTooLarge for a document that is over the limit; shared by the stores."""
+    """Raise `PayloadTooLarge` if a document exceeds the size limit.
+
+    Args:
+        name: The name of the document.
+        data: The content of the document.
+    """
     if len(data) > MAX_DOCUMENT_BYTES:
         raise PayloadTooLarge(
             f"document {name!r} must be at most {MAX_DOCUMENT_BYTES:,} bytes, got {len(data):,}.",
@@ -647,18 +915,22 @@ def check_document(name: str, data: bytes) -> None:
 
 
 def revoked(owner: str) -> OwnershipLost:
-    """The error for renewing a lease that was revoked; shared by the stores."""
+    """Return the error for an attempt to renew a revoked lease."""
     return OwnershipLost(
-        f"the lease of coordinator {owner} was revoked: it counts as dead and must stop; its runs "
-        "continue elsewhere",
+        f"The lease of coordinator {owner} was revoked, so it must stop. Other coordinators "
+        "continue its runs.",
         owner=owner,
     )
 
 
 @dataclass(frozen=True, slots=True)
 class ArchiveReport:
-    """The number of runs that were moved to the archive, and the number and total size of their
-    files.
+    """The result of `RunStore.archive_finished`.
+
+    Attributes:
+        runs: The number of runs that were moved to the archive.
+        files: The number of files written.
+        file_bytes: The total size of those files.
     """
 
     runs: int
@@ -668,8 +940,13 @@ class ArchiveReport:
 
 @dataclass(frozen=True, slots=True)
 class PruneReport:
-    """What a prune removed, or would remove: runs, their ids, and the bytes of their records and
-    blobs.
+    """The result of `prune`.
+
+    Attributes:
+        runs: The number of runs that were removed, or would be removed in a dry run.
+        freed_bytes: The total size of their records and blobs.
+        run_ids: Their ids.
+        dry_run: Whether the runs were only counted.
     """
 
     runs: int
@@ -679,11 +956,17 @@ class PruneReport:
 
 
 async def prune(store: RunStore, *, older_than_s: float = 0, dry_run: bool = False) -> PruneReport:
-    """Remove the logs of the runs that finished at least `older_than_s` seconds ago; with `dry_run`
-    only count them.
+    """Delete the logs of finished runs.
 
-    A pruned run keeps its tombstone, so that its id is not run again by mistake. Raises
-    StoreUnavailable.
+    A pruned run keeps its tombstone, so that its id is not accidentally run again.
+
+    Args:
+        store: The store to prune.
+        older_than_s: Delete only runs that finished at least this many seconds ago.
+        dry_run: Only count the runs, and delete nothing.
+
+    Raises:
+        StoreUnavailable: The store cannot be reached.
     """
     freed_bytes = 0
     run_ids: list[str] = []

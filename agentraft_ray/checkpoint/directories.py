@@ -1,5 +1,6 @@
-"""Where an embedded store keeps its data: in the project, or in AGENTRAFT_HOME, but never in a
-directory that Ray deletes.
+"""The location of an embedded store's data directory.
+
+It is in the project or in `AGENTRAFT_HOME`, but never in a directory that Ray deletes.
 """
 
 from __future__ import annotations
@@ -13,28 +14,31 @@ __all__ = ["data_directory", "default_directory"]
 _log = logging.getLogger("agentraft_ray")
 
 _NAME = ".agentraft"
-# Below it is a directory for each version of a job's code, which Ray deletes.
+# Ray keeps a temporary copy of each job's code under this path.
 _RAY_CACHE = ("runtime_resources", "working_dir_files")
 _warned: set[Path] = set()
 
 
 def default_directory() -> Path:
-    """AGENTRAFT_HOME if it is set, else `.agentraft`: in the working directory, or of the user
-    where that is a copy of a job's code.
+    """Return `AGENTRAFT_HOME` if it is set, otherwise `.agentraft` in the working directory.
+
+    If the working directory is Ray's temporary copy of a job's code, `~/.agentraft` is used
+    instead.
     """
     home = os.environ.get("AGENTRAFT_HOME")
-    return Path(home) if home else _lasting(Path(_NAME))
+    return Path(home) if home else _outside_ray_cache(Path(_NAME))
 
 
 def data_directory(wanted: Path | str | None = None) -> Path:
-    """The absolute path of the directory that is wanted, or of the default one. If the directory is
-    in a copy of a job's code, which Ray deletes, the data goes into the user's `.agentraft`
-    instead, and the log says so.
+    """Return the absolute path of the given data directory, or of the default one.
+
+    A path inside Ray's temporary copy of a job's code is redirected to `~/.agentraft`, with a
+    warning.
     """
-    return _lasting(Path(wanted if wanted is not None else default_directory())).resolve()
+    return _outside_ray_cache(Path(wanted if wanted is not None else default_directory())).resolve()
 
 
-def _lasting(path: Path) -> Path:
+def _outside_ray_cache(path: Path) -> Path:
     full = path.resolve()
     parts = full.parts
     at = next(
@@ -42,13 +46,13 @@ def _lasting(path: Path) -> Path:
     )
     if at is None:
         return path
-    inside = parts[at + 3 :]  # of the copy
+    inside = parts[at + 3 :]  # The path relative to the copy.
     found = Path.home().joinpath(_NAME, *(inside[1:] if inside[:1] == (_NAME,) else inside))
     if full not in _warned:
         _warned.add(full)
         _log.warning(
-            "runs are kept in %s: the job's working directory is a copy that Ray deletes with its "
-            "code. AGENTRAFT_HOME names another place",
+            "Runs are stored in %s, because the job's working directory is a temporary copy that "
+            "Ray deletes. Set AGENTRAFT_HOME to choose another directory.",
             found,
         )
     return found

@@ -1,10 +1,12 @@
-"""Encryption: turns encoded records and blobs into stored bytes, and back. Plain, or AES-256-GCM.
+"""Optional AES-256-GCM encryption of records and blobs.
 
-An encrypted value is bound to its run and its place, and a record to all records before it, so that
-a writer on the server cannot move, swap or forge one. Encrypted bytes: a mark, key id (1 byte),
-nonce (12 bytes), for records the head hash before it (32 bytes), ciphertext and tag. The mark is
-0xC0 for records, since none begins with it, and else 0xC1, which begins no msgpack value. The first
-release wrote records with 0xC1, too, bound to run and position alone.
+An encrypted value is bound to its run and position, and a record also to all records before it, so
+that someone with write access to the server cannot move, swap or forge a value.
+
+The stored format is a marker byte, the key id (1 byte), the nonce (12 bytes), for records the
+previous head hash (32 bytes), the ciphertext and the tag. The marker is 0xC0 for records, which no
+plain record starts with, and otherwise 0xC1, which no msgpack value starts with. The first release
+also used 0xC1 for records, and bound them only to their run and position.
 """
 
 from __future__ import annotations
@@ -30,107 +32,161 @@ __all__ = ["Cipher", "EncryptingCipher", "NoCipher"]
 _MARK = 0xC1
 _RECORD_MARK = 0xC0
 _MARKS = (bytes((_MARK,)), bytes((_RECORD_MARK,)))
-_KEYLESS = "is encrypted, but this store was opened without a key: give it the key"
+_KEYLESS = "is encrypted, but the store was opened without a key. Pass the encryption key."
 _KEY_BYTES = 32
 _NONCE_BYTES = 12
 _HEADER_BYTES = 2 + _NONCE_BYTES
 _TAG_BYTES = 16
-_RUN_KEYS_KEPT = 4096  # derived keys in memory, about 1 KB each
+_RUN_KEYS_KEPT = 4096  # Cached derived keys, which take about 1 KB each.
 
 
 class Cipher(Protocol):
-    """Between the codec and the store. All calls are pure but for the nonce, and safe from any
-    thread.
+    """The interface for encrypting records and blobs before they are stored.
 
-    `decrypt` and `decrypt_blob` raise LogCorrupted for bytes that this cipher did not make for that
-    run and place.
+    All methods are thread-safe, and deterministic apart from the nonce. `decrypt` and
+    `decrypt_blob` raise `LogCorrupted` for bytes that this cipher did not produce for that run and
+    position.
     """
 
     def encrypt(self, run_id: str, index: int, data: bytes, head: bytes = GENESIS) -> bytes:
-        """The bytes to store for the record at `index`; `head` = the head hash of the log before
-        it.
+        """Encrypt the record at `index`.
+
+        Args:
+            run_id: The id of the run.
+            index: The position of the record in the log.
+            data: The encoded record.
+            head: The log's head hash before the record.
         """
 
     def decrypt(self, run_id: str, index: int, data: bytes, head: bytes | None = None) -> bytes:
-        """The record that `encrypt` was given. Who reads a log from its begin gives the `head` that
-        this led to; None: a record alone.
+        """Decrypt the record at `index`.
+
+        When reading a log from the start, pass the `head` hash of the preceding records so that it
+        is checked. Pass None for a single record.
+
+        Args:
+            run_id: The id of the run.
+            index: The position of the record in the log.
+            data: The record as it was stored.
+            head: The head hash of the preceding records, or None to skip that check.
         """
 
     def blob_name(self, digest: bytes) -> bytes:
-        """The name under which to write the blob with this content digest."""
+        """Return the name under which to store the blob with this content digest."""
 
     def blob_names(self, digest: bytes) -> tuple[bytes, ...]:
-        """All names under which it may be stored, the one to write under first; more than one after
-        a change of keys.
+        """Return all names under which a blob may be stored, starting with `blob_name`.
+
+        There are several after a key rotation.
         """
 
     def encrypt_blob(self, run_id: str, name: bytes, data: bytes) -> bytes:
-        """The bytes to store for a blob."""
+        """Encrypt a blob of a run.
+
+        Args:
+            run_id: The id of the run.
+            name: The name of the blob.
+            data: The content of the blob.
+        """
 
     def decrypt_blob(self, run_id: str, name: bytes, data: bytes) -> bytes:
-        """The blob that `encrypt_blob` was given."""
+        """Decrypt a blob of a run.
+
+        Args:
+            run_id: The id of the run.
+            name: The name of the blob.
+            data: The blob as it was stored.
+        """
 
 
 class NoCipher:
-    """No encryption: bytes are stored as they are and blobs are named by their digest."""
+    """A cipher that stores bytes unchanged and names blobs by their digest."""
 
     def encrypt(self, run_id: str, index: int, data: bytes, head: bytes = GENESIS) -> bytes:
-        """`data` itself."""
+        """Return the record unchanged.
+
+        Args:
+            run_id: The id of the run.
+            index: The position of the record in the log.
+            data: The encoded record.
+            head: The log's head hash before the record.
+        """
         return data
 
     def decrypt(self, run_id: str, index: int, data: bytes, head: bytes | None = None) -> bytes:
-        """`data` itself. Raises LogCorrupted if it is encrypted."""
+        """Return the record unchanged, or raise `LogCorrupted` if it is encrypted.
+
+        Args:
+            run_id: The id of the run.
+            index: The position of the record in the log.
+            data: The record as it was stored.
+            head: The head hash of the preceding records, or None to skip that check.
+        """
         if data[:1] in _MARKS:
             raise _corrupted(run_id, index, _KEYLESS)
         return data
 
     def blob_name(self, digest: bytes) -> bytes:
-        """`digest` itself."""
+        """Return the digest as the blob's name."""
         return digest
 
     def blob_names(self, digest: bytes) -> tuple[bytes, ...]:
-        """The one name."""
+        """Return the digest as the blob's only name."""
         return (digest,)
 
     def encrypt_blob(self, run_id: str, name: bytes, data: bytes) -> bytes:
-        """`data` itself."""
+        """Return the blob unchanged.
+
+        Args:
+            run_id: The id of the run.
+            name: The name of the blob.
+            data: The content of the blob.
+        """
         return data
 
     def decrypt_blob(self, run_id: str, name: bytes, data: bytes) -> bytes:
-        """`data` itself. Raises LogCorrupted if it is encrypted."""
+        """Return the blob unchanged, or raise `LogCorrupted` if it is encrypted.
+
+        Args:
+            run_id: The id of the run.
+            name: The name of the blob.
+            data: The blob as it was stored.
+        """
         if data[:1] == _MARKS[0]:
             raise _corrupted(run_id, None, _KEYLESS)
         return data
 
 
 class EncryptingCipher:
-    """AES-256-GCM with a random nonce, the run and the place as associated data, and blob names
-    that only the key can compute.
+    """An AES-256-GCM cipher with random nonces and keyed blob names.
 
-    `key` is 32 bytes, or their base64 text; or several, newest first: the first one encrypts, all
-    of them decrypt, so that a key is changed by putting the new one in front and dropping the old
-    one when no run needs it any more. Every run gets its own key, derived from the master key, so
-    that the limit of 2^32 messages for random nonces counts per run.
+    The run id and the position are authenticated as associated data. Each run has its own key,
+    derived from the master key, so the limit of 2^32 messages for random nonces applies per run. A
+    fork copies records to another run id, so it decrypts and re-encrypts them.
 
-    Still visible: run ids, the number and sizes of records and blobs, times, whether a run has
-    succeeded, and which blobs or tasks of one deployment are equal. A fork copies records to
-    another run id, so they are decrypted and encrypted again.
+    Encryption does not hide run ids, the number and sizes of records and blobs, timestamps, whether
+    a run succeeded, or which blobs or tasks of a deployment are equal.
+
+    Args:
+        key: A 32-byte key or its base64 text, or a list of keys with the newest first. The first
+            key encrypts and all keys decrypt. To rotate keys, put the new key first and drop the
+            old one when no run needs it.
 
     Raises:
-        InvalidConfig: a key that is not 32 bytes, or the package `cryptography` is missing.
+        InvalidConfig: A key is not 32 bytes long, or the package `cryptography` is missing.
     """
 
     def __init__(self, key: bytes | str | Sequence[bytes | str]) -> None:
         given = [key] if isinstance(key, (bytes, str)) else list(key)
         if not given:
             raise InvalidConfig(
-                "encryption needs at least one key of 32 bytes; make one with `openssl rand "
-                "-base64 32`"
+                "Encryption needs at least one key of 32 bytes. Generate one with `openssl rand "
+                "-base64 32`."
             )
         self._keys = tuple(map(_key_bytes, given))
         self._ids = tuple(map(_key_id, self._keys))
         self._name_keys = tuple(_derive(one, b"blob name") for one in self._keys)
-        make_cipher = _cipher_maker()
+        make_cipher = _import_aesgcm()
         keys = self._keys
 
         @functools.lru_cache(maxsize=_RUN_KEYS_KEPT)
@@ -143,14 +199,28 @@ class EncryptingCipher:
         return f"EncryptingCipher({len(self._keys)} key(s))"
 
     def encrypt(self, run_id: str, index: int, data: bytes, head: bytes = GENESIS) -> bytes:
-        """`data` encrypted for the record at `index` of the run, after the records that led to
-        `head`.
+        """Encrypt the record at `index`, bound to the preceding records through `head`.
+
+        Args:
+            run_id: The id of the run.
+            index: The position of the record in the log.
+            data: The encoded record.
+            head: The log's head hash before the record.
         """
-        return self._encrypt(run_id, _record_place(run_id, index), data, head)
+        return self._encrypt(run_id, _record_context(run_id, index), data, head)
 
     def decrypt(self, run_id: str, index: int, data: bytes, head: bytes | None = None) -> bytes:
-        """The record. Raises LogCorrupted for a wrong key, another run, index or history, or
-        changed bytes.
+        """Decrypt and authenticate the record at `index`.
+
+        Args:
+            run_id: The id of the run.
+            index: The position of the record in the log.
+            data: The record as it was stored.
+            head: The head hash of the preceding records, or None to skip that check.
+
+        Raises:
+            LogCorrupted: The key, run, index or preceding records are wrong, or the bytes were
+                modified.
         """
         if (
             data[:1] == _MARKS[1]
@@ -160,40 +230,53 @@ class EncryptingCipher:
             raise _corrupted(
                 run_id,
                 index,
-                "does not follow the records before it: it belongs to another log, or one of them "
-                "was changed",
+                "does not follow the records before it. It belongs to another log, or an earlier "
+                "record was changed.",
             )
-        return self._decrypt(run_id, index, _record_place(run_id, index), data)
+        return self._decrypt(run_id, index, _record_context(run_id, index), data)
 
     def blob_name(self, digest: bytes) -> bytes:
-        """HMAC-SHA256 of the digest under the newest key: equal contents share a name, outsiders
-        cannot test a guess.
+        """Return the HMAC-SHA256 of the digest under the newest key.
+
+        Equal contents share a name, but nobody can test a guessed content without the key.
         """
         return hmac.digest(self._name_keys[0], digest, "sha256")
 
     def blob_names(self, digest: bytes) -> tuple[bytes, ...]:
-        """The names under all keys, the newest first."""
+        """Return the blob's name under each key, newest first."""
         return tuple(hmac.digest(key, digest, "sha256") for key in self._name_keys)
 
     def encrypt_blob(self, run_id: str, name: bytes, data: bytes) -> bytes:
-        """`data` encrypted for the blob `name` of the run."""
-        return self._encrypt(run_id, _blob_place(run_id, name), data)
+        """Encrypt a blob, bound to its run and name.
+
+        Args:
+            run_id: The id of the run.
+            name: The name of the blob.
+            data: The content of the blob.
+        """
+        return self._encrypt(run_id, _blob_context(run_id, name), data)
 
     def decrypt_blob(self, run_id: str, name: bytes, data: bytes) -> bytes:
-        """The blob. Raises LogCorrupted as `decrypt` does."""
-        return self._decrypt(run_id, None, _blob_place(run_id, name), data)
+        """Decrypt and authenticate a blob, or raise `LogCorrupted`.
 
-    def _encrypt(self, run_id: str, place: bytes, data: bytes, head: bytes = b"") -> bytes:
+        Args:
+            run_id: The id of the run.
+            name: The name of the blob.
+            data: The blob as it was stored.
+        """
+        return self._decrypt(run_id, None, _blob_context(run_id, name), data)
+
+    def _encrypt(self, run_id: str, location: bytes, data: bytes, head: bytes = b"") -> bytes:
         nonce = os.urandom(_NONCE_BYTES)
         mark = _RECORD_MARK if head else _MARK
         return (
             bytes((mark, self._ids[0]))
             + nonce
             + head
-            + self._cipher(0, run_id).encrypt(nonce, data, place + head)
+            + self._cipher(0, run_id).encrypt(nonce, data, location + head)
         )
 
-    def _decrypt(self, run_id: str, index: int | None, place: bytes, data: bytes) -> bytes:
+    def _decrypt(self, run_id: str, index: int | None, location: bytes, data: bytes) -> bytes:
         from cryptography.exceptions import InvalidTag  # noqa: PLC0415
 
         start = _HEADER_BYTES + (len(GENESIS) if index is not None and data[:1] == _MARKS[1] else 0)
@@ -201,35 +284,36 @@ class EncryptingCipher:
             raise _corrupted(
                 run_id,
                 index,
-                "is not encrypted, but this store was opened with a key: open it without one",
+                "is not encrypted, but the store was opened with a key. Open the store without a "
+                "key.",
             )
         numbers = [number for number, key_id in enumerate(self._ids) if key_id == data[1]]
         if not numbers:
             raise _corrupted(
                 run_id,
                 index,
-                f"was encrypted with a key that was not given (key id {data[1]}): add it to the "
-                "keys",
+                f"was encrypted with a key that was not provided (key id {data[1]}). Add that key "
+                "to the list of keys.",
             )
         for number in numbers:
             try:
                 return self._cipher(number, run_id).decrypt(
-                    data[2:_HEADER_BYTES], data[start:], place + data[_HEADER_BYTES:start]
+                    data[2:_HEADER_BYTES], data[start:], location + data[_HEADER_BYTES:start]
                 )
             except InvalidTag:
                 continue
         raise _corrupted(
             run_id,
             index,
-            "does not open: it was changed, moved from another place, or the key is not the one",
+            "cannot be decrypted. It was modified or moved, or the key is wrong.",
         )
 
 
-def _record_place(run_id: str, index: int) -> bytes:
+def _record_context(run_id: str, index: int) -> bytes:
     return b"record\x00" + run_id.encode() + b"\x00" + index.to_bytes(8, "big")
 
 
-def _blob_place(run_id: str, name: bytes) -> bytes:
+def _blob_context(run_id: str, name: bytes) -> bytes:
     return b"blob\x00" + run_id.encode() + b"\x00" + name
 
 
@@ -242,7 +326,7 @@ def _key_id(key: bytes) -> int:
 
 
 def _key_bytes(key: bytes | str) -> bytes:
-    """32 key bytes; no message ever shows the key."""
+    """Decode and validate a 32-byte key. Error messages never include the key."""
     if isinstance(key, bytes) and len(key) == _KEY_BYTES:
         return key
     try:
@@ -254,18 +338,18 @@ def _key_bytes(key: bytes | str) -> bytes:
         raw = b""
     if len(raw) != _KEY_BYTES:
         raise InvalidConfig(
-            "an encryption key must be 32 bytes or their base64 text; make one with `openssl rand "
-            "-base64 32`"
+            "An encryption key must be 32 bytes or their base64 text. Generate one with `openssl "
+            "rand -base64 32`."
         )
     return raw
 
 
-def _cipher_maker() -> Callable[[bytes], AESGCM]:
+def _import_aesgcm() -> Callable[[bytes], AESGCM]:
     with importing_extra("Encryption", "encryption"):
         from cryptography.hazmat.primitives.ciphers.aead import AESGCM  # noqa: PLC0415
     return AESGCM
 
 
 def _corrupted(run_id: str, index: int | None, what: str) -> LogCorrupted:
-    place = "a blob" if index is None else f"record {index}"
-    return LogCorrupted(f"{place} of run {run_id!r} {what}", run_id=run_id, index=index)
+    location = "a blob" if index is None else f"record {index}"
+    return LogCorrupted(f"{location} of run {run_id!r} {what}", run_id=run_id, index=index)

@@ -1,5 +1,7 @@
-"""The store in memory: `LogTable` has the rules, `InMemoryCheckpointStore` hosts it for one
-process.
+"""The in-memory store.
+
+`LogTable` implements the rules of a run store, and `InMemoryCheckpointStore` makes it available to
+one process.
 """
 
 from __future__ import annotations
@@ -43,7 +45,7 @@ __all__ = ["InMemoryCheckpointStore", "LogTable", "RunRow", "inbox_full"]
 
 @dataclass(slots=True)
 class RunRow:
-    """One run: its log and what guards it."""
+    """The log and ownership state of one run."""
 
     admission: bytes
     head: bytes
@@ -62,7 +64,7 @@ class RunRow:
     command_ids: set[str] = field(default_factory=set)
 
     def meta(self) -> RunMeta:
-        """The run as the port shows it."""
+        """Return the run's metadata."""
         return RunMeta(
             self.token,
             len(self.records),
@@ -75,7 +77,7 @@ class RunRow:
 
 
 class Tombstone(NamedTuple):
-    """What is left of a finished run once its log is gone."""
+    """The summary of a finished run that remains after its log is deleted."""
 
     admission: bytes
     outcome: str
@@ -86,11 +88,13 @@ class Tombstone(NamedTuple):
 
 
 class LogTable:
-    """All runs of a store, with exactly the rules of `RunStore`; every call is atomic because
-    nothing here waits.
+    """A synchronous in-memory implementation of the rules of `RunStore`.
 
-    `clock` gives the time in seconds (for leases and retention only); it is called, never read from
-    the system.
+    Every call is atomic because no method waits.
+
+    Args:
+        clock: Returns the time in seconds. It is used only for leases and retention.
+        limits: The retention settings. Defaults to `Limits()`.
     """
 
     def __init__(self, clock: Callable[[], float], limits: Limits | None = None) -> None:
@@ -99,15 +103,15 @@ class LogTable:
         self.runs: dict[str, RunRow] = {}
         self.tombstones: dict[str, Tombstone] = {}
         self.finished_at: dict[str, float] = {}
-        self.outcomes: Counter[str] = Counter()  # of the runs in `finished_at`
+        self.outcomes: Counter[str] = Counter()  # Counts the runs in `finished_at`.
         self.leases: dict[str, float] = {}
         self.revoked: dict[str, float] = {}
-        self.queues: dict[str, deque[tuple[int, str]]] = {}  # owner -> (position, run id)
+        self.queues: dict[str, deque[tuple[int, str]]] = {}  # (position, run id) pairs by owner.
         self._queued = 0
         self.documents: dict[str, bytes] = {}
         self._numbers = itertools.count(1)
 
-    # --- writing ---
+    # --- Writing ---
 
     def admit(
         self,
@@ -118,7 +122,16 @@ class LogTable:
         blobs: Sequence[tuple[bytes, bytes]] = (),
         nonce: bytes = b"",
     ) -> Admission:
-        """Create the run with its first record unless it exists or has left a tombstone."""
+        """Create a run with its first record, unless the run or its tombstone exists.
+
+        Args:
+            run_id: The id of the run.
+            admission: The digest of the task.
+            record: The first record of the log.
+            head: The head hash after `record`.
+            blobs: The name and content of each blob.
+            nonce: Identifies the request, so that a retry is recognized.
+        """
         present = self.meta(run_id)
         if present is not None:
             return Admission(
@@ -131,7 +144,7 @@ class LogTable:
         return Admission(True, row.meta())
 
     def append(self, entry: AppendEntry) -> Answer:
-        """Check everything, then write; see `AnswerKind`."""
+        """Append an entry if all its preconditions hold. See `AnswerKind`."""
         row = self._row(entry.run_id)
         if row is None:
             return self._answer_without_log(entry)
@@ -146,18 +159,33 @@ class LogTable:
         return Answer(AnswerKind.APPENDED, row.token, len(row.records), row.head)
 
     def is_duplicate(self, row: RunRow, entry: AppendEntry) -> bool:
-        """Whether this very append is in the log already; one of an earlier owner does not matter,
-        since that owner is fenced.
+        """Return True if this exact append is the last one in the log.
+
+        Appends of earlier owners need no deduplication, because those owners are fenced.
+
+        Args:
+            row: The stored state of the run.
+            entry: The requested append.
         """
         return row.token == entry.token and row.last_append == entry.append_id
 
     def is_owner(self, row: RunRow, entry: AppendEntry) -> bool:
-        """Whether the log is still owned by whom the entry says; tokens are compared whole."""
+        """Return True if the run's owner token equals the one that the entry expects.
+
+        Args:
+            row: The stored state of the run.
+            entry: The requested append.
+        """
         return row.token == (entry.token if entry.claim is None else entry.claim)
 
     def refusal(self, row: RunRow, entry: AppendEntry) -> AnswerKind | None:
-        """Why this append cannot be written, or None; the order of these checks is part of the
-        port.
+        """Return the reason for rejecting an append, or None if it may be written.
+
+        The order of these checks is part of the `RunStore` contract.
+
+        Args:
+            row: The stored state of the run.
+            entry: The requested append.
         """
         if not self.is_owner(row, entry):
             return AnswerKind.FENCED
@@ -206,71 +234,91 @@ class LogTable:
         row.number = next(self._numbers)
 
     def _reopen(self, run_id: str, row: RunRow) -> None:
-        """The opposite of `_finish`."""
+        """Mark a finished run as unfinished again, undoing `_finish`."""
         del self.tombstones[run_id], self.finished_at[run_id]
         self.outcomes[row.outcome] -= 1
         row.outcome, row.number = "", next(self._numbers)
         row.inbox.clear()
-        self.runs[run_id] = self.runs.pop(run_id)  # the newest of the unfinished ones
+        self.runs[run_id] = self.runs.pop(run_id)  # Make it the newest unfinished run.
 
     def _answer_without_log(self, entry: AppendEntry) -> Answer:
-        stone = self._tombstone(entry.run_id)
-        if stone is None:
+        tombstone = self._tombstone(entry.run_id)
+        if tombstone is None:
             return Answer(AnswerKind.MISSING, NO_OWNER, 0, GENESIS)
-        if stone.token == entry.token and stone.last_append == entry.append_id:
+        if tombstone.token == entry.token and tombstone.last_append == entry.append_id:
             return Answer(
                 AnswerKind.APPENDED, entry.token, entry.index + len(entry.records), entry.new_head
             )
         expected = entry.token if entry.claim is None else entry.claim
-        kind = AnswerKind.FINISHED if stone.token == expected else AnswerKind.FENCED
-        return Answer(kind, stone.token, 0, stone.head)
+        kind = AnswerKind.FINISHED if tombstone.token == expected else AnswerKind.FENCED
+        return Answer(kind, tombstone.token, 0, tombstone.head)
 
     def delete_run(self, run_id: str) -> int:
-        """Remove a finished run, leaving its tombstone; the bytes freed. Raises StoreError if it is
-        not finished.
+        """Delete a finished run except for its tombstone, and return the bytes freed.
+
+        Raises:
+            StoreError: The run is not finished.
         """
         row = self._row(run_id)
         if row is None:
             return 0
         if row.status != "finished":
             raise StoreError(
-                f"run {run_id!r} is {row.status}, so its log stays; cancel it first", run_id=run_id
+                f"Run {run_id!r} cannot be deleted while it is {row.status}. Cancel it first.",
+                run_id=run_id,
             )
         self._drop(run_id)
         return row.size_bytes
 
-    # --- reading ---
+    # --- Reading ---
 
     def meta(self, run_id: str) -> RunMeta | None:
-        """The run's store entry, from its tombstone if only that is left, or None."""
+        """Return a run's metadata, from its tombstone if necessary, or None if it is unknown."""
         row = self._row(run_id)
         if row is not None:
             return row.meta()
-        stone = self._tombstone(run_id)
-        if stone is None:
+        tombstone = self._tombstone(run_id)
+        if tombstone is None:
             return None
         return RunMeta(
-            stone.token, 0, stone.head, "finished", stone.admission, stone.outcome, expired=True
+            tombstone.token,
+            0,
+            tombstone.head,
+            "finished",
+            tombstone.admission,
+            tombstone.outcome,
+            expired=True,
         )
 
     def read(self, run_id: str, start: int = 0, count: int | None = None) -> list[bytes]:
-        """Records from position `start`."""
+        """Return up to `count` records of a run, starting at position `start`.
+
+        Args:
+            run_id: The id of the run.
+            start: The position of the first record.
+            count: The maximum number of records, or None for all.
+        """
         row = self._row(run_id)
         if row is None:
             return []
         return row.records[start:] if count is None else row.records[start : start + count]
 
     def blob(self, run_id: str, name: bytes) -> bytes | None:
-        """A blob of the run, or None."""
+        """Return a blob of a run, or None if it does not exist.
+
+        Args:
+            run_id: The id of the run.
+            name: The name of the blob.
+        """
         row = self._row(run_id)
         return row.blobs.get(name) if row else None
 
     def open_runs(self) -> list[str]:
-        """Runs that are open or parked, in the order of their admission."""
+        """Return the ids of all unfinished runs, oldest first."""
         return [run_id for run_id, row in self.runs.items() if row.status != "finished"]
 
     def finished_runs(self, older_than_s: float = 0) -> list[str]:
-        """Runs that finished at least `older_than_s` ago and have their logs, oldest first."""
+        """Return the runs that finished at least `older_than_s` seconds ago, oldest first."""
         self._forget_expired()
         before = self.clock() - older_than_s
         return [run_id for run_id, finished_at in self.finished_at.items() if finished_at <= before]
@@ -278,16 +326,24 @@ class LogTable:
     def list_runs(
         self, part: RunPart, count: int, before: RunPlace | None = None
     ) -> list[RunPlace]:
-        """Runs of one part, newest first, behind `before`."""
+        """Return one page of a partition of the run index, newest first.
+
+        Args:
+            part: The partition to list.
+            count: The page size. A shorter page is the last one.
+            before: The last entry of the previous page, or None for the first page.
+        """
         self._forget_expired()
         newest_first = reversed(self.runs) if part == "unfinished" else reversed(self.finished_at)
-        places = (
+        positions = (
             RunPlace(self.runs[run_id].number, run_id)
             for run_id in newest_first
             if self._is_in(part, run_id)
         )
         return list(
-            itertools.islice((place for place in places if before is None or place < before), count)
+            itertools.islice(
+                (position for position in positions if before is None or position < before), count
+            )
         )
 
     def _is_in(self, part: RunPart, run_id: str) -> bool:
@@ -297,7 +353,7 @@ class LogTable:
         )
 
     def count_finished(self) -> dict[RunPart, int]:
-        """Return the number of finished runs by part."""
+        """Count the "finished", "failed" and "cancelled" runs."""
         self._forget_expired()
         return {
             "finished": len(self.finished_at),
@@ -306,7 +362,12 @@ class LogTable:
         }
 
     def brief(self, run_id: str, index: int) -> RunBrief:
-        """Return the brief of a run whose log had `index` records."""
+        """Return a run's `RunBrief` as of the time when its log had `index` records.
+
+        Args:
+            run_id: The id of the run.
+            index: The length of the log.
+        """
         row = self._row(run_id)
         if row is None:
             return RunBrief()
@@ -316,11 +377,17 @@ class LogTable:
             row.records[index - 1] if 1 < index <= len(row.records) else b"",
         )
 
-    # --- commands and leases ---
+    # --- Commands and leases ---
 
     def push_command(self, run_id: str, command: Command) -> bool:
-        """Put a command into the inbox; False if its id came before or the run is finished or
-        unknown.
+        """Add a command to a run's inbox.
+
+        Args:
+            run_id: The id of the run.
+            command: The command to add.
+
+        Returns:
+            False if the command's id was pushed before, or if the run is finished or unknown.
         """
         row = self._row(run_id)
         if row is None or row.status == "finished" or command.id in row.command_ids:
@@ -333,7 +400,12 @@ class LogTable:
         return True
 
     def notify(self, owner: str, run_id: str) -> None:
-        """Append a run id to the queue of an owner whose lease is alive."""
+        """Append a run id to the queue of an owner whose lease is alive.
+
+        Args:
+            owner: The id of the owner.
+            run_id: The run that the owner should check.
+        """
         if self.lease_alive(owner):
             self._queued += 1
             self.queues.setdefault(owner, deque(maxlen=MAX_QUEUE_ENTRIES)).append(
@@ -341,30 +413,40 @@ class LogTable:
             )
 
     def read_queue(self, owner: str, cursor: str) -> tuple[str, list[str]]:
-        """Return the next cursor and the entries after `cursor`. Earlier entries are removed."""
+        """Return the next cursor and the entries after `cursor`. Earlier entries are removed.
+
+        Args:
+            owner: The id of the owner.
+            cursor: The cursor that the previous call returned, or "" to start at the beginning.
+        """
         queue, after = self.queues.get(owner), int(cursor or 0)
         while queue and queue[0][0] <= after:
             queue.popleft()
         return (str(queue[-1][0]), [run_id for _, run_id in queue]) if queue else (cursor, [])
 
     def inbox(self, run_id: str) -> list[Command]:
-        """The commands that wait, in the order they came."""
+        """Return the pending commands of a run, oldest first."""
         row = self._row(run_id)
         return [Command(*item) for item in row.inbox.items()] if row else []
 
     def renew_lease(self, owner: str, ttl_s: float) -> None:
-        """Renew a lease for `ttl_s` from now. Raises OwnershipLost if it was revoked."""
+        """Extend a lease to `ttl_s` seconds from now, or raise `OwnershipLost` if revoked.
+
+        Args:
+            owner: The id of the coordinator.
+            ttl_s: The lease duration in seconds, measured on the server's clock.
+        """
         if self.revoked.get(owner, 0.0) > self.clock():
             raise revoked(owner)
         self.leases[owner] = self.clock() + ttl_s
 
     def release_lease(self, owner: str) -> None:
-        """Give a lease back."""
+        """Release an owner's lease and discard its queue."""
         self.leases.pop(owner, None)
         self.queues.pop(owner, None)
 
     def revoke_lease(self, owner: str) -> None:
-        """Revoke a lease."""
+        """End an owner's lease and prevent its renewal for a day."""
         now = self.clock()
         self.revoked = {one: until for one, until in self.revoked.items() if until > now}
         self.revoked[owner] = now + LEASE_REVOKED_S
@@ -372,12 +454,17 @@ class LogTable:
         self.queues.pop(owner, None)
 
     def put_document(self, name: str, data: bytes) -> None:
-        """Store a document."""
+        """Store a document, replacing any previous content.
+
+        Args:
+            name: The name of the document.
+            data: The content, which replaces any previous content.
+        """
         check_document(name, data)
         self.documents[name] = data
 
     def lease_alive(self, owner: str) -> bool:
-        """Whether a lease is alive."""
+        """Return True if the owner holds a live lease."""
         until = self.leases.get(owner)
         if until is None:
             return False
@@ -386,7 +473,7 @@ class LogTable:
             return False
         return True
 
-    # --- time ---
+    # --- Expiry ---
 
     def _row(self, run_id: str) -> RunRow | None:
         row = self.runs.get(run_id)
@@ -403,7 +490,7 @@ class LogTable:
         del self.runs[run_id], self.finished_at[run_id]
 
     def _forget_expired(self) -> None:
-        """Both dicts are in the order of finishing, so the expired ones come first."""
+        """Drop expired runs and tombstones, which come first in their finish-ordered dicts."""
         for run_id in list(itertools.takewhile(self._is_expired, self.finished_at)):
             self._drop(run_id)
         for run_id in list(
@@ -414,25 +501,35 @@ class LogTable:
             del self.tombstones[run_id]
 
     def _tombstone(self, run_id: str) -> Tombstone | None:
-        stone = self.tombstones.get(run_id)
-        if stone is not None and self.clock() >= stone.until:
+        tombstone = self.tombstones.get(run_id)
+        if tombstone is not None and self.clock() >= tombstone.until:
             del self.tombstones[run_id]
             return None
-        return stone
+        return tombstone
 
 
 def inbox_full(run_id: str, limit: int) -> StoreError:
-    """The error for a command that finds no room; shared with the Redis store."""
+    """Return the error for a command that is sent to a full inbox.
+
+    Args:
+        run_id: The id of the run.
+        limit: The capacity of the inbox, in commands.
+    """
     return StoreError(
-        f"the inbox of run {run_id!r} holds {limit} commands that no coordinator has taken; "
-        "resume the run, then send again",
+        f"The inbox of run {run_id!r} is full, with {limit} unprocessed commands. Resume the run, "
+        "then send the command again.",
         run_id=run_id,
         limit=limit,
     )
 
 
 class InMemoryCheckpointStore(LoggedCheckpointStore):
-    """Runs and checkpoints in this process's memory: fast, and gone with the process."""
+    """A store that keeps runs and checkpoints in memory, until the process exits.
+
+    Args:
+        limits: The retention settings. Defaults to `Limits()`.
+        clock: Returns the time in seconds, for leases and retention.
+    """
 
     durability = "memory"
 
@@ -441,18 +538,18 @@ class InMemoryCheckpointStore(LoggedCheckpointStore):
     ) -> None:
         self.table = LogTable(clock, limits)
         self.limits = self.table.limits
-        self._turn = threading.RLock()  # event loops in several threads may share the store
-        # The calls of `read_queue` that wait, with their owners.
+        self._lock = threading.RLock()  # Event loops in several threads may share the store.
+        # The waiting `read_queue` calls, with their owners.
         self._readers: dict[asyncio.Future[None], str] = {}
         self._saved: dict[str, list[tuple[int, bytes]]] = {}
-        self._tables: dict[str, dict[str, bytes]] = {}  # the field "" holds the version
+        self._tables: dict[str, dict[str, bytes]] = {}  # The field "" holds the version.
         self._table_expiries: dict[str, float] = {}
 
     async def open(self) -> None:
-        """Nothing to connect to."""
+        """Do nothing, because there is no server to connect to."""
 
     async def close(self) -> None:
-        """Nothing to close; the runs stay as long as this object does."""
+        """Do nothing. The runs are kept for the lifetime of this object."""
 
     async def admit(
         self,
@@ -462,13 +559,21 @@ class InMemoryCheckpointStore(LoggedCheckpointStore):
         head: bytes,
         blobs: Sequence[tuple[bytes, bytes]] = (),
     ) -> Admission:
-        """See `RunStore.admit`."""
-        with self._turn:
+        """Create a run with its first record, unless the run exists.
+
+        Args:
+            run_id: The id of the run.
+            admission: The digest of the task.
+            record: The first record of the log.
+            head: The head hash after `record`.
+            blobs: The name and content of each blob.
+        """
+        with self._lock:
             return self.table.admit(check_run_id(run_id), admission, record, head, blobs)
 
     async def admit_many(self, admissions: Sequence[NewRun]) -> list[Admission | StoreError]:
-        """See `RunStore.admit_many`."""
-        with self._turn:
+        """Create several runs, and return the result for each in order."""
+        with self._lock:
             return list(map(self._admit, admissions))
 
     def _admit(self, new: NewRun) -> Admission:
@@ -482,73 +587,116 @@ class InMemoryCheckpointStore(LoggedCheckpointStore):
         return admission
 
     async def append(self, entry: AppendEntry) -> Answer:
-        """See `RunStore.append`."""
-        with self._turn:
+        """Append records to a run's log, if the conditions in the entry hold."""
+        with self._lock:
             return self.table.append(entry)
 
     def append_now(self, entries: Sequence[AppendEntry]) -> list[Answer] | None:
-        """See `RunStore.append_now`. A subclass with its own `append` gets them there."""
+        """Perform appends synchronously, or return None if a subclass overrides appending."""
         if (
             type(self).append is not InMemoryCheckpointStore.append
             or type(self).append_many is not RunStore.append_many
         ):
             return None
-        with self._turn:
+        with self._lock:
             return list(map(self.table.append, entries))
 
     async def meta(self, run_id: str) -> RunMeta | None:
-        """See `RunStore.meta`."""
-        with self._turn:
+        """Return a run's metadata, or None if the run does not exist."""
+        with self._lock:
             return self.table.meta(run_id)
 
     async def metas(self, run_ids: Sequence[str]) -> list[RunMeta | StoreError | None]:
-        """See `RunStore.metas`."""
-        with self._turn:
+        """Return the metadata of several runs, in order."""
+        with self._lock:
             return [self.table.meta(run_id) for run_id in run_ids]
 
     async def read(self, run_id: str, start: int = 0, count: int | None = None) -> list[bytes]:
-        """See `RunStore.read`."""
-        with self._turn:
+        """Return up to `count` records of a run, starting at position `start`.
+
+        Args:
+            run_id: The id of the run.
+            start: The position of the first record.
+            count: The maximum number of records, or None for all.
+        """
+        with self._lock:
             return self.table.read(run_id, start, count)
 
     async def blob(self, run_id: str, name: bytes) -> bytes | None:
-        """See `RunStore.blob`."""
-        with self._turn:
+        """Return a blob of a run, or None if it does not exist.
+
+        Args:
+            run_id: The id of the run.
+            name: The name of the blob.
+        """
+        with self._lock:
             return self.table.blob(run_id, name)
 
     def read_blocking(self, run_id: str, index: int) -> bytes | None:
-        """See `RunStore.read_blocking`."""
-        with self._turn:
+        """Return one record without using an event loop, or None if it does not exist.
+
+        Args:
+            run_id: The id of the run.
+            index: The position of the record.
+        """
+        with self._lock:
             found = self.table.read(run_id, index, 1)
         return found[0] if found else None
 
     def read_many_blocking(self, run_id: str, start: int, count: int) -> list[bytes]:
-        """See `RunStore.read_many_blocking`."""
-        with self._turn:
+        """Return up to `count` records of a run without using an event loop.
+
+        Args:
+            run_id: The id of the run.
+            start: The position of the first record.
+            count: The maximum number of records.
+        """
+        with self._lock:
             return self.table.read(run_id, start, count)
 
     def blob_blocking(self, run_id: str, name: bytes) -> bytes | None:
-        """See `RunStore.blob_blocking`."""
-        with self._turn:
+        """Return a blob without using an event loop, or None if it does not exist.
+
+        Args:
+            run_id: The id of the run.
+            name: The name of the blob.
+        """
+        with self._lock:
             return self.table.blob(run_id, name)
 
     async def push_command(self, run_id: str, command: Command) -> bool:
-        """See `RunStore.push_command`."""
-        with self._turn:
+        """Add a command to a run's inbox, and return False if it was ignored.
+
+        Args:
+            run_id: The id of the run.
+            command: The command to add.
+        """
+        with self._lock:
             is_pushed = self.table.push_command(run_id, command)
             if is_pushed:
                 self._wake(self.table.runs[run_id].token.owner)
             return is_pushed
 
     async def notify(self, owner: str, run_id: str) -> None:
-        """See `RunStore.notify`."""
-        with self._turn:
+        """Append a run id to an owner's queue, if the owner's lease is alive.
+
+        Args:
+            owner: The id of the owner.
+            run_id: The run that the owner should check.
+        """
+        with self._lock:
             self.table.notify(owner, run_id)
             self._wake(owner)
 
     async def read_queue(self, owner: str, cursor: str, timeout_s: float) -> tuple[str, list[str]]:
-        """See `RunStore.read_queue`."""
-        with self._turn:
+        """Wait for entries in an owner's queue, and return the next cursor and the run ids.
+
+        Args:
+            owner: The id of the owner.
+            cursor: The cursor that the previous call returned, or "" to start at the beginning.
+            timeout_s: The longest time to wait. The call may return earlier without entries.
+        """
+        with self._lock:
             found = self.table.read_queue(owner, cursor)
             if found[1]:
                 return found
@@ -557,106 +705,123 @@ class InMemoryCheckpointStore(LoggedCheckpointStore):
         try:
             await asyncio.wait([woken], timeout=timeout_s)
         finally:
-            with self._turn:
+            with self._lock:
                 self._readers.pop(woken, None)
-        with self._turn:
+        with self._lock:
             return self.table.read_queue(owner, cursor)
 
     def _wake(self, owner: str) -> None:
         for woken in [woken for woken, reader in self._readers.items() if reader == owner]:
             del self._readers[woken]
-            with contextlib.suppress(RuntimeError):  # its event loop is closed
+            with contextlib.suppress(RuntimeError):  # The reader's event loop may be closed.
                 woken.get_loop().call_soon_threadsafe(woken.set_result, None)
 
     async def inboxes(self, run_ids: Sequence[str]) -> dict[str, list[Command]]:
-        """See `RunStore.inboxes`."""
-        with self._turn:
+        """Return the non-empty inboxes of several runs, by run id."""
+        with self._lock:
             return {
                 run_id: commands for run_id in run_ids if (commands := self.table.inbox(run_id))
             }
 
     async def inbox(self, run_id: str) -> list[Command]:
-        """See `RunStore.inbox`."""
-        with self._turn:
+        """Return the pending commands of a run, oldest first."""
+        with self._lock:
             return self.table.inbox(run_id)
 
     async def renew_lease(self, owner: str, ttl_s: float) -> None:
-        """See `RunStore.renew_lease`."""
-        with self._turn:
+        """Acquire or renew an owner's lease for `ttl_s` seconds.
+
+        Args:
+            owner: The id of the coordinator.
+            ttl_s: The lease duration in seconds, measured on the server's clock.
+        """
+        with self._lock:
             self.table.renew_lease(owner, ttl_s)
 
     async def release_lease(self, owner: str) -> None:
-        """See `RunStore.release_lease`."""
-        with self._turn:
+        """Release a lease, so that others may claim the owner's runs immediately."""
+        with self._lock:
             self.table.release_lease(owner)
 
     async def revoke_lease(self, owner: str) -> None:
-        """See `RunStore.revoke_lease`."""
-        with self._turn:
+        """End an owner's lease and prevent its renewal for a day."""
+        with self._lock:
             self.table.revoke_lease(owner)
 
     async def lease_alive(self, owner: str) -> bool:
-        """See `RunStore.lease_alive`."""
-        with self._turn:
+        """Return True if the owner holds a live lease."""
+        with self._lock:
             return self.table.lease_alive(owner)
 
     async def open_runs(self) -> list[str]:
-        """See `RunStore.open_runs`."""
-        with self._turn:
+        """Return the ids of all unfinished runs, oldest first."""
+        with self._lock:
             return self.table.open_runs()
 
     async def finished_runs(self, older_than_s: float = 0) -> list[str]:
-        """See `RunStore.finished_runs`."""
-        with self._turn:
+        """Return the runs that finished at least `older_than_s` seconds ago, oldest first."""
+        with self._lock:
             return self.table.finished_runs(older_than_s)
 
     async def list_runs(
         self, part: RunPart, count: int, before: RunPlace | None = None
     ) -> list[RunPlace]:
-        """See `RunStore.list_runs`."""
-        with self._turn:
+        """Return one page of a partition of the run index, newest first.
+
+        Args:
+            part: The partition to list.
+            count: The page size. A shorter page is the last one.
+            before: The last entry of the previous page, or None for the first page.
+        """
+        with self._lock:
             return self.table.list_runs(part, count, before)
 
     async def list_labels(
         self, part: RunPart, count: int, before: RunPlace | None = None
     ) -> list[tuple[RunPlace, bytes]]:
-        """See `RunStore.list_labels`."""
-        with self._turn:
+        """Return the same page as `list_runs`, with each run's label.
+
+        Args:
+            part: The partition to list.
+            count: The page size. A shorter page is the last one.
+            before: The last entry of the previous page, or None for the first page.
+        """
+        with self._lock:
             return [
-                (place, self.table.runs[place.run_id].label)
-                for place in self.table.list_runs(part, count, before)
+                (position, self.table.runs[position.run_id].label)
+                for position in self.table.list_runs(part, count, before)
             ]
 
     async def briefs(self, runs: Sequence[tuple[str, RunMeta]]) -> list[RunBrief]:
-        """See `RunStore.briefs`."""
-        with self._turn:
+        """Return the data that run lists show for these runs, in order."""
+        with self._lock:
             return [self.table.brief(run_id, meta.index) for run_id, meta in runs]
 
     async def count_finished(self) -> dict[RunPart, int]:
-        """See `RunStore.count_finished`."""
-        with self._turn:
+        """Count the "finished", "failed" and "cancelled" runs."""
+        with self._lock:
             return self.table.count_finished()
 
     async def delete_run(self, run_id: str) -> int:
-        """See `RunStore.delete_run`."""
-        with self._turn:
+        """Delete a finished run except for its tombstone, and return the bytes freed."""
+        with self._lock:
             return self.table.delete_run(run_id)
 
     async def _put_document(self, name: str, data: bytes) -> None:
-        with self._turn:
+        with self._lock:
             self.table.put_document(name, data)
 
     async def _document(self, name: str) -> bytes | None:
-        with self._turn:
+        with self._lock:
             return self.table.documents.get(name)
 
     async def _documents(self) -> dict[str, bytes]:
-        with self._turn:
+        with self._lock:
             return dict(self.table.documents)
 
     @property
     def history_s(self) -> int:
-        """See `RunStore.history_s`."""
+        """How many seconds the store keeps the log or tombstone of a finished run."""
         return max(self.limits.retention_s, self.limits.idempotency_ttl_s)
 
     def _unexpired_table(self, name: str) -> dict[str, bytes]:
@@ -667,8 +832,13 @@ class InMemoryCheckpointStore(LoggedCheckpointStore):
     async def read_table(
         self, name: str, fields: Sequence[str]
     ) -> tuple[bytes, list[bytes | None]]:
-        """See `RunStore.read_table`."""
-        with self._turn:
+        """Atomically read the version and some fields of a table.
+
+        Args:
+            name: The name of the table, which must be a valid run id.
+            fields: The non-empty names of the fields to read.
+        """
+        with self._lock:
             table = self._unexpired_table(name)
             return table.get("", b""), [table.get(field) for field in fields]
 
@@ -680,8 +850,16 @@ class InMemoryCheckpointStore(LoggedCheckpointStore):
         values: Mapping[str, bytes],
         ttl_s: int = 0,
     ) -> bool:
-        """See `RunStore.write_table`."""
-        with self._turn:
+        """Atomically set the version and some fields of a table, if its version matches.
+
+        Args:
+            name: The name of the table.
+            expected: The version that the table must have.
+            version: The new version, which must be unused and non-empty.
+            values: The fields to set.
+            ttl_s: The table expires after this many seconds without a write. 0 means never.
+        """
+        with self._lock:
             found = self._unexpired_table(name).get("", b"")
             if found == expected:
                 self._tables.setdefault(name, {}).update({**values, "": version})
@@ -689,8 +867,8 @@ class InMemoryCheckpointStore(LoggedCheckpointStore):
             return found in (expected, version)
 
     async def delete_table(self, name: str) -> None:
-        """See `RunStore.delete_table`."""
-        with self._turn:
+        """Delete a table if it exists."""
+        with self._lock:
             self._tables.pop(check_run_id(name), None)
             self._table_expiries.pop(name, None)
 

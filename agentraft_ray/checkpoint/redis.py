@@ -1,8 +1,7 @@
-"""The Redis and Valkey store: implements a run store with the scripts, the group commit and a few
-plain reads.
+"""The run store for Redis and Valkey.
 
-Core commands and EVAL only. One object may be used from several event loops, also at the same time;
-each gets its own connections.
+The store uses only core commands and Lua scripts. One object may be used from several event loops
+concurrently, and each loop gets its own connections.
 """
 
 from __future__ import annotations
@@ -88,15 +87,16 @@ __all__ = ["RedisCheckpointStore"]
 
 T = TypeVar("T")
 _QUEUE_TTL_MS = 600_000
-_MAX_RESTORES = 5  # of one run, which an archiver may take again before it is reopened
+_MAX_RESTORES = 5  # An archiver may archive a restored run again before it is reopened.
 _LOCK_POLL_S = 0.05
-_CHUNK = 500  # runs looked at in one round trip of a sweep
-_MIN_CHUNK = 50  # some entries may be stale
+_CHUNK = 500  # Runs checked per round trip of a sweep.
+_MIN_CHUNK = 50  # Fetch extra entries, because some may be stale.
 
 
 class RunIndex:
-    """A sorted set for each `RunPart`, scored by the server's time in microseconds. Entries are
-    hints, which readers correct.
+    """The run index: one sorted set per `RunPart`, scored by server time in microseconds.
+
+    Entries are only hints, and readers correct stale ones.
     """
 
     def __init__(self, calls: ServerCalls, keys: Keys, metas: Metas) -> None:
@@ -105,66 +105,78 @@ class RunIndex:
         self._keys = keys
 
     async def open_runs(self) -> list[str]:
-        """See `RunStore.open_runs`."""
-        here = await self.indexed()
+        """Return the ids of all unfinished runs, oldest first, and correct stale entries."""
+        state = await self.indexed()
         key = self._keys.open
         found: list[str] = []
         for names in _chunks(await self._calls.read(lambda client: client.zrange(key, 0, -1), key)):
-            found += await self._in_part(here, "unfinished", names)
+            found += await self._in_part(state, "unfinished", names)
         return found
 
     async def list_labels(
         self, part: RunPart, count: int, before: RunPlace | None
     ) -> list[tuple[RunPlace, bytes]]:
-        """See `RunStore.list_labels`."""
-        here = await self.indexed()
+        """Return one page of a partition with each run's label, newest first."""
+        state = await self.indexed()
         found: list[tuple[RunPlace, bytes]] = []
         while len(found) < count:
-            places = await self._places(
+            positions = await self._positions(
                 self._keys.parts[part], min(_CHUNK, max(count, _MIN_CHUNK)), before
             )
-            if not places:
+            if not positions:
                 break
-            before = places[-1]
+            before = positions[-1]
             labels = await self._in_part(
-                here, part, [place.run_id for place in places], with_labels=True
+                state,
+                part,
+                [entry_position.run_id for entry_position in positions],
+                with_labels=True,
             )
-            found += [(place, labels[place.run_id]) for place in places if place.run_id in labels]
+            found += [
+                (entry_position, labels[entry_position.run_id])
+                for entry_position in positions
+                if entry_position.run_id in labels
+            ]
         return found[:count]
 
     async def indexed(self) -> LoopState:
-        """Waits until the index has all entries of this process."""
-        here = await self._calls.here()
-        await here.writer.indexed()
-        return here
+        """Wait until this process's index updates are applied, and return the loop's state."""
+        state = await self._calls.loop_state()
+        await state.writer.indexed()
+        return state
 
-    async def _places(self, key: str, count: int, before: RunPlace | None) -> list[RunPlace]:
-        """The next entries of the index, stale ones included; those of one score are ordered by
-        name.
-        """
+    async def _positions(self, key: str, count: int, before: RunPlace | None) -> list[RunPlace]:
+        """Return the next index entries, including stale ones. Ties are ordered by run id."""
         if before is None:
             return await self._range(key, "+inf", "-inf", count)
         level = [
-            place
-            for place in await self._range(key, before.number, before.number, -1)
-            if place < before
+            entry_position
+            for entry_position in await self._range(key, before.number, before.number, -1)
+            if entry_position < before
         ]
         return (level + await self._range(key, f"({before.number}", "-inf", count))[:count]
 
     async def _range(
         self, key: str, newest: str | int, oldest: str | int, count: int
     ) -> list[RunPlace]:
-        words: Any = {"desc": True, "byscore": True, "withscores": True, "offset": 0, "num": count}
+        arguments: Any = {
+            "desc": True,
+            "byscore": True,
+            "withscores": True,
+            "offset": 0,
+            "num": count,
+        }
         found = await self._calls.read(
-            lambda client: client.zrange(key, newest, oldest, **words), key
+            lambda client: client.zrange(key, newest, oldest, **arguments), key
         )
         return [RunPlace(int(score), name.decode()) for name, score in found]
 
     async def _in_part(
-        self, here: LoopState, part: RunPart, run_ids: Sequence[str], *, with_labels: bool = False
+        self, state: LoopState, part: RunPart, run_ids: Sequence[str], *, with_labels: bool = False
     ) -> dict[str, bytes]:
-        """Return the runs that belong to this part, and their labels if requested. The others are
-        queued for their move.
+        """Return the runs that belong to this partition, with their labels if requested.
+
+        Index corrections are queued for the other runs.
         """
         found: dict[str, bytes] = {}
         absent = []
@@ -176,23 +188,23 @@ class RunIndex:
             elif part != "unfinished" and status is None:
                 absent.append(run_id)
             elif part != "unfinished":
-                here.writer.note("reopen", run_id)
+                state.writer.note("reopen", run_id)
             elif status is None:
-                here.writer.note("sweep", run_id)
+                state.writer.note("sweep", run_id)
             else:
-                await self._note_end(here, run_id)
+                await self._note_end(state, run_id)
         for run_id, meta in zip(absent, await self._metas(absent), strict=True):
-            # It is on its way to or from the archive.
+            # The run is being moved to or from the archive.
             if isinstance(meta, RunMeta) and not meta.expired:
                 found[run_id] = b""
             elif isinstance(meta, RunMeta | ForeignKey | None):
-                here.writer.note("drop", run_id)
+                state.writer.note("drop", run_id)
             else:
                 raise meta
         return found
 
-    async def _note_end(self, here: LoopState, run_id: str) -> None:
-        """Move a finished run with the expiry that its writer chose."""
+    async def _note_end(self, state: LoopState, run_id: str) -> None:
+        """Queue the index update for a finished run, using the expiry that its writer set."""
         key = self._keys.run(run_id).meta
         outcome, ttl_ms = await self._calls.read(
             lambda client: (
@@ -201,17 +213,17 @@ class RunIndex:
             key,
         )
         if ttl_ms > 0:
-            here.writer.note_end(run_id, (outcome or b"").decode(), ttl_ms)
+            state.writer.note_end(run_id, (outcome or b"").decode(), ttl_ms)
 
     async def fields(
         self, run_ids: Sequence[str], names: Sequence[str]
     ) -> list[list[bytes | None]]:
-        """Return fields of the runs' meta hashes. The list of a key with a foreign type is empty."""
+        """Return fields of each run's meta hash, or an empty list for a key of another type."""
         keys = [self._keys.core(run_id)[0] for run_id in run_ids]
-        if keys and not (await self._calls.here()).connections.is_cluster:
+        if keys and not (await self._calls.loop_state()).connections.is_cluster:
             return list(await self._calls.run_script(FIELDS, keys, names))
 
-        async def ask(client: Any) -> list[list[bytes | None]]:
+        async def fetch(client: Any) -> list[list[bytes | None]]:
             pipeline = client.pipeline(transaction=False)
             for key in keys:
                 pipeline.hmget(key, names)
@@ -219,38 +231,49 @@ class RunIndex:
                 _unless_foreign(one) or [] for one in await pipeline.execute(raise_on_error=False)
             ]
 
-        return await self._calls.read(ask, "")
+        return await self._calls.read(fetch, "")
 
 
 def _unless_foreign(reply: Any) -> Any:
-    """A foreign value at one run's key must not hide the others; that run shows its ForeignKey when
-    it is asked for.
+    """Return a pipeline reply, None for a wrong-type error, or raise any other error.
+
+    A foreign value at one run's key must not hide the other runs. Reading that run directly still
+    raises `ForeignKey`.
     """
     if not isinstance(reply, Exception):
         return reply
     if is_foreign_type(reply):
         return None
-    raise reply  # an error is no proof that the run does not exist
+    raise reply  # An error does not prove that the run is missing.
 
 
 def _chunks(names: Sequence[bytes]) -> Iterator[list[str]]:
-    """Names as text, as many at a time as one round trip carries."""
+    """Decode run ids and yield them in chunks, one per round trip."""
     for start in range(0, len(names), _CHUNK):
         yield [name.decode() for name in names[start : start + _CHUNK]]
 
 
 class RedisCheckpointStore(LoggedCheckpointStore):
-    """Durable, fenced run logs on a Redis >= 6.2 or Valkey server; appends of all runs share one
-    group commit per event loop.
+    """A store of durable, fenced run logs on Redis 6.2 or later, or on Valkey.
 
-    `durability` is a promise that is checked at every connect: "fsync", "replicated(n)", "memory"
-    or "trust-server". `server` is an embedded server that is joined, left, and restarted when it
-    has ended. Nothing is connected before the first call. Raises InvalidConfig for a URL, prefix or
-    durability that cannot be.
+    Appends of all runs on one event loop share a group commit. The store connects on first use.
 
-    `archive` is the directory or `s3://` URL to which finished runs are moved, or "off". An
-    embedded store archives to `archive` in its data directory by default, if the extra `archive` is
-    installed. Archived runs can be read without this setting. See docs/how-to/archive.md.
+    Args:
+        url: The server URL. Redis Sentinel and Redis Cluster URLs are supported.
+        prefix: The prefix of all keys.
+        durability: "fsync", "replicated(n)", "memory" or "trust-server". The server's settings are
+            checked against it on every connect.
+        limits: The retention and timeout settings. Defaults to `Limits()`.
+        max_connections: The maximum number of connections per event loop.
+        timeout_s: The timeout of a single command, in seconds.
+        server: An embedded server to join, and to restart if it exits.
+        archive: The directory or `s3://` URL to which finished runs are moved, or "off". An
+            embedded store defaults to `archive` in its data directory if the `archive` extra is
+            installed. Archived runs can be read without this setting. See docs/how-to/archive.md.
+        **options: Further client options, such as `pool_wait_s`.
+
+    Raises:
+        InvalidConfig: The URL, prefix or durability is invalid.
     """
 
     def __init__(
@@ -268,8 +291,8 @@ class RedisCheckpointStore(LoggedCheckpointStore):
     ) -> None:
         if not prefix or any(char in prefix for char in "{}* \n"):
             raise InvalidConfig(
-                f"store prefix {prefix!r} is not allowed: use a short word without braces, stars "
-                "and blanks"
+                "The store prefix must be non-empty and contain no braces, asterisks or "
+                f"whitespace, got {prefix!r}."
             )
         self.url = url
         self.durability = durability
@@ -301,52 +324,65 @@ class RedisCheckpointStore(LoggedCheckpointStore):
 
     @classmethod
     def embedded(cls, directory: Path | str | None = None, **options: Any) -> Self:
-        """A store on the server of a data directory (default: `.agentraft` here), started when
-        needed and shared.
+        """Create a store on the embedded server of a data directory.
+
+        The server starts on demand and is shared by all processes that use the directory.
+
+        Args:
+            directory: The data directory. Defaults to `AGENTRAFT_HOME`, or to `.agentraft` in the
+                working directory.
+            **options: Keyword arguments for the constructor.
         """
         server = EmbeddedServer(directory)
         return cls(server.url, server=server, **options)
 
     @property
     def tally(self) -> CommitTally:
-        """What the writers of this store have sent so far."""
+        """The write statistics of this store."""
         return self._calls.tally
 
-    # --- lifecycle ---
+    # --- Lifecycle ---
 
     async def open(self) -> None:
-        """See `RunStore.open`. Raises ForeignKey, and StoreError where the user lacks a permission."""
+        """Connect to the server, and check its durability, permissions and key types.
+
+        Raises:
+            StoreUnavailable: The server cannot be reached.
+            DurabilityUnverified: The server does not provide the configured durability.
+            ForeignKey: A key under the prefix holds a value of an unexpected type.
+            StoreError: The user lacks a required permission.
+        """
         await self._calls.revive()
         for key, ours in (
             *((key, b"zset") for key in self.keys.index),
             (self.keys.documents, b"hash"),
             (self.keys.catalog, b"hash"),
         ):
-            kind = await self._calls.ask_as_writer(key, pack("TYPE", key))
+            kind = await self._calls.call_as_writer(key, pack("TYPE", key))
             if kind not in {b"none", ours}:
                 raise ForeignKey(
-                    f"key {key!r} holds a {kind.decode()}, which is not ours; choose another "
-                    "prefix=",
+                    f"Key {key!r} holds a {kind.decode()} that AgentRaft did not write. Choose "
+                    "another prefix=.",
                     key=key,
                 )
         denied = await self._calls.run_script(DENIED, (self.keys.run("probe").log,), ())
         if denied:
             names = ", ".join(name.decode() for name in denied)
             raise StoreError(
-                f"the store's user at {self._calls.shown_url} may not use {names}; grant them on "
-                f"{self.keys.prefix}:*"
+                f"The store's user at {self._calls.shown_url} may not use {names}. Grant these "
+                f"commands on the keys {self.keys.prefix}:*"
             )
-        # A writer asks only the servers that it writes to.
+        # Check every server, because a writer checks only the servers that it writes to.
         await self._calls.read(self._calls.verify, "")
         await self._calls.load_scripts()
 
     async def close(self) -> None:
-        """See `RunStore.close`."""
+        """Finish the calls in flight and close all connections. The store can be reopened."""
         await self._schedule.stop()
         self._archived.clear_caches()
         await self._calls.close()
 
-    # --- writing ---
+    # --- Writing ---
 
     async def admit(
         self,
@@ -356,52 +392,60 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         head: bytes,
         blobs: Sequence[tuple[bytes, bytes]] = (),
     ) -> Admission:
-        """See `RunStore.admit`."""
+        """Durably create a run with its first record, unless the run exists.
+
+        Args:
+            run_id: The id of the run.
+            admission: The digest of the task.
+            record: The first record of the log.
+            head: The head hash after `record`.
+            blobs: The name and content of each blob.
+        """
         [answer] = await self.admit_many([NewRun(run_id, admission, record, head, tuple(blobs))])
         if isinstance(answer, StoreError):
             raise answer
         return answer
 
     async def admit_many(self, admissions: Sequence[NewRun]) -> list[Admission | StoreError]:
-        """See `RunStore.admit_many`."""
+        """Create several runs, and return the result or error for each in order."""
         if not admissions:
             return []
         run_ids = [check_run_id(new.run_id) for new in admissions]
-        here = await self._calls.here()
+        state = await self._calls.loop_state()
         nonces = secrets.token_bytes(8 * len(admissions))
         items = [
             admit_item(new, new.nonce or nonces[8 * at : 8 * at + 8])
             for at, new in enumerate(admissions)
         ]
-        replies = await here.writer.submit_all(
+        replies = await state.writer.submit_all(
             Write(Op.ADMIT, run_ids, items, [self.keys.run(run_id) for run_id in run_ids])
         )
         pairs = zip(admissions, replies, strict=True)
         return [
-            Admission(True, new.meta()) if reply == 1 else self._admitted(here, new.run_id, reply)
+            Admission(True, new.meta()) if reply == 1 else self._admitted(state, new.run_id, reply)
             for new, reply in pairs
         ]
 
-    def _admitted(self, here: LoopState, run_id: str, reply: Any) -> Admission | StoreError:
+    def _admitted(self, state: LoopState, run_id: str, reply: Any) -> Admission | StoreError:
         try:
             answer = admission_of(run_id, _raised(reply), self._calls.shown_url)
         except StoreError as error:
             return error
         if answer.meta.expired:
-            here.writer.note("drop", run_id)
+            state.writer.note("drop", run_id)
         elif answer.meta.status == "finished" and answer.meta.archived is None:
-            here.writer.note("keep", run_id)
+            state.writer.note("keep", run_id)
         return answer
 
     async def append(self, entry: AppendEntry) -> Answer:
-        """See `RunStore.append`."""
+        """Append records to a run's log, if the conditions in the entry hold."""
         [answer] = await self.append_many([entry])
         if isinstance(answer, StoreError):
             raise answer
         return answer
 
     async def append_many(self, entries: Sequence[AppendEntry]) -> list[Answer | StoreError]:
-        """See `RunStore.append_many`."""
+        """Perform several appends, and return the outcome or error for each in order."""
         answers = await self._send_appends(entries)
         for position, entry in enumerate(entries):
             if entry.reopens:
@@ -414,7 +458,7 @@ class RedisCheckpointStore(LoggedCheckpointStore):
     async def _reopen_archived(
         self, entry: AppendEntry, answer: Answer | StoreError
     ) -> Answer | StoreError:
-        """Restore a run whose reopening found only a tombstone, and send the entry again."""
+        """Restore an archived run that an entry tried to reopen, and resend the entry."""
         for _ in range(_MAX_RESTORES):
             if not isinstance(answer, Answer) or answer.kind is not AnswerKind.FINISHED:
                 return answer
@@ -436,44 +480,47 @@ class RedisCheckpointStore(LoggedCheckpointStore):
             return []
         run_ids = check_run_ids([entry.run_id for entry in entries])
         check_entries(entries)
-        here = await self._calls.here()
+        state = await self._calls.loop_state()
         claimed = {_claimed_from(entry) for entry in entries if entry.claim is not None} - {""}
         try:
-            living = await self._living(list(claimed)) if claimed else claimed
+            live = await self._live_owners(list(claimed)) if claimed else claimed
         except StoreError as error:
-            return [copy(error) for _ in entries]  # to raise one is to change it
-        made = [
-            append_item(
-                entry, entry.claim is not None and _claimed_from(entry) in living, self.keys
-            )
+            return [copy(error) for _ in entries]  # Raising an exception modifies it, so copy it.
+        encoded = [
+            append_item(entry, entry.claim is not None and _claimed_from(entry) in live, self.keys)
             for entry in entries
         ]
-        items, keys = zip(*made, strict=True)
-        replies = await here.writer.submit_all(Write(Op.APPEND, run_ids, items, keys))
-        if here.connections.is_cluster:  # elsewhere the script has moved them in the index
+        items, keys = zip(*encoded, strict=True)
+        replies = await state.writer.submit_all(Write(Op.APPEND, run_ids, items, keys))
+        if state.connections.is_cluster:  # On a single server, the script has updated the index.
             for entry, reply in zip(entries, replies, strict=True):
                 if reply == 1 and entry.status == "finished":
-                    here.writer.note_end(entry.run_id, entry.outcome)
+                    state.writer.note_end(entry.run_id, entry.outcome)
                 elif reply == 1 and entry.reopens:
-                    here.writer.note("reopen", entry.run_id)
+                    state.writer.note("reopen", entry.run_id)
         url = self._calls.shown_url
         return [answer_of(entry, reply, url) for entry, reply in zip(entries, replies, strict=True)]
 
     async def push_command(self, run_id: str, command: Command) -> bool:
-        """See `RunStore.push_command`."""
-        here = await self._calls.here()
+        """Add a command to a run's inbox, and return False if it was ignored.
+
+        Args:
+            run_id: The id of the run.
+            command: The command to add.
+        """
+        state = await self._calls.loop_state()
         fields = (command.id.encode(), command.body, secrets.token_bytes(8))
-        reply = await here.writer.submit(
+        reply = await state.writer.submit(
             one_write(Op.PUSH, run_id, fields, self.keys.run(check_run_id(run_id)))
         )
         if isinstance(reply, list):
             if reply[0] == b"full":
                 raise inbox_full(run_id, MAX_INBOX)
             raise refused(run_id, reply, self._calls.shown_url)
-        # On a Redis Cluster the queue is in another slot, so it cannot be written by the same
-        # script. The owner is read after the push: a later owner finds the command when it claims
-        # the run. A repeated push notifies too, in case the first one was interrupted.
-        # The command is stored, and the owner's next sweep finds it.
+        # On a Redis Cluster the queue is in another slot, so the same script cannot write to it.
+        # The owner is read after the push, because a later owner finds the command when it claims
+        # the run. A repeated push notifies too, in case the first one was interrupted. Errors are
+        # ignored: the command is stored, and the owner's next sweep finds it.
         with contextlib.suppress(StoreError):
             meta = await self.meta(run_id)
             if meta is not None and meta.status != "finished" and meta.token.owner:
@@ -481,7 +528,12 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         return bool(reply)
 
     async def notify(self, owner: str, run_id: str) -> None:
-        """See `RunStore.notify`."""
+        """Append a run id to an owner's queue, if the owner's lease is alive.
+
+        Args:
+            owner: The id of the owner.
+            run_id: The run that the owner should check.
+        """
         await self._calls.run_script(
             NOTIFY,
             (self.keys.lease(owner), self.keys.queue(owner)),
@@ -489,16 +541,22 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         )
 
     async def read_queue(self, owner: str, cursor: str, timeout_s: float) -> tuple[str, list[str]]:
-        """See `RunStore.read_queue`."""
+        """Wait for entries in an owner's queue, and return the next cursor and the run ids.
+
+        Args:
+            owner: The id of the owner.
+            cursor: The cursor that the previous call returned, or "" to start at the beginning.
+            timeout_s: The longest time to wait. The call may return earlier without entries.
+        """
         entries = await self._calls.read_stream(self.keys.queue(owner), cursor or "0", timeout_s)
         return entries[-1][0].decode() if entries else cursor, [
             fields[b"run"].decode() for _, fields in entries
         ]
 
     async def delete_run(self, run_id: str) -> int:
-        """See `RunStore.delete_run`."""
-        here, keys = await self._calls.here(), self.keys.run(check_run_id(run_id))
-        reply = await here.writer.submit(one_write(Op.DELETE, run_id, (b"",), keys))
+        """Delete a finished run except for its tombstone, and return the bytes freed."""
+        state, keys = await self._calls.loop_state(), self.keys.run(check_run_id(run_id))
+        reply = await state.writer.submit(one_write(Op.DELETE, run_id, (b"",), keys))
         pointer, is_last = None, False
         while (
             isinstance(reply, list)
@@ -508,28 +566,29 @@ class RedisCheckpointStore(LoggedCheckpointStore):
             is_last = await self._archived.catalog.withdraw(
                 pointer.file, run_id, reply[2].decode(), to_index=False
             )
-            reply = await here.writer.submit(one_write(Op.DELETE, run_id, (reply[1],), keys))
+            reply = await state.writer.submit(one_write(Op.DELETE, run_id, (reply[1],), keys))
         if isinstance(reply, list):
             if reply[0] == b"unfinished":
                 raise StoreError(
-                    f"run {run_id!r} is {reply[1].decode()}, so its log stays; cancel it first",
+                    f"Run {run_id!r} cannot be deleted while it is {reply[1].decode()}. Cancel it "
+                    "first.",
                     run_id=run_id,
                 )
             raise refused(run_id, reply, self._calls.shown_url)
-        here.writer.note("drop", run_id)
+        state.writer.note("drop", run_id)
         if is_last:
             await self._archiver.delete_withdrawn()
         return int(reply) if pointer is None else pointer.size_bytes
 
     async def archive_finished(self, older_than_s: float = 0) -> ArchiveReport:
-        """See `RunStore.archive_finished`. Waits while another process archives."""
+        """Move finished runs to the archive, after waiting for any other active archiver."""
         if not self.archive.is_written:
             require_extra("An archive of finished runs", "archive")
             raise InvalidConfig(
                 "This store has no archive. Set archive to a directory or an s3:// URL that every "
                 "client can read."
             )
-        await self._index.open_runs()  # which moves the runs whose end is not indexed yet
+        await self._index.open_runs()  # This also indexes runs that have just finished.
         await self._index.indexed()
         try:
             while True:
@@ -545,23 +604,26 @@ class RedisCheckpointStore(LoggedCheckpointStore):
                 url=url,
             ) from error
 
-    # --- reading ---
+    # --- Reading ---
 
     async def meta(self, run_id: str) -> RunMeta | None:
-        """See `RunStore.meta`."""
+        """Return a run's metadata, or None if the run does not exist."""
         [found] = await self.metas([run_id])
         if isinstance(found, StoreError):
             raise found
         return found
 
     async def metas(self, run_ids: Sequence[str]) -> list[RunMeta | StoreError | None]:
-        """See `RunStore.metas`. One round trip for every 500 runs, and on a Redis Cluster for every
-        slot.
+        """Return the metadata or error of several runs, in order.
+
+        This takes one round trip per 500 runs, and per slot on a Redis Cluster.
         """
-        here = await self._calls.here()
+        state = await self._calls.loop_state()
         by_slot: dict[int, list[str]] = {}
         for run_id in dict.fromkeys(map(check_run_id, run_ids)):
-            by_slot.setdefault(here.connections.slot(self.keys.run(run_id).meta), []).append(run_id)
+            by_slot.setdefault(state.connections.slot(self.keys.run(run_id).meta), []).append(
+                run_id
+            )
         parts = [
             ids[start : start + _CHUNK]
             for ids in by_slot.values()
@@ -592,7 +654,13 @@ class RedisCheckpointStore(LoggedCheckpointStore):
             return error
 
     async def read(self, run_id: str, start: int = 0, count: int | None = None) -> list[bytes]:
-        """See `RunStore.read`."""
+        """Return up to `count` records of a run, starting at position `start`.
+
+        Args:
+            run_id: The id of the run.
+            start: The position of the first record.
+            count: The maximum number of records, or None for all.
+        """
         if count == 0:
             return []
         key, last = self.keys.run(run_id).log, -1 if count is None else start + count - 1
@@ -606,7 +674,12 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         )
 
     async def blob(self, run_id: str, name: bytes) -> bytes | None:
-        """See `RunStore.blob`."""
+        """Return a blob of a run, or None if it does not exist.
+
+        Args:
+            run_id: The id of the run.
+            name: The name of the blob.
+        """
         key = self.keys.run(run_id).blobs
         return await self._read(
             run_id,
@@ -616,11 +689,22 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         )
 
     def read_blocking(self, run_id: str, index: int) -> bytes | None:
-        """See `RunStore.read_blocking`."""
+        """Return one record without using an event loop, or None if it does not exist.
+
+        Args:
+            run_id: The id of the run.
+            index: The position of the record.
+        """
         return next(iter(self.read_many_blocking(run_id, index, 1)), None)
 
     def read_many_blocking(self, run_id: str, start: int, count: int) -> list[bytes]:
-        """See `RunStore.read_many_blocking`."""
+        """Return up to `count` records of a run without using an event loop.
+
+        Args:
+            run_id: The id of the run.
+            start: The position of the first record.
+            count: The maximum number of records.
+        """
         if count <= 0:
             return []
         key, last = self.keys.run(run_id).log, start + count - 1
@@ -634,7 +718,12 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         )
 
     def blob_blocking(self, run_id: str, name: bytes) -> bytes | None:
-        """See `RunStore.blob_blocking`."""
+        """Return a blob without using an event loop, or None if it does not exist.
+
+        Args:
+            run_id: The id of the run.
+            name: The name of the blob.
+        """
         key = self.keys.run(run_id).blobs
         found: bytes | None = self._read_blocking(
             run_id,
@@ -651,8 +740,9 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         on_server: Callable[[Any], Awaitable[T]],
         in_archive: Callable[[ArchivePointer], T],
     ) -> T:
-        """Read from the server, or else from the archive. Meanwhile the run may be restored, and
-        its file deleted.
+        """Read from the server, and fall back to the archive.
+
+        The read is retried if the run is restored and its file deleted in the meantime.
         """
         while not (found := await self._calls.read(on_server, key)):
             if (pointer := await self._archived.pointer(run_id)) is None:
@@ -682,15 +772,17 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         return found
 
     async def inbox(self, run_id: str) -> list[Command]:
-        """See `RunStore.inbox`."""
+        """Return the pending commands of a run, oldest first."""
         key = self.keys.run(run_id).inbox
         waiting = await self._calls.read(lambda client: client.hgetall(key), key)
         ordered = sorted((packed[:12], name, packed[12:]) for name, packed in waiting.items())
         return [Command(name.decode(), body) for _, name, body in ordered]
 
     async def inboxes(self, run_ids: Sequence[str]) -> dict[str, list[Command]]:
-        """See `RunStore.inboxes`. One command for every 500 empty inboxes; on a Redis Cluster, one
-        round trip to each server.
+        """Return the non-empty inboxes of several runs, by run id.
+
+        This takes one command per 500 empty inboxes, or one round trip per server on a Redis
+        Cluster.
         """
         found: dict[str, list[Command]] = {}
         for start in range(0, len(run_ids), _CHUNK):
@@ -698,11 +790,12 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         return found
 
     async def _search_inboxes(self, run_ids: Sequence[str]) -> dict[str, list[Command]]:
-        """Find the few inboxes that are not empty by bisection, so that other reads do not queue
-        behind hundreds of empty ones.
+        """Find the non-empty inboxes by bisection.
+
+        Reading hundreds of empty inboxes individually would delay other reads.
         """
         keys = [self.keys.run(run_id).inbox for run_id in run_ids]
-        # On a Redis Cluster, the other servers may still answer.
+        # On a Redis Cluster, the other servers may still be available.
         with contextlib.suppress(StoreError):
             count = await self._calls.read(lambda client: client.exists(*keys), "")
             if not count:
@@ -715,29 +808,41 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         return await super().inboxes(run_ids)
 
     async def open_runs(self) -> list[str]:
-        """See `RunStore.open_runs`."""
+        """Return the ids of all unfinished runs, oldest first."""
         return await self._index.open_runs()
 
     async def finished_runs(self, older_than_s: float = 0) -> list[str]:
-        """See `RunStore.finished_runs`."""
-        await self._index.open_runs()  # which moves the runs whose end is not indexed yet
+        """Return the runs that finished at least `older_than_s` seconds ago, oldest first."""
+        await self._index.open_runs()  # This also indexes runs that have just finished.
         await self._index.indexed()
         seconds, micros = await self._calls.read(lambda client: client.time(), "")
         found = [RunPlace(seconds * 1_000_000 + micros - int(older_than_s * 1_000_000) + 1, "")]
-        while places := await self.list_runs("finished", _CHUNK, found[-1]):
-            found += places
-        return [place.run_id for place in found[:0:-1]]
+        while positions := await self.list_runs("finished", _CHUNK, found[-1]):
+            found += positions
+        return [entry_position.run_id for entry_position in found[:0:-1]]
 
     async def list_runs(
         self, part: RunPart, count: int, before: RunPlace | None = None
     ) -> list[RunPlace]:
-        """See `RunStore.list_runs`."""
-        return [place for place, _ in await self.list_labels(part, count, before)]
+        """Return one page of a partition of the run index, newest first.
+
+        Args:
+            part: The partition to list.
+            count: The page size. A shorter page is the last one.
+            before: The last entry of the previous page, or None for the first page.
+        """
+        return [entry_position for entry_position, _ in await self.list_labels(part, count, before)]
 
     async def list_labels(
         self, part: RunPart, count: int, before: RunPlace | None = None
     ) -> list[tuple[RunPlace, bytes]]:
-        """See `RunStore.list_labels`."""
+        """Return the same page as `list_runs`, with each run's label.
+
+        Args:
+            part: The partition to list.
+            count: The page size. A shorter page is the last one.
+            before: The last entry of the previous page, or None for the first page.
+        """
         indexed = await self._index.list_labels(part, count, before)
         return (
             indexed
@@ -746,7 +851,7 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         )
 
     async def briefs(self, runs: Sequence[tuple[str, RunMeta]]) -> list[RunBrief]:
-        """See `RunStore.briefs`."""
+        """Return the data that run lists show for these runs, in order."""
         pointers = [meta.archived for _, meta in runs if meta.archived is not None]
         archived = iter(
             await self._archived.run(self._archived.briefs, pointers) if pointers else ()
@@ -755,7 +860,7 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         return [next(stored if meta.archived is None else archived) for _, meta in runs]
 
     async def _briefs(self, runs: Sequence[tuple[str, RunMeta]]) -> list[RunBrief]:
-        async def ask(client: Any) -> list[Any]:
+        async def fetch(client: Any) -> list[Any]:
             pipeline = client.pipeline(transaction=False)
             for run_id, meta in runs:
                 keys = self.keys.run(run_id)
@@ -764,7 +869,7 @@ class RedisCheckpointStore(LoggedCheckpointStore):
                 )
             return [_unless_foreign(one) for one in await pipeline.execute(raise_on_error=False)]
 
-        replies = await self._calls.read(ask, "")
+        replies = await self._calls.read(fetch, "")
         briefs = []
         for (_, meta), fields, last in zip(runs, replies[::2], replies[1::2], strict=True):
             label, committed = fields or (None, None)
@@ -778,57 +883,62 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         return briefs
 
     async def count_finished(self) -> dict[RunPart, int]:
-        """See `RunStore.count_finished`."""
+        """Count the "finished", "failed" and "cancelled" runs, including archived ones."""
         await self._index.indexed()
         return (await self._archived.catalog.survey()).counts()
 
     async def count_unlisted(self) -> int:
-        """See `RunStore.count_unlisted`."""
+        """Count the finished runs that lists omit because their archive files are missing."""
         return await self._archived.count_missing()
 
-    # --- leases ---
+    # --- Leases ---
 
     async def renew_lease(self, owner: str, ttl_s: float) -> None:
-        """See `RunStore.renew_lease`."""
+        """Acquire or renew an owner's lease for `ttl_s` seconds.
+
+        Args:
+            owner: The id of the coordinator.
+            ttl_s: The lease duration in seconds, measured on the server's clock.
+        """
         if not await self._calls.run_script(
             RENEW, (self.keys.lease(owner),), (max(1, int(ttl_s * 1000)),), lease=True
         ):
             raise revoked(owner)
-        self._schedule.keep_active()  # the processes that hold leases are those that finish runs
+        self._schedule.keep_active()  # Lease holders finish runs, so they also archive them.
 
     async def release_lease(self, owner: str) -> None:
-        """See `RunStore.release_lease`."""
+        """Release a lease, so that others may claim the owner's runs immediately."""
         await self._calls.run_script(RELEASE, (self.keys.lease(owner),), (), lease=True)
 
     async def revoke_lease(self, owner: str) -> None:
-        """See `RunStore.revoke_lease`."""
+        """End an owner's lease and prevent its renewal for a day."""
         key, ttl_ms = self.keys.lease(owner), int(LEASE_REVOKED_S * 1000)
         await self._calls.read(lambda client: client.set(key, REVOKED, px=ttl_ms), key, lease=True)
 
     async def lease_alive(self, owner: str) -> bool:
-        """See `RunStore.lease_alive`."""
-        return bool(await self._living([owner]))
+        """Return True if the owner holds a live lease."""
+        return bool(await self._live_owners([owner]))
 
-    async def _living(self, owners: Sequence[str]) -> set[str]:
-        """Those whose leases live, in one round trip."""
+    async def _live_owners(self, owners: Sequence[str]) -> set[str]:
+        """Return the owners that hold a live lease, in one round trip."""
 
-        async def ask(client: Any) -> list[Any]:
+        async def fetch(client: Any) -> list[Any]:
             pipeline = client.pipeline(transaction=False)
             for owner in owners:
                 pipeline.get(self.keys.lease(owner))
             return list(await pipeline.execute())
 
-        found = await self._calls.read(ask, self.keys.lease(owners[0]))
+        found = await self._calls.read(fetch, self.keys.lease(owners[0]))
         return {
             owner for owner, held in zip(owners, found, strict=True) if held not in {None, REVOKED}
         }
 
-    # --- documents ---
+    # --- Documents ---
 
     async def _put_document(self, name: str, data: bytes) -> None:
         check_document(name, data)
-        here = await self._calls.here()
-        reply = await here.writer.submit(
+        state = await self._calls.loop_state()
+        reply = await state.writer.submit(
             one_write(Op.PUT, DOCUMENTS, (name.encode(), data), (self.keys.documents,))
         )
         if isinstance(reply, list):
@@ -844,17 +954,22 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         found = await self._calls.read(lambda client: client.hgetall(key), key)
         return {name.decode(): data for name, data in found.items()}
 
-    # --- tables ---
+    # --- Tables ---
 
     @property
     def history_s(self) -> int:
-        """See `RunStore.history_s`."""
+        """How many seconds the store keeps the log, tombstone or archive of a finished run."""
         return max(self.limits.retention_s, self.limits.idempotency_ttl_s, self.archive.retention_s)
 
     async def read_table(
         self, name: str, fields: Sequence[str]
     ) -> tuple[bytes, list[bytes | None]]:
-        """See `RunStore.read_table`."""
+        """Atomically read the version and some fields of a table.
+
+        Args:
+            name: The name of the table, which must be a valid run id.
+            fields: The non-empty names of the fields to read.
+        """
         key = self.keys.table(check_run_id(name))
         version, *values = await self._calls.read(
             lambda client: client.hmget(key, ["", *fields]), key
@@ -869,13 +984,21 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         values: Mapping[str, bytes],
         ttl_s: int = 0,
     ) -> bool:
-        """See `RunStore.write_table`."""
-        here = await self._calls.here()
+        """Atomically set the version and some fields of a table, if its version matches.
+
+        Args:
+            name: The name of the table.
+            expected: The version that the table must have.
+            version: The new version, which must be unused and non-empty.
+            values: The fields to set.
+            ttl_s: The table expires after this many seconds without a write. 0 means never.
+        """
+        state = await self._calls.loop_state()
         pairs = frame_list(
             [part for field, value in values.items() for part in (field.encode(), value)]
         )
         fields = (expected, version, b"%d" % ttl_s, *pairs)
-        reply = await here.writer.submit(
+        reply = await state.writer.submit(
             one_write(Op.SWAP, check_run_id(name), fields, (self.keys.table(name),))
         )
         if isinstance(reply, list):
@@ -883,11 +1006,11 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         return bool(reply)
 
     async def delete_table(self, name: str) -> None:
-        """See `RunStore.delete_table`."""
+        """Delete a table if it exists."""
         key = self.keys.table(check_run_id(name))
         await self._calls.read(lambda client: client.unlink(key), key)
 
-    # --- checkpoints saved by hand ---
+    # --- Manually saved checkpoints ---
 
     async def _save_text(self, task_id: str, step_index: int, text: bytes) -> None:
         entry = b"%d:%s:%s" % (step_index, secrets.token_hex(8).encode(), text)
@@ -906,7 +1029,7 @@ class RedisCheckpointStore(LoggedCheckpointStore):
 
 
 def _claimed_from(entry: AppendEntry) -> str:
-    """The owner whose lease forbids this claim, "" for none."""
+    """Return the owner from whom the entry takes over the run, or "" if there is none."""
     claim = entry.claim
     return "" if claim is None or claim.owner == entry.token.owner else claim.owner
 

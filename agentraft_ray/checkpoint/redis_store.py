@@ -1,4 +1,4 @@
-"""`RedisCheckpointStore` under a second module name. The store itself is in `redis.py`."""
+"""An alias module that re-exports `RedisCheckpointStore` from `redis.py`."""
 
 from agentraft_ray.checkpoint.redis import RedisCheckpointStore
 

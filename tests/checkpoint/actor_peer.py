@@ -1,5 +1,6 @@
-"""The store actor in this process, behind a peer that can be lost. Its control calls run in another
-thread, as they do under Ray.
+"""An in-process store actor behind a peer with fault injection.
+
+Control calls run on another thread, as they do under Ray.
 """
 
 from __future__ import annotations
@@ -17,8 +18,9 @@ CONTROL = {"ping", "drain", "stats", "renew_lease", "release_lease", "revoke_lea
 
 
 class ActorPeer:
-    """Calls an actor as another process would. `lose_before` and `lose_after` calls of a method are
-    lost on their way there or back.
+    """A peer for an in-process store actor.
+
+    `lose_before` and `lose_after` hold the number of requests and replies to drop for each method.
     """
 
     name = "store"
@@ -55,17 +57,15 @@ class ActorPeer:
             raise PeerLost(f"the actor {self.name} died", peer=self.name)
 
     def restart(self) -> None:
-        """What Ray does with an actor process that died: the same constructor arguments, all memory
-        gone.
-        """
+        """Replace the actor with a new instance, as Ray does after a crash."""
         self.actor = CheckpointStoreActor(encode(self.spec))
 
     async def close(self) -> None:
-        """Drain the actor and end the control thread."""
+        """Drain the actor and stop the control thread."""
         await self.call("drain")
         async with asyncio.timeout(20):
             while self.actor._store is not None and (
-                self.actor._leaving is None or not self.actor._leaving.done()
+                self.actor._closing is None or not self.actor._closing.done()
             ):
                 self.actor._begin_drain()
                 await asyncio.sleep(0.005)

@@ -1,7 +1,7 @@
-"""Planned Sentinel failovers under load:
-``python -m tests.checkpoint.failovers``, or ``make failovers``.
+"""A load test with planned Sentinel failovers.
 
-Exits with 1 if a run that was reported as succeeded is missing or damaged afterwards.
+Run it with `make failovers` or `python -m tests.checkpoint.failovers`. It exits with 1 if a run
+that was reported as succeeded is missing or damaged afterwards.
 """
 
 from __future__ import annotations
@@ -67,7 +67,10 @@ class Group:
 async def sentinel_group(
     replicas: int, *, binary: Path | None = None, fast: bool = False
 ) -> AsyncIterator[Group]:
-    """Start a group. With `fast`, Sentinel demotes the old primary after one second instead of ten."""
+    """Start a primary, its replicas and a sentinel.
+
+    With `fast`, Sentinel demotes the old primary after one second instead of ten.
+    """
     binary, local = (
         binary or binaries()["bundled"],
         {"bind": "127.0.0.1", "repl_diskless_sync_delay": "0"},
@@ -98,7 +101,7 @@ async def sentinel_group(
 
 @dataclass
 class Report:
-    """The results that callers received, and what the store has of those that succeeded."""
+    """The results that callers received, and the successful runs that the store lost."""
 
     results: Counter[str] = field(default_factory=Counter)
     lost: list[str] = field(default_factory=list)

@@ -1,6 +1,4 @@
-"""The store of a cluster: every promise of the port over a server and a store actor, and each write
-once however often either is lost.
-"""
+"""Tests that `ClusterStore` conforms to `RunStore` and survives lost calls."""
 
 from __future__ import annotations
 
@@ -25,9 +23,9 @@ from agentraft_ray.limits import Limits
 from agentraft_ray.testing.store_conformance import (
     LogWriter,
     StoreConformance,
-    admitted,
+    create_run,
+    get_meta,
     new_run_id,
-    present,
 )
 from tests.checkpoint.actor_peer import ActorPeer
 from tests.checkpoint.servers import LossyProxy, binaries, running
@@ -59,17 +57,17 @@ class TestClusterStore(StoreConformance):
 
 @pytest.fixture
 async def peer(tmp_path: Path) -> AsyncIterator[ActorPeer]:
-    made = ActorPeer(StoreSpec.embedded(tmp_path, limits=Limits(store_wait_s=5)))
-    yield made
-    await made.close()
+    created = ActorPeer(StoreSpec.embedded(tmp_path, limits=Limits(store_wait_s=5)))
+    yield created
+    await created.close()
 
 
 @pytest.fixture
 async def store(peer: ActorPeer) -> AsyncIterator[ClusterStore]:
-    made = ClusterStore(peer.spec, peer)
-    await made.open()
-    yield made
-    await made.close()
+    created = ClusterStore(peer.spec, peer)
+    await created.open()
+    yield created
+    await created.close()
 
 
 def sent(peer: ActorPeer, method: str) -> list[bytes]:
@@ -85,7 +83,7 @@ def new_runs(count: int, size: int = 5) -> list[NewRun]:
 
 @pytest.mark.parametrize("restart", [False, True], ids=["lost", "restarted"])
 @pytest.mark.parametrize("where", ["lose_before", "lose_after"])
-async def test_a_call_whose_actor_is_lost_is_made_again_and_stands_once(
+async def test_lost_actor_call_is_retried_and_applied_once(
     store: ClusterStore, peer: ActorPeer, where: str, restart: bool
 ) -> None:
     peer.restart_when_lost = restart
@@ -100,64 +98,64 @@ async def test_a_call_whose_actor_is_lost_is_made_again_and_stands_once(
         await store.renew_lease("zombie", 60)
     assert await store.read(run_id) == [b"first"]
     assert await store.document("breaker") == b"open"
-    pen = LogWriter(store, run_id, OwnerToken(0, "first"))
-    await pen.claim(await present(store, run_id))
-    await pen.write(b"end", status="finished")
+    writer = LogWriter(store, run_id, OwnerToken(0, "first"))
+    await writer.claim(await get_meta(store, run_id))
+    await writer.write(b"end", status="finished")
     losses["delete_run"] = 1
     await store.delete_run(run_id)
-    assert (await present(store, run_id)).expired
+    assert (await get_meta(store, run_id)).expired
 
 
-async def test_without_a_store_actor_runs_continue_and_all_else_is_unavailable_by_name(
+async def test_appends_continue_but_leases_fail_without_store_actor(
     peer: ActorPeer,
 ) -> None:
     store = ClusterStore(peer.spec, peer)
     impatient = ClusterStore(msgspec.structs.replace(peer.spec, limits={"store_wait_s": 0.2}), peer)
-    pens = [await admitted(store) for _ in range(3)]
+    writers = [await create_run(store) for _ in range(3)]
     peer.lose_before.update({"renew_lease": 1_000})
-    pens.append(await admitted(store))
+    writers.append(await create_run(store))
     with pytest.raises(StoreUnavailable, match="store actor store .* resume the run"):
         await impatient.renew_lease("owner", 5)
     await impatient.close()
-    answers = await store.append_many([pen.entry(b"one") for pen in pens])
+    answers = await store.append_many([writer.entry(b"one") for writer in writers])
     assert [answer.kind for answer in answers if isinstance(answer, Answer)] == [
         AnswerKind.APPENDED
     ] * 4
-    assert await store.push_command(pens[0].run_id, Command("c", b"body"))
+    assert await store.push_command(writers[0].run_id, Command("c", b"body"))
     await store.close()
 
 
-async def test_an_append_whose_answer_is_lost_is_sent_again_and_stands_once() -> None:
+async def test_append_with_lost_reply_is_applied_once() -> None:
     with running(binaries()["bundled"]) as server:
         async with LossyProxy(server) as proxy:
             peer = ActorPeer(StoreSpec.server(server.url))
             store = ClusterStore(StoreSpec.server(proxy.url), peer)
             await store.open()
-            pens = [await admitted(store) for _ in range(3)]
+            writers = [await create_run(store) for _ in range(3)]
             lost = proxy.lost
             proxy.lose(sha1(TRANSITION).encode())
-            answers = await store.append_many([pen.entry(b"one") for pen in pens])
+            answers = await store.append_many([writer.entry(b"one") for writer in writers])
             assert [answer.kind for answer in answers if isinstance(answer, Answer)] == [
                 AnswerKind.APPENDED
             ] * 3
             assert proxy.lost == lost + 1
-            assert [await store.read(pen.run_id) for pen in pens] == [
+            assert [await store.read(writer.run_id) for writer in writers] == [
                 [b"admitted", b"claimed by first", b"one"]
             ] * 3
             await store.close()
             await peer.close()
 
 
-async def test_a_server_that_stays_away_leaves_the_outcome_unknown_of_each_append() -> None:
+async def test_outage_leaves_outcome_of_each_append_unknown() -> None:
     with running(binaries()["bundled"]) as server:
         spec = StoreSpec.server(server.url, limits=Limits(store_wait_s=0.3))
         peer = ActorPeer(spec)
         store = ClusterStore(spec, peer)
-        pens = [await admitted(store) for _ in range(3)]
-        entries = [pen.entry(b"one") for pen in pens]
-        claims = [pen.entry(b"two", claim=OwnerToken(1, "gone")) for pen in pens]
+        writers = [await create_run(store) for _ in range(3)]
+        entries = [writer.entry(b"one") for writer in writers]
+        claims = [writer.entry(b"two", claim=OwnerToken(1, "gone")) for writer in writers]
         server.kill()
-        for sending in (entries, claims):  # before a claim the lease of the owner is looked at
+        for sending in (entries, claims):  # A claim first checks the owner's lease.
             values = await store.append_many(sending)
             assert [type(value) for value in values] == [StoreUnavailable] * 3
             assert len({id(value) for value in values}) == 3, "to raise one is to change it"
@@ -166,18 +164,18 @@ async def test_a_server_that_stays_away_leaves_the_outcome_unknown_of_each_appen
         assert [answer.kind for answer in answers if isinstance(answer, Answer)] == [
             AnswerKind.APPENDED
         ] * 3
-        assert [len(await store.read(pen.run_id)) for pen in pens] == [3, 3, 3]
+        assert [len(await store.read(writer.run_id)) for writer in writers] == [3, 3, 3]
         await store.close()
         await peer.close()
 
 
-async def test_of_a_thousand_entries_each_is_answered_alone(store: ClusterStore) -> None:
+async def test_large_append_batch_returns_result_per_entry(store: ClusterStore) -> None:
     news = new_runs(1_000)
     await store.admit_many(news)
-    pens = [LogWriter(store, new.run_id, OwnerToken(1, "owner"), 1, new.head) for new in news]
+    writers = [LogWriter(store, new.run_id, OwnerToken(1, "owner"), 1, new.head) for new in news]
     entries = [
-        pen.entry(b"x" * 300, claim=NO_OWNER, index=1 + (number % 10 == 3))
-        for number, pen in enumerate(pens)
+        writer.entry(b"x" * 300, claim=NO_OWNER, index=1 + (number % 10 == 3))
+        for number, writer in enumerate(writers)
     ]
     entries[7] = LogWriter(store, new_run_id(), OwnerToken(1, "owner")).entry(b"lost")
     answers = await store.append_many(entries)
@@ -192,13 +190,13 @@ async def test_of_a_thousand_entries_each_is_answered_alone(store: ClusterStore)
     assert found == [2 if kind == "appended" else 1 for kind in expected]
 
 
-async def test_a_draining_actor_hands_over_to_its_successor(
+async def test_call_to_draining_actor_is_served_by_successor(
     store: ClusterStore, peer: ActorPeer
 ) -> None:
     await peer.call("drain")
     await store.renew_lease("first", 60)
     putting = asyncio.create_task(store.put_document("name", b"data"))
-    while len(sent(peer, "put_document")) < 2:  # it was turned away
+    while len(sent(peer, "put_document")) < 2:  # Wait until the call has been rejected and retried.
         await asyncio.sleep(0.01)
     assert not putting.done()
     peer.restart()
@@ -206,29 +204,29 @@ async def test_a_draining_actor_hands_over_to_its_successor(
     assert await store.document("name") == b"data"
 
 
-async def test_figures_tell_messages_from_round_trips(store: ClusterStore, peer: ActorPeer) -> None:
+async def test_statistics_count_calls_and_round_trips(store: ClusterStore, peer: ActorPeer) -> None:
     await store.put_document("first", b"data")
     before = await peer.call("stats")
     await store.put_document("second", b"data")
-    figures = await peer.call("stats")
+    statistics = await peer.call("stats")
     gained = {
-        name: figures[name] - before[name]
+        name: statistics[name] - before[name]
         for name in ("calls", "batches", "items", "round_trips", "refused")
     }
     assert gained == {"calls": 1, "batches": 1, "items": 1, "round_trips": 1, "refused": 0}
-    assert figures["sent_bytes"] > before["sent_bytes"]
-    assert figures["server_s"] > before["server_s"]
-    assert figures["in_flight"] == 0
+    assert statistics["sent_bytes"] > before["sent_bytes"]
+    assert statistics["server_s"] > before["server_s"]
+    assert statistics["in_flight"] == 0
 
 
-async def test_the_first_user_starts_a_server_that_was_killed(
+async def test_killed_embedded_server_restarts_on_first_use(
     store: ClusterStore, peer: ActorPeer
 ) -> None:
-    pen, server = await admitted(store), EmbeddedServer(peer.spec.place)
+    writer, server = await create_run(store), EmbeddedServer(peer.spec.place)
     for number, first in enumerate(
         [
-            store.read(pen.run_id),
-            pen.write(b"by an append"),
+            store.read(writer.run_id),
+            writer.write(b"by an append"),
             store.put_document("d", b"by the actor"),
         ]
     ):
@@ -236,11 +234,11 @@ async def test_the_first_user_starts_a_server_that_was_killed(
         assert pid is not None
         os.kill(pid, signal.SIGKILL)
         await first
-        assert (await pen.write(b"%d" % number)).kind is AnswerKind.APPENDED
-    assert (await store.read(pen.run_id))[2:] == [b"0", b"by an append", b"1", b"2"]
+        assert (await writer.write(b"%d" % number)).kind is AnswerKind.APPENDED
+    assert (await store.read(writer.run_id))[2:] == [b"0", b"by an append", b"1", b"2"]
 
 
-async def test_an_embedded_store_of_another_machine_is_refused_with_what_to_do(
+async def test_embedded_store_of_another_machine_is_rejected(
     peer: ActorPeer,
 ) -> None:
     spec = msgspec.structs.replace(peer.spec, machine="elsewhere")

@@ -1,6 +1,4 @@
-"""What a step may return, how it comes back, and that encrypted bytes decrypt only where they
-belong.
-"""
+"""Tests for the serialization of step outputs and for encryption."""
 
 from __future__ import annotations
 
@@ -28,13 +26,13 @@ from hypothesis import strategies as st
 
 from agentraft_ray._runtime.outputs import OutputType
 from agentraft_ray.checkpoint._codec import (
-    NESTING_MAX,
+    MAX_NESTING,
     Cipher,
     EncryptingCipher,
     NoCipher,
-    as_first_written,
     decode_output,
     encode_output,
+    legacy_encoding,
 )
 from agentraft_ray.errors import InvalidConfig, LogCorrupted, OutputMismatch, OutputNotEncodable
 
@@ -99,10 +97,10 @@ class Data(bytes):
 
 
 class Stamp(dt.datetime):
-    """As libraries for tables have one."""
+    """A datetime subclass, like the timestamps of dataframe libraries."""
 
 
-# --- values that need no class ---
+# --- Values without a declared type ---
 
 texts = st.text(st.characters(exclude_categories=["Cs"]))
 scalars = (
@@ -154,8 +152,8 @@ values = st.recursive(
 )
 
 
-def silent(ctx):  # type: ignore[no-untyped-def]
-    """A step that declares nothing. What it may return is named by this module."""
+def untyped_step(ctx):  # type: ignore[no-untyped-def]
+    """Act as a step without a return type, whose classes are looked up in this module."""
 
 
 def written_by(fn: Any, **options: Any) -> OutputType:
@@ -170,7 +168,7 @@ def declaring(kind: Any, **options: Any) -> OutputType:
 
 
 def shape(value: Any) -> Any:
-    """What `==` does not look at: classes, and the zones of times, at any depth."""
+    """Return the properties that `==` ignores: types and time zones, at any depth."""
     if isinstance(value, dict):
         return type(value), [(shape(key), shape(item)) for key, item in value.items()]
     if isinstance(value, (list, tuple, collections.deque)):
@@ -186,21 +184,21 @@ def shape(value: Any) -> Any:
 
 @given(values)
 @settings(max_examples=150, deadline=None)
-def test_a_value_comes_back_equal_and_of_the_same_classes_and_writes_the_same_bytes_again(
+def test_value_round_trips_with_same_types_and_bytes(
     value: Any,
 ) -> None:
-    kind = written_by(silent)
+    kind = written_by(untyped_step)
     data = encode_output(value, kind)
     back = decode_output(data, kind)
     assert back == value
     assert shape(back) == shape(value)
     assert encode_output(back, kind) == data
-    decode_output(data)  # those who do not know the classes can read it as well
+    decode_output(data)  # The bytes must also be readable without the classes.
 
 
 @given(values, st.sampled_from([object(), iter([1]), 1j, "\ud800"]))
 @settings(max_examples=40, deadline=None)
-def test_whatever_is_around_it_a_bad_value_is_refused_with_its_path(value: Any, bad: Any) -> None:
+def test_nested_invalid_value_is_rejected_with_its_path(value: Any, bad: Any) -> None:
     with pytest.raises(OutputNotEncodable) as caught:
         encode_output({"before": value, "bad": [value, bad]})
     assert caught.value.field == 'output["bad"][1]'
@@ -215,33 +213,33 @@ def test_whatever_is_around_it_a_bad_value_is_refused_with_its_path(value: Any, 
     )
 )
 @settings(max_examples=250, deadline=None)
-def test_bytes_that_are_no_output_never_do_more_than_raise_log_corrupted(data: bytes) -> None:
+def test_decoding_garbage_raises_only_log_corrupted(data: bytes) -> None:
     with contextlib.suppress(LogCorrupted):
         decode_output(data)
     with contextlib.suppress(LogCorrupted, OutputMismatch):
-        decode_output(data, written_by(silent))
+        decode_output(data, written_by(untyped_step))
 
 
 @pytest.mark.parametrize(
     "value", [math.inf, -math.inf, 0.0, -0.0, 5e-324, True, 1, 2**64, -(2**63) - 1]
 )
-def test_numbers_keep_their_value_and_kind(value: Any) -> None:
+def test_numbers_keep_their_value_and_type(value: Any) -> None:
     back = decode_output(encode_output(value))
     assert type(back) is type(value)
     assert math.copysign(1, back) == math.copysign(1, value)
     assert back == value
 
 
-def test_nan_survives() -> None:
+def test_nan_round_trips() -> None:
     assert math.isnan(decode_output(encode_output([math.nan]))[0])
 
 
-def test_order_of_a_dict_is_kept_and_that_of_a_set_does_not_count() -> None:
+def test_dict_order_is_kept_and_set_order_is_ignored() -> None:
     assert list(decode_output(encode_output({"z": 1, "a": 2, 3: 4}))) == ["z", "a", 3]
     assert encode_output({"b", "a", "c"}) == encode_output({"c", "b", "a"})
 
 
-def test_what_earlier_releases_wrote_is_read_as_they_read_it() -> None:
+def test_format_of_earlier_releases_is_still_decoded() -> None:
     old = msgspec.msgpack.encode
     moment = dt.datetime(2026, 1, 2, 3, 4, 5, tzinfo=dt.timezone(dt.timedelta(hours=2)))
     assert decode_output(old(moment)) == moment
@@ -257,7 +255,7 @@ def test_what_earlier_releases_wrote_is_read_as_they_read_it() -> None:
         "sum": decimal.Decimal("1.50"),
         "row": Row("a", 1),
     }
-    assert as_first_written(encode_output(value)) == old(value)
+    assert legacy_encoding(encode_output(value)) == old(value)
     assert decode_output(old(Table([Row("a", 1)], "n")), declaring(Table)) == Table(
         [Row("a", 1)], "n"
     )
@@ -267,10 +265,10 @@ def test_what_earlier_releases_wrote_is_read_as_they_read_it() -> None:
     ) == Report(Title="t")
 
 
-def test_classes_that_extend_a_text_or_a_number_are_kept_where_the_step_knows_them() -> None:
+def test_known_subclasses_of_builtins_keep_their_type() -> None:
     value = [Text("a"), Count(3), Data(b"x"), {Text("k"): 1}]
     assert [type(item) for item in decode_output(encode_output(value))[:3]] == [str, int, bytes]
-    back = decode_output(encode_output(value, written_by(silent)), written_by(silent))
+    back = decode_output(encode_output(value, written_by(untyped_step)), written_by(untyped_step))
     assert shape(back) == shape(value)
     assert str(back[0]) == "something else"
 
@@ -281,7 +279,7 @@ class Fixed:
     within: Fixed | None = None
 
 
-def test_what_libraries_for_tables_return_is_taken_as_what_it_is() -> None:
+def test_numpy_scalars_and_timestamps_round_trip() -> None:
     numbers = [
         numpy.float64(0.5),
         numpy.float32(0.5),
@@ -290,7 +288,7 @@ def test_what_libraries_for_tables_return_is_taken_as_what_it_is() -> None:
         numpy.datetime64("2026-01-02"),
     ]
     value = [*numbers, {numpy.int64(3): "three"}, numpy.str_("a"), Stamp(2026, 1, 2, tzinfo=dt.UTC)]
-    back = decode_output(encode_output(value, written_by(silent)), written_by(silent))
+    back = decode_output(encode_output(value, written_by(untyped_step)), written_by(untyped_step))
     assert back == value
     assert [type(item) for item in back] == [
         float,
@@ -304,14 +302,14 @@ def test_what_libraries_for_tables_return_is_taken_as_what_it_is() -> None:
     ]
 
 
-def test_instances_that_are_read_as_plain_data_can_stand_in_sets_and_be_keys() -> None:
+def test_untyped_instances_work_in_sets_and_as_keys() -> None:
     assert decode_output(encode_output({Fixed("a", Fixed("b"))})) == [
         {"name": "a", "within": {"name": "b", "within": None}}
     ]
     assert decode_output(encode_output({Fixed("a", Fixed("b")): 1})) == {("a", ("b", None)): 1}
 
 
-def test_a_zone_that_another_library_made_is_kept_under_its_name() -> None:
+def test_third_party_time_zone_keeps_its_name() -> None:
     class Zone(dt.tzinfo):
         zone = "Europe/Berlin"
 
@@ -330,25 +328,25 @@ def test_a_zone_that_another_library_made_is_kept_under_its_name() -> None:
     assert (back.isoformat(), back.tzname()) == ("2026-03-01T00:30:00+01:00", "CET")
 
 
-def test_decoding_makes_fresh_objects_each_time() -> None:
+def test_decoding_returns_new_objects_each_time() -> None:
     data = encode_output({"rows": [[1]]})
     one, other = decode_output(data), decode_output(data)
     one["rows"][0].append(2)
     assert other == decode_output(data) == {"rows": [[1]]}
 
 
-# --- refused by name ---
+# --- Rejected values ---
 
 
 class Nothing(dt.datetime):
-    """As pandas has it: a datetime that is none."""
+    """A stand-in for pandas' NaT."""
 
     def __ne__(self, other: object) -> bool:
         return True
 
 
 class Frame:
-    """As pandas has it: a table."""
+    """A stand-in for a pandas DataFrame."""
 
     def iterrows(self) -> Any: ...
 
@@ -377,7 +375,7 @@ class Precise(dt.datetime):
         (Point(1, object()), "output[1]", "object"),  # type: ignore[arg-type]
         (Note.model_construct(text=object()), "output.text", "object"),
         ((item for item in "abc"), "output", "collect it into a list"),
-        (1 + 2j, "output", "two parts"),
+        (1 + 2j, "output", "real and imaginary parts"),
         (Row, "output", "cannot be"),
         ([msgspec.Raw(b"\x01")], "output[0]", "cannot be stored"),
         ([msgspec.msgpack.Ext(5, b"")], "output[0]", "cannot be stored"),
@@ -386,9 +384,7 @@ class Precise(dt.datetime):
         ([Precise(2026, 1, 1)], "output[0]", "microseconds"),
     ],
 )
-def test_what_cannot_come_back_is_refused_with_its_path_and_what_to_do(
-    value: Any, field: str, words: str
-) -> None:
+def test_unsupported_value_error_has_path_and_advice(value: Any, field: str, words: str) -> None:
     with pytest.raises(OutputNotEncodable) as caught:
         encode_output(value)
     assert caught.value.field == field
@@ -396,7 +392,7 @@ def test_what_cannot_come_back_is_refused_with_its_path_and_what_to_do(
     assert str(caught.value).startswith(field)
 
 
-async def test_a_coroutine_is_refused_with_the_advice_to_await_it() -> None:
+async def test_coroutine_is_rejected_with_advice_to_await() -> None:
     async def later() -> None: ...
 
     waiting = later()
@@ -405,14 +401,15 @@ async def test_a_coroutine_is_refused_with_the_advice_to_await_it() -> None:
     await waiting
 
 
-@pytest.mark.parametrize("levels", [NESTING_MAX + 1, 5_000, 200_000])
-def test_too_deep_nesting_is_refused(levels: int) -> None:
+@pytest.mark.parametrize("levels", [MAX_NESTING + 1, 5_000, 200_000])
+def test_excessive_nesting_is_rejected(levels: int) -> None:
     value: Any = 1
     for _ in range(levels):
         value = [value]
     with pytest.raises(OutputNotEncodable, match="levels deep"):
         encode_output(value)
-    while isinstance(value, list):  # a deep list must not be freed by recursion either
+    # Unwind the list, because freeing it recursively could overflow the stack.
+    while isinstance(value, list):
         value = value.pop()
 
 
@@ -424,17 +421,17 @@ def test_too_deep_nesting_is_refused(levels: int) -> None:
         (99, lambda value: Row("a", value)),
     ],
 )
-def test_the_deepest_allowed_nesting_comes_back(levels: int, around: Any) -> None:
+def test_maximum_nesting_round_trips(levels: int, around: Any) -> None:
     value: Any = 1
     for _ in range(levels):
         value = around(value)
-    kind = written_by(silent)
+    kind = written_by(untyped_step)
     assert encode_output(decode_output(encode_output(value, kind), kind), kind) == encode_output(
         value, kind
     )
 
 
-def test_a_value_that_contains_itself_is_refused() -> None:
+def test_circular_value_is_rejected() -> None:
     loop: list[Any] = []
     loop.extend([loop, loop])
     with pytest.raises(OutputNotEncodable, match="contains itself"):
@@ -445,7 +442,7 @@ def test_a_value_that_contains_itself_is_refused() -> None:
         encode_output(row)
 
 
-def test_a_secret_is_refused_and_not_shown() -> None:
+def test_secret_is_rejected_without_being_shown() -> None:
     class Login(pydantic.BaseModel):
         word: pydantic.SecretStr
 
@@ -455,7 +452,7 @@ def test_a_secret_is_refused_and_not_shown() -> None:
     assert "hunter2" not in str(caught.value)
 
 
-def test_pydantic_and_cryptography_are_not_imported_unless_they_are_used() -> None:
+def test_pydantic_and_cryptography_are_imported_lazily() -> None:
     code = (
         "import sys; from agentraft_ray.checkpoint._codec import *; "
         "decode_output(encode_output({'a': [1]})); NoCipher();print([m for m in ('pydantic', "
@@ -465,13 +462,13 @@ def test_pydantic_and_cryptography_are_not_imported_unless_they_are_used() -> No
     assert done.stdout.strip() == "[]"
 
 
-# --- seals ---
+# --- Ciphers ---
 
 OLD, NEW = bytes(range(32)), bytes(range(1, 33))
 DIGEST = b"d" * 32
 
 
-def test_a_plain_cipher_changes_nothing() -> None:
+def test_no_cipher_leaves_data_unchanged() -> None:
     cipher: Cipher = NoCipher()
     assert cipher.decrypt("r", 3, cipher.encrypt("r", 3, b"x")) == b"x"
     assert cipher.decrypt_blob("r", DIGEST, cipher.encrypt_blob("r", DIGEST, b"x")) == b"x"
@@ -481,7 +478,7 @@ def test_a_plain_cipher_changes_nothing() -> None:
 
 @given(st.binary(max_size=200), st.integers(0, 2**40))
 @settings(max_examples=50, deadline=None)
-def test_encrypted_bytes_decrypt_to_the_plain_text_and_hide_it(data: bytes, index: int) -> None:
+def test_encryption_round_trips_and_hides_plain_text(data: bytes, index: int) -> None:
     cipher: Cipher = EncryptingCipher(NEW)
     sealed = cipher.encrypt("run", index, data)
     assert cipher.decrypt("run", index, sealed) == data
@@ -489,7 +486,7 @@ def test_encrypted_bytes_decrypt_to_the_plain_text_and_hide_it(data: bytes, inde
     assert len(data) < 4 or data not in sealed
 
 
-def test_encrypted_bytes_decrypt_in_their_own_place_only() -> None:
+def test_ciphertext_is_bound_to_its_run_and_position() -> None:
     cipher = EncryptingCipher(NEW)
     record, blob = (
         cipher.encrypt("run", 5, b"secret"),
@@ -514,7 +511,7 @@ def test_encrypted_bytes_decrypt_in_their_own_place_only() -> None:
         assert "run" in str(caught.value) or "other" in str(caught.value)
 
 
-def test_every_changed_bit_is_noticed() -> None:
+def test_any_modified_byte_fails_decryption() -> None:
     cipher = EncryptingCipher(NEW)
     sealed = cipher.encrypt("run", 0, b"ab")
     for position in range(len(sealed)):
@@ -524,13 +521,13 @@ def test_every_changed_bit_is_noticed() -> None:
             cipher.decrypt("run", 0, bytes(forged))
 
 
-def test_after_a_change_of_keys_old_records_still_open_and_new_ones_use_the_new_key() -> None:
+def test_key_rotation_keeps_old_records_readable() -> None:
     old, both, new = EncryptingCipher(OLD), EncryptingCipher([NEW, OLD]), EncryptingCipher(NEW)
     assert both.decrypt("run", 0, old.encrypt("run", 0, b"x")) == b"x"
     assert new.decrypt("run", 0, both.encrypt("run", 0, b"x")) == b"x"
     assert both.blob_names(DIGEST) == (new.blob_name(DIGEST), old.blob_name(DIGEST))
     assert both.blob_name(DIGEST) == new.blob_name(DIGEST)
-    with pytest.raises(LogCorrupted, match="key that was not given"):
+    with pytest.raises(LogCorrupted, match="key that was not provided"):
         new.decrypt("run", 0, old.encrypt("run", 0, b"x"))
 
 
@@ -559,23 +556,23 @@ def test_keys_may_be_base64_text() -> None:
 @pytest.mark.parametrize(
     "key", [b"", b"short", "not base64 !!", base64.b64encode(b"x" * 31), [], "é" * 32, b"\xff" * 33]
 )
-def test_bad_keys_are_refused_without_showing_them(key: Any) -> None:
+def test_invalid_keys_are_rejected_without_being_shown(key: Any) -> None:
     with pytest.raises(InvalidConfig) as caught:
         EncryptingCipher(key)
     if key:
         assert str(key) not in str(caught.value)
 
 
-def test_the_key_is_not_in_the_repr() -> None:
+def test_cipher_repr_does_not_show_key() -> None:
     assert repr(EncryptingCipher(NEW)) == "EncryptingCipher(1 key(s))"
 
 
-def test_without_cryptography_the_error_names_the_extra(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_cryptography_error_names_the_extra(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "cryptography.hazmat.primitives.ciphers.aead", None)
     with pytest.raises(InvalidConfig, match=r"agentraft-ray\[encryption\]"):
         EncryptingCipher(NEW)
 
 
-def test_a_timestamp_that_is_none_is_damage_and_not_a_misfit() -> None:
+def test_invalid_timestamp_raises_log_corrupted() -> None:
     with pytest.raises(LogCorrupted):
         decode_output(b"\xd4\xff\x00")

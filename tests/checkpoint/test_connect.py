@@ -1,6 +1,4 @@
-"""From URL to client: every form of URL against a real server, no retries, a pool that waits,
-durability that is checked.
-"""
+"""Tests of store URLs, Redis clients and durability checks against real servers."""
 
 from __future__ import annotations
 
@@ -47,7 +45,7 @@ def free_port() -> int:
 
 
 class Server:
-    """One server of a test, on a unix socket unless its words say otherwise."""
+    """A test server, which listens on a Unix socket unless configured otherwise."""
 
     def __init__(
         self, directory: Path, *words: str, binary: Path | None = None, sentinel: bool = False
@@ -111,8 +109,8 @@ def start(tmp_path: Path) -> Iterator[Callable[..., Server]]:
         server.stop()
 
 
-async def used(url: str, **options: Any) -> None:
-    """Write and read through `url` with and without an event loop."""
+async def check_read_write(url: str, **options: Any) -> None:
+    """Write and read through `url`, with both an async and a blocking client."""
     client = connect(url, **options)
     try:
         assert await client.set("{k}a", b"\xff") is True
@@ -131,7 +129,7 @@ async def used(url: str, **options: Any) -> None:
 # --- URLs ---
 
 
-def test_every_form_of_url_is_read() -> None:
+def test_all_url_forms_are_parsed() -> None:
     one = parse_url("redis://app:p%40ss@[::1]:6380/3?client_name=x")
     assert (one.kind, one.hosts, one.db, one.tls) == ("single", (("::1", 6380),), 3, None)
     assert one.login == {"username": "app", "password": "p@ss", "client_name": "x"}
@@ -191,14 +189,14 @@ def test_every_form_of_url_is_read() -> None:
         "redis://user:s3cret@h?sentinel_password=s3cret&x=1",
     ],
 )
-def test_a_url_that_is_not_understood_is_refused_without_its_password(url: str) -> None:
+def test_invalid_url_is_rejected_without_showing_password(url: str) -> None:
     with pytest.raises(InvalidConfig) as caught:
         connect(url)
     assert "s3" not in str(caught.value)
     assert "cret" not in str(caught.value)
 
 
-def test_passwords_are_hidden_and_the_rest_is_not() -> None:
+def test_redact_hides_only_passwords() -> None:
     assert redact("redis://app:pw@h:1/0?db=2") == "redis://app:***@h:1/0?db=2"
     assert redact("redis://pw@h:1") == "redis://***@h:1"
     assert redact("unix:///s.sock?password=pw&db=1") == "unix:///s.sock?password=***&db=1"
@@ -225,27 +223,29 @@ def test_limits_must_be_positive(options: dict[str, Any]) -> None:
         connect("redis://h", **options)
 
 
-def test_a_missing_certificate_file_is_named() -> None:
-    with pytest.raises(InvalidConfig, match="ssl_ca_certs names /no/such/file"):
+def test_missing_certificate_file_is_named_in_error() -> None:
+    with pytest.raises(
+        InvalidConfig, match="ssl_ca_certs .* must be an existing file, got /no/such/file"
+    ):
         connect("rediss://h?ssl_ca_certs=/no/such/file")
 
 
-# --- real servers ---
+# --- Real servers ---
 
 
-async def test_a_unix_socket_and_a_database(start: Callable[..., Server]) -> None:
+async def test_connects_to_unix_socket_and_selects_database(start: Callable[..., Server]) -> None:
     server = start()
-    await used(server.url)
-    await used(f"{server.url}?db=3")
+    await check_read_write(server.url)
+    await check_read_write(f"{server.url}?db=3")
     client = connect(server.url)
     assert set(await client.info("keyspace")) == {"db0", "db3"}  # type: ignore[misc]
     await client.aclose()
 
 
-async def test_a_host_with_an_acl_user(start: Callable[..., Server]) -> None:
+async def test_connects_to_host_with_acl_user(start: Callable[..., Server]) -> None:
     port = free_port()
     start("bind 127.0.0.1", f"port {port}", "user app on >p@:/ss ~* &* +@all", "user default off")
-    await used(f"redis://app:p%40%3A%2Fss@127.0.0.1:{port}/0")
+    await check_read_write(f"redis://app:p%40%3A%2Fss@127.0.0.1:{port}/0")
     client = connect(f"redis://app:wrong@127.0.0.1:{port}")
     with pytest.raises(redis.AuthenticationError) as caught:
         await client.set("a", 1)
@@ -268,7 +268,7 @@ async def test_host_lookup_does_not_need_the_default_executor(start: Callable[..
 
 
 def _certificates(directory: Path, host: str = "127.0.0.1") -> None:
-    """A certificate authority, and a server and a client certificate that it signed."""
+    """Write a CA certificate, and server and client certificates signed by it."""
     from cryptography import x509
     from cryptography.hazmat.primitives import hashes, serialization
     from cryptography.hazmat.primitives.asymmetric import ec
@@ -347,7 +347,7 @@ def _server_with_tls() -> Path:
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])
-async def test_tls_with_a_client_certificate(
+async def test_connects_with_tls_client_certificate(
     start: Callable[..., Server], tmp_path: Path, host: str
 ) -> None:
     binary = _server_with_tls()
@@ -361,7 +361,9 @@ async def test_tls_with_a_client_certificate(
     start("bind 127.0.0.1", f"tls-port {port}", "tls-auth-clients yes", *files, binary=binary)
     url = f"rediss://{host}:{port}"
     trusting = f"{url}?ssl_ca_certs={tmp_path}/ca.crt"
-    await used(f"{trusting}&ssl_certfile={tmp_path}/client.crt&ssl_keyfile={tmp_path}/client.key")
+    await check_read_write(
+        f"{trusting}&ssl_certfile={tmp_path}/client.crt&ssl_keyfile={tmp_path}/client.key"
+    )
     for refused in (url, trusting, f"redis://127.0.0.1:{port}"):
         client = connect(refused)
         with pytest.raises((redis.ConnectionError, redis.TimeoutError, OSError)):
@@ -369,7 +371,7 @@ async def test_tls_with_a_client_certificate(
         await client.aclose()
 
 
-async def test_a_sentinel_url_follows_the_primary_through_a_failover(
+async def test_sentinel_url_follows_primary_through_failover(
     start: Callable[..., Server],
 ) -> None:
     ports = [free_port(), free_port(), free_port()]
@@ -380,7 +382,7 @@ async def test_a_sentinel_url_follows_the_primary_through_a_failover(
     quick = ["sentinel down-after-milliseconds mine 300", "sentinel failover-timeout mine 2000"]
     watcher = start(local, f"port {ports[2]}", watch, *quick, sentinel=True)
     url = f"redis+sentinel://127.0.0.1:{ports[2]}/mine"
-    await used(url)
+    await check_read_write(url)
 
     with redis.Redis.from_url(watcher.url) as asked, redis.Redis(port=ports[1]) as second:
         until(lambda: asked.execute_command("SENTINEL", "REPLICAS", "mine") != [])
@@ -400,7 +402,7 @@ async def test_a_sentinel_url_follows_the_primary_through_a_failover(
         await client.aclose()
 
 
-async def test_a_cluster_url_reaches_every_node_and_waits_for_a_connection(
+async def test_cluster_url_reaches_all_nodes_with_bounded_pool(
     start: Callable[..., Server],
 ) -> None:
     ports = [free_port() for _ in range(2)]
@@ -426,12 +428,13 @@ async def test_a_cluster_url_reaches_every_node_and_waits_for_a_connection(
         )
     )
     url = f"redis+cluster://127.0.0.1:{ports[0]},127.0.0.1:{ports[1]}"
-    await used(url)
+    await check_read_write(url)
     client = connect(url, max_connections=3)
     await asyncio.gather(*(client.set(f"key{number}", number) for number in range(200)))
     assert nodes[0].dbsize() + nodes[1].dbsize() == 201  # type: ignore[operator]
     assert 0 < nodes[0].dbsize() < 201  # type: ignore[operator]
-    assert len(nodes[0].client_list()) <= 3 + 1 + 1  # the client's, its topology, and this one
+    # Three for commands, one for the topology and one for this check.
+    assert len(nodes[0].client_list()) <= 3 + 1 + 1
     await verify_durability(client, "fsync")
     nodes[1].config_set("appendfsync", "everysec")
     with pytest.raises(DurabilityUnverified):
@@ -446,15 +449,15 @@ def _raw(node: Any) -> bool:
     return True
 
 
-# --- time-outs and the pool ---
+# --- Timeouts and the connection pool ---
 
 
 @pytest.mark.parametrize("blocking", [False, True])
-async def test_a_stalled_server_is_a_timeout_and_the_command_is_sent_once(
+async def test_stalled_server_times_out_without_resending(
     start: Callable[..., Server], blocking: bool
 ) -> None:
     server = start()
-    await used(server.url)
+    await check_read_write(server.url)
     client: Any = connect(server.url, blocking=blocking, timeout_s=0.3)
 
     async def push() -> None:
@@ -483,7 +486,7 @@ async def test_a_stalled_server_is_a_timeout_and_the_command_is_sent_once(
 
 
 @pytest.mark.parametrize("blocking", [False, True])
-async def test_a_server_that_is_not_there_fails_at_once(tmp_path: Path, blocking: bool) -> None:
+async def test_missing_server_fails_immediately(tmp_path: Path, blocking: bool) -> None:
     client: Any = connect(f"unix://{tmp_path}/none.sock", blocking=blocking)
     started = time.monotonic()
     with pytest.raises(redis.ConnectionError):
@@ -493,7 +496,7 @@ async def test_a_server_that_is_not_there_fails_at_once(tmp_path: Path, blocking
         await client.aclose()
 
 
-async def test_more_callers_than_connections_wait_for_their_turn(
+async def test_callers_wait_when_pool_is_full(
     start: Callable[..., Server],
 ) -> None:
     server = start()
@@ -513,7 +516,7 @@ async def test_more_callers_than_connections_wait_for_their_turn(
     await other.aclose()
 
 
-async def test_no_hello_no_maintenance_notifications(start: Callable[..., Server]) -> None:
+async def test_client_sends_no_hello_or_maintenance_commands(start: Callable[..., Server]) -> None:
     server = start()
     client = connect(server.url)
     await client.ping()
@@ -523,10 +526,10 @@ async def test_no_hello_no_maintenance_notifications(start: Callable[..., Server
     await client.aclose()
 
 
-# --- durability ---
+# --- Durability ---
 
 
-def test_durability_is_read_or_refused() -> None:
+def test_durability_setting_is_parsed_or_rejected() -> None:
     assert [
         str(parse_durability(text))
         for text in ("fsync", "memory", "trust-server", "replicated(2)", "replicated( 3 )")
@@ -553,11 +556,11 @@ def test_durability_is_read_or_refused() -> None:
             parse_durability(text)  # type: ignore[arg-type]
 
 
-def test_a_barrier_knows_its_words_and_its_answer() -> None:
-    assert (Barrier().words(9), Barrier().kept(None)) == ((), True)
-    assert Barrier("WAIT", 2).words(9) == ("WAIT", 2, 9)
+def test_barrier_builds_command_and_checks_reply() -> None:
+    assert (Barrier().arguments(9), Barrier().kept(None)) == ((), True)
+    assert Barrier("WAIT", 2).arguments(9) == ("WAIT", 2, 9)
     assert [Barrier("WAIT", 2).kept(count) for count in (1, 2, 3)] == [False, True, True]
-    assert Barrier("WAITAOF").words(9) == ("WAITAOF", 1, 0, 9)
+    assert Barrier("WAITAOF").arguments(9) == ("WAITAOF", 1, 0, 9)
     assert [Barrier("WAITAOF", 1).kept(reply) for reply in ([0, 1], [1, 0], [1, 1])] == [
         False,
         False,
@@ -605,7 +608,7 @@ def test_a_barrier_knows_its_words_and_its_answer() -> None:
         (["appendonly no", "user default on nopass ~* &* +@all -config -info"], "memory", None),
     ],
 )
-async def test_the_promise_is_checked_against_the_server(
+async def test_durability_is_checked_against_server_settings(
     start: Callable[..., Server], words: list[str], wanted: str, found: str | None
 ) -> None:
     client = connect(start(*words).url)
@@ -624,7 +627,7 @@ async def test_the_promise_is_checked_against_the_server(
 
 
 @pytest.mark.parametrize("fsync", ["everysec", "always"])
-async def test_a_caller_that_can_wait_gets_the_barrier_of_a_server_that_fsyncs_later(
+async def test_waitaof_barrier_is_used_when_server_syncs_later(
     start: Callable[..., Server], fsync: str
 ) -> None:
     client = connect(start("appendonly yes", f"appendfsync {fsync}").url, max_connections=1)
@@ -634,11 +637,11 @@ async def test_a_caller_that_can_wait_gets_the_barrier_of_a_server_that_fsyncs_l
     else:
         assert barrier == Barrier("WAITAOF")
         await client.set("a", 1)
-        assert barrier.kept(await client.execute_command(*barrier.words(3_000)))
+        assert barrier.kept(await client.execute_command(*barrier.arguments(3_000)))
     await client.aclose()
 
 
-async def test_replicas_are_counted_and_a_replica_is_no_place_to_write(
+async def test_replicated_durability_requires_primary_with_replicas(
     start: Callable[..., Server],
 ) -> None:
     port = free_port()
@@ -650,7 +653,7 @@ async def test_replicas_are_counted_and_a_replica_is_no_place_to_write(
     barrier = await verify_durability(client, "replicated(1)")
     assert barrier == Barrier("WAIT", 1)
     await client.set("a", 1)
-    assert barrier.kept(await client.execute_command(*barrier.words(5_000)))
+    assert barrier.kept(await client.execute_command(*barrier.arguments(5_000)))
     with pytest.raises(DurabilityUnverified, match="1 connected replicas"):
         await verify_durability(client, "replicated(2)")
     await client.aclose()

@@ -1,6 +1,4 @@
-"""An agent whose process is killed after each of its calls in turn pays for none of them twice:
-real processes, a real server.
-"""
+"""Tests that killing an agent's process between calls repeats none of them."""
 
 from __future__ import annotations
 
@@ -64,7 +62,7 @@ print(coordinator.run_sync(Task("t", id="r")).output)
     [("async", range(CALLS + 1)), ("sync", (1, CALLS))],
     ids=["async", "sync"],
 )
-def test_a_process_that_is_killed_between_its_calls_repeats_none(
+def test_process_killed_between_calls_repeats_no_call(
     kind: str, killed_after: Sequence[int], tmp_path: Path, short: Path
 ) -> None:
     tally = tmp_path / "tally"
@@ -85,9 +83,9 @@ def test_a_process_that_is_killed_between_its_calls_repeats_none(
 
 @pytest.fixture
 def short(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    """A data directory whose server is stopped."""
-    place = tmp_path_factory.mktemp("s")
-    yield place
-    server = EmbeddedServer(place).pid
+    """Yield a data directory, and stop its server afterwards."""
+    directory = tmp_path_factory.mktemp("s")
+    yield directory
+    server = EmbeddedServer(directory).pid
     if server is not None:
         os.kill(server, signal.SIGTERM)

@@ -1,6 +1,4 @@
-"""The runtime over real servers: what survives, what is encrypted, what a lost server means, and
-who owns a run.
-"""
+"""Tests of the runtime on real servers: durability, encryption, outages and ownership."""
 
 from __future__ import annotations
 
@@ -80,7 +78,7 @@ async def until(holds: Callable[[], Any], what: str, deadline_s: float = 10.0) -
 
 
 def chain(calls: list[str], names: str = "abc", **gates: asyncio.Event) -> Pipeline:
-    """Counted steps; one named in `gates` waits for its event."""
+    """Return steps that record their calls. A step named in `gates` waits for its event."""
 
     async def work(ctx: StepContext) -> str:
         calls.append(ctx.step_name)
@@ -91,10 +89,10 @@ def chain(calls: list[str], names: str = "abc", **gates: asyncio.Event) -> Pipel
     return Pipeline([Step(name, work) for name in names])
 
 
-# --- the ordinary life of a run ---
+# --- Normal operation ---
 
 
-async def test_a_run_and_its_result_survive_the_coordinator(server: TestServer) -> None:
+async def test_result_is_available_to_later_coordinator(server: TestServer) -> None:
     calls: list[str] = []
     async with coordinator(server, chain(calls)) as first:
         assert (await first.run(Task("t", id="r"))).success
@@ -108,7 +106,7 @@ async def test_a_run_and_its_result_survive_the_coordinator(server: TestServer) 
     assert calls == ["a", "b", "c"]
 
 
-async def test_the_embedded_store_needs_nothing_but_a_directory(
+async def test_embedded_store_needs_only_a_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("AGENTRAFT_HOME", str(tmp_path / "home"))
@@ -120,7 +118,7 @@ async def test_the_embedded_store_needs_nothing_but_a_directory(
     assert calls == ["a", "b", "c"]
 
 
-async def test_a_result_that_is_read_after_its_store_was_closed_leaves_no_server_behind(
+async def test_reading_result_after_close_leaves_no_server_running(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("agentraft_ray.result._MAX_RESULT_STEPS", 1)
@@ -132,12 +130,12 @@ async def test_a_result_that_is_read_after_its_store_was_closed_leaves_no_server
     await until(lambda: server.pid is None, "it has ended again")
 
 
-def test_run_sync_on_a_server_leaves_nothing_open(server: TestServer) -> None:
-    made = coordinator(server, chain([]))
+def test_run_sync_leaves_no_connections_open(server: TestServer) -> None:
+    created = coordinator(server, chain([]))
     with server.client() as client:
         before = len(client.client_list())
         for _ in range(3):
-            assert made.run_sync(Task("t")).success
+            assert created.run_sync(Task("t")).success
         deadline = time.monotonic() + 5
         while len(client.client_list()) > before:
             assert time.monotonic() < deadline, client.client_list()
@@ -145,9 +143,7 @@ def test_run_sync_on_a_server_leaves_nothing_open(server: TestServer) -> None:
 
 
 @pytest.mark.parametrize("size", [60_000, 70_000, 1_000_000, 8_000_000])
-async def test_outputs_of_any_allowed_size_pass_through_blobs(
-    server: TestServer, size: int
-) -> None:
+async def test_large_outputs_are_stored_as_blobs(server: TestServer, size: int) -> None:
     text = "x" * size
     pipeline = Pipeline(
         [Step("big", lambda ctx: text), Step("size", lambda ctx: len(ctx.outputs["big"]))]
@@ -161,7 +157,7 @@ async def test_outputs_of_any_allowed_size_pass_through_blobs(
         assert (await second.resume(fork)).output == size
 
 
-async def test_a_thousand_runs_at_once_on_one_server(own_server: TestServer) -> None:
+async def test_thousand_concurrent_runs_succeed_on_one_server(own_server: TestServer) -> None:
     async def work(ctx: StepContext) -> int:
         return len(ctx.outputs)
 
@@ -174,13 +170,11 @@ async def test_a_thousand_runs_at_once_on_one_server(own_server: TestServer) -> 
             assert len(client.client_list()) < 30
 
 
-# --- encryption ---
+# --- Encryption ---
 
 
-async def test_an_encrypted_run_leaves_no_plain_text_on_the_server(own_server: TestServer) -> None:
-    """Nor a hash by which a guess could be checked: of the task, an output, a note, a checkpoint
-    saved by hand, a pipeline's name.
-    """
+async def test_encrypted_run_leaves_no_plain_text_on_server(own_server: TestServer) -> None:
+    """Check also that the server holds no hash against which a guess could be tested."""
     more, large = {"more": SECRET}, f"{SECRET} {SECRET}" + " x" * 100_000
     drafts = iter([f"{SECRET}?", SECRET])
     steps = [
@@ -218,7 +212,7 @@ async def test_an_encrypted_run_leaves_no_plain_text_on_the_server(own_server: T
 
 
 @pytest.mark.parametrize("key", [bytes(32), None])
-async def test_a_wrong_key_is_a_clear_error_and_changes_nothing(
+async def test_wrong_key_raises_clear_error_and_changes_nothing(
     server: TestServer, key: bytes | None
 ) -> None:
     calls: list[str] = []
@@ -235,10 +229,10 @@ async def test_a_wrong_key_is_a_clear_error_and_changes_nothing(
     assert calls == ["a", "b", "c"]
 
 
-# --- a server that is not there ---
+# --- Server outages ---
 
 
-async def test_a_server_that_cannot_be_reached_fails_the_run_as_a_value() -> None:
+async def test_unreachable_server_returns_failed_result() -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         port = taken.getsockname()[1]
@@ -254,7 +248,7 @@ async def test_a_server_that_cannot_be_reached_fails_the_run_as_a_value() -> Non
     assert str(port) in (result.error or "")
 
 
-async def test_a_run_continues_when_its_server_comes_back(own_server: TestServer) -> None:
+async def test_run_continues_after_server_restart(own_server: TestServer) -> None:
     calls: list[str] = []
     gate = asyncio.Event()
     async with coordinator(
@@ -272,7 +266,7 @@ async def test_a_run_continues_when_its_server_comes_back(own_server: TestServer
     assert calls == ["a", "b", "c"]
 
 
-async def test_a_run_whose_server_stays_away_fails_as_a_value_and_resumes_later(
+async def test_run_fails_during_long_outage_and_resumes_later(
     own_server: TestServer,
 ) -> None:
     calls: list[str] = []
@@ -296,7 +290,7 @@ async def test_a_run_whose_server_stays_away_fails_as_a_value_and_resumes_later(
     assert calls == ["a", "b", "b", "c"]
 
 
-async def test_a_submitted_run_whose_server_stays_away_ends_as_a_value(
+async def test_submitted_run_returns_result_during_long_outage(
     own_server: TestServer,
 ) -> None:
     gate = asyncio.Event()
@@ -313,7 +307,7 @@ async def test_a_submitted_run_whose_server_stays_away_ends_as_a_value(
         own_server.start()
 
 
-async def test_a_key_of_another_program_is_a_clear_error(server: TestServer) -> None:
+async def test_foreign_key_produces_clear_error(server: TestServer) -> None:
     with server.client() as client:
         keys = RedisCheckpointStore(server.url).keys
         for key in (f"{keys.prefix}:{{foreign}}:log", f"{keys.prefix}:{{foreign}}:meta"):
@@ -328,7 +322,7 @@ async def test_a_key_of_another_program_is_a_clear_error(server: TestServer) -> 
         assert client.get(f"{keys.prefix}:{{foreign}}:log") == b"mine"
 
 
-async def test_a_key_that_turns_foreign_while_a_run_works_ends_it_as_a_value(
+async def test_key_overwritten_during_run_returns_error_result(
     server: TestServer,
 ) -> None:
     calls: list[str] = []
@@ -347,7 +341,7 @@ async def test_a_key_that_turns_foreign_while_a_run_works_ends_it_as_a_value(
     assert result.error_kind in {"ForeignKey", "LogRewound", "LogCorrupted"}, result.error
 
 
-async def test_a_log_that_vanishes_while_a_run_works_ends_it_as_a_value(server: TestServer) -> None:
+async def test_log_deleted_during_run_returns_error_result(server: TestServer) -> None:
     calls: list[str] = []
     gate = asyncio.Event()
     async with coordinator(server, chain(calls, b=gate)) as one:
@@ -362,7 +356,7 @@ async def test_a_log_that_vanishes_while_a_run_works_ends_it_as_a_value(server: 
     assert result.error_kind == "LogRewound", result.error
 
 
-async def test_a_log_that_a_failover_shortened_parks_the_run_as_rewound(server: TestServer) -> None:
+async def test_log_shortened_by_failover_suspends_run_as_rewound(server: TestServer) -> None:
     calls: list[str] = []
     first, second = asyncio.Event(), asyncio.Event()
     async with coordinator(server, chain(calls, a=first, b=second)) as one:
@@ -385,10 +379,10 @@ async def test_a_log_that_a_failover_shortened_parks_the_run_as_rewound(server: 
     assert calls == ["a", "b", "a", "b", "c"]
 
 
-# --- who owns a run ---
+# --- Run ownership ---
 
 
-async def test_a_second_coordinator_waits_for_the_first_and_gets_its_result(
+async def test_second_coordinator_waits_for_result_of_first(
     server: TestServer,
 ) -> None:
     calls: list[str] = []
@@ -409,7 +403,7 @@ async def test_a_second_coordinator_waits_for_the_first_and_gets_its_result(
     assert calls == ["a", "b", "c"]
 
 
-async def test_a_parked_run_goes_on_elsewhere_while_its_first_coordinator_lives(
+async def test_waiting_run_can_be_resumed_by_another_coordinator(
     server: TestServer,
 ) -> None:
     calls: list[str] = []
@@ -461,7 +455,7 @@ print(result.output)
 """
 
 
-async def test_a_run_of_a_killed_process_is_adopted_when_its_lease_is_gone(
+async def test_run_of_killed_process_is_adopted_after_lease_expires(
     server: TestServer, tmp_path: Path
 ) -> None:
     calls = tmp_path / "calls"
@@ -487,19 +481,17 @@ async def test_a_run_of_a_killed_process_is_adopted_when_its_lease_is_gone(
     assert calls.read_text().split() == ["a", "b", "b", "c"]
 
 
-async def test_a_coordinator_that_slept_through_its_lease_does_not_write_what_it_still_had(
+async def test_coordinator_with_expired_lease_cannot_write(
     server: TestServer,
 ) -> None:
-    """The loop of the first is blocked for longer than its lease; the second takes the run; the
-    first gets the second's result.
-    """
+    """Check that a coordinator blocked past its lease returns the new owner's result."""
     calls: list[str] = []
-    begun, gate = asyncio.Event(), asyncio.Event()
+    started, gate = asyncio.Event(), asyncio.Event()
 
     async def work(ctx: StepContext) -> str:
         calls.append(ctx.step_name)
         if len(calls) == 1:
-            begun.set()
+            started.set()
             await gate.wait()
         return f"made by call {len(calls)}"
 
@@ -510,9 +502,9 @@ async def test_a_coordinator_that_slept_through_its_lease_does_not_write_what_it
         asyncio.timeout(20),
     ):
         one = asyncio.create_task(first.run(Task("t", id="r")))
-        await begun.wait()
+        await started.wait()
         owner = (await first.connection.manager()).owner
-        # It renews its lease once more at most, as if its process slept.
+        # Simulate a suspended process, which renews its lease at most once more.
         owner._renew_later = lambda: None
         store = second.client.store
         while await store.lease_alive(owner.id):
@@ -524,13 +516,13 @@ async def test_a_coordinator_that_slept_through_its_lease_does_not_write_what_it
     assert calls.count("b") == 1
 
 
-async def test_deciding_about_runs_of_other_processes(server: TestServer) -> None:
+async def test_approving_unknown_run_raises_run_not_found(server: TestServer) -> None:
     async with coordinator(server, chain([])) as one:
         with pytest.raises(RunNotFound):
             await one.approve("nobody", "a")
 
 
-async def test_results_are_plain_data_for_dashboards(server: TestServer) -> None:
+async def test_summary_and_events_are_json_serializable(server: TestServer) -> None:
     events: list[dict[str, Any]] = []
     async with coordinator(
         server, chain([]), on_event=lambda event: events.append(event.to_dict())
@@ -540,10 +532,10 @@ async def test_results_are_plain_data_for_dashboards(server: TestServer) -> None
     assert json.loads(json.dumps(events))[-1]["type"] == "run_success"
 
 
-# --- more of what can go wrong ---
+# --- Other failures ---
 
 
-async def test_ctrl_c_leaves_the_run_in_good_order(server: TestServer, tmp_path: Path) -> None:
+async def test_ctrl_c_leaves_run_resumable(server: TestServer, tmp_path: Path) -> None:
     calls = tmp_path / "calls"
     calls.touch()
     environment = os.environ | {"PYTHONPATH": os.getcwd()}
@@ -574,7 +566,7 @@ async def test_ctrl_c_leaves_the_run_in_good_order(server: TestServer, tmp_path:
 
 
 @pytest.mark.parametrize("damage", ["changed", "foreign bytes", "cut", "twice"])
-async def test_a_damaged_log_is_a_clear_error_and_runs_nothing(
+async def test_corrupted_log_raises_clear_error_and_runs_nothing(
     server: TestServer, damage: str
 ) -> None:
     calls: list[str] = []
@@ -613,7 +605,7 @@ async def test_redis_url_selects_the_durable_store(
             await two.result("r")
 
 
-async def test_outputs_that_left_memory_are_read_back_from_the_server(
+async def test_evicted_outputs_are_read_back_from_server(
     server: TestServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("agentraft_ray._runtime.outputs._MAX_CACHED_BYTES", 1)
@@ -631,7 +623,7 @@ async def test_outputs_that_left_memory_are_read_back_from_the_server(
         assert (await one.run(Task("t"))).output == ["d", "a", "b", "c"]
 
 
-async def test_the_seeds_calls_see_runs_on_the_server(server: TestServer) -> None:
+async def test_checkpoint_methods_read_runs_from_server(server: TestServer) -> None:
     store = RedisCheckpointStore(server.url)
     async with wrap(chain([]), store=store) as one:
         await one.run(Task("t", id="r"))
@@ -640,7 +632,7 @@ async def test_the_seeds_calls_see_runs_on_the_server(server: TestServer) -> Non
     await store.close()
 
 
-async def test_a_run_on_a_server_leaves_no_task_and_no_thread(server: TestServer) -> None:
+async def test_run_leaves_no_task_or_thread_behind(server: TestServer) -> None:
     async with coordinator(server, chain([])) as one:
         await one.run(Task("t"))
     assert [task for task in asyncio.all_tasks() if task is not asyncio.current_task()] == []
@@ -649,7 +641,7 @@ async def test_a_run_on_a_server_leaves_no_task_and_no_thread(server: TestServer
     ] == []
 
 
-async def test_a_store_of_the_users_stays_open_when_a_coordinator_closes(
+async def test_user_supplied_store_stays_open_after_close(
     server: TestServer,
 ) -> None:
     store = RedisCheckpointStore(server.url)
@@ -661,7 +653,7 @@ async def test_a_store_of_the_users_stays_open_when_a_coordinator_closes(
 
 
 @pytest.mark.parametrize("stall_s", [1.0])
-async def test_a_server_that_stalls_past_the_clients_timeout_gets_no_append_twice(
+async def test_server_stall_past_timeout_duplicates_no_append(
     own_server: TestServer, stall_s: float
 ) -> None:
     calls: list[str] = []

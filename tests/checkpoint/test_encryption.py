@@ -1,6 +1,4 @@
-"""What `encryption_key=` promises of everything that leaves the process, whatever an attacker who
-can write to the store does.
-"""
+"""Tests of `encryption_key=` against an attacker with write access to the store."""
 
 from __future__ import annotations
 
@@ -53,7 +51,7 @@ def coordinator(
 
 
 async def waiting(text: str = "a memo") -> InMemoryCheckpointStore:
-    """A store with one run, which waits for an approval."""
+    """Return a store with one run that is waiting for an approval."""
     store = InMemoryCheckpointStore(limits=QUICK)
     result = await coordinator(store, text).run(
         Task("Tell of the merger", {"pages": 2}, id="memo-1")
@@ -62,10 +60,8 @@ async def waiting(text: str = "a memo") -> InMemoryCheckpointStore:
     return store
 
 
-async def test_the_end_of_one_log_cannot_replace_that_of_another() -> None:
-    """The same run id, task and key in two deployments; who exchanges the ends also computes the
-    hashes anew.
-    """
+async def test_tail_of_another_log_is_rejected() -> None:
+    """Swap log tails between two runs with the same id, task and key, and fix the hashes."""
     one, other = await waiting("buy"), await waiting("sell")
     row, foreign = one.table.runs["memo-1"], other.table.runs["memo-1"]
     assert len(row.records) == len(foreign.records)
@@ -84,7 +80,7 @@ async def test_the_end_of_one_log_cannot_replace_that_of_another() -> None:
 
 
 @pytest.mark.parametrize("change", [{"outcome": "failed"}, {"status": "open", "outcome": ""}])
-async def test_an_audit_sees_that_status_or_outcome_beside_the_log_were_changed(
+async def test_audit_detects_tampered_status_or_outcome(
     change: dict[str, Any],
 ) -> None:
     store = await waiting()
@@ -95,26 +91,23 @@ async def test_an_audit_sees_that_status_or_outcome_beside_the_log_were_changed(
     assert (await client.audit("memo-1")).is_sound
     for name, value in change.items():
         setattr(store.table.runs["memo-1"], name, value)
-    assert (
-        "by its log the run has succeeded, but on file it has"
-        in (await client.audit("memo-1")).problems[0]
-    )
+    assert "the outcome is succeeded in the log, but" in (await client.audit("memo-1")).problems[0]
     exported = await audit_file(await client.export("memo-1"), EncryptingCipher(KEY))
-    assert "by its log" in exported.problems[0]
+    assert "in the log, but" in exported.problems[0]
 
 
-async def test_who_lacks_the_key_can_neither_approve_nor_cancel() -> None:
+async def test_approve_and_cancel_require_the_key() -> None:
     store = await waiting()
     for command in (cancel_command("mallory"), Command("replayed", b"\xc1" * 80)):
         assert await store.push_command("memo-1", command), "the store itself takes anything"
     one = coordinator(store)
     assert (await one.resume("memo-1")).waiting_for == ("approval:publish",)
-    with pytest.raises(LogCorrupted, match="give it the key"):
+    with pytest.raises(LogCorrupted, match="Pass the encryption key"):
         await Client(store).cancel("memo-1")
     assert await Client(store, EncryptingCipher(KEY)).cancel("memo-1")
 
 
-async def test_documents_and_checkpoints_saved_by_hand_are_encrypted_and_come_back() -> None:
+async def test_documents_and_manual_checkpoints_are_encrypted() -> None:
     store = InMemoryCheckpointStore(limits=QUICK)
     before = Checkpoint("by-hand", 0, "first", "written without a key", 1)
     await store.save(before)
@@ -131,12 +124,12 @@ async def test_documents_and_checkpoints_saved_by_hand_are_encrypted_and_come_ba
     left = repr((store.table.documents, store._saved))
     assert "merger" not in left
     assert "definition:new" not in left
-    store.own_cipher = EncryptingCipher([bytes(32), KEY])  # a new key in front of the old one
+    store.own_cipher = EncryptingCipher([bytes(32), KEY])  # Rotate to a new key.
     assert await store.document("definition:new") == b"the merger"
 
 
-async def test_an_encrypted_run_of_the_first_release_continues() -> None:
-    """It bound records to run and position alone, and had a plain digest of the task."""
+async def test_encrypted_run_from_first_release_can_resume() -> None:
+    """Check the old format, which bound records only to their run and position."""
     text = GOLDEN.read_text()
     assert (await audit_file(text, EncryptingCipher(KEY))).is_sound
     first, *records = [

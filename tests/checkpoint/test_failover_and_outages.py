@@ -1,6 +1,4 @@
-"""Over a real server: what a failover loses between two epochs, outages between them, events read
-again, and no blocking reads.
-"""
+"""Tests of failovers and outages while a run is waiting, on a real server."""
 
 from __future__ import annotations
 
@@ -56,9 +54,10 @@ async def until(holds: Callable[[], Any], what: str, deadline_s: float = 10.0) -
         await asyncio.sleep(0.01)
 
 
-class Asked:
-    """Two steps, the second of which waits for a person; `saved` is the run as the server had it
-    when the first one ran.
+class ApprovalScenario:
+    """A two-step pipeline whose second step waits for approval.
+
+    `saved` is a snapshot of the run's keys from the time when the first step ran.
     """
 
     def __init__(self, server: TestServer) -> None:
@@ -84,8 +83,8 @@ class Asked:
                 client.restore(key, 0, value, replace=True)
 
 
-async def test_a_tail_lost_between_two_epochs_parks_the_run_as_rewound(server: TestServer) -> None:
-    scene = Asked(server)
+async def test_tail_lost_while_waiting_suspends_run_as_rewound(server: TestServer) -> None:
+    scene = ApprovalScenario(server)
     async with wrap(scene.pipeline, store=server.url, limits=QUICK) as one, asyncio.timeout(20):
         assert (await one.run(Task("t", id="r"))).waiting_for == ("approval:asked",)
         scene.lose_the_tail()
@@ -95,10 +94,10 @@ async def test_a_tail_lost_between_two_epochs_parks_the_run_as_rewound(server: T
         assert scene.calls == ["first", "first"]
 
 
-async def test_a_log_lost_between_two_epochs_is_a_rewind_and_no_unknown_run(
+async def test_log_lost_while_waiting_is_reported_as_rewound(
     server: TestServer,
 ) -> None:
-    scene = Asked(server)
+    scene = ApprovalScenario(server)
     async with wrap(scene.pipeline, store=server.url, limits=QUICK) as one, asyncio.timeout(20):
         await one.run(Task("t", id="r"))
         with server.client() as client:
@@ -106,11 +105,11 @@ async def test_a_log_lost_between_two_epochs_is_a_rewind_and_no_unknown_run(
         assert (await one.resume("r")).error_kind == "LogRewound"
 
 
-async def test_a_submitted_run_waits_out_a_server_that_is_away_while_it_waits(
+async def test_waiting_submitted_run_survives_server_outage(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     with running(find_server().path) as server:
-        scene = Asked(server)
+        scene = ApprovalScenario(server)
         async with (
             wrap(scene.pipeline, store=server.url, limits=Limits(store_wait_s=0.3)) as one,
             asyncio.timeout(30),
@@ -119,17 +118,19 @@ async def test_a_submitted_run_waits_out_a_server_that_is_away_while_it_waits(
             while (await handle.status()).status != "waiting":
                 await asyncio.sleep(0.02)
             server.kill()
-            await until(lambda: "cannot be read" in caplog.text, "reading the queue fails")
+            await until(
+                lambda: "cannot read the command queue" in caplog.text, "reading the queue fails"
+            )
             server.start()
             await handle.approve("asked")
             assert (await handle.result()).success
         assert scene.calls == ["first"]
 
 
-async def test_events_are_read_again_by_another_process_from_where_one_stopped(
+async def test_another_process_continues_events_from_last_id(
     server: TestServer,
 ) -> None:
-    scene = Asked(server)
+    scene = ApprovalScenario(server)
     async with wrap(
         scene.pipeline, store=server.url, limits=QUICK, on_event=scene.events.append
     ) as one:
@@ -150,7 +151,7 @@ async def test_events_are_read_again_by_another_process_from_where_one_stopped(
 
 
 class LoopNeverBlocks(RedisCheckpointStore):
-    """A store that lets nobody read on the event loop's time."""
+    """A store that fails the test on any blocking read from the main thread."""
 
     def read_blocking(self, run_id: str, index: int) -> bytes | None:
         assert threading.current_thread() is not threading.main_thread()

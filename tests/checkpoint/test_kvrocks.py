@@ -1,4 +1,4 @@
-"""Kvrocks is rejected by name. Needs `kvrocks` on PATH (conda-forge: kvrocks)."""
+"""Tests that Kvrocks is rejected. They need `kvrocks` on PATH (from conda-forge)."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
         "1",
     ]
     with subprocess.Popen(command, stdout=subprocess.DEVNULL) as process:
-        yield f"redis://127.0.0.1:{port}"  # the store waits until the server has started
+        yield f"redis://127.0.0.1:{port}"  # The store waits until the server has started.
         process.kill()
 
 

@@ -1,6 +1,4 @@
-"""The store in memory keeps every promise of the port, and its table the promises that need a
-clock.
-"""
+"""Conformance and expiry tests for the in-memory store."""
 
 from __future__ import annotations
 
@@ -53,9 +51,7 @@ def finished(table: LogTable, run_id: str) -> AppendEntry:
     return entry
 
 
-def test_a_finished_run_leaves_its_tombstone_after_retention_and_nothing_after_the_idempotency_time() -> (
-    None
-):
+def test_finished_run_expires_to_tombstone_and_then_vanishes() -> None:
     clock = Clock()
     table = LogTable(clock, Limits(retention_s=10, idempotency_ttl_s=100))
     entry = finished(table, "run")
@@ -75,7 +71,7 @@ def test_a_finished_run_leaves_its_tombstone_after_retention_and_nothing_after_t
     assert table.admit("run", b"digest", b"admitted", b"head").created
 
 
-def test_a_tombstone_outlives_a_log_that_is_kept_longer() -> None:
+def test_log_is_kept_when_retention_exceeds_idempotency_ttl() -> None:
     clock = Clock()
     table = LogTable(clock, Limits(retention_s=100, idempotency_ttl_s=10))
     finished(table, "run")
@@ -85,7 +81,7 @@ def test_a_tombstone_outlives_a_log_that_is_kept_longer() -> None:
     assert meta.index == 2
 
 
-def test_expired_runs_are_forgotten_without_being_asked_for() -> None:
+def test_expired_runs_are_removed_without_being_accessed() -> None:
     clock = Clock()
     table = LogTable(clock, Limits(retention_s=10, idempotency_ttl_s=20))
     for number in range(50):
@@ -95,7 +91,7 @@ def test_expired_runs_are_forgotten_without_being_asked_for() -> None:
     assert len(table.tombstones) <= 21
 
 
-def test_a_lease_lives_by_the_clock_of_the_table() -> None:
+def test_lease_expires_by_the_table_clock() -> None:
     clock = Clock()
     table = LogTable(clock)
     table.renew_lease("owner", 5)
@@ -105,7 +101,7 @@ def test_a_lease_lives_by_the_clock_of_the_table() -> None:
     assert not table.lease_alive("owner")
 
 
-def test_a_revoked_lease_stays_revoked_for_its_time_and_is_then_forgotten(
+def test_revoked_lease_cannot_be_renewed_until_it_expires(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("agentraft_ray.checkpoint.memory.LEASE_REVOKED_S", 3600)
@@ -121,17 +117,17 @@ def test_a_revoked_lease_stays_revoked_for_its_time_and_is_then_forgotten(
     assert list(table.revoked) == ["other"]
 
 
-def test_an_inbox_that_nobody_empties_refuses_by_name(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_inbox_rejects_new_commands(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("agentraft_ray.checkpoint.memory.MAX_INBOX", 2)
     table = LogTable(Clock())
     table.admit("run", b"digest", b"admitted", b"head")
     assert table.push_command("run", Command("a", b""))
     assert table.push_command("run", Command("b", b""))
-    with pytest.raises(StoreError, match="resume the run"):
+    with pytest.raises(StoreError, match="Resume the run"):
         table.push_command("run", Command("c", b""))
 
 
-async def test_checkpoints_come_from_the_log_unless_saved_by_hand() -> None:
+async def test_checkpoints_come_from_log_unless_saved_manually() -> None:
     store = InMemoryCheckpointStore()
     await wrap(Pipeline([Step("step", lambda ctx: "committed")]), store=store).run(
         Task("goal", id="run")
@@ -141,6 +137,6 @@ async def test_checkpoints_come_from_the_log_unless_saved_by_hand() -> None:
     assert (await store.outputs("run")) == {"mine": 1}
 
 
-async def test_a_checkpoint_that_is_not_plain_data_is_refused() -> None:
-    with pytest.raises(OutputNotEncodable, match="save JSON"):
+async def test_non_json_checkpoint_is_rejected() -> None:
+    with pytest.raises(OutputNotEncodable, match="must be JSON-serializable"):
         await InMemoryCheckpointStore().save(Checkpoint("run", 0, "step", object(), 0))

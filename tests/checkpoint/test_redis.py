@@ -1,6 +1,4 @@
-"""The Redis store keeps every promise of the port on every server, and answers exactly as the table
-in memory does.
-"""
+"""Tests that the Redis store conforms to `RunStore` and matches the in-memory store."""
 
 from __future__ import annotations
 
@@ -28,9 +26,9 @@ from agentraft_ray.limits import Limits
 from agentraft_ray.testing.store_conformance import (
     LogWriter,
     StoreConformance,
-    admitted,
+    create_run,
+    get_meta,
     new_run_id,
-    present,
 )
 from tests.checkpoint.servers import TestServer, binaries, running
 
@@ -70,13 +68,13 @@ async def store(
     server: TestServer, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[RedisCheckpointStore]:
     limit_inboxes(monkeypatch, 4)
-    made = RedisCheckpointStore(server.url, limits=Limits(store_wait_s=5))
-    await made.open()
-    yield made
-    await made.close()
+    opened = RedisCheckpointStore(server.url, limits=Limits(store_wait_s=5))
+    await opened.open()
+    yield opened
+    await opened.close()
 
 
-# --- the script against the table ---
+# --- Differential test against the in-memory store ---
 
 _RUNS = st.sampled_from(["r0", "r1"])
 _OWNERS = st.sampled_from([OwnerToken(epoch, owner) for epoch in (1, 2) for owner in ("a", "b")])
@@ -111,7 +109,7 @@ _OTHERS = st.fixed_dictionaries(
 
 
 class Twins:
-    """The same calls made on a server and on the table, with the same answers."""
+    """A driver that makes each call on both stores and asserts equal results."""
 
     def __init__(self, real: RunStore, model: RunStore) -> None:
         self.stores = real, model
@@ -200,7 +198,7 @@ class Twins:
 
 @given(steps=st.lists(st.one_of(_APPENDS, _APPENDS, _OTHERS), min_size=5, max_size=40))
 @settings(max_examples=30)
-def test_the_script_and_the_table_give_the_same_answers(
+def test_redis_and_memory_stores_return_same_results(
     server: TestServer, steps: list[dict[str, Any]]
 ) -> None:
     async def run() -> None:
@@ -218,29 +216,29 @@ def test_the_script_and_the_table_give_the_same_answers(
         asyncio.run(run())
 
 
-# --- keys that are not ours ---
+# --- Foreign keys ---
 
 
 @pytest.mark.parametrize("name", ["meta", "log", "tombstone", "blobs", "inbox", "commands"])
-async def test_a_foreign_type_at_a_key_refuses_only_its_run(
+async def test_foreign_key_type_affects_only_its_run(
     server: TestServer, store: RedisCheckpointStore, name: str
 ) -> None:
-    spoilt, sound = await admitted(store), await admitted(store)
-    key = getattr(store.keys.run(spoilt.run_id), name)
+    corrupted, sound = await create_run(store), await create_run(store)
+    key = getattr(store.keys.run(corrupted.run_id), name)
     kind = {"meta": "hash", "log": "list", "tombstone": "string"}.get(name, "hash")
     with server.client() as client:
         client.delete(key)
         client.rpush(key, "theirs") if kind != "list" else client.set(key, "theirs")
         entries = [
             pen.entry(b"end", blobs=((b"name", b"data"),), taken=("c",), status="finished")
-            for pen in (spoilt, sound)
+            for pen in (corrupted, sound)
         ]
         answers = await asyncio.gather(*(store.append(entry) for entry in entries))
         assert [answer.kind for answer in answers] == [AnswerKind.FOREIGN, AnswerKind.APPENDED]
         refused = (
-            store.meta(spoilt.run_id)
+            store.meta(corrupted.run_id)
             if name in {"meta", "log"}
-            else store.push_command(spoilt.run_id, Command("c", b""))
+            else store.push_command(corrupted.run_id, Command("c", b""))
         )
         with pytest.raises(ForeignKey, match=name):
             await refused
@@ -249,7 +247,7 @@ async def test_a_foreign_type_at_a_key_refuses_only_its_run(
         )
 
 
-async def test_a_hash_of_another_program_is_not_taken_for_a_run(
+async def test_foreign_hash_is_not_mistaken_for_run(
     server: TestServer, store: RedisCheckpointStore
 ) -> None:
     run_id = new_run_id()
@@ -261,7 +259,7 @@ async def test_a_hash_of_another_program_is_not_taken_for_a_run(
     assert (await pen.write(b"one")).kind is AnswerKind.FOREIGN
 
 
-async def test_a_foreign_type_at_the_index_is_seen_at_open(server: TestServer) -> None:
+async def test_foreign_type_at_index_key_is_detected_at_open(server: TestServer) -> None:
     store = RedisCheckpointStore(server.url, prefix="taken")
     with server.client() as client:
         client.set(store.keys.open, "theirs")
@@ -279,12 +277,12 @@ async def test_a_foreign_type_at_the_index_is_seen_at_open(server: TestServer) -
     ],
 )
 @pytest.mark.parametrize("write", ["admission", "append", "end"])
-async def test_a_write_waits_for_a_server_that_takes_none_for_now(
+async def test_write_waits_while_server_rejects_writes(
     server: TestServer, store: RedisCheckpointStore, write: str, trouble: str, repair: str
 ) -> None:
-    pen = await admitted(store)
+    pen = await create_run(store)
     work = (
-        admitted(store)
+        create_run(store)
         if write == "admission"
         else pen.write(b"more", status="open" if write == "append" else "finished")
     )
@@ -298,17 +296,18 @@ async def test_a_write_waits_for_a_server_that_takes_none_for_now(
         finally:
             client.execute_command(*repair.split())
     await writing
-    assert (await present(store, pen.run_id)).index == (2 if write == "admission" else 3)
+    assert (await get_meta(store, pen.run_id)).index == (2 if write == "admission" else 3)
 
 
-async def test_runs_that_end_in_one_batch_are_listed_in_their_order_unless_it_reopens_them(
+async def test_runs_finished_in_one_batch_are_indexed_in_order(
     server: TestServer, store: RedisCheckpointStore
 ) -> None:
-    """More than the script moves at a time. The sets are read directly, because a listing would
-    repair them.
+    """Finish more runs than the script moves at once, and inspect the index directly.
+
+    Listing the runs would repair the index and hide an error.
     """
     server.flush()
-    pens = await asyncio.gather(*(admitted(store) for _ in range(250)))
+    pens = await asyncio.gather(*(create_run(store) for _ in range(250)))
     ends = [pen.entry(b"finished", status="finished") for pen in pens]
     last = ends[-1]
     again = LogWriter(store, last.run_id, OwnerToken(9, "new"), last.index + 1, last.new_head)
@@ -327,7 +326,7 @@ async def test_runs_that_end_in_one_batch_are_listed_in_their_order_unless_it_re
         assert client.zrange(store.keys.open, 0, -1) == [last.run_id.encode()]
 
 
-async def test_a_foreign_type_at_the_documents_is_refused_and_left_alone(
+async def test_foreign_type_at_documents_key_is_left_untouched(
     server: TestServer, store: RedisCheckpointStore
 ) -> None:
     taken = RedisCheckpointStore(server.url, prefix="papers")
@@ -346,15 +345,15 @@ async def test_a_foreign_type_at_the_documents_is_refused_and_left_alone(
     await taken.close()
 
 
-async def test_what_is_wrong_with_one_run_is_a_value_among_many(
+async def test_batch_calls_return_errors_per_run(
     server: TestServer, store: RedisCheckpointStore
 ) -> None:
-    sound, spoilt, fresh = await admitted(store), await admitted(store), new_run_id()
+    sound, corrupted, fresh = await create_run(store), await create_run(store), new_run_id()
     with server.client() as client:
         client.set(store.keys.run(fresh).log, "theirs")
-        client.delete(store.keys.run(spoilt.run_id).meta)
-        client.set(store.keys.run(spoilt.run_id).meta, "theirs")
-    found = await store.metas([sound.run_id, spoilt.run_id])
+        client.delete(store.keys.run(corrupted.run_id).meta)
+        client.set(store.keys.run(corrupted.run_id).meta, "theirs")
+    found = await store.metas([sound.run_id, corrupted.run_id])
     assert found[0] == await store.meta(sound.run_id)
     assert isinstance(found[1], ForeignKey)
     ids = [new_run_id(), fresh]
@@ -364,7 +363,7 @@ async def test_what_is_wrong_with_one_run_is_a_value_among_many(
     assert [isinstance(answer, ForeignKey) for answer in answers] == [False, True]
 
 
-# --- time, loops, load ---
+# --- Expiry, event loops and load ---
 
 
 async def test_last_write_sets_the_expiry_of_a_table(server: TestServer) -> None:
@@ -380,13 +379,13 @@ async def test_last_write_sets_the_expiry_of_a_table(server: TestServer) -> None
     await store.close()
 
 
-async def test_a_finished_run_expires_to_its_tombstone_with_all_its_keys(
+async def test_finished_run_keys_expire_and_tombstone_remains(
     server: TestServer,
 ) -> None:
     store = RedisCheckpointStore(
         server.url, prefix="brief", limits=Limits(retention_s=1, idempotency_ttl_s=60)
     )
-    pen = await admitted(store)
+    pen = await create_run(store)
     await store.push_command(pen.run_id, Command("c", b""))
     await pen.write(b"one", blobs=((b"name", b"data"),))
     keys = store.keys.run(pen.run_id)
@@ -400,23 +399,23 @@ async def test_a_finished_run_expires_to_its_tombstone_with_all_its_keys(
         async with asyncio.timeout(5):
             while client.exists(*(key for key in keys if key != keys.tombstone)):
                 await asyncio.sleep(0.02)
-    assert (await present(store, pen.run_id)).expired
+    assert (await get_meta(store, pen.run_id)).expired
     assert await store.finished_runs() == []
     assert await store.open_runs() == []
     await store.close()
 
 
-async def test_a_run_that_is_reopened_expires_no_more_until_it_ends_again(
+async def test_reopened_run_stops_expiring_until_it_ends_again(
     server: TestServer,
 ) -> None:
     store = RedisCheckpointStore(
         server.url, prefix="again", limits=Limits(retention_s=60, idempotency_ttl_s=90)
     )
-    pen = await admitted(store)
+    pen = await create_run(store)
     await store.push_command(pen.run_id, Command("c", b""))
     await pen.write(b"one", blobs=((b"name", b"data"),))
     await pen.write(b"end", status="finished", outcome="failed")
-    meta = await present(store, pen.run_id)
+    meta = await get_meta(store, pen.run_id)
     new = LogWriter(store, pen.run_id, OwnerToken(meta.token.epoch + 1, "new"))
     new.index, new.head = meta.index, meta.head
     await new.write(b"reopened", claim=meta.token, status="parked", reopens=True)
@@ -434,7 +433,7 @@ async def test_a_run_that_is_reopened_expires_no_more_until_it_ends_again(
     await store.close()
 
 
-async def test_a_dangling_entry_of_the_index_is_swept_once_it_is_old(server: TestServer) -> None:
+async def test_old_dangling_index_entry_is_swept(server: TestServer) -> None:
     store = RedisCheckpointStore(server.url, prefix="dangling")
     with server.client() as client:
         seconds, micros = client.time()
@@ -450,11 +449,11 @@ async def test_a_dangling_entry_of_the_index_is_swept_once_it_is_old(server: Tes
     await store.close()
 
 
-async def test_runs_of_one_score_are_all_listed_and_what_is_in_the_wrong_part_is_moved(
+async def test_listing_handles_equal_scores_and_repairs_index(
     server: TestServer,
 ) -> None:
     store = RedisCheckpointStore(server.url, prefix="listed")
-    pens = [await admitted(store) for _ in range(5)]
+    pens = [await create_run(store) for _ in range(5)]
     ids = sorted((pen.run_id for pen in pens), reverse=True)
     await pens[0].write(b"end", status="finished")
     await store.finished_runs()
@@ -470,11 +469,11 @@ async def test_runs_of_one_score_are_all_listed_and_what_is_in_the_wrong_part_is
     await store.close()
 
 
-async def test_a_run_that_finished_without_its_move_in_the_index_is_moved_by_the_next_look(
+async def test_listing_repairs_unindexed_finished_run(
     server: TestServer,
 ) -> None:
     store = RedisCheckpointStore(server.url, prefix="unmoved")
-    pen = await admitted(store)
+    pen = await create_run(store)
     await pen.write(b"end", status="finished")
     assert await store.finished_runs() == [pen.run_id]
     with server.client() as client:
@@ -485,14 +484,14 @@ async def test_a_run_that_finished_without_its_move_in_the_index_is_moved_by_the
     await store.close()
 
 
-async def test_an_id_that_is_used_again_counts_from_the_end_of_its_last_run(
+async def test_reused_run_id_is_indexed_by_latest_finish_time(
     server: TestServer,
 ) -> None:
     store = RedisCheckpointStore(server.url, prefix="reused")
     run_id = new_run_id()
     with server.client() as client:
         for _ in range(2):
-            pen = await admitted(store, run_id=run_id)
+            pen = await create_run(store, run_id=run_id)
             await pen.write(b"end", status="finished")
             assert await store.finished_runs() == [run_id]
             assert await store.finished_runs(1800) == [], "it has only just finished"
@@ -501,15 +500,16 @@ async def test_an_id_that_is_used_again_counts_from_the_end_of_its_last_run(
             assert await store.finished_runs(1800) == [run_id], (
                 "to ask for it again does not make it younger"
             )
-            client.delete(*store.keys.run(run_id))  # as if log and tombstone had expired
+            # Simulate the expiry of the log and the tombstone.
+            client.delete(*store.keys.run(run_id))
     await store.close()
 
 
-def test_one_store_serves_several_event_loops_and_leaves_nothing_behind(server: TestServer) -> None:
+def test_store_works_across_event_loops_without_leaks(server: TestServer) -> None:
     store = RedisCheckpointStore(server.url)
 
     async def begin() -> LogWriter:
-        return await admitted(store)
+        return await create_run(store)
 
     pen = asyncio.run(begin())
     for number in range(3):
@@ -522,7 +522,7 @@ async def test_hundreds_of_runs_need_few_connections(server: TestServer) -> None
     store = RedisCheckpointStore(server.url, max_connections=5)
 
     async def work() -> None:
-        pen = await admitted(store)
+        pen = await create_run(store)
         for number in range(3):
             assert (await pen.write(b"%d" % number)).kind is AnswerKind.APPENDED
             assert (await store.read(pen.run_id, 2 + number, 1)) == [b"%d" % number]
@@ -535,10 +535,10 @@ async def test_hundreds_of_runs_need_few_connections(server: TestServer) -> None
         await store.close()
 
 
-async def test_calls_that_come_while_a_batch_is_in_flight_share_the_next_one(
+async def test_writes_during_batch_in_flight_share_next_batch(
     store: RedisCheckpointStore,
 ) -> None:
-    pens = await asyncio.gather(*(admitted(store) for _ in range(60)))
+    pens = await asyncio.gather(*(create_run(store) for _ in range(60)))
     before = replace(store.tally)
     first = asyncio.create_task(store.append_many([pen.entry(b"one") for pen in pens[:10]]))
     while store.tally.batches == before.batches:
@@ -554,8 +554,8 @@ async def test_calls_that_come_while_a_batch_is_in_flight_share_the_next_one(
     assert store.tally.server_s > before.server_s
 
 
-async def test_listings_do_not_wait_until_writers_pause(store: RedisCheckpointStore) -> None:
-    pens = await asyncio.gather(*(admitted(store) for _ in range(20)))
+async def test_listing_does_not_wait_for_writers_to_pause(store: RedisCheckpointStore) -> None:
+    pens = await asyncio.gather(*(create_run(store) for _ in range(20)))
     done = pens.pop()
     stop = asyncio.Event()
 
@@ -575,14 +575,14 @@ async def test_listings_do_not_wait_until_writers_pause(store: RedisCheckpointSt
     await asyncio.gather(*writers)
 
 
-async def test_a_call_waits_for_room_and_a_larger_one_than_all_the_room_goes_alone(
+async def test_write_waits_for_capacity_and_oversized_one_goes_alone(
     server: TestServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("agentraft_ray.checkpoint._group_commit._MAX_BATCH_BYTES", 300)
     monkeypatch.setattr("agentraft_ray.checkpoint._group_commit._MAX_BATCH_RUNS", 4)
     monkeypatch.setattr("agentraft_ray.checkpoint._group_commit._MAX_QUEUED_APPENDS", 10)
     store = RedisCheckpointStore(server.url)
-    pens = await asyncio.gather(*(admitted(store) for _ in range(40)))
+    pens = await asyncio.gather(*(create_run(store) for _ in range(40)))
     parts = (pens[:25], pens[25:26], pens[26:])
     answers = await asyncio.gather(
         *(store.append_many([pen.entry(b"x" * 100) for pen in part]) for part in parts)
@@ -596,39 +596,39 @@ async def test_a_call_waits_for_room_and_a_larger_one_than_all_the_room_goes_alo
     await store.close()
 
 
-async def test_scripts_that_the_server_forgot_are_loaded_again(
+async def test_flushed_scripts_are_reloaded(
     server: TestServer, store: RedisCheckpointStore
 ) -> None:
-    pen = await admitted(store)
+    pen = await create_run(store)
     with server.client() as client:
         for number in range(3):
             client.script_flush()
             assert (await pen.write(b"%d" % number)).kind is AnswerKind.APPENDED
             client.script_flush()
-            assert (await present(store, pen.run_id)).index == 3 + number
+            assert (await get_meta(store, pen.run_id)).index == 3 + number
 
 
-async def test_a_finished_run_is_moved_in_the_index_of_a_server_that_was_started_again(
+async def test_finished_run_is_indexed_after_scripts_are_flushed(
     server: TestServer,
 ) -> None:
     store = RedisCheckpointStore(server.url, prefix="restarted")
-    pen = await admitted(store)
+    pen = await create_run(store)
     with server.client() as client:
         client.script_flush()
-        # Has the script of the logs loaded, and not that of the index.
-        await present(store, pen.run_id)
+        # This reloads the log script but not the index script.
+        await get_meta(store, pen.run_id)
         await pen.write(b"end", status="finished")
-        await (await store._calls.here()).writer.settled()
+        await (await store._calls.loop_state()).writer.settled()
         assert client.zrange(store.keys.open, 0, -1) == []
         assert client.zrange(store.keys.finished, 0, -1) == [pen.run_id.encode()]
     await store.close()
 
 
-async def test_a_call_that_drops_connections_takes_none_from_another_one(
+async def test_dropping_connections_does_not_affect_other_calls(
     store: RedisCheckpointStore,
 ) -> None:
-    pens = [await admitted(store) for _ in range(8)]
-    connections = (await store._calls.here()).connections
+    pens = [await create_run(store) for _ in range(8)]
+    connections = (await store._calls.loop_state()).connections
 
     async def use(pen: LogWriter) -> None:
         for number in range(30):
@@ -642,17 +642,17 @@ async def test_a_call_that_drops_connections_takes_none_from_another_one(
     await asyncio.gather(*users)
 
 
-async def test_a_mistake_in_the_client_leaves_nobody_without_an_answer(
+async def test_unexpected_client_error_fails_all_pending_writes(
     store: RedisCheckpointStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    pens = [await admitted(store) for _ in range(3)]
+    pens = [await create_run(store) for _ in range(3)]
     entries = [pen.entry(b"one") for pen in pens]
 
     async def fail(*_: object) -> None:
         raise AttributeError("no such thing")
 
     with monkeypatch.context() as patched:
-        patched.setattr((await store._calls.here()).connections, "pipeline", fail)
+        patched.setattr((await store._calls.loop_state()).connections, "pipeline", fail)
         first, later = await asyncio.wait_for(
             asyncio.gather(store.append_many(entries[:2]), store.append_many(entries[2:])), 5
         )
@@ -662,16 +662,16 @@ async def test_a_mistake_in_the_client_leaves_nobody_without_an_answer(
     assert [one.kind for one in answers if isinstance(one, Answer)] == [AnswerKind.APPENDED] * 3
 
 
-async def test_an_inbox_that_nobody_empties_refuses_by_name(store: RedisCheckpointStore) -> None:
-    pen = await admitted(store)
+async def test_full_inbox_rejects_new_commands(store: RedisCheckpointStore) -> None:
+    pen = await create_run(store)
     for number in range(4):
         assert await store.push_command(pen.run_id, Command(f"c{number}", b""))
-    with pytest.raises(StoreError, match="resume the run"):
+    with pytest.raises(StoreError, match="Resume the run"):
         await store.push_command(pen.run_id, Command("c4", b""))
 
 
-def test_settings_that_cannot_be_are_refused() -> None:
-    for words in (
+def test_invalid_settings_are_rejected() -> None:
+    for options in (
         {"prefix": "a{b}"},
         {"prefix": ""},
         {"durability": "replicated(0)"},
@@ -679,14 +679,14 @@ def test_settings_that_cannot_be_are_refused() -> None:
         {"max_connections": 2},
     ):
         with pytest.raises(InvalidConfig):
-            RedisCheckpointStore("redis://localhost", **words)
+            RedisCheckpointStore("redis://localhost", **options)
 
 
-async def test_a_server_that_is_not_there_is_named_after_the_wait() -> None:
+async def test_unreachable_server_is_named_in_error() -> None:
     store = RedisCheckpointStore("unix:///nowhere/socket", limits=Limits(store_wait_s=0.2))
     with pytest.raises(StoreUnavailable, match="nowhere"):
         await store.open()
-    with pytest.raises(StoreUnavailable, match="resume the run"):
+    with pytest.raises(StoreUnavailable, match="Resume the run"):
         await store.admit("run", b"d", b"first", b"h")
     with pytest.raises(StoreUnavailable):
         await store.read("run")

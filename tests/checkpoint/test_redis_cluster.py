@@ -1,4 +1,4 @@
-"""The store on a Redis Cluster of several primaries: pipelines, moved slots and outages."""
+"""Tests of the store on a Redis Cluster: pipelines, moved slots and outages."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from agentraft_ray.checkpoint._connections import StoreRetries
 from agentraft_ray.checkpoint.base import NewRun
 from agentraft_ray.errors import DurabilityUnverified, StoreError, StoreUnavailable
 from agentraft_ray.limits import Limits
-from agentraft_ray.testing.store_conformance import LogWriter, admitted, new_run_id
+from agentraft_ray.testing.store_conformance import LogWriter, create_run, new_run_id
 from tests.checkpoint.servers import TestServer, binaries, free_port, running, running_cluster
 
 pytestmark = pytest.mark.server
@@ -37,7 +37,7 @@ def primaries(started: list[TestServer]) -> Iterator[list[TestServer]]:
 
 @pytest.fixture
 def failures(monkeypatch: pytest.MonkeyPatch) -> Counter[StoreRetries]:
-    """How often each call of a store has failed. The pauses between its attempts are short."""
+    """Shorten retry pauses, and count the failed attempts of each store call."""
     counts = Counter[StoreRetries]()
 
     def next_pause_s(retries: StoreRetries) -> float:
@@ -54,52 +54,54 @@ async def until(condition: Callable[[], bool]) -> None:
             await asyncio.sleep(0.01)
 
 
-def store_on(servers: list[TestServer], wait_s: float = 20.0, **words: Any) -> RedisCheckpointStore:
+def store_on(
+    servers: list[TestServer], wait_s: float = 20.0, **options: Any
+) -> RedisCheckpointStore:
     url = f"redis+cluster://127.0.0.1:{servers[0].settings['port']}"
     return RedisCheckpointStore(
-        url, limits=Limits(store_wait_s=wait_s), **{"timeout_s": 0.3, **words}
+        url, limits=Limits(store_wait_s=wait_s), **{"timeout_s": 0.3, **options}
     )
 
 
 def server_of(key: str, servers: list[TestServer]) -> TestServer:
-    """The primary that has `key`."""
+    """Return the primary that holds `key`."""
     with servers[0].client() as client:
         slot = client.execute_command("CLUSTER", "KEYSLOT", key)
     return servers[slot * len(servers) // 16_384]
 
 
-async def a_run_on_each(
+async def one_run_per_primary(
     store: RedisCheckpointStore, servers: list[TestServer]
 ) -> dict[TestServer, LogWriter]:
     found: dict[TestServer, LogWriter] = {}
     while len(found) < len(servers):
-        pen = await admitted(store)
-        found[server_of(store.keys.run(pen.run_id).log, servers)] = pen
+        writer = await create_run(store)
+        found[server_of(store.keys.run(writer.run_id).log, servers)] = writer
     return found
 
 
-async def test_the_runs_of_a_primary_that_stalls_stay_in_the_index(
+async def test_runs_of_stalled_primary_stay_in_index(
     primaries: list[TestServer],
 ) -> None:
     store = store_on(primaries, prefix="indexed")
-    pens = await a_run_on_each(store, primaries)
+    writers = await one_run_per_primary(store, primaries)
     home = server_of(store.keys.open, primaries)
     with home.client() as client:
-        # Old enough to be swept.
+        # Make the entries old enough to be swept.
         client.zadd(store.keys.open, dict.fromkeys(client.zrange(store.keys.open, 0, -1), 1))
-    # Connects to every primary, so that the next one is in time to ask and too late to hear.
+    # Connect to every primary first, so that the next request is sent but its reply times out.
     await store.open_runs()
-    away = next(server for server in primaries if server is not home)
-    away.signal(signal.SIGSTOP)
+    stalled = next(server for server in primaries if server is not home)
+    stalled.signal(signal.SIGSTOP)
     listing = asyncio.create_task(store.open_runs())
     await asyncio.wait([listing], timeout=1.0)
-    away.signal(signal.SIGCONT)
-    assert {pen.run_id for pen in pens.values()} <= set(await listing)
-    assert {pen.run_id for pen in pens.values()} <= set(await store.open_runs())
+    stalled.signal(signal.SIGCONT)
+    assert {writer.run_id for writer in writers.values()} <= set(await listing)
+    assert {writer.run_id for writer in writers.values()} <= set(await store.open_runs())
     await store.close()
 
 
-async def test_the_entry_of_an_open_run_is_as_durable_as_the_run(
+async def test_index_entry_is_as_durable_as_its_run(
     primaries: list[TestServer],
 ) -> None:
     store = store_on(primaries, timeout_s=5.0)
@@ -119,59 +121,64 @@ async def test_the_entry_of_an_open_run_is_as_durable_as_the_run(
     await store.close()
 
 
-async def test_a_store_is_as_good_as_new_after_a_primary_was_away(
+async def test_store_fully_recovers_after_primary_outage(
     primaries: list[TestServer], failures: Counter[StoreRetries]
 ) -> None:
     store = store_on(primaries, max_connections=5)
-    pens = await a_run_on_each(store, primaries)
-    away = next(iter(pens))
-    away.signal(signal.SIGSTOP)
-    writing = [asyncio.create_task(pen.write(b"one")) for pen in pens.values()]
+    writers = await one_run_per_primary(store, primaries)
+    stalled = next(iter(writers))
+    stalled.signal(signal.SIGSTOP)
+    writing = [asyncio.create_task(writer.write(b"one")) for writer in writers.values()]
     reading = [
-        asyncio.create_task(store.read(pen.run_id)) for pen in pens.values() for _ in range(3)
+        asyncio.create_task(store.read(writer.run_id))
+        for writer in writers.values()
+        for _ in range(3)
     ]
-    await until(lambda: failures.total() > 12)  # twice as many attempts as there are connections
-    away.signal(signal.SIGCONT)
+    # Wait for twice as many attempts as there are connections.
+    await until(lambda: failures.total() > 12)
+    stalled.signal(signal.SIGCONT)
     assert {answer.kind for answer in await asyncio.gather(*writing)} == {AnswerKind.APPENDED}
     await asyncio.gather(*reading)
-    for pen in pens.values():
-        assert (await store.read(pen.run_id))[2:] == [b"one"]
-        assert (await pen.write(b"two")).kind is AnswerKind.APPENDED
+    for writer in writers.values():
+        assert (await store.read(writer.run_id))[2:] == [b"one"]
+        assert (await writer.write(b"two")).kind is AnswerKind.APPENDED
     await store.close()
 
 
-async def test_the_healthy_primaries_take_writes_while_one_is_away(
+async def test_healthy_primaries_accept_writes_during_outage(
     primaries: list[TestServer],
 ) -> None:
     store = store_on(primaries, wait_s=2.0)
-    pens = await a_run_on_each(store, primaries)
-    away = next(iter(pens))
-    lost = pens.pop(away)
-    away.signal(signal.SIGSTOP)
+    writers = await one_run_per_primary(store, primaries)
+    stalled = next(iter(writers))
+    lost = writers.pop(stalled)
+    stalled.signal(signal.SIGSTOP)
     for number in range(2):
         entry = lost.entry(b"one")
         answers = await asyncio.gather(
             lost.send(entry),
-            *(pen.write(b"%d" % number) for pen in pens.values()),
+            *(writer.write(b"%d" % number) for writer in writers.values()),
             return_exceptions=True,
         )
         assert isinstance(answers[0], StoreUnavailable)
         assert [getattr(answer, "kind", answer) for answer in answers[1:]] == [
             AnswerKind.APPENDED
         ] * 2
-    away.signal(signal.SIGCONT)
+    stalled.signal(signal.SIGCONT)
     await store.close()
 
 
 @pytest.mark.parametrize("call", ["write", "read"])
-async def test_a_cluster_that_is_away_as_a_whole_is_waited_for(
+async def test_calls_wait_out_outage_of_whole_cluster(
     primaries: list[TestServer], call: str, failures: Counter[StoreRetries]
 ) -> None:
     store = store_on(primaries)
-    pen = await admitted(store)
+    writer = await create_run(store)
     for server in primaries:
         server.signal(signal.SIGSTOP)
-    waiting = asyncio.create_task(pen.write(b"one") if call == "write" else store.read(pen.run_id))
+    waiting = asyncio.create_task(
+        writer.write(b"one") if call == "write" else store.read(writer.run_id)
+    )
     # The second attempt follows a failed search for the primaries.
     await until(lambda: waiting.done() or failures.total() >= 2)
     for server in primaries:
@@ -181,7 +188,7 @@ async def test_a_cluster_that_is_away_as_a_whole_is_waited_for(
     await store.close()
 
 
-async def test_a_server_that_is_no_cluster_is_named_at_once() -> None:
+async def test_non_cluster_server_is_reported_immediately() -> None:
     with running(binaries()["bundled"], port=free_port(), bind="127.0.0.1") as server:
         store = store_on([server])
         with pytest.raises(StoreError, match="Cluster mode is not enabled"):
@@ -189,7 +196,7 @@ async def test_a_server_that_is_no_cluster_is_named_at_once() -> None:
         await store.close()
 
 
-async def test_every_primary_has_to_keep_the_durability(primaries: list[TestServer]) -> None:
+async def test_durability_is_checked_on_every_primary(primaries: list[TestServer]) -> None:
     store = store_on(primaries)
     ours = {server_of(key, primaries) for key in (store.keys.open, store.keys.documents)}
     other = next(server for server in primaries if server not in ours)
@@ -201,19 +208,19 @@ async def test_every_primary_has_to_keep_the_durability(primaries: list[TestServ
     await store.close()
 
 
-async def test_a_call_that_drops_connections_takes_none_from_another_one(
+async def test_dropping_connections_does_not_affect_other_calls(
     primaries: list[TestServer],
 ) -> None:
     store = store_on(primaries, timeout_s=5.0)
-    pens = [await admitted(store) for _ in range(4)]
-    connections = (await store._calls.here()).connections
+    writers = [await create_run(store) for _ in range(4)]
+    connections = (await store._calls.loop_state()).connections
 
-    async def use(pen: LogWriter) -> None:
+    async def use(writer: LogWriter) -> None:
         for number in range(8):
-            assert (await pen.write(b"%d" % number)).kind is AnswerKind.APPENDED
-            assert len(await store.read(pen.run_id)) == 3 + number
+            assert (await writer.write(b"%d" % number)).kind is AnswerKind.APPENDED
+            assert len(await store.read(writer.run_id)) == 3 + number
 
-    users = [asyncio.create_task(use(pen)) for pen in pens]
+    users = [asyncio.create_task(use(writer)) for writer in writers]
     while not all(user.done() for user in users):
         await connections.drop()
         await asyncio.sleep(0)
@@ -223,13 +230,13 @@ async def test_a_call_that_drops_connections_takes_none_from_another_one(
 
 async def test_batch_takes_one_round_trip_per_primary(primaries: list[TestServer]) -> None:
     store = store_on(primaries, timeout_s=20.0)
-    pens = await asyncio.gather(*(admitted(store) for _ in range(64)))
+    writers = await asyncio.gather(*(create_run(store) for _ in range(64)))
     before = store.tally.round_trips
-    answers = await store.append_many([pen.entry(pen.run_id.encode()) for pen in pens])
+    answers = await store.append_many([writer.entry(writer.run_id.encode()) for writer in writers])
     assert store.tally.round_trips - before == len(primaries)
-    assert [answer.kind for answer in answers] == [AnswerKind.APPENDED] * len(pens)
-    for pen in pens:
-        assert (await store.read(pen.run_id))[2:] == [pen.run_id.encode()]
+    assert [answer.kind for answer in answers] == [AnswerKind.APPENDED] * len(writers)
+    for writer in writers:
+        assert (await store.read(writer.run_id))[2:] == [writer.run_id.encode()]
     await store.close()
 
 
@@ -262,7 +269,7 @@ async def test_only_the_moved_slot_of_a_pipeline_is_sent_again(primaries: list[T
 
 
 def assign_slot(slot: int, owner: TestServer, servers: list[TestServer]) -> None:
-    """Empty all servers and move a slot."""
+    """Flush all servers and move a slot to `owner`."""
     for server in servers:
         server.flush()
     with owner.client() as client:

@@ -1,4 +1,4 @@
-"""Acknowledged writes survive the failovers of a real Sentinel."""
+"""Tests that acknowledged writes survive failovers of a real Sentinel."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import pytest
 from agentraft_ray.checkpoint import AnswerKind, RedisCheckpointStore
 from agentraft_ray.errors import StoreUnavailable
 from agentraft_ray.limits import Limits
-from agentraft_ray.testing.store_conformance import admitted
+from agentraft_ray.testing.store_conformance import create_run
 from tests.checkpoint.failovers import campaign, sentinel_group
 
 pytestmark = pytest.mark.server
@@ -22,17 +22,18 @@ async def test_planned_failover_under_load_loses_no_run() -> None:
 async def test_other_replica_cannot_confirm_for_the_promoted_one() -> None:
     async with sentinel_group(replicas=2, fast=True) as group:
         store = RedisCheckpointStore(group.url, durability="replicated(1)")
-        pen = await admitted(store)
-        # So it does not undo the promotion.
+        writer = await create_run(store)
+        # Keep Sentinel from undoing the promotion.
         group.sentinel.execute_command("SENTINEL", "DEBUG", "publish-period", 100_000)
         with group.servers[1].client() as promoted:
-            promoted.execute_command("REPLICAOF", "NO", "ONE")  # the first step of a failover
-        pen.store = RedisCheckpointStore(
+            # This is the first step of a failover.
+            promoted.execute_command("REPLICAOF", "NO", "ONE")
+        writer.store = RedisCheckpointStore(
             group.url, durability="replicated(1)", limits=Limits(store_wait_s=0.3), timeout_s=0.4
         )
         with pytest.raises(StoreUnavailable):
-            await pen.write(b"not on the promoted replica")
-        await pen.store.close()
+            await writer.write(b"not on the promoted replica")
+        await writer.store.close()
         await store.close()
 
 
@@ -42,9 +43,9 @@ async def test_writes_continue_when_a_replica_and_then_the_primary_die() -> None
             "SENTINEL", "SET", "logs", "down-after-milliseconds", 1_000, "failover-timeout", 3_000
         )
         store = RedisCheckpointStore(group.url, limits=Limits(store_wait_s=120), timeout_s=1.0)
-        pen = await admitted(store)
+        writer = await create_run(store)
         for server in (group.servers[1], group.servers[0]):
             server.kill()
-            assert (await pen.write(b"record")).kind is AnswerKind.APPENDED
-        assert (await store.read(pen.run_id))[2:] == [b"record"] * 2
+            assert (await writer.write(b"record")).kind is AnswerKind.APPENDED
+        assert (await store.read(writer.run_id))[2:] == [b"record"] * 2
         await store.close()

@@ -1,6 +1,4 @@
-"""What is cut off the log of a server that was killed while it wrote: an unfinished end, and
-nothing else.
-"""
+"""Tests for truncating the append-only file of a server that was killed mid-write."""
 
 from __future__ import annotations
 
@@ -8,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from agentraft_ray.checkpoint.embedded import cut_unfinished
+from agentraft_ray.checkpoint.embedded import truncate_incomplete
 
 
 def command(*words: bytes) -> bytes:
@@ -32,28 +30,28 @@ def write(directory: Path, log: bytes) -> Path:
     return folder / "a.1.incr.aof"
 
 
-def test_wherever_the_last_transaction_is_cut_all_of_it_goes_and_nothing_else(
+def test_incomplete_transaction_is_removed_entirely(
     tmp_path: Path,
 ) -> None:
     last = MULTI + PUSH + PUSH + EXEC
     for length in range(len(last)):
         log = write(tmp_path, WHOLE + last[:length])
-        assert cut_unfinished(tmp_path) == length
+        assert truncate_incomplete(tmp_path) == length
         assert log.read_bytes() == WHOLE
     assert write(tmp_path, WHOLE + last)
-    assert cut_unfinished(tmp_path) == 0
+    assert truncate_incomplete(tmp_path) == 0
 
 
-def test_a_command_on_its_own_is_cut_alone(tmp_path: Path) -> None:
+def test_incomplete_single_command_is_removed(tmp_path: Path) -> None:
     log = write(tmp_path, WHOLE + PUSH[:-1])
-    cut_unfinished(tmp_path)
+    truncate_incomplete(tmp_path)
     assert log.read_bytes() == WHOLE
 
 
-def test_versions_before_7_have_one_file(tmp_path: Path) -> None:
+def test_single_file_of_version_6_is_truncated(tmp_path: Path) -> None:
     log = tmp_path / "appendonly.aof"
     log.write_bytes(WHOLE + MULTI + PUSH)
-    assert cut_unfinished(tmp_path) == len(MULTI + PUSH)
+    assert truncate_incomplete(tmp_path) == len(MULTI + PUSH)
     assert log.read_bytes() == WHOLE
 
 
@@ -67,13 +65,13 @@ def test_versions_before_7_have_one_file(tmp_path: Path) -> None:
         WHOLE + b"*1\r\n:4\r\nPING\r\n",
     ],
 )
-def test_what_is_no_unfinished_end_is_left_to_the_server(log: bytes, tmp_path: Path) -> None:
+def test_other_damage_is_left_for_the_server(log: bytes, tmp_path: Path) -> None:
     file = write(tmp_path, log)
-    assert cut_unfinished(tmp_path) == 0
+    assert truncate_incomplete(tmp_path) == 0
     assert file.read_bytes() == log
 
 
-def test_a_directory_without_a_log_has_nothing_to_cut(tmp_path: Path) -> None:
-    assert cut_unfinished(tmp_path) == 0
+def test_directory_without_log_is_left_unchanged(tmp_path: Path) -> None:
+    assert truncate_incomplete(tmp_path) == 0
     write(tmp_path, b"").with_name("a.manifest").write_text("\n")
-    assert cut_unfinished(tmp_path) == 0
+    assert truncate_incomplete(tmp_path) == 0
