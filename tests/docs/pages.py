@@ -28,6 +28,9 @@ PAGES = sorted([*ROOT.glob("*.md"), *DOCS.rglob("*.md")])
 ENVIRONMENT = {"PATH": f"{Path(sys.executable).parent}:/usr/bin:/bin", "PYTHONPATH": LEAN_PATH}
 
 _TIMEOUT_S = 500
+# The installed script may belong to another checkout. Like that script, -P keeps the working
+# directory off the import path.
+_COMMAND = 'agentraft() { python -P -m agentraft_ray "$@"; }\n'
 _BLOCK = re.compile(
     r"(?:<!-- not run: ([^>]+) -->\n)?^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL
 )
@@ -76,7 +79,7 @@ def follow_tutorial(
 
 def _run_shell(script: str, directory: Path, environment: Mapping[str, str]) -> str:
     process = subprocess.run(
-        ["bash", "-ec", script],
+        ["bash", "-ec", _COMMAND + script],
         cwd=directory,
         env=environment,
         stdin=subprocess.DEVNULL,
