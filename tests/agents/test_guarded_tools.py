@@ -619,7 +619,7 @@ def test_whole_agent_adapter_rejects_a_guard() -> None:
 
 @pytest.mark.parametrize(
     ("on_undecided", "line"),
-    [("ask", "waits for answer:support"), ("fail", "OutputUndecided (step='support')")],
+    [("ask", "is waiting for answer:support"), ("fail", "OutputUndecided (step='support')")],
 )
 async def test_log_lines_omit_the_arguments_of_an_approval(
     on_undecided: Any, line: str, caplog: pytest.LogCaptureFixture
