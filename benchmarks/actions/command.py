@@ -15,7 +15,7 @@ from pathlib import Path
 from agentraft_ray._training.chats import BadLine, Chat, read_chats
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 from benchmarks.actions.replay import Outcome, Write, replay
-from benchmarks.figures_file import write_figures
+from benchmarks.results_file import write_results
 from benchmarks.intervals import Rate, rate
 from benchmarks.machine import describe_machine
 from benchmarks.terminal import heading, paragraph, progress_on, table
@@ -59,7 +59,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     )
     print("\n".join([*_verifier_tables(outcomes), *_guard_tables(outcomes), *_targets(outcomes)]))
     if options.json:
-        write_figures({"machine": machine, "runs": outcomes}, options.json)
+        write_results({"machine": machine, "runs": outcomes}, options.json)
     return 0
 
 

@@ -23,7 +23,7 @@ from agentraft_ray import Pipeline, Step, Task, wrap
 from agentraft_ray.checkpoint.base import RunStore
 from agentraft_ray.checkpoint.embedded import find_server
 from agentraft_ray.checkpoint.redis import RedisCheckpointStore
-from agentraft_ray.testing.store_conformance import StoreConformance, admitted
+from agentraft_ray.testing.store_conformance import StoreConformance, create_run
 from tests.checkpoint.servers import binaries, running
 
 pytestmark = pytest.mark.server
@@ -192,7 +192,7 @@ async def test_server_restarts_after_a_torn_write() -> None:
     )
     with running(binaries()["bundled"], **settings) as log_server:
         store = RedisCheckpointStore(log_server.url)
-        pen = await admitted(store)
+        pen = await create_run(store)
         await pen.write(b"acknowledged")
         await pen.write(b"torn")
         log_server.kill()

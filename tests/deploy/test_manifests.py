@@ -26,7 +26,7 @@ from agentraft_ray import Task, wrap
 from agentraft_ray._runtime.import_paths import import_object
 from agentraft_ray.cluster._settings import ClusterSettings
 from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.serve.settings import ServeSettings, refuse_open_door, tokens_of
+from agentraft_ray.serve.settings import ServeSettings, require_tokens, tokens_of
 from tests.deploy.kuberay import SCHEMAS, cluster_of, pods, refused_by_kuberay, refused_by_policy
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -305,9 +305,9 @@ def test_a_service_serves_an_application_that_exists_with_settings_that_it_takes
     assert ours.keys() | application["args"].keys() <= set(ServeSettings.model_fields)
     lists = {name: json.loads(ours[name]) for name in ("pipelines", "allowed_hosts")}
     settings = ServeSettings(**application["args"], **(ours | lists))
-    refuse_open_door(settings.host, tokens_of(settings))
+    require_tokens(settings.host, tokens_of(settings))
     with pytest.raises(InvalidConfig, match="a server on 0.0.0.0 would obey anyone"):
-        refuse_open_door(settings.host, tokens_of(ServeSettings(**application["args"], **lists)))
+        require_tokens(settings.host, tokens_of(ServeSettings(**application["args"], **lists)))
 
 
 def test_a_job_selects_a_cluster_that_exists_and_mounts_its_program() -> None:
