@@ -1,6 +1,4 @@
-"""`python -m benchmarks actions`: replays recorded runs of real agents through verifiers and a
-guard.
-"""
+"""Replay recorded runs of real agents through verifiers and a guard."""
 
 from __future__ import annotations
 
@@ -15,9 +13,9 @@ from pathlib import Path
 from agentraft_ray._training.chats import BadLine, Chat, read_chats
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 from benchmarks.actions.replay import Outcome, Write, replay
-from benchmarks.results_file import write_results
 from benchmarks.intervals import Rate, rate
 from benchmarks.machine import describe_machine
+from benchmarks.results_file import write_results
 from benchmarks.terminal import heading, paragraph, progress_on, table
 from examples.airline_guard import guard as airline_guard
 
@@ -34,8 +32,9 @@ _MAX_CHECK_MS = 1.0
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the benchmark. Return 2 for invalid data, 1 if a replay fails, and otherwise 0, even if a
-    target is missed.
+    """Run the benchmark.
+
+    Return 2 for invalid data, 1 if a replay fails, and otherwise 0, even if a target is missed.
     """
     options = _parser().parse_args(arguments)
     try:

@@ -1,4 +1,4 @@
-"""Replays one recorded run as a step of a real pipeline, with a scripted model and scripted tools."""
+"""Replay a recorded run as a step of a real pipeline, with a scripted model and tools."""
 
 from __future__ import annotations
 
@@ -53,8 +53,9 @@ class Write(msgspec.Struct):
 
 
 class Outcome(msgspec.Struct):
-    """The verdicts on one run. `verdicts` has the kind of each verdict, such as "reject", by the
-    name of the check.
+    """The verdicts on one run.
+
+    `verdicts` maps the name of each check to the kind of its verdict, such as "reject".
     """
 
     id: str
@@ -70,9 +71,7 @@ class RecordedError(Exception):
 
 
 class _ShadowGuard(Guard):
-    """Runs the rules of another guard in shadow mode, so that the conversation continues as
-    recorded, and keeps the last check.
-    """
+    """A guard that runs another's rules in shadow mode, so that the recording continues."""
 
     def __init__(self, guard: Guard) -> None:
         super().__init__(guard.effects, shadow=True)
@@ -192,9 +191,7 @@ async def replay(chat: Chat, guard: Guard | None) -> Outcome:
 
 
 def corrupted(report: str, seed: str) -> str | None:
-    """Return the report with one random digit changed in one of its numbers of two or more digits,
-    or None if it has no such number.
-    """
+    """Change one digit in a number of two or more digits. Return None if there is none."""
     numbers = list(_NUMBER.finditer(report))
     if not numbers:
         return None
@@ -212,9 +209,7 @@ def corrupted(report: str, seed: str) -> str | None:
 
 
 def _report_position(calls: Sequence[TracedCall]) -> int | None:
-    """Return the position of the agent's report: its last answer that follows a tool result, or
-    else its last answer.
-    """
+    """Return the position of the last answer after a tool result, or else of the last answer."""
     answers = [
         at
         for at, call in enumerate(calls)
