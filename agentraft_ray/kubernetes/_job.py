@@ -1,0 +1,264 @@
+"""The process in a batch's Job: it runs `agentraft batch run --cluster` as a Ray job.
+
+It uses the REST API of Ray Jobs, because the requests of Ray's Python client have no timeout.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import os
+import secrets
+import shlex
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import msgspec
+
+from agentraft_ray._runtime.window import undecided
+from agentraft_ray.batch import BatchStatus
+from agentraft_ray.batch._limits import LAST_FAILURE
+from agentraft_ray.client import Client
+from agentraft_ray.errors import AgentRaftError, BatchNotFound
+from agentraft_ray.kubernetes._job_protocol import FINAL_EXIT_CODE, Report
+
+if TYPE_CHECKING:
+    import aiohttp
+
+__all__ = ["BatchJob", "RayJobs", "ray_jobs"]
+
+_log = logging.getLogger("agentraft_ray")
+
+T = TypeVar("T")
+
+_BATCH_KEY = "agentraft.io/batch"  # in the metadata of a Ray job
+_ACTIVE = ("PENDING", "RUNNING")
+_POLL_S = 1.0
+_REQUEST_TIMEOUT_S = 15.0
+_HEAD_START_TIMEOUT_S = 600.0
+_HEAD_LOSS_TIMEOUT_S = 30.0
+_DRAIN_S = 25  # between Ray's SIGTERM and its SIGKILL
+_STOP_TIMEOUT_S = 45.0
+_DECISION_POLL_S = 5.0
+_WAITING_RERUN_S = 600.0  # for rows that wait for a deadline or a repair
+_LOG_TAIL_LINES = 50
+_MAX_MESSAGE_CHARS = 1_000
+
+
+class _RayUnavailable(AgentRaftError):
+    """The head did not respond, or responded with a server error."""
+
+
+class RayJobs:
+    """The Ray jobs that drive one batch."""
+
+    def __init__(self, session: aiohttp.ClientSession, url: str, batch: str) -> None:
+        self._session, self._url, self._batch = session, url.rstrip("/"), batch
+
+    async def submit(self, arguments: Sequence[str]) -> str:
+        """Start a driver, and return its submission id."""
+        command = ["python", "-m", "agentraft_ray", "batch", "run", "--name", self._batch]
+        command += ["--cluster", "--quiet", "--json", *arguments]
+        submission_id = f"{self._batch}-{secrets.token_hex(4)}"
+        # A deployment ends with the driver that launched it, so batches must not share one.
+        variables = {"AGENTRAFT_NAME": self._batch, "RAY_JOB_STOP_WAIT_TIME_S": str(_DRAIN_S)}
+        job = {
+            # Failed rows and a failed export have the same exit code, but only the former print
+            # a result.
+            "entrypoint": f'test -n "$({shlex.join(command)})"',
+            "submission_id": submission_id,
+            "metadata": {_BATCH_KEY: self._batch},
+            "runtime_env": {"env_vars": variables},
+        }
+        await self._request("POST", "", job)
+        return submission_id
+
+    async def wait(self, submission_id: str) -> str:
+        """Wait for a driver to end, and return its status in Ray."""
+        while True:
+            job = await _retry(lambda: self._request("GET", submission_id), _HEAD_LOSS_TIMEOUT_S)
+            if job["status"] not in _ACTIVE:
+                return str(job["status"])
+            await asyncio.sleep(_POLL_S)
+
+    async def log_tail(self, submission_id: str) -> list[str]:
+        """Return the last lines of a driver's output. They are lost with the head."""
+        with contextlib.suppress(AgentRaftError):
+            log: str = (await self._request("GET", f"{submission_id}/logs"))["logs"]
+            return log.splitlines()[-_LOG_TAIL_LINES:]
+        return []
+
+    async def stop_all(self) -> None:
+        """Stop every driver of the batch, and wait until they have ended."""
+        try:
+            async with asyncio.timeout(_STOP_TIMEOUT_S):
+                while active := await self._active():
+                    for submission_id in active:
+                        await self._request("POST", f"{submission_id}/stop")
+                    await asyncio.sleep(_POLL_S)
+        except TimeoutError:
+            raise _RayUnavailable(
+                f"A driver of batch {self._batch!r} did not stop within {_STOP_TIMEOUT_S:g} s."
+            ) from None
+
+    async def _active(self) -> list[str]:
+        return [
+            job["submission_id"]
+            for job in await self._request("GET", "")
+            if job["status"] in _ACTIVE and (job["metadata"] or {}).get(_BATCH_KEY) == self._batch
+        ]
+
+    async def _request(self, method: str, path: str, body: object = None) -> Any:
+        import aiohttp  # noqa: PLC0415
+
+        url = f"{self._url}/api/jobs/{path}"
+        try:
+            async with self._session.request(method, url, json=body) as response:
+                if response.ok:
+                    return await response.json()
+                error = _RayUnavailable if response.status >= 500 else AgentRaftError
+                text = (await response.text())[-_MAX_MESSAGE_CHARS:]
+                raise error(f"Ray returned status {response.status} for {url}: {text}")
+        except (aiohttp.ClientError, TimeoutError) as error:
+            raise _RayUnavailable(f"The Ray head at {self._url} is unavailable: {error!r}") from None
+
+
+@contextlib.asynccontextmanager
+async def ray_jobs(url: str, batch: str) -> AsyncIterator[RayJobs]:
+    """Open a session with the Ray head, authenticated by `RAY_AUTH_TOKEN`."""
+    import aiohttp  # noqa: PLC0415
+
+    token = os.environ.get("RAY_AUTH_TOKEN", "").strip()
+    async with aiohttp.ClientSession(
+        headers={"Authorization": f"Bearer {token}"} if token else {},
+        timeout=aiohttp.ClientTimeout(total=_REQUEST_TIMEOUT_S),
+    ) as session:
+        yield RayJobs(session, url, batch)
+
+
+async def _retry(call: Callable[[], Awaitable[T]], timeout_s: float) -> T:
+    loop = asyncio.get_running_loop()
+    deadline = loop.time() + timeout_s
+    while True:
+        try:
+            return await call()
+        except _RayUnavailable:
+            if loop.time() > deadline:
+                raise
+        await asyncio.sleep(_POLL_S)
+
+
+class BatchJob:
+    """One start of a Job's container. It reads the progress of the batch from the store.
+
+    Args:
+        emit: Called with each changed report, as one line of JSON.
+    """
+
+    def __init__(
+        self, client: Client, jobs: RayJobs, name: str, emit: Callable[[str], object]
+    ) -> None:
+        self._client, self._jobs, self._emit = client, jobs, emit
+        self._batch = client.batch(name)
+        self._last: Report | None = None
+
+    async def run(self, arguments: Sequence[str], *, wait_for_decisions: bool) -> int:
+        """Run the batch, and return the exit code. If cancelled, stop the driver first.
+
+        Returns:
+            0 if the batch is complete, even with failed rows. `FINAL_EXIT_CODE` if it is paused.
+            1 if the Job should start the command again.
+        """
+        try:
+            status = await self._report()
+            if status is None or status.pause_kind != "manual":  # a restart must not undo a cancel
+                status = await self._drive(arguments)
+            while wait_for_decisions and status.state == "waiting":
+                await self._wait_for_decision()
+                status = await self._drive(arguments)
+        except (asyncio.CancelledError, AgentRaftError) as error:
+            await self._stop_drivers()
+            await self._report(str(error))
+            if isinstance(error, asyncio.CancelledError):
+                raise
+            return 1
+        return {"finished": 0, "waiting": 0, "paused": FINAL_EXIT_CODE}.get(status.state, 1)
+
+    async def cancel(self) -> None:
+        """Stop the drivers, and cancel the rows that have not ended. The head may be down."""
+        await self._stop_drivers()
+        with contextlib.suppress(BatchNotFound):
+            await self._batch.cancel(by="kubernetes")
+        await self._report()
+
+    async def _drive(self, arguments: Sequence[str]) -> BatchStatus:
+        async def start() -> str:
+            # An earlier pod may have been killed, or the response to a submission lost.
+            await self._jobs.stop_all()
+            return await self._jobs.submit(arguments)
+
+        submission_id = await _retry(start, _HEAD_START_TIMEOUT_S)
+        _log.info("Submitted the Ray job %s.", submission_id)
+        ended = asyncio.create_task(self._jobs.wait(submission_id))
+        try:
+            while not (await asyncio.wait([ended], timeout=2 * _POLL_S))[0]:
+                await self._report()
+        finally:
+            ended.cancel()
+        outcome, lines = ended.result(), await self._jobs.log_tail(submission_id)
+        _log.info("The Ray job has ended as %s.\n%s", outcome, "\n".join(lines))
+        self._last = None  # the operator reads only the end of the log
+        if outcome != "SUCCEEDED" or (status := await self._report()) is None:
+            errors = [line for line in lines if line.startswith(("agentraft: ", "Error: "))]
+            raise AgentRaftError(
+                " ".join([f"The Ray job {submission_id} has ended as {outcome}.", *errors[-1:]])
+            )
+        return status
+
+    async def _wait_for_decision(self) -> None:
+        """Wait without a driver, so that a batch holds no CPUs while it waits for humans."""
+        for _ in range(int(_WAITING_RERUN_S / _DECISION_POLL_S)):
+            await asyncio.sleep(_DECISION_POLL_S)
+            run_ids = [row.run_id for row in await self._batch.rows(status="waiting") if row.run_id]
+            status = await self._report()
+            if status is None or status.state != "waiting":
+                return
+            if len(await undecided(self._client.store, run_ids)) < len(run_ids):
+                return
+
+    async def _stop_drivers(self) -> None:
+        try:
+            await self._jobs.stop_all()
+        except AgentRaftError as error:
+            _log.warning("The drivers could not be stopped. %s", error)
+
+    async def _report(self, message: str = "") -> BatchStatus | None:
+        try:
+            status = await self._batch.status(refresh=False)
+        except BatchNotFound:
+            status = None
+        report = _report_of(self._batch.name, status, message[:_MAX_MESSAGE_CHARS])
+        if report != self._last:
+            self._emit(msgspec.json.encode(report).decode())
+        self._last = report
+        return status
+
+
+def _report_of(name: str, status: BatchStatus | None, message: str) -> Report:
+    if status is None:
+        return Report(name, "pending", message=message)
+    return Report(
+        name,
+        status.state,
+        total=status.total,
+        running=status.running,
+        waiting=status.waiting,
+        succeeded=status.succeeded,
+        failed=status.failed,
+        cancelled=status.cancelled,
+        tokens=status.cost.tokens,
+        usd=status.cost.usd,
+        # A failure may quote a row, which must not be copied to etcd.
+        message=message or status.reason.partition(LAST_FAILURE)[0].strip(),
+    )

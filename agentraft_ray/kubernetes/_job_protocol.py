@@ -1,0 +1,91 @@
+"""The interface of a batch's Job: its command line, its exit codes and its progress reports.
+
+The container needs the store settings of the Ray pods, `RAY_AUTH_TOKEN`, and network access to the
+store and to Ray's dashboard port. It needs no access to the Kubernetes API.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Sequence
+
+import msgspec
+
+__all__ = [
+    "FINAL_EXIT_CODE",
+    "TERMINATION_GRACE_S",
+    "Report",
+    "batch_name",
+    "cancel_command",
+    "job_command",
+    "last_report",
+]
+
+FINAL_EXIT_CODE = 4
+"""The batch is paused. A `podFailurePolicy` must fail the Job, because a restart ends the pause."""
+
+TERMINATION_GRACE_S = 60
+"""The `terminationGracePeriodSeconds` in which the command stops its driver."""
+
+_MAX_PREFIX_CHARS = 55
+
+
+class Report(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True):
+    """The progress of a batch, which the Job's container prints as one line of JSON.
+
+    Attributes:
+        batch: The name of the batch in the store.
+        state: A `BatchStatus.state`, or "pending" until the batch exists.
+        message: Why the batch is paused or its driver has failed.
+    """
+
+    batch: str
+    state: str
+    total: int | None = None
+    running: int = 0
+    waiting: int = 0
+    succeeded: int = 0
+    failed: int = 0
+    cancelled: int = 0
+    tokens: int = 0
+    usd: float | None = None
+    message: str = ""
+
+
+def last_report(log: str) -> Report | None:
+    """Return the last report in a container's log, or None if there is none."""
+    for line in reversed(log.splitlines()):
+        with contextlib.suppress(msgspec.DecodeError):
+            return msgspec.json.decode(line, type=Report)
+    return None
+
+
+def batch_name(name: str, uid: str = "") -> str:
+    """Return the name in the store for a Job or resource. A uid distinguishes reused names."""
+    return (f"{name[:_MAX_PREFIX_CHARS]}-{uid[:8]}" if uid else name).replace(".", "_")
+
+
+def job_command(
+    *, name: str, ray_url: str, arguments: Sequence[str], wait_for_decisions: bool
+) -> list[str]:
+    """Return the command of a Job's container.
+
+    Args:
+        name: The name of the batch. In a CronJob, a reference to the Job's name: "$(JOB_NAME)".
+        ray_url: The address of Ray's dashboard, such as "http://demo-head-svc:8265".
+        arguments: The arguments of `agentraft batch run`, without `--name` and `--cluster`.
+        wait_for_decisions: Whether the Job stays active while rows wait for a human. Otherwise it
+            completes, so that it does not hold back the next Job of a schedule.
+    """
+    wait = ["--wait-for-decisions"] if wait_for_decisions else []
+    return [*_command("run-job", name, ray_url), *wait, "--", *arguments]
+
+
+def cancel_command(run_command: Sequence[str], job_name: str) -> list[str]:
+    """Return the command that cancels the batch of a Job, given its `job_command` and its name."""
+    name, ray_url = (run_command[run_command.index(flag) + 1] for flag in ("--name", "--ray-url"))
+    return _command("cancel-job", job_name if name.startswith("$(") else name, ray_url)
+
+
+def _command(verb: str, name: str, ray_url: str) -> list[str]:
+    return ["agentraft", "kubernetes", verb, "--name", name, "--ray-url", ray_url]
