@@ -15,8 +15,8 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[1]
 PYTHON = "3.11"
 IMAGES = {
-    "cpu": (("all", "ray-serve"), ("x86_64", "aarch64")),
-    "gpu": (("all", "ray-serve", "vllm"), ("x86_64",)),
+    "cpu": (("all", "kubernetes", "ray-serve"), ("x86_64", "aarch64")),
+    "gpu": (("all", "kubernetes", "ray-serve", "vllm"), ("x86_64",)),
 }
 """Target of the Dockerfile -> extras that it installs, machines that it is for."""
 

@@ -33,6 +33,7 @@ EXTRAS: dict[str, tuple[str, ...]] = {
     "google": ("google.genai",),
     "openai": ("openai",),
     "encryption": ("cryptography",),
+    "kubernetes": ("aiohttp", "kr8s", "yaml"),
     "prices": ("genai_prices",),
     "schema": ("jsonschema", "referencing"),
     "bench": ("numpy", "scipy"),

@@ -71,6 +71,7 @@ _COMMANDS: dict[str, dict[str, _Command]] = {
     "Serve": {
         "serve": _Command("serve", "serve", "Serve the HTTP API and the monitor."),
         "cluster": _Command("cluster", "cluster", "Start, inspect and stop a cluster on Ray."),
+        "kubernetes": _Command("kubernetes", "kubernetes", "Deploy on Kubernetes."),
         "completion": _Command("config", "completion", "Print the completion script of a shell."),
     },
 }

@@ -107,8 +107,10 @@ LAYERS: dict[str, frozenset[str]] = {
     "actors": _TOP | {"api", "coordinator", "__init__"},
     "cluster": _TOP | {"api", "coordinator", "__init__", "actors", "client"},
     "serve": _TOP | {"api", "coordinator", "__init__", "actors", "client", "cluster", "evaluation"},
+    "kubernetes": _TOP | {"client"},
     "cli": _TOP
-    | {"api", "coordinator", "__init__", "actors", "client", "cluster", "serve", "evaluation"},
+    | {"api", "coordinator", "__init__", "actors", "client", "cluster", "serve", "evaluation"}
+    | {"kubernetes"},
     "__main__": frozenset({"cli"}),
     # A program beside the library: nothing imports it.
     "training": _TOP | {"api", "coordinator", "__init__", "actors", "client", "cluster"},
@@ -346,7 +348,7 @@ def test_third_party_imports_are_the_allowed_ones_and_heavy_ones_are_lazy() -> N
             room, set()
         )
         if (
-            room not in RAY_ROOMS | {"cli", "serve"}
+            room not in RAY_ROOMS | {"cli", "serve", "kubernetes"}
             and name not in allowed
             and one.file.name not in RAY_FILES
         ):
@@ -372,6 +374,7 @@ def test_third_party_imports_are_declared_in_the_project_file() -> None:
         "pydantic_core",
         "llama_index",
         "strands",  # strands-agents
+        "yaml",  # pyyaml
         "httpx2",  # required by openai
     }  # google-genai, boto3, -api, a server, text2num, openai-agents, pydantic-ai-slim, pydantic, llama-index-core
     assert {one.module.split(".")[0] for one in third_party()} - declared == set()

@@ -1,0 +1,6 @@
+"""The Kubernetes operator, and the manifests that it renders. See docs/deploy.md.
+
+This package has no Python API. Use the Helm chart or `agentraft kubernetes`.
+"""
+
+__all__: list[str] = []

@@ -1,0 +1,153 @@
+"""KubeRay's objects: the RayCluster for batches, and the RayService for the HTTP API."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+from agentraft_ray.kubernetes._objects import (
+    DASHBOARD_PORT,
+    METRICS_PORT,
+    SERVE_PORT,
+    VALKEY_PORT,
+    Manifest,
+    SecretKey,
+    Variables,
+    agentraft_pod,
+    manifest,
+    mount,
+    name_of,
+    present,
+    ray_token_key,
+    restricted_container,
+    selector_of,
+)
+from agentraft_ray.kubernetes._resources import AgentRaftCluster, GpuPool, Head, RayPods, Workers
+
+RAY_VERSION = "2.60.0"
+
+_HEAD_PORTS = {
+    "gcs-server": 6379,
+    "dashboard": DASHBOARD_PORT,
+    "metrics": METRICS_PORT,
+    "serve": SERVE_PORT,
+}
+
+
+def render_ray_cluster(cluster: AgentRaftCluster) -> list[Manifest]:
+    """Return the RayCluster that runs batches.
+
+    Ray's autoscaler writes to `workerGroupSpecs`, which is an atomic list. Applying the object
+    again resets the number of workers, so apply it only if it has changed.
+    """
+    spec = _ray_cluster(cluster, cluster.spec, {})
+    # Without this setting, KubeRay leaves running pods on the old image.
+    spec["upgradeStrategy"] = {"type": "Recreate"}
+    return [manifest(cluster, "ray.io/v1", "RayCluster", cluster.name, "ray", spec=spec)]
+
+
+def render_api(cluster: AgentRaftCluster) -> list[Manifest]:
+    """Return the RayService of the HTTP API, or nothing if the cluster has no API."""
+    api, name = cluster.spec.api, name_of(cluster, "api")
+    if api is None:
+        return []
+    variables: Variables = {
+        "AGENTRAFT_SERVE_PIPELINES": json.dumps(api.pipelines),
+        "AGENTRAFT_SERVE_TOKENS": SecretKey(name, "tokens"),
+    }
+    application = {
+        "name": "agentraft",
+        "route_prefix": "/",
+        "import_path": "agentraft_ray.serve.configured:application",
+        "args": {"host": "0.0.0.0"},  # noqa: S104 - every request requires a token
+    }
+    spec = {
+        "serveConfigV2": json.dumps({"applications": [application]}),
+        "rayClusterConfig": _ray_cluster(cluster, api, variables),
+    }
+    return [manifest(cluster, "ray.io/v1", "RayService", name, "api", spec=spec)]
+
+
+def _ray_cluster(cluster: AgentRaftCluster, pods: RayPods, variables: Variables) -> dict[str, Any]:
+    gcs = name_of(cluster, "gcs")
+    token_mount = {
+        "name": "kubernetes-api",
+        "mountPath": "/var/run/secrets/kubernetes.io/serviceaccount",
+        "readOnly": True,
+    }
+    return {
+        "rayVersion": RAY_VERSION,
+        "authOptions": {"mode": "token", "secretName": ray_token_key(cluster).name},
+        "gcsFaultToleranceOptions": {
+            "redisAddress": f"{gcs}:{VALKEY_PORT}",
+            "redisPassword": SecretKey(gcs, "password").value_from(),
+        },
+        "enableInTreeAutoscaling": True,
+        "autoscalerOptions": {
+            "version": "v2",
+            "idleTimeoutSeconds": 300,
+            **restricted_container("500m", "512Mi"),
+            # Only the autoscaler gets a Kubernetes token. Code that runs on Ray does not.
+            "volumeMounts": [token_mount],
+        },
+        "headGroupSpec": _head_group(cluster, pods.head, variables),
+        "workerGroupSpecs": [
+            _worker_group(cluster, group, variables) for group in (pods.workers, *pods.gpu_pools)
+        ],
+    }
+
+
+def _head_group(cluster: AgentRaftCluster, head: Head, variables: Variables) -> dict[str, Any]:
+    template = _template(cluster, head, variables)
+    template["spec"]["containers"][0] |= {
+        "name": "ray-head",
+        "ports": [{"name": name, "containerPort": port} for name, port in _HEAD_PORTS.items()],
+    }
+    certificate = {"name": "kube-root-ca.crt", "items": [{"key": "ca.crt", "path": "ca.crt"}]}
+    sources = [{"serviceAccountToken": {"path": "token"}}, {"configMap": certificate}]
+    template["spec"]["volumes"].append(
+        {"name": "kubernetes-api", "projected": {"sources": sources}}
+    )
+    return {"rayStartParams": {"num-cpus": "0"}, "template": template}
+
+
+def _worker_group(
+    cluster: AgentRaftCluster, workers: Workers, variables: Variables
+) -> dict[str, Any]:
+    template = _template(cluster, workers, variables)
+    pod = template["spec"]
+    pod["terminationGracePeriodSeconds"] = 60
+    pod["containers"][0]["name"] = "ray-worker"
+    group = {
+        "groupName": "steps",
+        "minReplicas": workers.min_replicas,
+        "maxReplicas": workers.max_replicas,
+        "rayStartParams": {},
+        "template": template,
+    }
+    if isinstance(workers, GpuPool):
+        # A vLLM server takes a minute to start, so idle GPU pods are kept longer.
+        group |= {"groupName": f"gpu-{workers.name}", "idleTimeoutSeconds": 900}
+        pod["containers"][0] |= {
+            "image": workers.image,
+            **restricted_container(workers.cpus, workers.memory, workers.gpus),
+        }
+        pod["tolerations"] = [
+            {"key": "nvidia.com/gpu", "operator": "Exists", "effect": "NoSchedule"}
+        ]
+        if workers.models_claim is not None:
+            source = {"persistentVolumeClaim": {"claimName": workers.models_claim}}
+            mount(pod, "models", source, "/models", read_only=True)
+    return group
+
+
+def _template(
+    cluster: AgentRaftCluster, group: Head | Workers, variables: Variables
+) -> dict[str, Any]:
+    pod = agentraft_pod(cluster, variables, group.cpus, group.memory)
+    pod |= present(nodeSelector=group.node_selector)
+    # KubeRay also mounts the volume with this name in the autoscaler.
+    mount(pod, "ray-logs", {"emptyDir": {}}, "/tmp/ray")  # noqa: S108
+    annotations = {"prometheus.io/scrape": "true", "prometheus.io/port": str(METRICS_PORT)}
+    metadata = {"labels": selector_of(cluster, "ray"), "annotations": annotations}
+    return {"metadata": metadata, "spec": pod}
