@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import sys
 from pathlib import Path
+from typing import Any
 
 import click
 
-from agentraft_ray._cli.kubernetes_job import cancel_job, run_job
+from agentraft_ray._cli.kubernetes_job import cancel_job, run_job, run_until_signal
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.extras import importing_extra
 from agentraft_ray.kubernetes._crds import render_crds
 from agentraft_ray.kubernetes._objects import Manifest
+from agentraft_ray.kubernetes._operator import OperatorSettings, run_operator
 from agentraft_ray.kubernetes._render import render_batch, render_components
 from agentraft_ray.kubernetes._render_secrets import generate_secrets
 from agentraft_ray.kubernetes._resources import AgentRaftBatch, AgentRaftCluster
@@ -34,6 +36,42 @@ def kubernetes() -> None:
 
 kubernetes.add_command(run_job)
 kubernetes.add_command(cancel_job)
+
+
+@kubernetes.command()
+@click.option("--namespace", help="The namespace of the resources to manage (default: all).")
+@click.option(
+    "--interval",
+    "interval_s",
+    type=click.FloatRange(0, min_open=True),
+    default=5.0,
+    show_default=True,
+    help="Seconds between two passes over all resources.",
+)
+@click.option(
+    "--lease-duration",
+    "lease_duration_s",
+    type=click.IntRange(1),
+    default=15,
+    show_default=True,
+    help="Seconds after which another replica replaces a leader that has stopped.",
+)
+@click.option(
+    "--health-host", default="127.0.0.1", show_default=True, help="The address of /healthz."
+)
+@click.option(
+    "--health-port",
+    type=click.IntRange(0, 65_535),
+    default=8081,
+    show_default=True,
+    help="The port of /healthz.",
+)
+def operator(**options: Any) -> None:
+    """Run the operator. The Helm chart runs this command.
+
+    It uses the pod's service account or KUBECONFIG, and keeps its Lease in their namespace.
+    """
+    run_until_signal(lambda: run_operator(OperatorSettings(**options)), None)
 
 
 @kubernetes.command()

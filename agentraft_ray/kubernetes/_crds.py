@@ -24,10 +24,11 @@ def render_crds() -> list[Manifest]:
     """Return the definitions of `AgentRaftCluster` and `AgentRaftBatch`."""
     cluster_columns = [
         _condition_column("Ready"),
+        _column("Status", "string", '.status.conditions[?(@.type=="Ready")].reason'),
         _column("Image", "string", ".spec.image"),
     ]
     batch_columns = [
-        _condition_column("Complete"),
+        _column("Status", "string", '.status.conditions[?(@.type=="Complete")].reason'),
         *(
             _column(name.title(), "integer", f".status.{name}")
             for name in ("total", "succeeded", "failed", "waiting")

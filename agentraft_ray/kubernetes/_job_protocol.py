@@ -81,10 +81,9 @@ def job_command(
     return [*_command("run-job", name, ray_url), *wait, "--", *arguments]
 
 
-def cancel_command(run_command: Sequence[str], job_name: str) -> list[str]:
-    """Return the command that cancels the batch of a Job, given its `job_command` and its name."""
-    name, ray_url = (run_command[run_command.index(flag) + 1] for flag in ("--name", "--ray-url"))
-    return _command("cancel-job", job_name if name.startswith("$(") else name, ray_url)
+def cancel_command(*, name: str, ray_url: str) -> list[str]:
+    """Return the command that cancels a batch. The arguments are those of `job_command`."""
+    return _command("cancel-job", name, ray_url)
 
 
 def _command(verb: str, name: str, ray_url: str) -> list[str]:

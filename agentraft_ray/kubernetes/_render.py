@@ -12,6 +12,7 @@ from agentraft_ray.kubernetes._job_protocol import (
     FINAL_EXIT_CODE,
     TERMINATION_GRACE_S,
     batch_name,
+    cancel_command,
     job_command,
 )
 from agentraft_ray.kubernetes._objects import (
@@ -78,6 +79,22 @@ def render_batch(batch: AgentRaftBatch, cluster: AgentRaftCluster) -> list[Manif
     rendered = manifest(cluster, "batch/v1", kind, batch.name, "batch", spec=body)
     rendered["metadata"]["labels"] |= labels
     return [rendered]
+
+
+def render_cancel_job(
+    batch: AgentRaftBatch, cluster: AgentRaftCluster, name_in_store: str, suffix: str
+) -> Manifest:
+    """Return a Job that cancels one execution of a batch. `suffix` makes its name unique."""
+    pod = _batch_pod(batch, cluster)
+    command = cancel_command(name=name_in_store, ray_url=dashboard_url(cluster))
+    pod["containers"][0]["command"] = command
+    spec = {
+        "activeDeadlineSeconds": 900,
+        "ttlSecondsAfterFinished": 3600,
+        "template": {"metadata": {"labels": selector_of(cluster, "batch")}, "spec": pod},
+    }
+    name = f"{batch.name[:38]}-cancel-{suffix}"
+    return manifest(cluster, "batch/v1", "Job", name, "batch", spec=spec)
 
 
 def _batch_pod(batch: AgentRaftBatch, cluster: AgentRaftCluster) -> dict[str, Any]:

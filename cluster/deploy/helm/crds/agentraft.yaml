@@ -24,6 +24,9 @@ spec:
     - name: Ready
       type: string
       jsonPath: .status.conditions[?(@.type=="Ready")].status
+    - name: Status
+      type: string
+      jsonPath: .status.conditions[?(@.type=="Ready")].reason
     - name: Image
       type: string
       jsonPath: .spec.image
@@ -572,9 +575,9 @@ spec:
     subresources:
       status: {}
     additionalPrinterColumns:
-    - name: Complete
+    - name: Status
       type: string
-      jsonPath: .status.conditions[?(@.type=="Complete")].status
+      jsonPath: .status.conditions[?(@.type=="Complete")].reason
     - name: Total
       type: integer
       jsonPath: .status.total

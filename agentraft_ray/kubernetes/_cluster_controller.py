@@ -1,0 +1,118 @@
+"""The controller of `AgentRaftCluster`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.kubernetes._api_server import ApiError
+from agentraft_ray.kubernetes._objects import Manifest
+from agentraft_ray.kubernetes._reconciler import (
+    Reconciler,
+    State,
+    condition_of,
+    has_finalizer,
+    is_deleted,
+    is_true,
+)
+from agentraft_ray.kubernetes._render import render_cluster
+from agentraft_ray.kubernetes._render_secrets import generate_secrets
+from agentraft_ray.kubernetes._resources import AgentRaftCluster
+
+_APPLIED_REASONS = ("Ready", "Progressing", "PodsRejected")
+
+
+async def reconcile_cluster(reconciler: Reconciler, resource: Manifest) -> None:
+    """Apply the objects of a cluster and report their readiness, or finalize it."""
+    if is_deleted(resource):
+        await _finalize(reconciler, resource)
+        return
+    await reconciler.set_finalizer(resource, is_set=True)
+    cluster = AgentRaftCluster.parse(resource)
+    desired = render_cluster(cluster)
+    await _require_kuberay(reconciler)
+    if not _has_secrets(resource):
+        await _create_secrets(reconciler, cluster)
+    live = [await reconciler.ensure(item, resource) for item in desired]
+    if cluster.spec.api is None:
+        for service in await reconciler.owned("RayService", resource):
+            await reconciler.api.delete(service)
+    state = State("Ready", "The stores and Ray are running.")
+    if unready := [pair for pair in zip(desired, live, strict=True) if not _is_ready(pair[1])]:
+        names = ", ".join(f"{item['kind']} {item['metadata']['name']}" for item, _ in unready)
+        templates = [template for item, _ in unready for template in _pod_templates(item)]
+        refusal = await reconciler.pod_refusal(cluster.namespace, templates)
+        state = refusal or State("Progressing", f"Waiting for {names}.")
+    await set_cluster_state(reconciler, resource, state)
+
+
+async def set_cluster_state(reconciler: Reconciler, resource: Manifest, state: State) -> None:
+    """Write the condition of a cluster."""
+    await reconciler.set_status(resource, state, {"Ready": state.reason == "Ready"})
+
+
+async def _require_kuberay(reconciler: Reconciler) -> None:
+    try:
+        await reconciler.listed("RayCluster")
+    except ApiError as error:
+        if error.status_code == 404:
+            raise InvalidConfig("RayCluster is not a known kind. Install KubeRay.") from None
+        raise
+
+
+def _has_secrets(resource: Manifest) -> bool:
+    """Return whether this generation was applied. The operator is not allowed to read Secrets."""
+    ready = condition_of(resource, "Ready")
+    is_current: bool = ready.get("observedGeneration") == resource["metadata"]["generation"]
+    return is_current and ready["reason"] in _APPLIED_REASONS
+
+
+async def _create_secrets(reconciler: Reconciler, cluster: AgentRaftCluster) -> None:
+    for secret in generate_secrets(cluster):
+        try:
+            await reconciler.api.create(secret)
+        except ApiError as error:
+            if error.status_code != 409:  # an existing Secret is never replaced
+                raise
+
+
+def _is_ready(item: Manifest) -> bool:
+    match item["kind"]:
+        case "StatefulSet":
+            status = item.get("status", {})
+            is_current = status.get("observedGeneration") == item["metadata"]["generation"]
+            return bool(is_current and status.get("readyReplicas"))
+        case "RayCluster":
+            return is_true(item, "RayClusterProvisioned") and is_true(item, "HeadPodReady")
+        case "RayService":
+            return is_true(item, "Ready")
+    return True
+
+
+def _pod_templates(item: Manifest) -> Iterator[Manifest]:
+    spec = item["spec"]
+    if item["kind"] == "StatefulSet":
+        pod = spec["template"]["spec"]
+        claims = [
+            {"name": name, "persistentVolumeClaim": {"claimName": name}}
+            for name in (claim["metadata"]["name"] for claim in spec["volumeClaimTemplates"])
+        ]
+        yield spec["template"] | {"spec": pod | {"volumes": pod["volumes"] + claims}}
+    else:
+        spec = spec.get("rayClusterConfig", spec)
+        yield from (one["template"] for one in (spec["headGroupSpec"], *spec["workerGroupSpecs"]))
+
+
+async def _finalize(reconciler: Reconciler, resource: Manifest) -> None:
+    if not has_finalizer(resource):
+        return
+    metadata = resource["metadata"]
+    for batch in await reconciler.listed("AgentRaftBatch", metadata["namespace"]):
+        uses_cluster = batch["spec"]["cluster"] == metadata["name"]
+        if uses_cluster and is_deleted(batch) and has_finalizer(batch):
+            return  # it needs the store to cancel its runs
+    # Secrets have no owner, so that a change of the policy never requires access to their values.
+    if resource["spec"].get("deletionPolicy") == "Delete":
+        for secret in generate_secrets(AgentRaftCluster.parse(resource)):
+            await reconciler.api.delete(secret)
+    await reconciler.set_finalizer(resource, is_set=False)
