@@ -124,7 +124,8 @@ def _structural(schema: Schema, definitions: dict[str, Schema]) -> Schema:
             name: _structural(field, definitions) for name, field in schema["properties"].items()
         }
         if "default" in schema:
-            schema["default"] = {}  # The API server fills in the defaults of the fields.
+            # `{}` is not enough: the API server checks a default without the defaults inside it.
+            schema["default"] = {k: v for k, v in schema["default"].items() if v is not None}
         if rules := getattr(_resources, title).rules:
             schema["x-kubernetes-validations"] = [
                 {"rule": rule.cel, "message": rule.message} for rule in rules

@@ -210,7 +210,9 @@ class Volume(Model):
     """An existing volume that every Ray pod mounts."""
 
     claim_name: _Name = Field(description="A PersistentVolumeClaim that all pods can mount.")
-    mount_path: str = Field(pattern=r"^/.", max_length=256, description="The absolute path.")
+    mount_path: str = Field(
+        pattern=r"^(/[^/]+)+$", max_length=256, description="The absolute path."
+    )
     read_only: bool = Field(default=False, description="Whether to mount it read-only.")
 
 
@@ -262,6 +264,19 @@ class ClusterSpec(RayPods):
             f"!{_MANAGED_VARIABLES}.exists(name, name in self.env)",
             f"env must not set {', '.join(_MANAGED_VARIABLES)}. Use store, archive and api.",
             lambda spec: not spec.env.keys() & _MANAGED_VARIABLES,
+        ),
+        Rule(
+            "!has(self.archive) || self.archive.startsWith('s3://') || self.volumes.exists(v, "
+            "!v.readOnly && (self.archive + '/').startsWith(v.mountPath + '/'))",
+            "archive must be an s3:// URL or a path in a writable volume.",
+            lambda spec: (
+                spec.archive is None
+                or spec.archive.startswith("s3://")
+                or any(
+                    not volume.read_only and f"{spec.archive}/".startswith(f"{volume.mount_path}/")
+                    for volume in spec.volumes
+                )
+            ),
         ),
     )
 

@@ -1,12 +1,12 @@
-# The images of a cluster: `--target cpu` for head, workers and verifiers, `--target gpu` for nodes that run the vLLM verifier.
-# Build from the root of the repository, so that every node has the same Python, Ray and package:
-#   docker build -f cluster/deploy/Dockerfile --target cpu -t REGISTRY/agentraft:0.1.0 .
-#   docker build -f cluster/deploy/Dockerfile --target gpu -t REGISTRY/agentraft:0.1.0-gpu .
-# README.md beside this file says how to pin BASE by its digest.
+# Use `--target cpu` for the head, the workers and the operator, and `--target gpu` for GPU pools.
+# Build both from the repository root at one commit, so that all nodes run the same code:
+#   docker build -f cluster/deploy/Dockerfile --target cpu -t REGISTRY/agentraft:0.2.0 .
+#   docker build -f cluster/deploy/Dockerfile --target gpu -t REGISTRY/agentraft:0.2.0-gpu .
+# README.md in this directory explains how to pin BASE by digest.
 ARG BASE=python:3.11-slim-bookworm
 FROM ${BASE} AS packages
 SHELL ["/bin/bash", "-o", "pipefail", "-c"]
-# KubeRay's probes call wget in bash. Versions of Debian's packages move with the base image, which is what is pinned.
+# KubeRay's probes need wget. Debian packages are not pinned, because their versions change often.
 # hadolint ignore=DL3008
 RUN apt-get update \
     && apt-get install -y --no-install-recommends tini wget \
@@ -31,7 +31,7 @@ COPY --from=wheel /wheels /wheels
 RUN pip install --no-cache-dir --no-deps --no-index /wheels/*.whl && pip check
 USER 1000
 
-# vLLM brings CUDA with it; the driver comes from the node. Its kernels are compiled on the spot, hence the compiler.
+# vLLM includes CUDA and uses the node's driver. It needs a C compiler to build kernels at run time.
 FROM packages AS gpu
 # hadolint ignore=DL3008
 RUN apt-get update \

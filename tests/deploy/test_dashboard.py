@@ -1,6 +1,4 @@
-"""Every query of the dashboard and of the alerts is PromQL, and names metrics and labels that
-exist.
-"""
+"""The Grafana dashboard and the alerts use valid PromQL, and metrics and labels that exist."""
 
 from __future__ import annotations
 
@@ -35,7 +33,7 @@ def queries() -> Iterator[tuple[str, str]]:
 QUERIES = list(queries())
 
 
-def filled_in(query: str) -> str:
+def expand_variables(query: str) -> str:
     for name, value in _VARIABLES.items():
         query = query.replace(name, value)
     assert "$" not in query, query
@@ -43,7 +41,7 @@ def filled_in(query: str) -> str:
 
 
 def selectors(expression: Any) -> Iterator[Any]:
-    """Every vector selector in a parsed expression."""
+    """Yield every vector selector in a parsed expression."""
     if isinstance(expression, promql_parser.VectorSelector):
         yield expression
     for name in ("expr", "lhs", "rhs", "param", "vector_selector"):
@@ -55,13 +53,13 @@ def selectors(expression: Any) -> Iterator[Any]:
 
 
 @pytest.mark.parametrize(("title", "query"), QUERIES, ids=[title for title, _ in QUERIES])
-def test_a_query_names_metrics_and_labels_that_exist(title: str, query: str) -> None:
-    found = list(selectors(promql_parser.parse(filled_in(query))))
+def test_query_uses_known_metrics_and_labels(title: str, query: str) -> None:
+    found = list(selectors(promql_parser.parse(expand_variables(query))))
     assert found
-    assert len(found) == query.count("ray_agentraft_"), "a selector was overlooked"
+    assert len(found) == query.count("ray_agentraft_"), "a selector was missed"
     known = {"deployment", "le"}
     for selector in found:
-        assert selector.name in BY_SERIES, f"{selector.name} is no metric"
+        assert selector.name in BY_SERIES, f"{selector.name} is not a metric"
         labels = {*BY_SERIES[selector.name].labels, "deployment"}
         assert {matcher.name for matcher in selector.matchers.matchers} <= labels
         known |= labels
@@ -78,17 +76,17 @@ def test_every_metric_is_on_the_dashboard() -> None:
     assert [metric.name for metric in METRICS if f"ray_{metric.name}" not in text] == []
 
 
-def test_panels_have_names_and_places_of_their_own() -> None:
+def test_panels_have_unique_ids_and_positions() -> None:
     panels = DASHBOARD["panels"]
     assert len({panel["id"] for panel in panels}) == len(panels)
-    places = {(panel["gridPos"]["x"], panel["gridPos"]["y"]) for panel in panels}
-    assert len(places) == len(panels)
+    positions = {(panel["gridPos"]["x"], panel["gridPos"]["y"]) for panel in panels}
+    assert len(positions) == len(panels)
     assert all(panel["gridPos"]["x"] + panel["gridPos"]["w"] <= 24 for panel in panels)
     variables = {one["name"] for one in DASHBOARD["templating"]["list"]}
     assert variables == {"datasource", "deployment", "pipeline"}
 
 
-def test_legends_and_alerts_speak_of_labels_that_their_query_keeps() -> None:
+def test_legends_and_alerts_use_grouped_labels() -> None:
     for panel in DASHBOARD["panels"]:
         for target in panel.get("targets", []):
             for label in re.findall(r"\{\{(\w+)\}\}", target["legendFormat"]):

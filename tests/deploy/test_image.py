@@ -1,6 +1,4 @@
-"""The Dockerfile, as far as it can be checked without building it: it installs what there is, and
-what the manifests run.
-"""
+"""Checks of the Dockerfile and its lock files that do not build an image."""
 
 from __future__ import annotations
 
@@ -21,23 +19,25 @@ PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 
 
 def pinned(file: Path) -> dict[str, str]:
-    """Package -> version, of a file of requirements."""
+    """Return the version of each package in a requirements file."""
     lines = re.findall(r"^([A-Za-z0-9][\w.-]*)==([^\s\\]+)", file.read_text(), re.MULTILINE)
     return {canonicalize_name(name): version for name, version in lines}
 
 
-def wanted(extra: str) -> set[Requirement]:
-    """What an extra of ours asks for, through other extras of ours."""
+def requirements_of(extra: str) -> set[Requirement]:
+    """Return the requirements of an extra, including those of the extras that it names."""
     found: set[Requirement] = set()
     for requirement in map(Requirement, PROJECT["optional-dependencies"][extra]):
         own = requirement.name == PROJECT["name"]
         found |= (
-            {one for inner in requirement.extras for one in wanted(inner)} if own else {requirement}
+            {item for inner in requirement.extras for item in requirements_of(inner)}
+            if own
+            else {requirement}
         )
     return found
 
 
-def test_hadolint_has_nothing_to_say() -> None:
+def test_dockerfile_passes_hadolint() -> None:
     tool = Path(sys.executable).with_name("hadolint")
     found = subprocess.run(
         [tool, "--no-color", DOCKERFILE], capture_output=True, text=True, check=False
@@ -45,7 +45,7 @@ def test_hadolint_has_nothing_to_say() -> None:
     assert (found.returncode, found.stdout) == (0, ""), found.stdout
 
 
-def test_what_is_copied_exists() -> None:
+def test_copied_files_exist() -> None:
     text = DOCKERFILE.read_text()
     sources = re.findall(r"^COPY (?!--from)(\S+) ", text, re.MULTILINE)
     assert {"cluster/deploy/requirements-cpu.txt", "cluster/deploy/requirements-gpu.txt"} <= set(
@@ -56,22 +56,23 @@ def test_what_is_copied_exists() -> None:
 
 
 @pytest.mark.parametrize(
-    ("image", "extras"), [("cpu", ("all", "ray-serve")), ("gpu", ("all", "ray-serve", "vllm"))]
+    ("image", "extras"),
+    [
+        ("cpu", ("all", "kubernetes", "ray-serve")),
+        ("gpu", ("all", "kubernetes", "ray-serve", "vllm")),
+    ],
 )
-def test_an_image_has_the_packages_of_its_extras_each_with_its_digest(
-    image: str, extras: tuple[str, ...]
-) -> None:
-    """Ray Serve among them, which ray-service.yaml runs on."""
+def test_lock_file_pins_every_requirement_by_hash(image: str, extras: tuple[str, ...]) -> None:
     file = DEPLOY / f"requirements-{image}.txt"
     versions = pinned(file)
-    asked = {
+    required = {
         *map(Requirement, PROJECT["dependencies"]),
-        *(one for extra in extras for one in wanted(extra)),
+        *(item for extra in extras for item in requirements_of(extra)),
     }
     missing = [
-        str(one)
-        for one in asked
-        if not one.specifier.contains(versions.get(canonicalize_name(one.name), "0"))
+        str(item)
+        for item in required
+        if not item.specifier.contains(versions.get(canonicalize_name(item.name), "0"))
     ]
     assert missing == [], "run `make constraints`"
     entries = re.split(r"\n(?=\S)", file.read_text().strip())[1:]
@@ -86,41 +87,46 @@ def test_images_have_the_tested_versions() -> None:
     )
     assert cpu.items() <= tested.items()
     core = {
-        canonicalize_name(one.name)
-        for one in (
+        canonicalize_name(item.name)
+        for item in (
             *map(Requirement, PROJECT["dependencies"]),
-            *wanted("cluster"),
-            *wanted("grounding"),
+            *requirements_of("cluster"),
+            *requirements_of("grounding"),
         )
     }
     assert {name: gpu[name] for name in core} == {name: cpu[name] for name in core}, (
-        "all nodes of a cluster talk to each other"
+        "all nodes of a cluster must have the same core packages"
     )
 
 
-def test_less_known_packages_have_a_reason() -> None:
+def test_uncommon_packages_are_documented() -> None:
     known = set(
         """
-        accelerate aiohttp anthropic babel boto3 click crewai cryptography fastapi google-adk google-genai hiredis httpx hypothesis
-        jsonschema jsonschema-specifications langchain langchain-core langchain-openai langgraph llama-index-core matplotlib mcp
-        mkdocstrings-python msgspec mypy numpy openai openai-agents opentelemetry-api opentelemetry-exporter-otlp-proto-http
-        opentelemetry-sdk peft pint pydantic pydantic-ai-slim pydantic-settings pytest pytest-asyncio pytest-rerunfailures pytest-xdist ray
-        redis referencing ruff safetensors schemathesis scikit-learn scipy selenium setuptools smolagents starlette torch transformers
-        duckdb pandas pyarrow pyright strands-agents uvicorn uvloop vllm
+        accelerate aiohttp anthropic babel boto3 click crewai cryptography duckdb fastapi google-adk
+        google-genai hiredis httpx hypothesis jsonschema jsonschema-specifications langchain
+        langchain-core langchain-openai langgraph llama-index-core matplotlib mcp
+        mkdocstrings-python msgspec mypy numpy openai openai-agents opentelemetry-api
+        opentelemetry-exporter-otlp-proto-http opentelemetry-sdk pandas peft pint pyarrow pydantic
+        pydantic-ai-slim pydantic-settings pyright pytest pytest-asyncio pytest-rerunfailures
+        pytest-xdist pyyaml ray redis referencing ruff safetensors schemathesis scikit-learn scipy
+        selenium setuptools smolagents starlette strands-agents torch transformers uvicorn uvloop
+        vllm
     """.split()
     )
-    asked = {one.name for extra in PROJECT["optional-dependencies"] for one in wanted(extra)}
-    asked |= {Requirement(one).name for one in PROJECT["dependencies"]}
+    required = {
+        item.name for extra in PROJECT["optional-dependencies"] for item in requirements_of(extra)
+    }
+    required |= {Requirement(item).name for item in PROJECT["dependencies"]}
     section = (
         (ROOT / "docs" / "security.md")
         .read_text()
         .partition("## Dependencies")[2]
         .partition("\n## ")[0]
     )
-    assert sorted(name for name in asked - known if f"`{name}`" not in section) == []
+    assert sorted(name for name in required - known if f"`{name}`" not in section) == []
 
 
-def test_the_context_holds_what_the_package_is_built_from_and_little_else() -> None:
+def test_build_context_is_an_allowlist() -> None:
     lines = (ROOT / ".dockerignore").read_text().split()
     kept = {line[1:] for line in lines if line.startswith("!")}
     assert lines[0] == "*"

@@ -67,7 +67,10 @@ spec:
                     description: The labels of eligible nodes.
                     type: object
                 type: object
-                default: {}
+                default:
+                  cpus: 2
+                  memory: 8Gi
+                  nodeSelector: {}
               workers:
                 description: The pods that run steps.
                 properties:
@@ -99,7 +102,12 @@ spec:
                     description: The labels of eligible nodes.
                     type: object
                 type: object
-                default: {}
+                default:
+                  minReplicas: 1
+                  maxReplicas: 10
+                  cpus: 4
+                  memory: 8Gi
+                  nodeSelector: {}
                 x-kubernetes-validations:
                 - rule: self.minReplicas <= self.maxReplicas
                   message: minReplicas must be at most maxReplicas.
@@ -214,7 +222,7 @@ spec:
                     mountPath:
                       description: The absolute path.
                       maxLength: 256
-                      pattern: ^/.
+                      pattern: ^(/[^/]+)+$
                       type: string
                     readOnly:
                       default: false
@@ -276,7 +284,11 @@ spec:
                     minimum: 1
                     type: integer
                 type: object
-                default: {}
+                default:
+                  image: valkey/valkey:9.1.2-bookworm
+                  memory: 4Gi
+                  storage: 50Gi
+                  retentionSeconds: 7776000
                 x-kubernetes-validations:
                 - rule: has(self.external) == has(oldSelf.external)
                   message: A cluster cannot switch between a managed and an external store. Create a new
@@ -316,7 +328,10 @@ spec:
                         description: The labels of eligible nodes.
                         type: object
                     type: object
-                    default: {}
+                    default:
+                      cpus: 2
+                      memory: 8Gi
+                      nodeSelector: {}
                   workers:
                     description: The pods that run steps.
                     properties:
@@ -348,7 +363,12 @@ spec:
                         description: The labels of eligible nodes.
                         type: object
                     type: object
-                    default: {}
+                    default:
+                      minReplicas: 1
+                      maxReplicas: 10
+                      cpus: 4
+                      memory: 8Gi
+                      nodeSelector: {}
                     x-kubernetes-validations:
                     - rule: self.minReplicas <= self.maxReplicas
                       message: minReplicas must be at most maxReplicas.
@@ -485,7 +505,9 @@ spec:
                     - kubernetesApi
                     type: object
                 type: object
-                default: {}
+                default:
+                  kuberayNamespace: kuberay-operator
+                  monitoringNamespace: monitoring
               deletionPolicy:
                 default: Retain
                 description: Whether the store's volume and the secrets outlive the resource.
@@ -505,6 +527,9 @@ spec:
               message: env must not set AGENTRAFT_ARCHIVE, AGENTRAFT_DURABILITY, AGENTRAFT_ENCRYPTION_KEY,
                 AGENTRAFT_RETENTION_S, AGENTRAFT_SERVE_PIPELINES, AGENTRAFT_SERVE_TOKENS, AGENTRAFT_STORE.
                 Use store, archive and api.
+            - rule: '!has(self.archive) || self.archive.startsWith(''s3://'') || self.volumes.exists(v,
+                !v.readOnly && (self.archive + ''/'').startsWith(v.mountPath + ''/''))'
+              message: archive must be an s3:// URL or a path in a writable volume.
           status:
             description: The observed state of an `AgentRaftCluster`.
             properties:

@@ -1,10 +1,8 @@
-"""What KubeRay 1.7 makes of our manifests: which fields it takes, which combinations it refuses,
-and the pods that it builds.
+"""A model of KubeRay 1.7: its schemas, its validation and the pods that it builds.
 
-KubeRay publishes its CRDs in its repository and Helm chart alone; no package of a registry that
-these tests reach carries them. So this is written by hand from its source (`raycluster_types.go`,
-`validation.go`, `pod.go`, `raycluster_controller.go`), for the fields that we use and nothing else.
-Pod templates are checked by Kubernetes' own schemas.
+KubeRay's CRDs are not in any package registry, so this model is written from its source
+(`raycluster_types.go`, `validation.go`, `pod.go`, `raycluster_controller.go`). It covers only the
+fields that AgentRaft uses. Pod templates are checked against Kubernetes' own schemas.
 """
 
 from __future__ import annotations
@@ -13,7 +11,7 @@ import copy
 from collections.abc import Iterator
 from typing import Any
 
-__all__ = ["SCHEMAS", "pods", "refused_by_kuberay", "refused_by_policy"]
+__all__ = ["SCHEMAS", "kuberay_errors", "pod_security_errors", "pods"]
 
 Schema = dict[str, Any]
 Pod = dict[str, Any]
@@ -55,6 +53,7 @@ _WORKER_GROUP = _object(
 _CLUSTER = _object(
     ("headGroupSpec",),
     rayVersion=_TEXT,
+    upgradeStrategy=_object(type={"enum": ["Recreate", "None"]}),
     authOptions=_object(("mode",), mode={"enum": ["token", "disabled"]}, secretName=_TEXT),
     gcsFaultToleranceOptions=_object(
         ("redisAddress",), redisAddress=_TEXT, redisPassword=_SECRET_VALUE
@@ -64,7 +63,7 @@ _CLUSTER = _object(
         version={"enum": ["v1", "v2"]},
         idleTimeoutSeconds=_COUNT,
         upscalingMode={"enum": ["Default", "Aggressive", "Conservative"]},
-        resources={"type": "object"},  # these three are in the pod that Kubernetes' schemas check
+        resources={"type": "object"},  # these three are checked as part of the pod
         securityContext={"type": "object"},
         volumeMounts={"type": "array"},
     ),
@@ -75,21 +74,6 @@ _CLUSTER = _object(
         serviceType={"enum": ["ClusterIP", "NodePort", "LoadBalancer"]},
     ),
     workerGroupSpecs={"type": "array", "items": _WORKER_GROUP},
-)
-
-_JOB = _object(
-    ("entrypoint",),
-    entrypoint=_TEXT,
-    runtimeEnvYAML=_TEXT,
-    rayClusterSpec=_CLUSTER,
-    clusterSelector=_TEXTS,
-    submissionMode={"enum": ["K8sJobMode", "HTTPMode", "InteractiveMode", "SidecarMode"]},
-    submitterPodTemplate=_TEMPLATE,
-    submitterConfig=_object(backoffLimit=_COUNT),
-    backoffLimit=_COUNT,
-    activeDeadlineSeconds={"type": "integer", "minimum": 1},
-    shutdownAfterJobFinishes=_FLAG,
-    ttlSecondsAfterFinished=_COUNT,
 )
 
 _SERVICE = _object(
@@ -108,71 +92,59 @@ SCHEMAS = {
         metadata=_METADATA,
         spec=spec,
     )
-    for kind, spec in (("RayCluster", _CLUSTER), ("RayJob", _JOB), ("RayService", _SERVICE))
+    for kind, spec in (("RayCluster", _CLUSTER), ("RayService", _SERVICE))
 }
-"""Kind -> schema of the whole document."""
+"""The schema of each kind."""
 
 
 def cluster_of(document: dict[str, Any]) -> dict[str, Any] | None:
-    """The cluster that a document of KubeRay describes, if it does."""
+    """Return the Ray cluster spec in an object, or None."""
     spec = document["spec"] if document["kind"] in SCHEMAS else {}
-    return (
-        spec
-        if document["kind"] == "RayCluster"
-        else spec.get("rayClusterConfig") or spec.get("rayClusterSpec")
-    )
+    return spec if document["kind"] == "RayCluster" else spec.get("rayClusterConfig")
 
 
-def refused_by_kuberay(document: dict[str, Any]) -> list[str]:
-    """Why the operator would not act on a document that its schema takes."""
-    wrong = []
+def kuberay_errors(document: dict[str, Any]) -> list[str]:
+    """Return the reasons for which KubeRay would reject an object that matches its schema."""
+    errors = []
     cluster = cluster_of(document)
     if cluster:
         version = cluster.get("autoscalerOptions", {}).get("version")
         groups = cluster.get("workerGroupSpecs", [])
-        wrong += [
-            f"{one['groupName']}: idleTimeoutSeconds needs v2"
-            for one in groups
-            if "idleTimeoutSeconds" in one and version != "v2"
+        errors += [
+            f"{item['groupName']}: idleTimeoutSeconds requires autoscaler v2"
+            for item in groups
+            if "idleTimeoutSeconds" in item and version != "v2"
         ]
-        wrong += [
-            f"{one['groupName']}: more at least than at most"
-            for one in groups
-            if one["minReplicas"] > one["maxReplicas"]
+        errors += [
+            f"{item['groupName']}: minReplicas exceeds maxReplicas"
+            for item in groups
+            if item["minReplicas"] > item["maxReplicas"]
         ]
-        templates = [cluster["headGroupSpec"]["template"], *(one["template"] for one in groups)]
+        templates = [cluster["headGroupSpec"]["template"], *(item["template"] for item in groups)]
         if version == "v2" and any(
-            one["spec"].get("restartPolicy", "Never") != "Never" for one in templates
+            item["spec"].get("restartPolicy", "Never") != "Never" for item in templates
         ):
-            wrong.append("autoscaler v2 needs restartPolicy Never")
-        names = {one["name"] for one in templates[0]["spec"]["containers"][0].get("env", [])}
+            errors.append("autoscaler v2 requires restartPolicy Never")
+        names = {item["name"] for item in templates[0]["spec"]["containers"][0].get("env", [])}
         if "gcsFaultToleranceOptions" in cluster and names & {
             "REDIS_PASSWORD",
             "RAY_REDIS_ADDRESS",
             "REDIS_USERNAME",
         }:
-            wrong.append("Ray's Redis is set twice")
-    if (
-        document["kind"] == "RayJob"
-        and "clusterSelector" in document["spec"]
-        and document["spec"].get("backoffLimit")
-    ):
-        wrong.append("backoffLimit goes with a cluster of the job's own")
-    return wrong
+            errors.append("Ray's Redis is set twice")
+    return errors
 
 
 def pods(document: dict[str, Any]) -> dict[str, Pod]:
-    """The pods that come of a document, by what they are. Those of KubeRay have the containers and
-    volumes that it adds.
-    """
+    """Return the pods of an object by role, with the containers that KubeRay adds."""
     cluster = cluster_of(document)
     found = {
-        name: {"metadata": one.get("metadata", {}), "spec": one["spec"]}
-        for name, one in _own_templates(document)
+        name: {"metadata": item.get("metadata", {}), "spec": item["spec"]}
+        for name, item in _own_templates(document)
     }
     if cluster:
         found["head"] = head = _head(cluster)
-        # After a cluster with a state of its own was deleted.
+        # KubeRay runs this pod after a cluster with a GCS store is deleted.
         cleanup = found["redis-cleanup"] = copy.deepcopy(head)
         cleanup["metadata"]["labels"]["ray.io/node-type"] = "redis-cleanup"
         cleanup["spec"]["containers"] = cleanup["spec"]["containers"][:1]
@@ -182,19 +154,19 @@ def pods(document: dict[str, Any]) -> dict[str, Pod]:
 
 def _own_templates(document: dict[str, Any]) -> Iterator[tuple[str, Pod]]:
     spec = document.get("spec", {})
-    for field in ("template", "submitterPodTemplate"):
-        if field in spec:
-            pod = copy.deepcopy(spec[field])
-            for claim in spec.get("volumeClaimTemplates", []):
-                name = claim["metadata"]["name"]
-                pod["spec"].setdefault("volumes", []).append(
-                    {"name": name, "persistentVolumeClaim": {"claimName": name}}
-                )
-            yield field, pod
+    spec = spec.get("jobTemplate", {}).get("spec", spec)
+    if "template" in spec:
+        pod = copy.deepcopy(spec["template"])
+        for claim in spec.get("volumeClaimTemplates", []):
+            name = claim["metadata"]["name"]
+            pod["spec"].setdefault("volumes", []).append(
+                {"name": name, "persistentVolumeClaim": {"claimName": name}}
+            )
+        yield "template", pod
 
 
 def _head(cluster: dict[str, Any]) -> Pod:
-    pod = _labelled(cluster["headGroupSpec"]["template"], "head")
+    pod = _labeled(cluster["headGroupSpec"]["template"], "head")
     spec, options = pod["spec"], cluster.get("autoscalerOptions", {})
     if cluster.get("enableInTreeAutoscaling"):
         autoscaler = {"name": "autoscaler", "image": spec["containers"][0]["image"]}
@@ -203,7 +175,7 @@ def _head(cluster: dict[str, Any]) -> Pod:
             for name in ("resources", "securityContext", "volumeMounts")
             if name in options
         }
-        # With the rights to change the cluster's size, made by the operator.
+        # KubeRay creates this account, which may resize the cluster.
         spec["serviceAccountName"] = "agentraft"
         spec["containers"].append(autoscaler)
         for container in (spec["containers"][0], autoscaler):
@@ -213,7 +185,7 @@ def _head(cluster: dict[str, Any]) -> Pod:
 
 
 def _worker(group: dict[str, Any]) -> Pod:
-    pod = _labelled(group["template"], "worker")
+    pod = _labeled(group["template"], "worker")
     ray = pod["spec"]["containers"][0]
     waits = {
         name: copy.deepcopy(ray[name])
@@ -225,7 +197,7 @@ def _worker(group: dict[str, Any]) -> Pod:
     return pod
 
 
-def _labelled(template: Pod, node_type: str) -> Pod:
+def _labeled(template: Pod, node_type: str) -> Pod:
     pod = copy.deepcopy({"metadata": template.get("metadata", {}), "spec": template["spec"]})
     pod["metadata"].setdefault("labels", {})["ray.io/node-type"] = node_type
     return pod
@@ -233,10 +205,10 @@ def _labelled(template: Pod, node_type: str) -> Pod:
 
 def _add_volume(spec: dict[str, Any], container: dict[str, Any], name: str, path: str) -> None:
     mounts = container.setdefault("volumeMounts", [])
-    if any(one["mountPath"] == path for one in mounts):
+    if any(item["mountPath"] == path for item in mounts):
         return
     volumes = spec.setdefault("volumes", [])
-    if all(one["name"] != name for one in volumes):
+    if all(item["name"] != name for item in volumes):
         volumes.append({"name": name, "emptyDir": {}})
     mounts.append({"name": name, "mountPath": path})
 
@@ -253,16 +225,14 @@ _VOLUMES = {
 }
 
 
-def refused_by_policy(pod: Pod) -> list[str]:
-    """Why a namespace with the policy `restricted` refuses a pod
-    (https://kubernetes.io/docs/concepts/security/pod-security-standards/).
-    """
+def pod_security_errors(pod: Pod) -> list[str]:
+    """Return the violations of the `restricted` Pod Security profile."""
     spec = pod["spec"]
-    wrong = [f"{name} is set" for name in ("hostNetwork", "hostPID", "hostIPC") if spec.get(name)]
-    wrong += [
-        f"volume {one['name']}"
-        for one in spec.get("volumes", [])
-        if not one.keys() - {"name"} <= _VOLUMES
+    errors = [f"{name} is set" for name in ("hostNetwork", "hostPID", "hostIPC") if spec.get(name)]
+    errors += [
+        f"volume {item['name']}"
+        for item in spec.get("volumes", [])
+        if not item.keys() - {"name"} <= _VOLUMES
     ]
     for container in [*spec.get("initContainers", []), *spec["containers"]]:
         own = container.get("securityContext", {})
@@ -278,5 +248,5 @@ def refused_by_policy(pod: Pod) -> list[str]:
             in {"RuntimeDefault", "Localhost"},
             "hostPort": not any(port.get("hostPort") for port in container.get("ports", [])),
         }
-        wrong += [f"{container['name']}: {name}" for name, kept in rules.items() if not kept]
-    return wrong
+        errors += [f"{container['name']}: {name}" for name, kept in rules.items() if not kept]
+    return errors

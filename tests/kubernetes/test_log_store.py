@@ -1,96 +1,82 @@
-"""The log's server as the manifest sets it up, on a real one: it keeps the promise that the store
-checks, for the user that we get.
-"""
+"""The rendered configuration and users of the stores, on a real Valkey server."""
 
 from __future__ import annotations
 
-import json
 import re
 import secrets
 import socket
 import subprocess
-import sys
 import time
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
 import pytest
 import redis
-import yaml
 
 from agentraft_ray import Pipeline, Step, Task, wrap
 from agentraft_ray.checkpoint.base import RunStore
 from agentraft_ray.checkpoint.embedded import find_server
 from agentraft_ray.checkpoint.redis import RedisCheckpointStore
+from agentraft_ray.kubernetes._render import render_cluster
 from agentraft_ray.testing.store_conformance import StoreConformance, admitted
 from tests.checkpoint.servers import binaries, running
+from tests.kubernetes.rendered import cluster, find, secret_values
 
 pytestmark = pytest.mark.server
 
-MANIFESTS = Path(__file__).resolve().parents[2] / "cluster" / "deploy" / "kubernetes"
+OBJECTS = render_cluster(cluster())
 
 
 class Server(NamedTuple):
-    """A server with the configuration and the users of the manifests."""
+    """The URLs of a log store for each of its users."""
 
     url: str
-    """That of the secret, at this server."""
     admin: str
-    anybody: str
+    anonymous: str
 
 
-def manifest(file: str, kind: str, name: str) -> dict:  # type: ignore[type-arg]
-    (found,) = (
-        one
-        for one in yaml.safe_load_all((MANIFESTS / file).read_text())
-        if (one["kind"], one["metadata"]["name"]) == (kind, name)
+def config_of(name: str) -> str:
+    return str(find(OBJECTS, "ConfigMap", name)["data"]["valkey.conf"])
+
+
+@contextmanager
+def valkey(name: str, users: str, directory: Path) -> Iterator[int]:
+    """Run a server with a rendered configuration on loopback, and yield its port."""
+    (directory / "users.acl").write_text(users)
+    (directory / "valkey.conf").write_text(config_of(name).replace("dir /data\n", ""))
+    with socket.socket() as probe:
+        probe.bind(("127.0.0.1", 0))
+        port = probe.getsockname()[1]
+    overrides = f"--port {port} --bind 127.0.0.1 --busy-reply-threshold 100".split()
+    process = subprocess.Popen(
+        [find_server().path, "valkey.conf", *overrides, "--aclfile", directory / "users.acl"],
+        cwd=directory,
+        stdout=subprocess.DEVNULL,
     )
-    return found
+    try:
+        deadline = time.monotonic() + 30
+        while not _responds(f"redis://127.0.0.1:{port}"):
+            assert process.poll() is None, "the server rejected its configuration"
+            assert time.monotonic() < deadline
+            time.sleep(0.02)
+        yield port
+    finally:
+        process.kill()
+        process.wait()
 
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
-    place = tmp_path_factory.mktemp("log")
-    made = subprocess.run(
-        [sys.executable, MANIFESTS / "make-secrets"], capture_output=True, check=True
-    ).stdout
-    secret = {one["metadata"]["name"]: one["stringData"] for one in json.loads(made)["items"]}
-    (place / "users.acl").write_text(secret["agentraft-log"]["users.acl"])
-    text = manifest("log-store.yaml", "ConfigMap", "agentraft-log")["data"]["valkey.conf"]
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port = probe.getsockname()[1]
-    ours = {
-        "dir /data": f"dir {place}\nbusy-reply-threshold 100",
-        "port 6379": f"port {port}\nbind 127.0.0.1",
-    }
-    ours |= {"aclfile /etc/valkey-acl/users.acl": f"aclfile {place / 'users.acl'}"}
-    for theirs, here in ours.items():
-        assert theirs in text
-        text = text.replace(theirs, here)
-    (place / "valkey.conf").write_text(text)
-    process = subprocess.Popen(
-        [find_server().path, place / "valkey.conf"],
-        stdout=subprocess.DEVNULL,
-        stderr=subprocess.DEVNULL,
-    )
-    try:
-        anybody = f"redis://127.0.0.1:{port}"
-        deadline = time.monotonic() + 10
-        while not _answers(anybody):
-            assert process.poll() is None, "the server does not take its configuration"
-            assert time.monotonic() < deadline
-            time.sleep(0.02)
-        url = secret["agentraft-store"]["url"].replace("agentraft-log:6379", f"127.0.0.1:{port}")
+    secret = secret_values(cluster())["demo-log"]
+    with valkey("demo-log", secret["users.acl"], tmp_path_factory.mktemp("log")) as port:
+        address = f"127.0.0.1:{port}"
         yield Server(
-            url,
-            f"redis://admin:{secret['agentraft-log']['admin-password']}@127.0.0.1:{port}",
-            anybody,
+            secret["url"].replace("demo-log.default.svc:6379", address),
+            f"redis://admin:{secret['admin-password']}@{address}",
+            f"redis://{address}",
         )
-    finally:
-        process.kill()
-        process.wait()
 
 
 @pytest.fixture
@@ -98,15 +84,17 @@ def url(server: Server) -> str:
     return server.url
 
 
-def _answers(url: str) -> bool:
+def _responds(url: str) -> bool:
     try:
         with redis.Redis.from_url(url) as client:
             return bool(client.ping())
+    except redis.AuthenticationError:
+        return True
     except redis.ConnectionError:
         return False
 
 
-async def test_the_store_finds_its_promise_kept_and_runs_pipelines(url: str) -> None:
+async def test_pipeline_runs_with_default_durability(url: str) -> None:
     async with wrap(
         Pipeline([Step("a", lambda ctx: "done"), Step("b", lambda ctx: "x" * 100_000)]), store=url
     ) as coordinator:
@@ -115,7 +103,24 @@ async def test_the_store_finds_its_promise_kept_and_runs_pipelines(url: str) -> 
         assert [event.type.value async for event in coordinator.events("r")][-1] == "run_success"
 
 
-def test_nobody_else_gets_in_and_our_user_may_do_nothing_to_the_server(server: Server) -> None:
+def test_batch_runs_as_the_restricted_user(url: str) -> None:
+    coordinator = wrap(Pipeline([Step("a", lambda ctx: "done")]), store=url)
+    assert coordinator.batch([{"n": 1}, {"n": 2}], name="b", goal="goal").run().succeeded == 2
+
+
+def test_gcs_store_requires_its_password(tmp_path: Path) -> None:
+    secret = secret_values(cluster())["demo-gcs"]
+    with valkey("demo-gcs", secret["users.acl"], tmp_path) as port:
+        with redis.Redis("127.0.0.1", port, password=secret["password"]) as client:
+            assert client.set("key", "value")
+        with (
+            redis.Redis.from_url(f"redis://127.0.0.1:{port}") as anonymous,
+            pytest.raises(redis.AuthenticationError),
+        ):
+            anonymous.get("key")
+
+
+def test_users_have_minimal_permissions(server: Server) -> None:
     reading = (
         ("GET", "agentraft:x"),
         ("SCAN", "0"),
@@ -123,41 +128,39 @@ def test_nobody_else_gets_in_and_our_user_may_do_nothing_to_the_server(server: S
         ("INFO",),
         ("SUBSCRIBE", "x"),
     )
-    with redis.Redis.from_url(server.anybody) as stranger:
-        for words in reading:
+    with redis.Redis.from_url(server.anonymous) as anonymous:
+        for command in reading:
             with pytest.raises(redis.exceptions.NoPermissionError):
-                stranger.execute_command(*words)
-    beyond = (
-        "FLUSHALL|CONFIG SET save 1|SHUTDOWN|ACL LIST|SCRIPT FLUSH|FUNCTION FLUSH|KEYS *|SCAN "
-        "0|RANDOMKEY|GET other|PUBLISH x y"
+                anonymous.execute_command(*command)
+    forbidden = (
+        "FLUSHALL|CONFIG SET save 1|SHUTDOWN|ACL LIST|SCRIPT FLUSH|FUNCTION FLUSH|KEYS *|SCAN 0|"
+        "RANDOMKEY|GET other|PUBLISH x y"
     )
-    with redis.Redis.from_url(server.url) as ours:
-        for command in beyond.split("|"):
+    with redis.Redis.from_url(server.url) as client:
+        for command in forbidden.split("|"):
             with pytest.raises(redis.exceptions.NoPermissionError):
-                ours.execute_command(*command.split())
+                client.execute_command(*command.split())
     with redis.Redis.from_url(server.admin) as admin:
         assert admin.execute_command("BGREWRITEAOF")
 
 
-def test_a_script_that_never_ends_is_seen_by_the_probe(server: Server) -> None:
-    """Kubernetes then starts the server again. A step has the store's password, and could send one."""
-    containers = manifest("log-store.yaml", "StatefulSet", "agentraft-log")["spec"]["template"][
-        "spec"
-    ]["containers"]
+def test_liveness_probe_detects_an_endless_script(server: Server) -> None:
+    """A step has the store's password, and could send such a script."""
+    containers = find(OBJECTS, "StatefulSet", "demo-log")["spec"]["template"]["spec"]["containers"]
     command = containers[0]["livenessProbe"]["exec"]["command"][-1]
     alive = re.fullmatch(r"valkey-cli ping \| grep -qE '(.+)'", command)
     assert alive
 
     def probe() -> str:
         with socket.create_connection(
-            ("127.0.0.1", int(server.anybody.rpartition(":")[2])), timeout=5
+            ("127.0.0.1", int(server.anonymous.rpartition(":")[2])), timeout=5
         ) as connection:
             connection.sendall(b"PING\r\n")
             return connection.recv(1000).decode()
 
     assert re.search(alive[1], probe())
-    with redis.Redis.from_url(server.url) as ours, redis.Redis.from_url(server.admin) as admin:
-        ours.connection_pool.get_connection().send_command("EVAL", "while true do end", 0)
+    with redis.Redis.from_url(server.url) as client, redis.Redis.from_url(server.admin) as admin:
+        client.connection_pool.get_connection().send_command("EVAL", "while true do end", 0)
         deadline = time.monotonic() + 10
         while re.search(alive[1], answer := probe()):
             assert time.monotonic() < deadline
@@ -167,13 +170,13 @@ def test_a_script_that_never_ends_is_seen_by_the_probe(server: Server) -> None:
             assert time.monotonic() < deadline
 
 
-class TestOurUserMayDoAllThatTheStoreNeeds(StoreConformance):
-    """The published suite for stores, as that user."""
+class TestRestrictedUser(StoreConformance):
+    """The store conformance suite, run as the user `agentraft`."""
 
     @pytest.fixture(autouse=True)
-    def _at(self, server: Server) -> None:
+    def _use_server(self, server: Server) -> None:
         self.url, self.admin = server.url, server.admin
-        self.prefix = f"agentraft:{secrets.token_hex(4)}"  # the user may touch no other keys
+        self.prefix = f"agentraft:{secrets.token_hex(4)}"  # the user cannot access other keys
 
     async def make_store(self) -> RunStore:
         return RedisCheckpointStore(self.url, prefix=self.prefix)
@@ -184,10 +187,9 @@ class TestOurUserMayDoAllThatTheStoreNeeds(StoreConformance):
 
 
 async def test_server_restarts_after_a_torn_write() -> None:
-    config = manifest("log-store.yaml", "ConfigMap", "agentraft-log")["data"]["valkey.conf"]
     settings = dict(
         line.split(maxsplit=1)
-        for line in config.splitlines()
+        for line in config_of("demo-log").splitlines()
         if line.startswith(("aof-", "append"))
     )
     with running(binaries()["bundled"], **settings) as log_server:
