@@ -126,8 +126,8 @@ def cli() -> None:
       agentraft monitor
 
     Runs live in a store: a server of our own in .agentraft, or the one that --store,
-    AGENTRAFT_STORE, agentraft.toml or REDIS_URL names. All commands but `verifier` and `completion`
-    take --json.
+    AGENTRAFT_STORE, agentraft.toml or REDIS_URL names. All commands but `verifier`, `kubernetes`
+    and `completion` take --json.
     """
 
 

@@ -11,7 +11,7 @@ from click.testing import CliRunner
 
 from agentraft_ray._cli.main import cli
 from agentraft_ray.errors import InvalidConfig
-from tests.kubernetes.rendered import DEPLOY, batch_document, cluster_document
+from tests.kubernetes.rendered import DEPLOY, ROOT, batch_document, cluster_document
 
 EXAMPLES = [DEPLOY / "examples" / name for name in ("cluster.yaml", "batch.yaml")]
 
@@ -29,6 +29,11 @@ def test_output_dir_has_one_file_for_each_component(tmp_path: Path) -> None:
     assert set((tmp_path / "out").iterdir()) == set(files)
     written = [item for file in files for item in yaml.safe_load_all(file.read_text())]
     assert written == kubernetes("render", *EXAMPLES)
+
+
+def test_guide_shows_the_examples() -> None:
+    (guide,) = (ROOT / "docs").rglob("deploy.md")
+    assert all(example.read_text() in guide.read_text() for example in EXAMPLES)
 
 
 def test_secrets_are_printed() -> None:
