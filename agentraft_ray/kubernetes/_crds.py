@@ -11,8 +11,8 @@ from agentraft_ray.kubernetes._resources import (
     VERSION,
     AgentRaftBatch,
     AgentRaftCluster,
-    BatchStatus,
-    ClusterStatus,
+    BatchResourceStatus,
+    ClusterResourceStatus,
     Model,
     Resource,
 )
@@ -38,8 +38,8 @@ def render_crds() -> list[Manifest]:
         _column("Suspend", "boolean", ".spec.suspend"),
     ]
     return [
-        _crd(AgentRaftCluster, ClusterStatus, "agentraftclusters", "arc", cluster_columns),
-        _crd(AgentRaftBatch, BatchStatus, "agentraftbatches", "arb", batch_columns),
+        _crd(AgentRaftCluster, ClusterResourceStatus, "agentraftclusters", "arc", cluster_columns),
+        _crd(AgentRaftBatch, BatchResourceStatus, "agentraftbatches", "arb", batch_columns),
     ]
 
 

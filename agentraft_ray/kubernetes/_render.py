@@ -18,6 +18,7 @@ from agentraft_ray.kubernetes._job_protocol import (
 from agentraft_ray.kubernetes._objects import (
     BATCH_LABEL,
     Manifest,
+    Variables,
     agentraft_pod,
     dashboard_url,
     literal,
@@ -101,7 +102,7 @@ def _batch_pod(batch: AgentRaftBatch, cluster: AgentRaftCluster) -> dict[str, An
     is_scheduled = batch.spec.schedule is not None
     # Both names stay the same when the Job is retried, so that a retry continues the batch.
     name = "$(JOB_NAME)" if is_scheduled else batch_name(batch.name, batch.metadata.uid)
-    variables = {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": ray_token_key(cluster)}
+    variables: Variables = {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": ray_token_key(cluster)}
     pod = agentraft_pod(cluster, variables, "100m", "512Mi")
     container = pod["containers"][0]
     container["name"] = "batch"

@@ -22,7 +22,7 @@ from agentraft_ray.kubernetes._objects import (
     restricted_container,
     selector_of,
 )
-from agentraft_ray.kubernetes._resources import AgentRaftCluster, GpuPool, Head, RayPods, Workers
+from agentraft_ray.kubernetes._resources import AgentRaftCluster, GpuPool, HeadPod, RayPods, Workers
 
 RAY_VERSION = "2.60.0"
 
@@ -97,7 +97,7 @@ def _ray_cluster(cluster: AgentRaftCluster, pods: RayPods, variables: Variables)
     }
 
 
-def _head_group(cluster: AgentRaftCluster, head: Head, variables: Variables) -> dict[str, Any]:
+def _head_group(cluster: AgentRaftCluster, head: HeadPod, variables: Variables) -> dict[str, Any]:
     template = _template(cluster, head, variables)
     template["spec"]["containers"][0] |= {
         "name": "ray-head",
@@ -142,7 +142,7 @@ def _worker_group(
 
 
 def _template(
-    cluster: AgentRaftCluster, group: Head | Workers, variables: Variables
+    cluster: AgentRaftCluster, group: HeadPod | Workers, variables: Variables
 ) -> dict[str, Any]:
     pod = agentraft_pod(cluster, variables, group.cpus, group.memory)
     pod |= present(nodeSelector=group.node_selector)

@@ -90,7 +90,7 @@ class Model(BaseModel):
         return self
 
 
-class Head(Model):
+class HeadPod(Model):
     """The head pod. It runs coordinators and batch drivers, but no steps."""
 
     cpus: int = Field(default=2, ge=1, description="The CPUs that the pod requests.")
@@ -145,7 +145,7 @@ class RayPods(Model):
         ),
     )
 
-    head: Head = Field(default=Head(), description="The head pod, which runs no steps.")
+    head: HeadPod = Field(default=HeadPod(), description="The head pod, which runs no steps.")
     workers: Workers = Field(default=Workers(), description="The pods that run steps.")
     gpu_pools: list[GpuPool] = Field(default=[], max_length=16, description="Pools of GPU pods.")
 
@@ -399,7 +399,7 @@ class BatchSpec(Model):
     )
 
 
-class Condition(Model):
+class ResourceCondition(Model):
     """A standard Kubernetes condition."""
 
     type: str
@@ -410,22 +410,22 @@ class Condition(Model):
     observed_generation: int | None = None
 
 
-class ClusterStatus(Model):
+class ClusterResourceStatus(Model):
     """The observed state of an `AgentRaftCluster`."""
 
     observed_generation: int | None = Field(
         default=None, description="The generation of the spec that this status describes."
     )
-    conditions: list[Condition] | None = Field(default=None, description="`Ready`.")
+    conditions: list[ResourceCondition] | None = Field(default=None, description="`Ready`.")
 
 
-class BatchStatus(Model):
+class BatchResourceStatus(Model):
     """The observed state of an `AgentRaftBatch`, or of its latest scheduled execution."""
 
     observed_generation: int | None = Field(
         default=None, description="The generation of the spec that this status describes."
     )
-    conditions: list[Condition] | None = Field(
+    conditions: list[ResourceCondition] | None = Field(
         default=None, description="`Complete`, `Failed` and `Suspended`."
     )
     batch_name: str | None = Field(default=None, description="The name for `agentraft batch`.")

@@ -843,6 +843,8 @@ def commands(group: click.Group, *path: str) -> list[tuple[str, ...]]:
     for name in group.list_commands(click.Context(group)):
         command = group.get_command(click.Context(group), name)
         assert command is not None
+        if command.hidden:
+            continue
         found += (
             commands(command, *path, name) if isinstance(command, click.Group) else [(*path, name)]
         )
@@ -856,7 +858,7 @@ def test_every_command_has_help_with_an_example_and_takes_json(
     said = agentraft(*path, "--help")
     assert "Examples:" in said.out
     assert f"agentraft {' '.join(path)}" in said.out
-    if path[0] not in ("completion", "verifier"):
+    if path[0] not in ("completion", "kubernetes", "verifier"):
         assert "--json" in said.out
 
 

@@ -45,7 +45,7 @@ def test_crds_match_the_kubernetes_schema() -> None:
 def _rows(schema: dict[str, Any], path: str = "") -> Iterator[str]:
     for name, field in schema["properties"].items():
         default = field.get("default")
-        shown = "" if default in (None, [], {}) else f"`{json.dumps(default).strip(chr(34))}`"
+        shown = f"`{json.dumps(default)}`" if isinstance(default, str | int | float) else ""
         shown = "required" if name in schema.get("required", ()) else shown
         yield f"| `{path}{name}` | {field['type']} | {shown} | {field['description']} |"
         inner = field.get("items", field)
