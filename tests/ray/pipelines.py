@@ -155,6 +155,16 @@ async def linger(ctx: StepContext) -> str:
 LINGERING = Pipeline([Step("linger", linger, resources={"seat": 1})], name="lingering")
 
 
+async def block_once(ctx: StepContext) -> str:
+    note(ctx)
+    if len(executions(Path(ctx.task.inputs["tally"]))) == 1:
+        await asyncio.Event().wait()
+    return "A report."
+
+
+BLOCKING_ONCE = Pipeline([block_once], "blocking-once")
+
+
 def hang(ctx: StepContext) -> str:
     """The first attempt ticks into the tally for ever; nothing in Python can end its thread."""
     while not ctx.is_retry:

@@ -1,0 +1,36 @@
+"""A server on a cluster continues the runs of its predecessor."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from agentraft_ray import Task
+from agentraft_ray.cluster._settings import settings_of
+from agentraft_ray.serve._cluster_host import opened_on_cluster
+from agentraft_ray.serve.settings import ServeSettings
+from tests.ray.pipelines import executions
+
+pytestmark = pytest.mark.ray
+
+
+@pytest.mark.usefixtures("nodes")
+async def test_next_server_resumes_drained_run(short_directory: Path) -> None:
+    """The servers overlap, as in an upgrade, so one search at startup would miss the run."""
+    path, tally = "tests.ray.pipelines:BLOCKING_ONCE", short_directory / "tally"
+    settings = ServeSettings(pipelines=[path], adopt_s=0.2)
+    old, new = (
+        opened_on_cluster(settings, settings_of(name=name, directory=short_directory, workers=1))()
+        for name in ("old-server", "new-server")
+    )
+    async with new as services:
+        async with old as predecessor:
+            await predecessor.host.start(path, Task("Report", {"tally": str(tally)}), "report")
+            while not executions(tally):
+                await asyncio.sleep(0.05)
+        while (await services.client.summary("report")).status != "succeeded":
+            await asyncio.sleep(0.05)
+    first, second = executions(tally)
+    assert first.pid != second.pid
