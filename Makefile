@@ -20,7 +20,7 @@ SOURCES := agentraft_ray examples benchmarks
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help run test drills quick lint format types bench peers-env peers chaos failovers hosts training vllm-env test-vllm test-servers test-agents conformance sim docs constraints clean
+.PHONY: help run test drills quick lint format types bench peers-env peers chaos failovers hosts training vllm-env test-vllm test-servers kubernetes-programs test-kubernetes test-agents conformance sim docs constraints clean
 
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*## ' $(firstword $(MAKEFILE_LIST)) | sed -E 's/^([a-z-]+):[^#]*## /\1\t/' | while IFS="$$(printf '\t')" read -r name text; do printf '  make %-12s %s\n' "$$name" "$$text"; done
@@ -114,6 +114,16 @@ $(SERVERS)/llama.cpp:
 
 test-servers: $(READY) $(SERVERS)/ollama $(SERVERS)/llama.cpp ## test LLMVerifier on real Ollama and llama.cpp with a tiny model; needs micromamba
 	@MODEL_SERVERS=$(abspath $(SERVERS)) $(BIN)/python -m pytest tests/model_servers $(ARGS)
+
+KUBERNETES := build/kubernetes
+$(KUBERNETES)/bin/kube-apiserver:
+	@micromamba create --yes --quiet --prefix $(abspath $(KUBERNETES)) --channel conda-forge \
+		etcd=3.4 kubernetes-server=1.34 kubernetes-client=1.34 kubernetes-helm=4
+
+kubernetes-programs: $(KUBERNETES)/bin/kube-apiserver
+
+test-kubernetes: $(READY) kubernetes-programs ## test the operator on a real Kubernetes control plane and Ray; needs micromamba and openssl
+	@KUBERNETES_PROGRAMS=$(abspath $(KUBERNETES))/bin $(PYTEST) tests/kubernetes/live $(ARGS)
 
 test-agents: $(READY) ## test the adapters whose frameworks ask for older packages than ours, in .venv-agents (ARGS="-k name ...")
 	@$(BIN)/python -m benchmarks.environments agents

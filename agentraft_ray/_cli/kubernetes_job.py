@@ -68,7 +68,8 @@ def _execute(
         async with client_of(place, follows=True) as client, ray_jobs(ray_url, name) as jobs:
             return await work(BatchJob(client, jobs, name, click.echo))
 
-    return run_until_signal(execute, INTERRUPTED)
+    code: int | None = run_until_signal(execute, INTERRUPTED)
+    return code
 
 
 def run_until_signal(work: Callable[[], Awaitable[T]], on_signal: T) -> T:

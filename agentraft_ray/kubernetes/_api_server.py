@@ -16,7 +16,7 @@ _FIELD_MANAGER = "agentraft-operator"
 _TIMEOUT_S = 15.0
 
 # The API version and the plural of each kind.
-_KINDS = {
+KINDS = {
     "AgentRaftBatch": (API_VERSION, "agentraftbatches"),
     "AgentRaftCluster": (API_VERSION, "agentraftclusters"),
     "ConfigMap": ("v1", "configmaps"),
@@ -50,7 +50,7 @@ class ApiError(AgentRaftError):
 def reference(kind: str, namespace: str | None, name: str = "") -> Manifest:
     """Return an object that has only an identity."""
     metadata = {"namespace": namespace, "name": name}
-    return {"apiVersion": _KINDS[kind][0], "kind": kind, "metadata": metadata}
+    return {"apiVersion": KINDS[kind][0], "kind": kind, "metadata": metadata}
 
 
 class ApiServer:
@@ -127,7 +127,7 @@ class ApiServer:
         content_type: str = "application/json",
         **query: str,
     ) -> str:
-        version, plural = _KINDS[item["kind"]]
+        version, plural = KINDS[item["kind"]]
         async with self._api.call_api(
             method,
             version=version,

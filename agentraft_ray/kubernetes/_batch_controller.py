@@ -25,6 +25,7 @@ from agentraft_ray.kubernetes._resources import AgentRaftBatch, AgentRaftCluster
 
 _LOG_LINES = 20
 _FAILED_REASONS = ("Paused", "JobFailed")
+_RESTARTING = State("Restarting", "The Job is being replaced.")
 
 
 async def reconcile_batch(reconciler: Reconciler, resource: Manifest) -> None:
@@ -41,7 +42,9 @@ async def reconcile_batch(reconciler: Reconciler, resource: Manifest) -> None:
     await reconciler.set_finalizer(resource, is_set=True)
     batch, jobs = AgentRaftBatch.parse(resource), await _jobs(reconciler, resource)
     state = None
-    if batch.spec.schedule is not None or not any(map(_has_ended, jobs)):
+    if batch.spec.schedule is None and any(map(_is_replaced, jobs)):
+        state = _RESTARTING
+    elif batch.spec.schedule is not None or not any(map(_has_ended, jobs)):
         state = await _apply(reconciler, resource, batch, is_new=not jobs)
     fields: dict[str, Any] = {}
     if jobs:
@@ -72,6 +75,11 @@ def _is_final(resource: Manifest) -> bool:
 
 def _has_ended(item: Manifest) -> bool:
     return is_true(item, "Complete") or is_true(item, "Failed")
+
+
+def _is_replaced(job: Manifest) -> bool:
+    """Return whether a Job is being deleted. Its pod may then fail, but the batch has not."""
+    return is_deleted(job) and not is_true(job, "Complete")
 
 
 def _has_pods(job: Manifest) -> bool:
@@ -114,7 +122,7 @@ async def _apply(
             raise
         # The next Job has the same batch name, so it continues where this one stops.
         await reconciler.api.delete(desired, "Foreground")
-        return State("Restarting", "The Job is replaced, because its settings have changed.")
+        return _RESTARTING
     # A suspended CronJob does not suspend the Jobs that it has started.
     await _suspend(reconciler, await reconciler.owned("Job", live), batch.spec.suspend)
     return None
@@ -180,9 +188,10 @@ async def _state(
         return State("WaitingForDecisions", "The remaining rows need a decision or a repair.")
     if message:
         return State("Retrying", message, True)
-    if _has_pods(job):
+    if job.get("status", {}).get("ready"):
         return State("Running", "The Job is running.")
-    refusal = await reconciler.pod_refusal(batch.namespace, [job["spec"]["template"]])
+    templates = [] if _has_pods(job) else [job["spec"]["template"]]
+    refusal = await reconciler.pod_refusal(batch.namespace, templates)
     return refusal or State("Starting", "The Job has no running pod.")
 
 
@@ -197,7 +206,7 @@ async def _cancel(reconciler: Reconciler, resource: Manifest) -> bool:
     names = sorted({_name_in_store(batch, job) for job in jobs} | ({last} if last else set()))
     if not names:
         return True
-    if any(map(_has_pods, jobs)):
+    if any(_has_pods(job) or not (_has_ended(job) or is_true(job, "Suspended")) for job in jobs):
         return False
     cluster = await reconciler.find("AgentRaftCluster", batch.namespace, batch.spec.cluster)
     if cluster is None:

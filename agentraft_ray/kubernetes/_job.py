@@ -121,9 +121,7 @@ class RayJobs:
                 text = (await response.text())[-_MAX_MESSAGE_CHARS:]
                 raise error(f"Ray returned status {response.status} for {url}: {text}")
         except (aiohttp.ClientError, TimeoutError) as error:
-            raise _RayUnavailable(
-                f"The Ray head at {self._url} is unavailable: {error!r}"
-            ) from None
+            raise _RayUnavailable(f"The Ray head at {self._url} is unavailable: {error}") from None
 
 
 @contextlib.asynccontextmanager

@@ -122,7 +122,7 @@ async def _reconcile_or_report(reconciler: Reconciler, resource: Manifest) -> No
     except ApiError as error:
         if error.status_code in (400, 403, 422):
             await set_state(reconciler, resource, State("RequestRejected", str(error), True))
-        elif error.status_code != 409:  # the next pass reads the new version
+        else:
             raise
 
 
@@ -136,4 +136,5 @@ async def _attempt(work: Awaitable[None], subject: str) -> None:
     try:
         await work
     except Exception as error:  # noqa: BLE001 - the next pass tries again
-        _log.warning("%s will retry after %r", subject, error)
+        if not (isinstance(error, ApiError) and error.status_code == 409):  # a stale version
+            _log.warning("%s will retry after %r", subject, error)
