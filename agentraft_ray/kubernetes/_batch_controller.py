@@ -186,7 +186,7 @@ async def _state(
         return State("JobFailed", f"{cause}. {message}".strip(), True)
     if report and report.state == "waiting":
         return State("WaitingForDecisions", "The remaining rows need a decision or a repair.")
-    if message:
+    if report and message and report.state != "paused":
         return State("Retrying", message, True)
     if job.get("status", {}).get("ready"):
         return State("Running", "The Job is running.")

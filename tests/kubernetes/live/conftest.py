@@ -21,7 +21,10 @@ _numbers = itertools.count()
 
 @pytest.fixture(scope="session")
 def directory() -> Iterator[Path]:
-    """The logs and data of all processes. The path is short, because it holds Ray's sockets."""
+    """The logs and data of all processes. The path is short, because it holds Ray's sockets.
+
+    Set KEEP_LOGS to keep the directory.
+    """
     keeps = "KEEP_LOGS" in os.environ
     with tempfile.TemporaryDirectory(prefix="k", dir="/tmp", ignore_cleanup_errors=True) as path:
         yield Path(tempfile.mkdtemp(prefix="k", dir="/tmp") if keeps else path)
