@@ -75,7 +75,7 @@ def operator(**options: Any) -> None:
     Examples:
       agentraft kubernetes operator --namespace agentraft
     """  # noqa: D301
-    run_until_signal(lambda: run_operator(OperatorSettings(**options)), None)
+    run_until_signal(lambda: run_operator(OperatorSettings(**options)), 0)
 
 
 @kubernetes.command()

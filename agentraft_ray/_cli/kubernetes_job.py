@@ -6,7 +6,7 @@ import asyncio
 import logging
 import signal
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import click
 
@@ -20,8 +20,6 @@ if TYPE_CHECKING:
     from agentraft_ray.cluster._settings import ClusterSettings
 
 __all__ = ["cancel_job", "run_job", "run_until_signal"]
-
-T = TypeVar("T")
 
 _name_option = click.option("--name", required=True, help="The name of the batch.")
 _ray_option = click.option("--ray-url", required=True, help="The address of Ray's dashboard.")
@@ -68,16 +66,15 @@ def _execute(
         async with client_of(place, follows=True) as client, ray_jobs(ray_url, name) as jobs:
             return await work(BatchJob(client, jobs, name, click.echo))
 
-    code: int | None = run_until_signal(execute, INTERRUPTED)
-    return code
+    return run_until_signal(execute, INTERRUPTED)
 
 
-def run_until_signal(work: Callable[[], Awaitable[T]], on_signal: T) -> T:
+def run_until_signal(work: Callable[[], Awaitable[int | None]], on_signal: int) -> int | None:
     """Run a container's main coroutine with logging. SIGTERM cancels it and returns `on_signal`."""
     logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s")
     logging.getLogger("agentraft_ray").setLevel(logging.INFO)
 
-    async def main() -> T:
+    async def main() -> int | None:
         task = asyncio.ensure_future(work())
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
         try:
