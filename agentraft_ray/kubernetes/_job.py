@@ -7,11 +7,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import logging
 import os
 import secrets
 import shlex
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
@@ -35,6 +37,7 @@ T = TypeVar("T")
 _BATCH_KEY = "agentraft.io/batch"  # in the metadata of a Ray job
 _ACTIVE = ("PENDING", "RUNNING")
 _POLL_S = 1.0
+_POLLS_PER_PROBE = 10
 _REQUEST_TIMEOUT_S = 15.0
 _HEAD_START_TIMEOUT_S = 600.0
 _HEAD_LOSS_TIMEOUT_S = 30.0
@@ -76,11 +79,21 @@ class RayJobs:
 
     async def wait(self, submission_id: str) -> str:
         """Wait for a driver to end, and return its status in Ray."""
+        polls = itertools.count(1)
         while True:
-            job = await _retry(lambda: self._request("GET", submission_id), _HEAD_LOSS_TIMEOUT_S)
-            if job["status"] not in _ACTIVE:
-                return str(job["status"])
+            probes = next(polls) % _POLLS_PER_PROBE == 0
+            poll = partial(self._status, submission_id, probes=probes)
+            if (status := await _retry(poll, _HEAD_LOSS_TIMEOUT_S)) not in _ACTIVE:
+                return status
             await asyncio.sleep(_POLL_S)
+
+    async def _status(self, submission_id: str, *, probes: bool) -> str:
+        status: str = (await self._request("GET", submission_id))["status"]
+        if probes and status == "RUNNING":
+            # A restarted head reports a lost job as running until some job is submitted or
+            # stopped. The log comes from the driver's node, so this request fails without it.
+            await self._request("GET", f"{submission_id}/logs")
+        return status
 
     async def log_tail(self, submission_id: str) -> list[str]:
         """Return the last lines of a driver's output. They are lost with the head."""
