@@ -22,7 +22,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .PHONY: $(shell sed -nE 's/^([a-z-]+):.*\#\# .*/\1/p' Makefile)
 
 help: ## List the targets
-	@sed -nE 's/^([a-z-]+):.*## /\1|/p' Makefile | awk -F'|' '{printf "  make %-16s %s\n", $$1, $$2}'
+	@sed -nE 's/^([a-z-]+):.*## /\1|/p' Makefile | awk -F'|' '{printf "  make %-20s %s\n", $$1, $$2}'
 
 $(VENV)/.ready-to-run: PACKAGES := --editable '.[cluster,grounding,serve]'
 $(VENV)/.ready-for-core: PACKAGES := --editable '.[cluster,grounding]' --group core-test
@@ -60,6 +60,13 @@ test-servers: $(DEV) ## Test LLMVerifier on real Ollama and llama.cpp servers (n
 	@test -d build/model-servers/ollama || $(CONDA) $(CURDIR)/build/model-servers/ollama 'ollama=0.24.0=cpu*'
 	@test -d build/model-servers/llama.cpp || $(CONDA) $(CURDIR)/build/model-servers/llama.cpp 'llama.cpp=9222=cpu*'
 	@MODEL_SERVERS=$(CURDIR)/build/model-servers $(RUN) pytest tests/model_servers $(ARGS)
+
+kubernetes-programs: ## Install etcd, kube-apiserver, kubectl and Helm (needs micromamba)
+	@test -x build/kubernetes/bin/helm || $(CONDA) $(CURDIR)/build/kubernetes \
+		etcd=3.4 kubernetes-server=1.34 kubernetes-client=1.34 kubernetes-helm=4
+
+test-kubernetes: $(DEV) kubernetes-programs ## Test the operator on a real control plane and Ray
+	@KUBERNETES_PROGRAMS=$(CURDIR)/build/kubernetes/bin $(PYTEST) tests/kubernetes/live $(ARGS)
 
 lint: $(DEV) ## Check style, docstrings and formatting
 	@$(RUN) ruff check . && $(RUN) ruff format --check .

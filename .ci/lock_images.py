@@ -13,8 +13,8 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[1]
 PYTHON = "3.11"
 IMAGES = {
-    "cpu": (("all", "ray-serve"), ("x86_64", "aarch64")),
-    "gpu": (("all", "ray-serve", "vllm"), ("x86_64",)),
+    "cpu": (("all", "kubernetes", "ray-serve"), ("x86_64", "aarch64")),
+    "gpu": (("all", "kubernetes", "ray-serve", "vllm"), ("x86_64",)),
 }
 """The extras and CPU architectures of each Dockerfile target."""
 

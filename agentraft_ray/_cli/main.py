@@ -74,6 +74,7 @@ _COMMANDS: dict[str, dict[str, _Command]] = {
     "Serve": {
         "serve": _Command("serve", "serve", "Serve the HTTP API and the monitor."),
         "cluster": _Command("cluster", "cluster", "Start, inspect and stop a cluster on Ray."),
+        "kubernetes": _Command("kubernetes", "kubernetes", "Deploy on Kubernetes."),
         "completion": _Command("config", "completion", "Print the completion script for a shell."),
     },
 }
@@ -130,7 +131,7 @@ def cli() -> None:
 
     Runs are kept in a store. By default this is an embedded server with its data in .agentraft.
     Select another with --store, AGENTRAFT_STORE, agentraft.toml or REDIS_URL. All commands except
-    `verifier` and `completion` accept --json.
+    `verifier`, `kubernetes` and `completion` accept --json.
     """  # noqa: D301
 
 

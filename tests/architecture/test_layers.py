@@ -104,7 +104,9 @@ LAYERS: dict[str, frozenset[str]] = {
     "actors": _TOP | {"api", "coordinator", "__init__"},
     "cluster": _TOP | {"api", "coordinator", "__init__", "actors", "client"},
     "serve": _TOP | {"api", "coordinator", "__init__", "actors", "client", "cluster", "evaluation"},
+    "kubernetes": _TOP | {"client"},
     "cli": _TOP
+    | {"kubernetes"}
     | {"api", "coordinator", "__init__", "actors", "client", "cluster", "serve", "evaluation"},
     "__main__": frozenset({"cli"}),
     # A standalone program that the library does not import.
@@ -361,7 +363,7 @@ def test_third_party_imports_are_allowed_and_heavy_ones_lazy() -> None:
             layer, set()
         )
         if (
-            layer not in RAY_LAYERS | {"cli", "serve"}
+            layer not in RAY_LAYERS | {"cli", "serve", "kubernetes"}
             and name not in allowed
             and one.file.name not in RAY_FILES
         ):
@@ -387,6 +389,7 @@ def test_third_party_imports_are_declared_in_pyproject() -> None:
         "pydantic_core",
         "llama_index",
         "strands",  # strands-agents
+        "yaml",  # pyyaml
         "httpx2",  # required by openai
     }
     assert {one.module.split(".")[0] for one in third_party()} - declared == set()

@@ -832,6 +832,8 @@ def commands(group: click.Group, *path: str) -> list[tuple[str, ...]]:
     for name in group.list_commands(click.Context(group)):
         command = group.get_command(click.Context(group), name)
         assert command is not None
+        if command.hidden:
+            continue
         found += (
             commands(command, *path, name) if isinstance(command, click.Group) else [(*path, name)]
         )
@@ -845,7 +847,7 @@ def test_every_command_has_example_and_json_option(
     outcome = agentraft(*path, "--help")
     assert "Examples:" in outcome.out
     assert f"agentraft {' '.join(path)}" in outcome.out
-    if path[0] not in ("completion", "verifier"):
+    if path[0] not in ("completion", "kubernetes", "verifier"):
         assert "--json" in outcome.out
 
 
