@@ -36,11 +36,14 @@ def run_job(
     ray_url: str,
     wait_for_decisions: bool,
     arguments: tuple[str, ...],
-    place: ClusterSettings,
+    deployment: ClusterSettings,
 ) -> int | None:
     """Run `agentraft batch run ARGUMENTS` as a Ray job, and print its progress."""
     return _execute(
-        place, name, ray_url, lambda job: job.run(arguments, wait_for_decisions=wait_for_decisions)
+        deployment,
+        name,
+        ray_url,
+        lambda job: job.run(arguments, wait_for_decisions=wait_for_decisions),
     )
 
 
@@ -48,13 +51,13 @@ def run_job(
 @_name_option
 @_ray_option
 @store_options
-def cancel_job(name: str, ray_url: str, place: ClusterSettings) -> int | None:
+def cancel_job(name: str, ray_url: str, deployment: ClusterSettings) -> int | None:
     """Stop the Ray jobs of a batch, and cancel its rows."""
-    return _execute(place, name, ray_url, BatchJob.cancel)
+    return _execute(deployment, name, ray_url, BatchJob.cancel)
 
 
 def _execute(
-    place: ClusterSettings,
+    deployment: ClusterSettings,
     name: str,
     ray_url: str,
     work: Callable[[BatchJob], Awaitable[int | None]],
@@ -63,7 +66,7 @@ def _execute(
     name = batch_name(name)
 
     async def execute() -> int | None:
-        async with client_of(place, follows=True) as client, ray_jobs(ray_url, name) as jobs:
+        async with client_of(deployment, follows=True) as client, ray_jobs(ray_url, name) as jobs:
             return await work(BatchJob(client, jobs, name, click.echo))
 
     return run_until_signal(execute, INTERRUPTED)

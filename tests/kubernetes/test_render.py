@@ -19,7 +19,7 @@ from agentraft_ray.kubernetes._job_protocol import FINAL_EXIT_CODE
 from agentraft_ray.kubernetes._render import render_batch, render_cluster
 from agentraft_ray.kubernetes._render_secrets import generate_secrets
 from agentraft_ray.kubernetes._resources import AgentRaftBatch
-from agentraft_ray.serve.settings import ServeSettings, refuse_open_door, tokens_of
+from agentraft_ray.serve.settings import ServeSettings, require_tokens, tokens_of
 from tests.kubernetes.kuberay import SCHEMAS, kuberay_errors, pod_security_errors, pods
 from tests.kubernetes.rendered import (
     FULL_SPEC,
@@ -161,7 +161,7 @@ def test_api_accepts_the_generated_token(monkeypatch: pytest.MonkeyPatch) -> Non
     secret, name = secret_values(CLUSTER)["demo-api"], "AGENTRAFT_SERVE_PIPELINES"
     monkeypatch.setenv(name, variables(PODS["demo-api/head"])[name])
     settings = ServeSettings(**application["args"], tokens=secret["tokens"])
-    refuse_open_door(settings.host, tokens_of(settings))
+    require_tokens(settings.host, tokens_of(settings))
     assert tokens_of(settings).find(secret["token"]) is not None
     assert list(settings.pipelines) == ["triage:pipeline"]
 
