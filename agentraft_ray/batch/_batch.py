@@ -89,7 +89,8 @@ class RowFilter(TypedDict, total=False):
 
     Attributes:
         status: One or several statuses.
-        ids: Values of the id column.
+        ids: Values of the id column. Methods that change rows raise `InvalidConfig` for an
+            unknown id; methods that read rows skip it.
         positions: Values of `BatchRow.position`.
         cause: A value of `BatchRow.cause`.
         where: A function that returns True for the rows to select.
@@ -516,6 +517,7 @@ class AsyncBatch:
         *,
         start: int = 0,
         refreshes: bool = True,
+        requires_ids: bool = False,
     ) -> AsyncGenerator[list[Entry], None]:
         statuses, cause, where = (
             _statuses_of(filters, among),
@@ -524,7 +526,7 @@ class AsyncBatch:
         )
         if refreshes:
             await self._refresh(table)
-        positions = await _positions_of(table, filters)
+        positions = await _positions_of(table, filters, requires_ids=requires_ids)
         async for chunk in (
             table.scan(statuses, start) if positions is None else _entries_at(table, positions)
         ):
@@ -753,7 +755,8 @@ class AsyncBatch:
             )
 
         async def redo(table: BatchTable) -> BatchStatus:
-            async for entries in self._select(table, filters, [*FINISHED, "waiting"]):
+            among: list[RowStatus] = [*FINISHED, "waiting"]
+            async for entries in self._select(table, filters, among, requires_ids=True):
                 await table.update_many(
                     [(entry.position, functools.partial(mark, entry)) for entry in entries]
                 )
@@ -870,7 +873,7 @@ class AsyncBatch:
                 _log.warning("Row %d of batch %s was skipped: %s", entry.position, self.name, error)
                 return False
 
-        async for entries in self._select(table, filters, among):
+        async for entries in self._select(table, filters, among, requires_ids=True):
             count += sum(await asyncio.gather(*map(decide_row, entries)))
             await refresh(
                 self._client, table, await table.entries([entry.position for entry in entries])
@@ -925,16 +928,25 @@ def _statuses_of(filters: RowFilter, among: Collection[RowStatus]) -> list[RowSt
     return [status for status in among if status in wanted]
 
 
-async def _positions_of(table: BatchTable, filters: RowFilter) -> list[int] | None:
+async def _positions_of(
+    table: BatchTable, filters: RowFilter, *, requires_ids: bool
+) -> list[int] | None:
     ids, given = filters.get("ids"), filters.get("positions")
     positions = None if given is None else set(map(int, given))
     if isinstance(ids, (str, bytes)):
         raise InvalidConfig(f"ids must be a list of ids, got {ids!r:.100}.")
     if ids is not None:
         salt, found = (await table.head()).salt, set[int]()
-        keys = [key_of(salt, text) for text in map(text_of_id, ids) if text is not None]
+        by_key = {key_of(salt, text): one for one in ids if (text := text_of_id(one)) is not None}
+        keys = list(by_key)
         for start in range(0, len(keys), CHUNK_ROWS):
-            found.update(await table.positions_of(keys[start : start + CHUNK_ROWS]))
+            chunk = keys[start : start + CHUNK_ROWS]
+            known = await table.positions_of(chunk)
+            if requires_ids and (unknown := [by_key[key] for key in chunk if key not in known]):
+                raise InvalidConfig(
+                    f"The batch has no row with the id {unknown[0]!r:.100}, so no row was changed."
+                )
+            found.update(known.values())
         positions = found if positions is None else positions & found
     return None if positions is None else sorted(positions)
 

@@ -425,11 +425,10 @@ class BatchTable:
             )
         )
 
-    async def positions_of(self, keys: Sequence[str]) -> list[int]:
-        """Return the positions of the rows with the given keys, skipping unknown keys."""
-        return list(
-            map(_decode_position, (await self.read([f"k{key}" for key in keys]))[1].values())
-        )
+    async def positions_of(self, keys: Sequence[str]) -> dict[str, int]:
+        """Return the position of the row with each key. Unknown keys are omitted."""
+        _, found = await self.read([f"k{key}" for key in keys])
+        return {field[1:]: _decode_position(data) for field, data in found.items()}
 
     async def scan(
         self, statuses: Collection[RowStatus] = ROW_STATUSES, start: int = 0

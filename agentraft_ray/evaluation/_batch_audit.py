@@ -223,7 +223,7 @@ class BatchAudit:
         positions = await self._table.positions_of([run_id.split(".")[1]])
         try:
             [row] = await self._client.batch(self._table.name).rows(
-                positions=positions, refresh=False
+                positions=positions.values(), refresh=False
             )
         except RunExpired:
             row = None

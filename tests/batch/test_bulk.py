@@ -147,6 +147,19 @@ async def test_archived_rows_are_read_retried_and_forked(tmp_path: Path) -> None
     assert (shop.count("look_up"), shop.count("reply"), shop.refunds.total()) == (3, 5, 3)
 
 
+async def test_changing_an_unknown_id_is_rejected() -> None:
+    shop = Shop()
+    shop.failing = {"1"}
+    async with coordinator_of(*shop.steps()) as coordinator:
+        batch = batch_of(coordinator, tickets(3))
+        await batch.run()
+        shop.failing = set()
+        for change in (batch.retry, batch.cancel, batch.approve):
+            with pytest.raises(InvalidConfig, match="no row with the id 11"):
+                await change(ids=[1, 11])
+        assert [row.status for row in await batch.rows(ids=[1, 11])] == ["failed"]
+
+
 async def test_questions_are_answered_by_run_and_never_approved() -> None:
     shop = Shop()
 
