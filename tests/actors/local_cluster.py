@@ -582,22 +582,7 @@ class LocalCluster:
         for incarnation in self._dead:
             for store in incarnation.stores:
                 await store.close()
-        await self._cancel_timers()
         asyncio.get_running_loop().set_task_factory(self._task_factory_before)
-
-    async def _cancel_timers(self) -> None:
-        """Cancel the timers of dead actors, so that none starts a task after the cluster ends."""
-        loop: Any = asyncio.get_running_loop()
-        while True:
-            for timer in (*loop._scheduled, *loop._ready):
-                if isinstance(timer, asyncio.TimerHandle):
-                    context = timer._context  # type: ignore[attr-defined]
-                    if context.get(_incarnation) in self._dead:
-                        timer.cancel()
-            tasks = [task for incarnation in self._dead for task in incarnation.tasks]
-            if not tasks:
-                return
-            await asyncio.wait(tasks)
 
     # --- Client programs ---
 
