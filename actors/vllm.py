@@ -54,7 +54,7 @@ class VLLMVerifierActor(ControlledActor):
         )
 
     async def abort(self, request_id: str) -> None:
-        """Cancel a request, if it is still open."""
+        """Cancel a request if it is still in flight."""
         if task := self._open.get(request_id):
             task.cancel()
 

@@ -1,6 +1,6 @@
 """Tasks, steps and pipelines, and the context that a step function receives.
 
-This module defines and validates them. The `runtime` package executes them.
+This module defines and validates them. The `_runtime` package executes them.
 """
 
 from __future__ import annotations

@@ -345,7 +345,7 @@ class RunResult:
 
 
 class ReadableOutputs(Protocol):
-    """The interface through which a result reads a run. See `runtime.outputs.RunOutputs`."""
+    """The interface through which a result reads a run. See `_runtime.outputs.RunOutputs`."""
 
     def value(self, step: int) -> Any: ...
 

@@ -3,7 +3,7 @@
 Messages are plain values encoded with msgpack, and are never pickled. A *ticket* numbers a request
 within one incarnation of a coordinator. Requests and replies are sent in batches, but a reply is
 sent when its own work is done, without waiting for the rest of its batch. Messages are never
-stored: the log has its own records (`protocol/records.py`).
+stored: the log has its own records (`_protocol/records.py`).
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ class Caching(_Message, frozen=True):
     """The instruction to cache the data of a request; see `run_cache`.
 
     Attributes:
-        version: The run's admission time (its id may be reused), epoch and number of rollbacks.
+        version: The run's submission time (its id may be reused), epoch and number of rollbacks.
             Within one version, the task and the committed outputs never change.
         task_bytes: The size of the task.
         digests: The digests of the parents' outputs, in the order of `parents`.

@@ -44,7 +44,7 @@ class ClientReceiver(Receiver, Protocol):
 
     @property
     def is_waiting(self) -> bool:
-        """Whether this end expects a message. Only then is a silent peer health-checked."""
+        """Whether this end expects a message. A silent peer is health-checked only then."""
 
 
 class Peer(Protocol):

@@ -28,7 +28,7 @@ R = TypeVar("R", bound=StepRequest | VerdictRequest)
 
 
 class CachedRun:
-    """The data of one version of a run, at a peer.
+    """The data that a peer has cached for one version of a run.
 
     Attributes:
         task: The task, once it has arrived or was read from the store.

@@ -113,7 +113,7 @@ class RunOptions:
     given: Mapping[str, Any]
 
     def over(self, base: RunSettings) -> RunSettings:
-        """Return `base` with the options that were given. Raises InvalidConfig."""
+        """Return `base`, overridden by the command-line options. Raises InvalidConfig."""
         from agentraft_ray.cluster._pipeline_references import with_settings  # noqa: PLC0415 - slow import
         from agentraft_ray.limits import Price, RateLimit  # noqa: PLC0415
 
@@ -131,7 +131,7 @@ class RunOptions:
 def _with_fields(
     table: Mapping[str, Any], options: Sequence[str], kind: type, number: type, flag: str
 ) -> dict[str, Any]:
-    """Return a table of dataclasses, changed by options of the form ``NAME.FIELD=N``."""
+    """Return a dict of dataclasses with the ``NAME.FIELD=N`` options applied."""
     entries, known = {name: asdict(entry) for name, entry in table.items()}, fields(kind)
     names = [field.name for field in known]
     for option in options:

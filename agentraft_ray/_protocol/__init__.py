@@ -5,7 +5,8 @@ then executes the commands. The modules, in reading order:
 
 - `plan`: the steps of a run and its policies.
 - `records`: the entries of the log.
-- `state`: `RunState`, which is the fold of the records and rejects invalid sequences.
+- `state`: `RunState`, which is built by applying the records in order (the *fold* of the log), and
+  rejects invalid sequences.
 - `journal`, `trace`: the calls that a step replays, and those that its verifier receives.
 - `totals`: the part of the state that a batch copies into a row.
 - `messages`: events and commands.

@@ -1,8 +1,9 @@
 """The journal of a step: the recorded outcomes that its next execution replays.
 
 An entry is identified by a path: the path of the enclosing entry or scope, followed by one segment
-of `SEGMENT_BYTES`. The journal is part of the fold of the log. This module also has the rules for
-discarding outcomes. `agentraft_ray._runtime.journal` executes and replays the calls.
+of `SEGMENT_BYTES`. The journal is part of `RunState`, so it is rebuilt from the log. This module
+also has the rules for discarding outcomes. `agentraft_ray._runtime.journal` executes and replays
+the calls.
 """
 
 from __future__ import annotations
@@ -44,16 +45,16 @@ class _EffectUse(NamedTuple):
 
 @dataclass(slots=True)
 class Journal:
-    """The journal of one step that has not committed yet.
+    """The recorded calls of an uncommitted step, which its next execution replays.
 
     Attributes:
-        outcomes: The outcomes that step code has received, by path, in log order.
-        effects: The effects and child runs that the step has requested, by path, including
-            unfinished ones.
-        answers: The answers to the step's questions that it has not received yet, by question id.
-        retried_at: The log position at which the step last started a retry that may take a
-            different course, or -1.
-        has_progressed: Whether a call has succeeded since then.
+        outcomes: The call results and errors that the step has received, in log order. Each key is
+            a call's path, which identifies the call within the step.
+        effects: The finished and unfinished effects and child runs of the step, by path.
+        answers: The answers that have not been delivered to the step yet, by question id.
+        retried_at: The log position of the latest retry that may make different calls than the
+            attempt before it, or -1.
+        has_progressed: Whether a call has succeeded since that retry.
     """
 
     outcomes: dict[bytes, _Outcome] = field(default_factory=dict)
@@ -90,7 +91,7 @@ class Journal:
         self.retried_at, self.has_progressed = position, False
 
     def rewind(self, position: int) -> None:
-        """Discard all outcomes after the turn of the last effect, or all if there is no effect."""
+        """Discard the outcomes after the last effect's agent turn, or all if there is no effect."""
         enclosing = {outer for path in self.effects for outer in enclosing_paths(path)}
         ends = [use.position for use in self.effects.values()]
         ends += [outcome.position for path, outcome in self.outcomes.items() if path in enclosing]

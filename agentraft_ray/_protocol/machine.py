@@ -42,7 +42,7 @@ class RunMachine(Run):
     """The state machine that drives one run on behalf of the owner `state.token`.
 
     Args:
-        state: The fold of a log whose latest claim belongs to that owner.
+        state: The state rebuilt from a log whose latest claim belongs to that owner.
         encrypt: Converts record bytes to stored bytes, or None to store them unchanged.
         listening: Whether the run has observers and therefore needs `Announce` commands.
     """

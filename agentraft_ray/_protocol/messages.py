@@ -251,7 +251,7 @@ AnyEvent = (
 class ReplayEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A recorded outcome to replay.
 
-    `is_inherited` is set if the outcome predates a retry, which is free not to request it.
+    `is_inherited` is set if the outcome predates a retry, which does not have to repeat the call.
     """
 
     path: bytes

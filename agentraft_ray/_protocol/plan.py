@@ -1,6 +1,6 @@
 """The plan of a run: a description of its pipeline as static data, with graph queries.
 
-The plan is stored in `RunAdmitted`, so a log can be folded, audited and resumed without the code
+The plan is stored in `RunAdmitted`, so a log can be replayed, audited and resumed without the code
 that produced it. The plan's digest is the pipeline's fingerprint. A repeated block is stored once.
 """
 

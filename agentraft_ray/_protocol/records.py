@@ -1,6 +1,7 @@
 """The record types of a run's log, and their encoding.
 
-The log is the source of truth, and a run's state is the fold of its records (see `state.py`).
+The log is the source of truth, and a run's state is computed by applying its records in order (see
+`state.py`).
 
 Each record type has a version in its tag, such as ``committed.1``. Fields with defaults may be
 appended. Any other change needs a new tag, and the tests keep golden logs for every tag. Times

@@ -1,9 +1,9 @@
-"""The durable state of a run, computed by folding its log.
+"""The durable state of a run, computed by applying its log records in order.
 
 Only `RunState.apply` changes the state. The machine calls it for each new record and readers call
-it for each stored record, so the live state always equals the fold. An invalid record raises
-`LogCorrupted`. For example, no writer can commit an output without a passing certificate for
-exactly that output.
+it for each stored record, so the live state always equals the state rebuilt from the log. An
+invalid record raises `LogCorrupted`. For example, no writer can commit an output without a passing
+certificate for exactly that output.
 
 The state takes 41 bytes per step (status, position and output digest), and more only for steps that
 did not commit on their first attempt.

@@ -17,11 +17,13 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     Attributes:
         log_index: The length of the log.
-        attempts: The attempts that have ended or wait for a decision, without inherited ones.
+        attempts: The number of attempts that have ended or are waiting for a decision, excluding
+            attempts that a fork inherited.
         score: The highest score that a verifier gave to an attempt.
         charged: The spending that counts against the budget.
         inherited: The parts of the cost and of `charged` that a fork shares with its origin.
-        output: The encoded output, or None if there is none or it is too large to keep twice.
+        output: The encoded output, or None if there is none or it is too large to copy into the
+            row.
     """
 
     log_index: int = 0

@@ -44,7 +44,7 @@ _SERIAL_S = 300.0
 
 
 class EndpointGuard(Protocol):
-    """The circuit breakers, of a process or a cluster, that admit an endpoint's requests."""
+    """The process-wide or cluster-wide circuit breakers of model endpoints."""
 
     async def enter(self, endpoint: str, limits: ProviderLimits) -> object | float:
         """Return a permit for one request, or the number of seconds to wait before retrying.
@@ -133,7 +133,7 @@ class Endpoint:
         """Return the result of ``send(timeout_s)``, or a fault if it cannot be sent in time.
 
         Args:
-            guard: The breakers.
+            guard: The endpoint's circuit breakers.
             send: Sends the request.
             left_s: The time limit in seconds, including all waits.
             names: The names of the rate limits that the request matches.

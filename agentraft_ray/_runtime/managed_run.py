@@ -145,11 +145,11 @@ class ManagedRun(ActiveRun, Generic[P]):
     """A run that a manager has claimed.
 
     Attributes:
-        followers: The callers to notify, and whether each has asked for events.
+        followers: The callers to notify, and whether each has requested events.
         listeners: The followers that currently receive events.
         joining: The followers that receive events once their marker has passed through the machine,
             in order.
-        is_reported: Whether all followers have been told about the current wait.
+        is_reported: Whether all followers have been notified of the current wait.
         context: The context variables of the submitter, which steps in the same process see.
         lapses: The value of `Owner.lapses` when the ownership of the run was last confirmed.
         rewound_at: The length of the log when a loss of records was detected, or 0.

@@ -86,7 +86,7 @@ _FIRST_CLAIM = 2  # the length of a log that ends with its first claim
 
 
 class EventSequencer:
-    """Sends the events of one run to a hook, each once and in order, across epochs and owners.
+    """A sequencer that sends a run's events to a hook once and in order, across owner changes.
 
     A manager sends live events from some log position on. Earlier events that the hook has not
     received are read from the log first.

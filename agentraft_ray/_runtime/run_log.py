@@ -408,17 +408,19 @@ class RunLogs:
 
 
 class PendingAdmission:
-    """A new run that is about to be written. Send `new` to the store, then call `settle`.
+    """A request to create a run, with the state needed to process the store's reply.
+
+    Pass the attribute `new` to `RunStore.admit_many`, and pass the reply to `settle`.
 
     Args:
         parent: The caller's tracing context.
-        spans: The result of `tracing()`.
+        spans: The span factory, or None if tracing is disabled.
 
     Attributes:
         created: Whether this submission created the run.
         is_claimed: Whether the same write also claimed the run for `owner`.
-        state: The fold of the run's log, if it was claimed.
-        trace: The spans of this epoch, if the run was claimed.
+        state: The run's initial state, if the run was claimed.
+        trace: The run's tracing spans, if the run was claimed.
     """
 
     __slots__ = ("_claim", "_logs", "_span", "created", "is_claimed", "new", "state", "trace")
@@ -484,7 +486,7 @@ class Acknowledged(msgspec.Struct, frozen=True, gc=False):
     head: bytes
 
     def lost(self, meta: RunMeta) -> str:
-        """Describe how the stored log falls short of this state, or return an empty string."""
+        """Describe the acknowledged records that the stored log has lost, or return ""."""
         if meta.index < self.index:
             return f"the store has {meta.index} records, but {self.index} were acknowledged"
         if meta.index == self.index and meta.head != self.head:

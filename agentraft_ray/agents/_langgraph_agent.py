@@ -4,7 +4,7 @@ Each execution runs the graph from its start, and the journal replays the nodes,
 calls and tool calls that have finished.
 
 Private API: the closure of the model node of `create_agent`, to find the default of `returns`. The
-other `langgraph_*` modules list theirs.
+other `_langgraph_*` modules list theirs.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """The adapter for the OpenAI Agents SDK.
 
-`openai_run`, `openai_model` and `openai_tools` list the private parts of the SDK that they use.
+`_openai_run`, `_openai_model` and `_openai_tools` list the private parts of the SDK that they use.
 This module reads `_agent_instance`.
 """
 

@@ -65,7 +65,7 @@ class _NotRecordable(Exception):
 
 
 class Journaled(AbstractCapability[Any]):  # type: ignore[misc]
-    """Journals one run of one agent.
+    """A PydanticAI capability that journals one run of one agent.
 
     Args:
         run: The journal of the run.

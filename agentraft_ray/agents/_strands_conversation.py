@@ -76,10 +76,10 @@ class _ToolCall:
 
     Attributes:
         requested: The call in the model's message.
-        tool_use: The call as the hooks left it.
+        tool_use: The call after the hooks have modified it.
         answers: The answers to its interrupts, other than those of `HumanInTheLoop`.
         sub_agent: The agent that the tool runs, if it comes from `as_tool()`.
-        pauses: How many interruptions of that agent the caller has yet to go through.
+        pauses: The number of that sub-agent's interruptions that the caller has not handled yet.
         events: The tool's events, from its end until the last of those pauses.
     """
 
@@ -472,7 +472,7 @@ class Conversation:
         _handled_call.set(call)
 
     def note_arguments(self, event: BeforeToolCallEvent) -> None:
-        """Note the arguments as the other hooks left them, so that an approval shows those."""
+        """Record the arguments after the other hooks have run, so that an approval shows them."""
         if (call := _handled_call.get()) is not None:
             call.tool_use = event.tool_use
 

@@ -44,7 +44,7 @@ def journaled_model(
         record: Takes the model's name, the request and its view for the trace, and returns the
             response.
         reject: Fails the step with a message.
-        is_auxiliary: Whether the caller is a part of Strands, such as a summarizer, that judges the
+        is_auxiliary: Whether the caller is a part of Strands, such as a summarizer, that checks the
             stop reason itself.
     """
 

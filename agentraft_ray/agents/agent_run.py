@@ -91,8 +91,8 @@ class StateOfRun(TrackedState, Protocol):
 class _Shared:
     """The settings and state that an agent shares with its sub-agents.
 
-    `unmatched` has the guard's names that no tool has had so far, and `snapshot` is the latest
-    snapshot of `state`.
+    `unmatched` holds the guard's effect names that have not matched a tool yet, and `snapshot` is
+    the latest snapshot of `state`.
     """
 
     state: StateOfRun | None
@@ -513,8 +513,8 @@ class Turn:
                 with its result.
             view: Converts the result of `call` to the value that the model sees; see
                 `TraceSpec.result`.
-            schema: The JSON Schema of the tool's parameters. It identifies a repeated effect whose
-                arguments are spelled differently.
+            schema: The JSON Schema of the tool's parameters. It is used to recognize a repeated
+                effect whose arguments are formatted differently.
             received: Returns the arguments for the guard, if the framework converts `arguments`
                 before the tool receives them.
             passthrough: Exceptions that are not outcomes. The tool runs again in each replay until

@@ -1,7 +1,7 @@
 """The files of an archive: their names, their indexes, and their retention.
 
-`PREFIX/NAME.parquet` has the runs. `PREFIX/_index/NAME` has their lines for lists, so that a list
-takes one request for each file and does not import pyarrow. Files are never changed.
+`PREFIX/NAME.parquet` has the runs. `PREFIX/_index/NAME` has a summary of each run, so that listing
+runs takes one request for each file and does not import pyarrow. Files are never changed.
 """
 
 from __future__ import annotations

@@ -19,7 +19,7 @@ _LOG_COLUMNS = ["run_id", "records", "blobs"]
 
 
 class FinishedRun(NamedTuple):
-    """A finished run as its store keeps it.
+    """A finished run in its stored form.
 
     `finished_us` is the store's time in microseconds. `restored` is the pointer from which the run
     was last restored, or empty.

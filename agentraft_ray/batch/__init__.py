@@ -1,4 +1,4 @@
-"""Batch jobs: a table in, a verified table out. Create one with `Coordinator.batch`."""
+"""Batch jobs, which run a pipeline on each row of a table. See `Coordinator.batch`."""
 
 from agentraft_ray.batch._batch import AsyncBatch, Batch, RowFilter
 from agentraft_ray.batch._input import BatchInput

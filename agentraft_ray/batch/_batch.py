@@ -169,7 +169,7 @@ class AsyncBatch:
         output: str | os.PathLike[str] | None = None,
         progress: Callable[[BatchStatus], None] | None = None,
     ) -> BatchStatus:
-        """Run the rows until each has ended or waits, or the batch pauses.
+        """Run the rows until each has ended or is waiting, or until the batch pauses.
 
         Call it again to continue after a crash, a pause or a decision. Rows that have ended never
         run again, and new rows of the input are added.
@@ -183,7 +183,8 @@ class AsyncBatch:
 
         Raises:
             InvalidConfig: The input or output is invalid, or `id_column` has changed.
-            StoreError: The store is unavailable or full. Run the batch again when it is back.
+            StoreError: The store is unavailable or full. Run the batch again once the store is
+                available.
         """
         if output is not None:
             check_destination(output, self._source)
@@ -245,8 +246,8 @@ class AsyncBatch:
 
         Many processes may call this concurrently, each with its own block of rows, and they share
         the budget and the failure rate. Rows that have ended are returned without running again. A
-        row whose id has already run with other content is returned as failed. Unlike `run`, this
-        does not end a pause: rows that could not start are returned as pending.
+        row whose id has already run with different content is returned as failed. Unlike `run`,
+        this does not end a pause: rows that could not start are returned as pending.
 
         Returns:
             One result for each row, in the schema of `to_arrow`.

@@ -88,11 +88,11 @@ class _Work:
 
 
 class BatchDriver:
-    """One pass of one process over a batch.
+    """A driver that makes one pass over a batch in this process.
 
     Args:
-        head: The head at the start, with the settings to apply.
-        on_head: Called twice a second with the current head.
+        head: The batch's settings and counters at the start of the pass.
+        on_head: Called twice a second with the current settings and counters.
     """
 
     def __init__(
@@ -194,7 +194,7 @@ class BatchDriver:
     async def _unfinished(self, *, is_first: bool) -> AsyncIterator[_Work]:
         """Yield the rows that can continue without being read from the input again.
 
-        Only the first pass retries rows that were waiting for a repair.
+        Only the first pass retries rows that were waiting for an operator to fix an error.
         """
         # Pending rows may wait for the end of the others.
         passes: list[list[RowStatus]] = [["running", "waiting"], ["pending"]]
@@ -242,7 +242,7 @@ class BatchDriver:
         return [entry for entry, meta in zip(entries, metas, strict=True) if meta is None]
 
     def _may_be_new(self, entry: Entry) -> bool:
-        """Return True if a missing run cannot have been created and then forgotten."""
+        """Return True if a missing run was certainly never created, rather than expired."""
         limits: Limits = getattr(self._client.store, "limits", Limits())
         remembered_s = max(limits.retention_s, limits.idempotency_ttl_s)
         return (
@@ -339,7 +339,7 @@ class BatchDriver:
         return transaction.head, answers
 
     async def _adopt_running(self) -> None:
-        """Follow the rows that keep others from starting, because their driver may be dead."""
+        """Follow the running rows that block new rows, in case their driver has died."""
         async for entries in self._table.scan(["running"]):
             for entry in entries:
                 if (
@@ -458,7 +458,7 @@ class BatchDriver:
         )
 
     def _is_stuck(self, wait: RunWait) -> bool:
-        """Return True if a run needs a repair, waits for a deadline, or delays a pause."""
+        """Return True if a run needs an operator, waits for a deadline, or delays a pause."""
         return (
             wait.stop is None
             if waits_only_for_humans(wait.waits)

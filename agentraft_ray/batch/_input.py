@@ -145,7 +145,7 @@ def _canonical(value: Any) -> Any:
 
 
 class RowReader:
-    """Reads a source once, in chunks. Its memory use does not depend on the number of rows.
+    """A single-pass reader of input rows, whose memory use is independent of their number.
 
     Attributes:
         total: The number of rows, if it is known without reading them.

@@ -1,6 +1,6 @@
 """The rules that decide whether a row may start: the budget, the canary and the failure rate.
 
-They run inside transactions on the head of the batch, so they hold across processes and restarts.
+They run inside transactions on the batch's counters, so they hold across processes and restarts.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _MAX_BLOCKED = 3  # as for a breaker, so that one bad row does not stop the othe
 
 
 class RowBudget:
-    """The part of a batch's budget to set aside for each row of a pipeline.
+    """The part of a batch's budget to reserve for each row of a pipeline.
 
     If the cost of an attempt or a run is bounded, the amount is the row's worst case, and becomes
     the budget of its run. Otherwise it is only an estimate: the largest cost of a row so far.
@@ -56,7 +56,7 @@ class RowBudget:
         return Amount.of(Cost(tokens, usd))
 
     def grant(self, head: Head, available: Amount) -> Amount | None:
-        """Return the amount to set aside for one more row, or None if too little is available."""
+        """Return the amount to reserve for one more row, or None if too little is available."""
         settings, wanted = self._settings, self._or_estimate(self._worst, head)
         # The last row gets all that is left.
         needed = wanted if head.counts["running"] else self.least(head)
@@ -100,7 +100,7 @@ class RowBudget:
 
 
 def admit(head: Head, entry: Entry, budget: RowBudget) -> Entry | Literal["wait", "paused"]:
-    """Return the entry of a pending row as running, or the reason why it cannot start."""
+    """Return a pending row's entry marked as running, or the reason why it cannot start."""
     settings, running = head.settings, head.counts["running"]
     _check_canary(head)
     if head.pause is not None:
@@ -214,7 +214,7 @@ def pause(head: Head, kind: PauseKind, reason: str) -> None:
 
 
 def unpause(head: Head) -> None:
-    """Let rows start again. The failure rate is measured anew, and a failed canary is repeated."""
+    """Let rows start again. The failure rate is reset, and a failed canary is repeated."""
     if head.pause is not None:
         head.pause, head.recent, head.blocked = None, b"", 0
         if head.canary_started is not None:

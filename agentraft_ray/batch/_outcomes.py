@@ -1,4 +1,4 @@
-"""Copies the state of runs into the rows of a batch. The log is the authority."""
+"""Copies the state of runs into the rows of a batch. The log is the source of truth."""
 
 from __future__ import annotations
 
@@ -126,7 +126,7 @@ def applied(
         outcome: The state of the row's run.
         head: The settings and counters of the batch.
         entry: The row as it is now.
-        is_blocked: Whether the run waits for a repair.
+        is_blocked: Whether the run is waiting for an operator to fix an error.
         overrides: Fields to set instead of the derived ones, if the run has not finished.
     """
     is_outdated = (
@@ -165,7 +165,7 @@ def wait_text(waits: Sequence[Wait]) -> tuple[str, str]:
 
 
 def error_text(error: AgentRaftError) -> tuple[str, str]:
-    """Return the cause and the reason of a row that has met an error outside its run."""
+    """Return the cause and the reason of a row that failed outside its run."""
     return type(error).__name__, _short(f"{type(error).__name__}: {error}")
 
 

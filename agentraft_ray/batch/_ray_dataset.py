@@ -17,7 +17,7 @@ _BLOCK_BYTES = 16 * 1024 * 1024
 
 
 class DatasetBuilder:
-    """Moves rows into Ray's object store a block at a time. Its methods block."""
+    """A blocking builder that moves rows into Ray's object store one block at a time."""
 
     def __init__(self, columns: Mapping[str, str]) -> None:
         self._columns = columns

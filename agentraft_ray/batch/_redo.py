@@ -32,7 +32,7 @@ _FORK_TRIES = 5
 async def apply_redo(
     coordinator: CoordinatorPort, table: BatchTable, entry: Entry, budget: RowBudget
 ) -> Entry:
-    """Reopen or fork the run of a row, and return the row without its request."""
+    """Reopen or fork the run of a row, and return the row with the request cleared."""
     redo, client, plan = entry.redo, coordinator.client, coordinator.compiled.plan
     assert redo is not None
     state = await client.logs.fold(table.run_id(entry))

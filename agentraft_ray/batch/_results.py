@@ -44,7 +44,8 @@ class BatchRow:
     Attributes:
         id: The id as text, or None if it is missing. A row without an id column has a digest.
         position: The row's index in the order in which the batch first read its input.
-        status: "waiting" means that the row needs a decision, a repair or another `Batch.run`.
+        status: "waiting" means that the row needs a human's decision, a fix such as a valid API
+            key, or another `Batch.run`.
         cause: A short key by which to group rows that did not succeed, or "".
         reason: Why the row failed or waits, or "".
         attempts: The number of attempts at all steps, including retries of the row.
@@ -52,7 +53,7 @@ class BatchRow:
         effects: The effects that the row has started, whatever its status.
         output: The output of the last step if the row has succeeded, otherwise None.
         run_id: The row's current run, or None if it has not started or is invalid.
-        input_changed: Whether the latest input has other content under this id. The result
+        input_changed: Whether the latest input has different content under this id. The result
             belongs to the earlier content.
         inputs: The inputs of the row's task, if they were requested and its log still exists.
     """
@@ -92,12 +93,12 @@ class BatchStatus:
             it. "interrupted" if rows remain and no process runs it. "waiting" if only waiting rows
             remain. Otherwise "finished", even if rows have failed.
         pause_kind: The limit that paused the batch, or None. "blocked" means that rows cannot
-            continue without a repair, such as a valid API key.
+            continue until an error, such as an invalid API key, is fixed.
         reason: Why the batch is paused, or "".
         total: The number of rows, or None until an input of unknown length has been read.
         pending: The number of rows that have not started, as far as they are known.
         running: The number of rows in progress.
-        waiting: The number of rows that need a decision, a repair or another `Batch.run`.
+        waiting: The number of rows that need a human's decision, a fix or another `Batch.run`.
         succeeded: The number of rows that have succeeded.
         failed: The number of rows that have failed, including invalid rows.
         cancelled: The number of rows that were cancelled.

@@ -1,4 +1,4 @@
-"""The one schema of a batch's results.
+"""The schema of a batch's results.
 
 The typed output columns are stored with the batch as a map from field names to type names, so that
 a process without the pipeline exports the same schema.
@@ -75,7 +75,7 @@ def columns_of(annotation: Any) -> dict[str, str]:
 
 
 def merged(old: Mapping[str, str], annotation: Any) -> dict[str, str]:
-    """Return columns that hold the earlier outputs and those of a new return annotation.
+    """Return output columns that fit both the earlier outputs and a new return annotation.
 
     Raises:
         InvalidConfig: A named tuple, which is stored without its field names, does not match the

@@ -216,7 +216,7 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def held(self) -> Amount:
-        """The part of the budget that is set aside for this row and not spent yet."""
+        """The part of the budget that is reserved for this row and not spent yet."""
         return self.limit - self.charged
 
     @property
@@ -239,7 +239,7 @@ class Head(msgspec.Struct):
         largest: The largest charge of a row.
         sampled: The number of rows that have succeeded or were charged.
         recent: Whether each of the latest rows has failed, as bytes 0 and 1.
-        blocked: The number of consecutive rows that need a repair.
+        blocked: The number of consecutive rows that are waiting for an operator to fix an error.
         canary_started: The number of rows of the canary that have started, or None once it passed.
         definition: The encoded import paths and settings with which it last ran, for the command
             line.
@@ -405,7 +405,7 @@ class BatchTable:
         }
 
     async def head(self) -> Head:
-        """Return the head. Raises BatchNotFound."""
+        """Return the batch's settings and counters. Raises BatchNotFound."""
         return self._head_in((await self.read(["head"]))[1])
 
     def _head_in(self, values: dict[str, bytes]) -> Head:
@@ -505,7 +505,7 @@ class BatchTable:
         )
 
     async def change_head(self, change: Callable[[Head], None]) -> Head:
-        """Modify the head, and return it."""
+        """Modify the batch's settings and counters, and return them."""
 
         async def work(transaction: Transaction) -> Head:
             change(transaction.head)

@@ -1,8 +1,8 @@
 """Lossless serialization of step outputs and task inputs, without pickle.
 
 Values are encoded as msgpack, with extension types for values that JSON lacks. `encode_output` and
-`decode_output` handle every value that goes into a log. The module `declared` determines which
-class an instance is restored as, and `instances` converts instances to and from their fields.
+`decode_output` handle every value that goes into a log. `_runtime.outputs` determines which class
+an instance is restored as, and `_values.instances` converts instances to and from their fields.
 """
 
 from __future__ import annotations

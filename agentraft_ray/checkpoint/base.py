@@ -823,7 +823,7 @@ class RunStore(ABC):
 
     @property
     def history_s(self) -> int:
-        """How many seconds the store keeps any trace of a finished run, or 0 for forever."""
+        """How many seconds the store keeps any data about a finished run, or 0 for forever."""
         return 0
 
     @abstractmethod

@@ -62,7 +62,7 @@ class CurrentCommit(NamedTuple):
 
 
 class RunFold:
-    """The state of one run and the verdicts of its commits, folded from its log.
+    """The state of one run and the verdicts of its commits, rebuilt from its log.
 
     Only one reader may use an instance at a time.
     """
@@ -133,7 +133,7 @@ class RunFold:
 
 
 class FoldCache:
-    """A cache of the folds of the `max_runs` most recently read runs."""
+    """A cache of the rebuilt states of the `max_runs` most recently read runs."""
 
     def __init__(self, logs: RunLogs, max_runs: int) -> None:
         self._logs = logs
@@ -141,7 +141,7 @@ class FoldCache:
         self._kept: OrderedDict[str, RunFold] = OrderedDict()
 
     async def current(self, run_id: str) -> RunFold:
-        """Return a run's up-to-date fold, which is empty if the run has no log.
+        """Return a run's up-to-date `RunFold`, which is empty if the run has no log.
 
         Raises LogCorrupted or StoreError.
         """

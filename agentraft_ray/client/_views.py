@@ -420,7 +420,7 @@ def run_view(
     steps_from: int,
     steps_count: int,
 ) -> RunView:
-    """Build the view of a run from its folded log and its metadata in the store."""
+    """Build the view of a run from its state and its metadata in the store."""
     state = fold.state
     run_result = status_result_of(state)
     add_actions(run_result, actions)

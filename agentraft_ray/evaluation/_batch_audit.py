@@ -89,9 +89,9 @@ class BatchAudit:
 
         Args:
             seed: The seed of the sample. Defaults to that of the existing sample, or to 0.
-            again: Whether to replace an existing sample, as after more rows have run. Earlier
-                labels count again as soon as the new sample reaches their outputs, which is
-                immediately for most of them if the seed is the same.
+            again: Whether to replace an existing sample, for example after more rows have run.
+                Existing labels are kept, and count once the new sample reaches their outputs. With
+                the same seed, most labels count immediately.
 
         Raises:
             InvalidConfig: No row has succeeded.

@@ -1,7 +1,7 @@
 """Digests of the application's code, which show whether stored results are still valid.
 
 The application consists of the loaded modules outside of site-packages, and the packages of the
-steps. A file is read once for each import, so its digest stays that of the code that is running.
+steps. A file is read once for each import, so its digest always describes the running code.
 """
 
 from __future__ import annotations

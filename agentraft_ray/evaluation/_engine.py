@@ -116,7 +116,7 @@ async def evaluate(
     on_progress: Callable[[BatchStatus], None] | None = None,
     **policy: Unpack[PipelineOptions],
 ) -> EvaluationReport:
-    """Inject faults into a pipeline, and report how each of them ends.
+    """Inject faults into a pipeline, and report the outcome of each fault.
 
     Each task runs once without a fault. For each fault, that run is replayed up to the fault's
     site and continued from there, with and without verifiers and guards. Declared effects never
@@ -129,8 +129,8 @@ async def evaluate(
         source: The client of the store that has `runs`. Defaults to that of `store` or `cluster`.
         faults: The faults, or the names of built-in ones. Defaults to all built-in faults.
         steps: The names of the steps in which to inject faults. Defaults to all steps.
-        mode: "full", or "detect" to ask only whether the verifiers and guards at a fault detect
-            it. That mode makes no model call for the agent after the clean run.
+        mode: "full", or "detect" to check only whether the verifiers and guards detect each fault.
+            That mode makes no model call for the agent after the clean run.
         scorer: A sync or async function that returns True for a correct run. Its parameters are
             bound by name, and can be `task`, `output`, `outputs` (by step), `effects` (a tuple of
             `TracedCall`) and `expected` (the clean run's output). Without a scorer, the output
@@ -139,7 +139,7 @@ async def evaluate(
         unprotected: Whether to also run each task without verifiers and guards. Requires `scorer`.
         seed: The seed of the faults' random choices.
         repeats: The number of seeds for each fault and site, counting up from `seed`.
-        trial: The id of the only trial to make.
+        trial: The id of a single trial to run. By default, all trials run.
         read_only: The tools that are safe to run again, as names or functions.
         independent_reads: The read-only tools whose results no effect changes. Any other read
             after an effect that has not really happened makes a trial inconclusive.
@@ -150,8 +150,8 @@ async def evaluate(
             keywords. A tool that is named here never runs either.
         answer: A function that answers the text of a question, or returns None. The answers of
             the clean run are repeated without it.
-        budget: The limit on the tokens and dollars of the whole evaluation. A job
-            that has started, at most eight faults, is finished.
+        budget: The limit on the tokens and dollars of the whole evaluation. A job that has already
+            started runs to completion. Each job injects at most eight faults.
         run_budget: The budget of each run, which `wrap` calls `budget`.
         name: The name under which results are stored. An evaluation with the same name and
             settings resumes. Defaults to a new name.
@@ -168,8 +168,8 @@ async def evaluate(
         The report. Its `evaluation` has the record of each trial.
 
     Raises:
-        InvalidConfig: An argument is invalid, an undeclared tool was not confirmed, or the stored
-            results are those of other code.
+        InvalidConfig: An argument is invalid, an undeclared tool was not confirmed, or the code has
+            changed since the stored results were produced.
         RunNotFound: One of `runs` does not exist.
         AgentRaftError: A fault, or the scorer on a clean run, raised an exception.
     """
@@ -334,13 +334,16 @@ def _check(experiment: Experiment, campaign: Campaign, compiled: CompiledPipelin
 
 
 class _Jobs:
-    """Runs jobs as the rows of one batch, and has the tools that they need confirmed.
+    """A runner that executes an evaluation's jobs as the rows of one batch.
+
+    A tool that is declared neither as an effect nor as read-only runs only after the user confirms
+    it.
 
     Attributes:
         tools: The undeclared tools that have run.
-        incomplete: Why the batch has paused, or "".
+        incomplete: The reason why the batch paused, or "" if it did not.
         is_resumed: Whether the batch already had results.
-        changed: The modules that differ from those with which a job has run.
+        changed: The modules whose source has changed since an earlier job ran.
     """
 
     def __init__(
@@ -430,7 +433,7 @@ class _Jobs:
                 await self._batch().retry()
 
     def _result(self, data: bytes) -> JobResult:
-        """Decode the result of a job. Raises InvalidConfig if it ran with other code."""
+        """Decode the result of a job. Raises InvalidConfig if the code has changed since."""
         result, campaign = msgspec.msgpack.decode(data, type=JobResult), self._campaign
         self.changed |= changed_code(result.code, self._code)
         result.code = {}
@@ -746,7 +749,7 @@ class _Driver:
 
 
 def _around(planned: Sequence[CleanJob], trial: str) -> list[CleanJob]:
-    """Return the job of a trial's task, followed by those whose values its fault can use."""
+    """Return the job of a trial's task, then the jobs of tasks whose values it may borrow."""
     matches = [index for index, job in enumerate(planned) if trial.startswith(f"{job.task_id}/")]
     if not matches:
         raise InvalidConfig(

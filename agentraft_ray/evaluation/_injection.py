@@ -88,7 +88,7 @@ class TrialInterceptor:
     """The `Interceptor` for one trial, which injects its fault and stubs its effects.
 
     Args:
-        clean: The run whose receipts effects return, or None.
+        clean: The clean run, whose recorded results are returned for effects, or None.
         injection: The fault, or None.
         stops_at_guard: Whether to end the run when a guard has checked the changed effect, or
             before any other call runs.
@@ -222,7 +222,7 @@ class TrialInterceptor:
 
     @property
     def has_struck(self) -> bool:
-        """Whether the fault has had any effect, even if an outage has not lasted to its end."""
+        """Whether the fault has had any effect, including an outage that ended early."""
         return self.is_injected or self._refusals > 0
 
     def _is_at_step(self, ctx: StepContext) -> bool:

@@ -61,7 +61,7 @@ class Experiment:
         compile: Returns the pipeline with its verifier and policies.
         command: The command line that repeats the evaluation, or "".
         path: The import path of the pipeline, or "".
-        code: The application's code in the process that has started the evaluation.
+        code: The digests of the application's modules in the process that started the evaluation.
     """
 
     compile: Callable[[], CompiledPipeline]
@@ -99,7 +99,7 @@ class TrialJob(msgspec.Struct, frozen=True, tag=True):
     """A job that runs a range of a task's shuffled trials, or the single trial `only`.
 
     `others` has the values of the following tasks, and `runs` has the ids of the stored runs among
-    all of these.
+    those tasks.
     """
 
     task_id: str
@@ -123,7 +123,7 @@ class JobResult(msgspec.Struct):
             value.
         values: The values at the sites of a clean run, for the faults of other tasks.
         uncovered: The parts of a clean run in which no fault can be injected.
-        code: The application's code with which the job has run.
+        code: The digests of the application's modules when the job ran.
     """
 
     undeclared: set[str] = set()
@@ -237,7 +237,7 @@ class _Work:
     # --- clean runs ---
 
     async def assess(self, job: CleanJob) -> None:
-        """Run or load a clean run, check that it can take faults, and run its controls."""
+        """Run or load a clean run, check that faults can be injected, and run its controls."""
         experiment, result = self._experiment, self.result
         if job.task is None:
             clean, status = Recording.decode(job.recording), "succeeded"

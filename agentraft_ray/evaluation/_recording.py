@@ -139,7 +139,7 @@ class Recording:
 
     Attributes:
         records: The records of the run itself.
-        is_simulated: Whether the run was made by an evaluation, so that none of its effects has
+        is_simulated: Whether an evaluation executed the run, so that none of its effects really
             happened.
         reverified: The steps whose verifiers have changed since the run.
     """
@@ -171,11 +171,10 @@ class Recording:
         return fold(self.run_id, [(record, b"") for record in self.records[:cut]])
 
     def under(self, plan: Plan) -> Recording:
-        """Return a succeeded run as if it had used `plan`, so that it survives verifier changes.
+        """Return a copy of a successful run under `plan`, whose verifiers may differ.
 
         Raises:
-            FingerprintMismatch: The steps differ, or the run could not have taken its course under
-                this plan.
+            FingerprintMismatch: The steps differ, or the run's log is invalid under this plan.
         """
         old, admitted = self.state.plan, self.records[0]
         if _shape(old) != _shape(plan):
@@ -495,7 +494,7 @@ class Recording:
 
     @cached_property
     def _cuts(self) -> list[int]:
-        """The latest cut at or before each position with no effect or child run in flight."""
+        """For each position, the latest log length with no effect or child run in flight."""
         cuts: list[int] = []
         running: set[bytes] = set()
         for position, record in enumerate(self.records):

@@ -62,7 +62,7 @@ def scope(evaluation: Evaluation) -> str:
 
 
 def warnings_of(evaluation: Evaluation) -> list[str]:
-    """Return the limits of the result that a reader must know."""
+    """Return the caveats that apply to the evaluation's results."""
     found = (
         [f"The evaluation is incomplete: {evaluation.incomplete}"] if evaluation.incomplete else []
     )

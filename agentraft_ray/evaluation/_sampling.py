@@ -64,12 +64,12 @@ class AuditEstimate:
         rate: The share of outputs that are wrong. It has no value until every stratum has a label.
         outputs: The number of outputs that the sample was drawn from.
         labels: The number of labels that count.
-        wrong: The number of them that say "wrong".
-        unsure: The number that say "unsure". They count as right for the lower bound, and as wrong
-            for the upper bound.
+        wrong: The number of counted labels that are "wrong".
+        unsure: The number of counted labels that are "unsure". They count as right for the lower
+            bound, and as wrong for the upper bound.
         waiting: The number of labels that do not count yet, because an earlier output has no label.
         labels_to_halve: About how many more labels would halve the width of the interval, or None
-            if the sample cannot.
+            if the sample is too small for that.
         is_outdated: Whether rows of the batch have run since the sample was drawn. The estimate
             does not cover their new outputs.
     """

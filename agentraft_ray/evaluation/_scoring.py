@@ -138,7 +138,7 @@ class Stability(NamedTuple):
     stale_rules: tuple[tuple[str, str], ...] = ()
 
     def doubt_about(self, step: str, rule: str) -> str:
-        """Return why an objection proves nothing, or ""."""
+        """Return why an objection cannot be attributed to the fault, or "" if it can."""
         return (
             f"The rule {rule} also objects without the fault."
             if (step, rule) in self.stale_rules
@@ -167,7 +167,7 @@ class _Comparison(NamedTuple):
 
 
 class Judge:
-    """Compares runs with the clean run of their task.
+    """A comparator that scores runs against the clean run of their task.
 
     Args:
         independent_reads: The tools whose results no effect changes.

@@ -45,7 +45,7 @@ _MAX_EXAMPLES = 10
 
 @dataclass(frozen=True, slots=True)
 class Outcomes:
-    """How some trials ended.
+    """The outcomes of a group of trials.
 
     Attributes:
         counts: The number of trials by outcome, including "inconclusive".
@@ -87,7 +87,7 @@ class EvaluationSummary:
         silent_rate: The share of conclusive trials that were silent, or missed in the mode
             "detect".
         verified: The outcomes with the pipeline's verifiers and guards.
-        unverified: The outcomes without them, or None if those runs were not made.
+        unverified: The outcomes without them, or None if those runs were skipped.
         steps: The results of each step.
         matrix: The results of each kind of fault in each step.
         weakest_step: The step whose silent rate has the highest lower bound, or None if no fault
@@ -95,12 +95,12 @@ class EvaluationSummary:
         suggestions: Checks for the weakest step, most urgent first.
         false_alarm_rate: The share of clean runs in which a verifier or guard objected.
         false_alarms: The number of those objections by verifier or guard rule.
-        natural: How the scorer judged the runs without a fault: "right", "wrong" or "stopped". None
+        natural: How the scorer rated the runs without a fault: "right", "wrong" or "stopped". None
             without a scorer.
-        natural_unprotected: The same without verifiers and guards, or None if those runs were not
-            made.
+        natural_unprotected: The same without verifiers and guards, or None if those runs were
+            skipped.
         clean_cost: The mean cost of a clean run.
-        verification_cost: The mean part of it that went to verification.
+        verification_cost: The mean cost of verification in a clean run.
         recovery_cost: The mean extra cost of a recovered fault, or None if there was none.
         spent: The total cost of the work that the evaluation ran live.
         examples: Silent trials, from as many different steps and faults as possible.

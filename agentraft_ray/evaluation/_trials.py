@@ -86,7 +86,7 @@ class Trial:
         before: An excerpt of the value around the change.
         after: The same excerpt with the fault.
         verified: The run with the pipeline's verifiers and guards.
-        unverified: The run without them, or None if it was not made.
+        unverified: The run without them, or None if that run was skipped.
         reproduce: A shell command that repeats this trial, or a Python argument if the pipeline has
             no import path.
     """
@@ -123,7 +123,7 @@ class CleanRun:
         spent: The cost of the work that ran live, including the controls.
         controls: The number of fault-free repetitions.
         controls_differing: The repetitions whose output or effects were not correct.
-        unprotected: How a run without verifiers and guards ended, or None if it was not made.
+        unprotected: How a run without verifiers and guards ended, or None if that run was skipped.
     """
 
     task_id: str
@@ -147,15 +147,15 @@ class Evaluation:
     Attributes:
         pipeline: The name of the pipeline.
         steps: The names of its steps, in order.
-        mode: "full" runs what follows each fault. "detect" only calls the verifiers and guards at
-            the fault.
+        mode: "full" continues the run after each fault. "detect" only calls the verifiers and
+            guards at the fault.
         seed: The seed of the evaluation.
         has_scorer: Whether a scorer decided what is correct. If not, equality with the clean run
             did.
         clean_runs: One record for each task.
         trials: One record for each fault that changed a value.
         incomplete: Why the evaluation ended early, such as an exhausted budget, or "".
-        warnings: Limits of the result that a reader must know.
+        warnings: Caveats that apply to the results.
     """
 
     pipeline: str

@@ -1,4 +1,4 @@
-"""Permits let a function check for itself that a guard has allowed the call that it receives."""
+"""Permits, with which a function checks that a guard has allowed the current call."""
 
 from __future__ import annotations
 

@@ -383,7 +383,10 @@ def unsupported_quotations(text: str, sources: Sources) -> Iterator[tuple[str, i
 
 
 def _is_quoted(parts: list[list[str]], index: Index) -> bool:
-    """Return whether a source has the parts in order, with no negation just before them."""
+    """Return True if a source contains a quotation, with no negation just before it.
+
+    `parts` holds the words of the quotation, split at its ellipses. The parts must occur in order.
+    """
     at = 0
     for number, words in enumerate(parts):
         positions = (

@@ -553,7 +553,7 @@ class Verifier(ABC):
     def missing(self) -> tuple[str, ...]:
         """Return one message for each package or credential that this process lacks.
 
-        Each message says what to install or set.
+        Each message names the package to install or the variable to set.
         """
         return ()
 

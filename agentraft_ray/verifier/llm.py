@@ -81,7 +81,7 @@ _LONG_CHARS = 100_000  # longer outputs are sanitized in a thread
 
 
 class LLMVerifier(ThresholdVerifier):
-    """A verifier that asks a language model for a verdict.
+    """A verifier that requests a verdict from a language model.
 
     A reply that cannot be parsed is a fault, never a pass. An empty output is rejected as
     INCOMPLETE without a call. A long output is verified in overlapping windows, in order, and the
@@ -281,7 +281,7 @@ class LLMVerifier(ThresholdVerifier):
 
     @nonblocking
     async def verify(self, request: VerifyInput) -> VerificationResult:
-        """Ask the model for a verdict on each window of the output."""
+        """Request the model's verdict on each window of the output."""
         if request.is_unexpectedly_empty:
             return VerificationResult.fail(
                 ErrorType.INCOMPLETE,

@@ -60,7 +60,7 @@ class TrackedState(Protocol):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CallSpec:
-    """Describes a call.
+    """The function and options of one journaled call.
 
     Attributes:
         name: The name in logs and errors.

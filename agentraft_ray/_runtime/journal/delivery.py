@@ -25,7 +25,7 @@ _SETTLE_ITERATIONS = 12
 
 
 class DeliveryOrder:
-    """Decides when each call may return. All methods must be called on the host's event loop.
+    """A sequencer that decides when each call may return to the step's code.
 
     Replayed outcomes come first, in the order of `entries`; new outcomes follow in the order of
     `enqueue`. If the step does not request the next entry while other outcomes wait, that entry is

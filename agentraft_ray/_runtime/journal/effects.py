@@ -86,7 +86,7 @@ class GuardedAction:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EffectSpec:
-    """Describes how an effect is kept from running twice.
+    """The identity and retry rules that keep an effect from running twice.
 
     Attributes:
         id: The identity of the effect in its run.
@@ -340,7 +340,7 @@ class _RunOnce(StepCall):
         return replace(super().cancellation(), details=None)
 
     async def check_course(self) -> None:
-        """Make sure that a new effect does not replace one that the step performed earlier."""
+        """Check that a new effect does not replace an effect that the step performed earlier."""
         if self.history.note_request(self.effect.id):
             await self.bridge.on_host(self.history.check(self.scope, may_wait=True))
 

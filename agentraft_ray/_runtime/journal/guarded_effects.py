@@ -1,8 +1,8 @@
 """Effects that must pass the rules of a guard before they start.
 
-A guarded effect first asks the owner of the run whether it may start. If it has happened already,
-no rule runs. Otherwise the rules run, and their verdicts are part of the record of its start. After
-any wait, the effect begins again with that first request.
+A guarded effect first requests permission to start from the run's owner. If it has happened
+already, no rule runs. Otherwise the rules run, and their verdicts are part of the record of its
+start. After any wait, the effect starts again with that first request.
 """
 
 from __future__ import annotations

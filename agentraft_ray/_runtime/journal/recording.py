@@ -60,7 +60,7 @@ _PIECES = msgspec.msgpack.Decoder(list[bytes | tuple[int, int]])
 
 @dataclass(frozen=True, slots=True)
 class TraceSpec:
-    """Describes how a call appears in the trace.
+    """The description of a call in the trace.
 
     Attributes:
         kind: The kind of call.
