@@ -299,8 +299,8 @@ def limits_of(spec: StoreSpec) -> Limits:
         return Limits(**(spec.limits or {}))  # type: ignore[arg-type]  # `plain_limits` keeps each type
     except TypeError as error:
         raise InvalidConfig(
-            f"The store limits {sorted(spec.limits or {})} include one that this process does not "
-            f"know: {error}. Run the same AgentRaft version on every machine."
+            f"The store limits {sorted(spec.limits or {})} include a limit that this process does "
+            f"not know: {error}. Run the same AgentRaft version on every machine."
         ) from None
 
 

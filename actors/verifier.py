@@ -107,8 +107,8 @@ class VerifierActor(RequestActor):
             observing=observing,
         )
         message = (
-            "Verdicts are waiting because a verifier actor already works on %d of them. Raise the "
-            "cluster setting verifiers."
+            "Verifications are waiting because a verifier actor is already running %d of them. "
+            "Raise the cluster setting verifiers."
         )
         self._jobs.on_full = partial(ThrottledWarning().log, message, config.slots)
         self._settings = config

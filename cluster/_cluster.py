@@ -443,7 +443,7 @@ class Cluster(ClusterClient):
         if coordinator.connection.cluster is not self:
             raise InvalidConfig(
                 "the coordinator must belong to this Cluster object, got a coordinator of another "
-                f"one ({coordinator.connection.cluster.name!r}). Create it with wrap(..., "
+                f"Cluster ({coordinator.connection.cluster.name!r}). Create it with wrap(..., "
                 "cluster=cluster)."
             )
         if coordinator.on_event is not None:

@@ -268,8 +268,8 @@ class ClusterSettings(LayeredSettings):
         ge=0,
         le=MAX_RETENTION_S,
         description=(
-            "Seconds for which archived runs are kept. 0: a year, or retention_s in the default "
-            "archive."
+            "Seconds for which archived runs are kept. 0 means a year, or retention_s for the "
+            "default archive."
         ),
     )
     idempotency_ttl_s: int = Field(

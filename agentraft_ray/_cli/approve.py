@@ -92,7 +92,7 @@ def deny(
 
     \b
     Examples:
-      agentraft deny memo-17 publish --note "the second figure is from last year"
+      agentraft deny memo-17 publish --note "the second number is from last year"
     """  # noqa: D301
     _decide("deny", run_id, step, digest, note, by, printer, deployment)
 

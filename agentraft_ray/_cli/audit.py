@@ -90,7 +90,7 @@ def audit(
     type=Duration(),
     default="7d",
     show_default=True,
-    help="Only runs that finished at least this long ago: 90s, 12h, 7d.",
+    help="Select only runs that finished at least this long ago: 90s, 12h, 7d.",
 )
 @click.option(
     "--dry-run", is_flag=True, help="Report how much would be removed, without removing it."
@@ -125,7 +125,7 @@ def prune(older_than: float, dry_run: bool, printer: Printer, deployment: Cluste
     "--older-than",
     type=Duration(),
     default="0s",
-    help="Only runs that finished at least this long ago: 90s, 12h, 7d.",
+    help="Select only runs that finished at least this long ago: 90s, 12h, 7d.",
 )
 @json_option
 @store_options

@@ -141,8 +141,8 @@ def _execution_options(command: Command) -> Command:
             metavar="NAME=N",
             help=(
                 "The budget of the whole batch: tokens, usd, reserve_tokens, reserve_usd. It "
-                "replaces the stored one. Without a reserve (the most that one attempt costs) or "
-                "--row-budget, the cost of the rows in progress is only estimated."
+                "replaces the stored budget. Without a reserve (the most that one attempt costs) "
+                "or --row-budget, the cost of the rows in progress is only estimated."
             ),
         ),
         click.option(
@@ -168,7 +168,10 @@ def _execution_options(command: Command) -> Command:
             "--verifier",
             default="",
             metavar="MODULE:VERIFIER",
-            help="The verifier (default: that of the last run, or the default of `wrap`).",
+            help=(
+                "The verifier (default: the verifier of the batch's last run, or the default of "
+                "`wrap`)."
+            ),
         ),
         click.option(
             "--cluster/--no-cluster",
@@ -228,7 +231,7 @@ def run(
     "--pipeline",
     default="",
     metavar="MODULE:PIPELINE",
-    help="The pipeline (default: the one that ran the batch last).",
+    help="The pipeline (default: the pipeline of the batch's last run).",
 )
 @click.option("--step", help="Also run this committed step again, and the steps that depend on it.")
 @click.option(
@@ -575,7 +578,9 @@ def status_command(name: str, wait: bool, printer: Printer, deployment: ClusterS
 @batch.command("rows")
 @click.argument("name")
 @_filter_options
-@click.option("--start", type=click.IntRange(0), default=0, help="The first position to consider.")
+@click.option(
+    "--start", type=click.IntRange(0), default=0, help="The position of the first row to list."
+)
 @click.option(
     "--limit",
     type=click.IntRange(1),

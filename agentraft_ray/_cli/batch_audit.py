@@ -54,7 +54,7 @@ _KEYS: dict[str, Judgment] = {"r": "right", "w": "wrong", "u": "unsure"}
 @click.option(
     "--seed",
     type=click.IntRange(0),
-    help="The seed of a new sample (default: that of the last one, or 0).",
+    help="The seed of a new sample (default: the previous sample's seed, or 0).",
 )
 @json_option
 @store_options

@@ -150,7 +150,7 @@ _PROGRESS_S = 2.0
 @click.option(
     "--answer",
     metavar="TEXT",
-    help="The answer to each question that the clean run has not answered.",
+    help="The answer to give to any question that was not answered in the clean run.",
 )
 @click.option(
     "--yes",
@@ -167,14 +167,14 @@ _PROGRESS_S = 2.0
 @click.option(
     "--name",
     help=(
-        "The name under which results are stored. The same name resumes the evaluation (default: "
-        "a new one)."
+        "The name under which results are stored. Reusing a name resumes that evaluation "
+        "(default: a new name)."
     ),
 )
 @click.option(
     "--ignore-code-changes",
     is_flag=True,
-    help="Resume although the application's source has changed.",
+    help="Resume even if the application's source has changed.",
 )
 @click.option(
     "--verifier",

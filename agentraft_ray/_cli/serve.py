@@ -67,7 +67,7 @@ __all__ = ["monitor", "serve"]
 @click.option(
     "--cluster",
     is_flag=True,
-    help="Execute runs on a cluster. The server joins one or launches one.",
+    help="Execute runs on a cluster. The server joins a running cluster or launches a new one.",
 )
 @click.option("--ray-serve", is_flag=True, help="Deploy the server on the cluster with Ray Serve.")
 @json_option

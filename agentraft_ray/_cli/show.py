@@ -71,10 +71,10 @@ _MARKS = {
     "--status",
     multiple=True,
     type=click.Choice(_STATUSES),
-    help="Only runs with this status. May be repeated.",
+    help="List only runs with this status. May be repeated.",
 )
-@click.option("--pipeline", default="", help="Only runs of this pipeline.")
-@click.option("--text", default="", help="Only runs with this text in their id or goal.")
+@click.option("--pipeline", default="", help="List only runs of this pipeline.")
+@click.option("--text", default="", help="List only runs with this text in their id or goal.")
 @click.option(
     "--limit",
     type=click.IntRange(1, 500),

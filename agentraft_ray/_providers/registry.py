@@ -221,7 +221,7 @@ def _check_forced(name: str, environ: Mapping[str, str]) -> None:
     provider = PROVIDERS.get(name)
     if provider is None:
         problem = (
-            f"is unknown: use one of {', '.join(PROVIDERS)}, local for a model of your own, or "
+            f"is unknown: use one of {', '.join(PROVIDERS)}, local for your own model, or "
             "none for rules only"
         )
     else:

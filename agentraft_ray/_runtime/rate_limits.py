@@ -80,7 +80,7 @@ def checked_rate_limits(limits: Mapping[str, RateLimit] | None) -> dict[str, Rat
     for name, limit in (limits or {}).items():
         if not isinstance(name, str) or not name or name != name.strip() or "://" in name:
             raise InvalidConfig(
-                "A key of rate_limits must be a provider, model, host or name of your own, got "
+                "A key of rate_limits must be a provider, model, host or custom name, got "
                 f"{name!r}. {_EXAMPLE}"
             )
         if not isinstance(limit, RateLimit):

@@ -410,7 +410,7 @@ class RunningStep:
         else:  # Omit the traceback, because an outage may repeat many times.
             logged = logged or message
             _log.warning(
-                "run %s: step %r found a service unavailable, attempt %d: %s",
+                "run %s: step %r could not reach a service, attempt %d: %s",
                 ctx.run_id,
                 ctx.step_name,
                 ctx.attempt,

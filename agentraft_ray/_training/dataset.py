@@ -142,9 +142,7 @@ def _output(row: Any) -> LabelledOutput:
         )
     case = LabelledCase.from_dict(fields)
     if not any(given_to(case.request)):
-        raise ValueError(
-            'an output must have sources to be compared with, got none. Add "sources".'
-        )
+        raise ValueError('the output has no sources to be compared with. Add "sources".')
     return LabelledOutput(case, _spans(row.get("spans") or [], case))
 
 

@@ -45,7 +45,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "files",
         type=Path,
         nargs="+",
-        help="labelled outputs (JSONL, or .gz): your own, or those that `logs` writes",
+        help="files of labelled outputs (JSONL, or .gz), such as the file that `logs` writes",
     )
     parser.add_argument("--out", type=Path, required=True, help="the folder to create")
     parser.add_argument(

@@ -108,8 +108,8 @@ async def with_interrupts(
             except GraphInterrupt as raised:
                 if next(counter) <= len(answers):
                     run.reject(
-                        "An interrupt must come from interrupt() in a local graph, got one from "
-                        "elsewhere, such as a RemoteGraph."
+                        "An interrupt must come from interrupt() in a local graph. Interrupts "
+                        "from other sources, such as a RemoteGraph, are not supported."
                     )
                 request = _describe(raised.args[0][0], len(answers))
             except _InvalidAnswer as invalid:

@@ -129,7 +129,7 @@ def strands(
         raise InvalidConfig(
             "make_agent must be a function that returns a new Agent, got "
             f"{type(make_agent).__name__}. A Strands agent holds its conversation, so runs cannot "
-            "share one. Write strands(lambda: Agent(...))."
+            "share an agent. Write strands(lambda: Agent(...))."
         )
     if inspect.iscoroutinefunction(make_agent):
         raise InvalidConfig(
@@ -215,7 +215,7 @@ def _output(result: AgentResult, conversation: Conversation) -> Any:
         cancel.get("message") for cancel in conversation.state.cancels
     ):
         raise NonRetryableError(
-            "The agent was cancelled without an answer. To end with one, call "
+            "The agent was cancelled without an answer. To return an answer when cancelling, call "
             "agent.cancel(message=...)."
         )
     return text if result.structured_output is None else result.structured_output

@@ -667,8 +667,8 @@ def check_guard(
         return
     if not isinstance(guard, Guard):
         raise InvalidConfig(
-            f"guard must be a Guard, got {type(guard).__name__}. Add a verifier to one with "
-            "guard.before()."
+            f"guard must be a Guard, got {type(guard).__name__}. To use a verifier as a rule, "
+            "pass it to guard.before()."
         )
     guard.check_tools(tools)
     if is_complete and (unknown := sorted(guard.effects - tools.keys())):

@@ -272,7 +272,9 @@ class AsyncBatch:
             ):
                 row = await self._row(table, entry)
                 if given.content != entry.content:
-                    reason = "Another row with this id and other content is already in the batch."
+                    reason = (
+                        "Another row with this id and different content is already in the batch."
+                    )
                     row = BatchRow(
                         id=given.id,
                         position=entry.position,

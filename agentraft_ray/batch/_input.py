@@ -461,8 +461,8 @@ def _list_files(url: str) -> list[_File]:
     ]
     if not names:
         raise InvalidConfig(
-            f"The input of a batch must be a file or a directory with files, got {url!r}, where "
-            "there are none."
+            "The input of a batch must be a file or a non-empty directory, but no files were "
+            f"found at {url!r}."
         )
     return [_File(name, partial(opener, f"{root}/{name}")) for name in names]
 

@@ -138,7 +138,7 @@ def _budget_reason(head: Head, needed: Amount) -> str:
             f"${head.charged.usd:,.4f} of ${settings.budget_usd:,.4f} are spent, and a row may "
             f"need ${needed.usd:,.4f}"
         )
-    held = " More is set aside for waiting rows." if head.held != NOTHING else ""
+    held = " Part of the budget is reserved for waiting rows." if head.held != NOTHING else ""
     return (
         f"The budget does not cover another row: {'; '.join(parts)}.{held} Run the batch again "
         "with a larger budget."

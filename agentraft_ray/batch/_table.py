@@ -147,8 +147,8 @@ def checked_settings(*, budget: Budget | None, **given: str | float | None) -> d
         )
     if budget.tokens is None and budget.usd is None and Amount.of(budget.reserve) != NOTHING:
         raise InvalidConfig(
-            "A budget with a reserve must have a limit in tokens or usd, got none. It would "
-            "remove the stored limit."
+            "A budget with a reserve must have a limit in tokens or usd. Otherwise it would "
+            "remove the batch's stored limit."
         )
     tokens = None if budget.tokens is None else int(budget.tokens)
     return settings | {

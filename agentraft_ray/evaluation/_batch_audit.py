@@ -107,8 +107,7 @@ class BatchAudit:
             sampler.add((self._table.run_id(entry), entry.score) for entry in entries)
         if not (strata := sampler.strata()):
             raise InvalidConfig(
-                f"batch {self._table.name!r} must have a row that has succeeded, got none. Run it "
-                "first."
+                f"batch {self._table.name!r} has no successful rows to audit. Run the batch first."
             )
 
         async def store(transaction: Transaction) -> None:
@@ -122,7 +121,7 @@ class BatchAudit:
         if _SAMPLE not in values:
             await self._table.head()
             raise InvalidConfig(
-                f"batch {self._table.name!r} must have a sample to audit, got none. Draw one first."
+                f"batch {self._table.name!r} has no audit sample yet. Draw a sample first."
             )
         labels = (
             msgspec.msgpack.decode(values[_LABELS], type=dict[str, Judgment])
@@ -160,7 +159,7 @@ class BatchAudit:
             sample, labels = await self._read()
             if not any(run_id in stratum.run_ids for stratum in sample.strata):
                 raise InvalidConfig(
-                    f"a labelled run must be in the sample of batch {self._table.name!r}, got "
+                    f"run_id must be in the audit sample of batch {self._table.name!r}, got "
                     f"{run_id!r:.150}."
                 )
             transaction.writes[_LABELS] = msgspec.msgpack.encode(labels | {run_id: label})

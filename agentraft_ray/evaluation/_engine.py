@@ -293,7 +293,7 @@ async def run_campaign(
 
 def _check(experiment: Experiment, campaign: Campaign, compiled: CompiledPipeline) -> None:
     if not campaign.tasks and not campaign.runs:
-        raise InvalidConfig("an evaluation must have tasks or stored runs, got neither.")
+        raise InvalidConfig("an evaluation requires tasks or stored runs. Pass tasks= or runs=.")
     for task in campaign.tasks:
         if not isinstance(task, Task):
             raise InvalidConfig(f"tasks must be Task objects, got {type(task).__name__}.")
@@ -328,7 +328,8 @@ def _check(experiment: Experiment, campaign: Campaign, compiled: CompiledPipelin
         )
     if experiment.unprotected and experiment.scorer is None:
         raise InvalidConfig(
-            "unprotected runs must have a scorer that decides which of them are right, got none."
+            "unprotected=True requires a scorer that decides which runs are correct. Pass scorer= "
+            "(--scorer)."
         )
     scorer_parameters(experiment.scorer)
 
@@ -413,10 +414,10 @@ class _Jobs:
                     "again. Pass --yes."
                 )
             raise InvalidConfig(
-                "the tools of an evaluated pipeline must be declared as effects or as read-only, "
-                f"got {', '.join(new)}. They would run again for every fault, as does I/O that "
-                "bypasses the step's context. List the safe ones in read_only= (--read-only), "
-                "make the others effects, or pass confirm=True (--yes)."
+                f"these tools are declared neither as effects nor as read-only: {', '.join(new)}. "
+                "They would run again for every fault, as does I/O that bypasses the step's "
+                "context. List the safe ones in read_only= (--read-only), make the others "
+                "effects, or pass confirm=True (--yes)."
             )
         if new:
             self._allowed = self._allowed.union(new)
@@ -439,10 +440,10 @@ class _Jobs:
         result.code = {}
         if self.changed and not (campaign.ignore_code_changes or campaign.trial):
             raise InvalidConfig(
-                f"the code of evaluation {campaign.name!r} must be that of its results, got "
-                f"changes in {_listed(self.changed)}. Use a new name, and restart a cluster that "
-                "has loaded the old code. If the changes cannot affect the results, pass "
-                "ignore_code_changes=True (--ignore-code-changes)."
+                f"evaluation {campaign.name!r} cannot be resumed, because the code has changed "
+                f"since its results were stored: {_listed(self.changed)}. Use a new name, and "
+                "restart a cluster that has loaded the old code. If the changes cannot affect the "
+                "results, pass ignore_code_changes=True (--ignore-code-changes)."
             )
         return result
 
@@ -587,8 +588,8 @@ class _Driver:
         ]
         if campaign.trial and not trials and not self._jobs.incomplete:
             raise InvalidConfig(
-                f"trial must be a trial of this evaluation, got {campaign.trial!r}. Use its "
-                "tasks, faults and seed."
+                f"trial must be the id of a trial of this evaluation, got {campaign.trial!r}. Use "
+                "the same tasks, faults and seed as the evaluation that reported it."
             )
         return Evaluation(
             pipeline=compiled.pipeline.name,
@@ -719,7 +720,7 @@ class _Driver:
             )
         if self._jobs.changed:
             yield (
-                "Some results are those of other code, with changes in "
+                "Some results were stored before the code changed in "
                 f"{_listed(self._jobs.changed)}."
             )
 
@@ -727,9 +728,9 @@ class _Driver:
         """Describe what the trials have not tested."""
         if stale := {rule for one in assessed for _, rule in one.stability.stale_rules}:
             yield (
-                "These guard rules object to the stored runs' own effects, perhaps because those "
-                f"have already happened: {_listed(stale)}. Trials in which they object are "
-                "inconclusive. Test them with tasks that have not run."
+                "These guard rules object to the stored runs' own effects, perhaps because the "
+                f"effects have already happened: {_listed(stale)}. Trials in which they object "
+                "are inconclusive. Test them with tasks that have not run."
             )
         experiment = self._experiment
         if experiment.faults and (places := {place for one in assessed for place in one.uncovered}):

@@ -243,7 +243,9 @@ class _Work:
             clean, status = Recording.decode(job.recording), "succeeded"
             alarms, verdict_cost = await Detector(self._compiled, clean).recheck()
             self._charge(verdict_cost)
-            skipped = "The present verifiers do not pass its recorded outputs." if alarms else ""
+            skipped = (
+                "The current verifiers do not pass the run's recorded outputs." if alarms else ""
+            )
         else:
             run = self._note(
                 await self._sandbox.run(

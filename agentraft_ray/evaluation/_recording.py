@@ -179,7 +179,9 @@ class Recording:
         old, admitted = self.state.plan, self.records[0]
         if _shape(old) != _shape(plan):
             raise FingerprintMismatch(
-                "it was made by a pipeline with other steps", run_id=self.run_id, changed="steps"
+                "the run was recorded with different steps than the evaluated pipeline has",
+                run_id=self.run_id,
+                changed="steps",
             )
         assert isinstance(admitted, RunAdmitted)
         first = replace(
@@ -205,7 +207,7 @@ class Recording:
         try:
             _ = changed.state
         except LogCorrupted as error:
-            message = "it does not fit the pipeline's present approvals and retries"
+            message = "the run's log violates the pipeline's current approval or retry settings"
             raise FingerprintMismatch(message, run_id=self.run_id, changed="policies") from error
         return changed
 

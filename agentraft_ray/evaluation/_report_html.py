@@ -97,7 +97,8 @@ def render_html(
         *([_comparison(comparison, word)] if comparison else []),
         _tag("div", _outcomes(summary), _weakest(evaluation, summary), class_="columns wide"),
         _section(
-            f"{word.capitalize()} faults by step, and who caught the others", _matrix(summary, word)
+            f"{word.capitalize()} faults by step, and the checks that caught the rest",
+            _matrix(summary, word),
         ),
         _tag(
             "div",

@@ -187,7 +187,10 @@ def comparison_lines(comparison: Comparison, word: str) -> list[str]:
             f"and {comparison.regressed:,} became {word}."
         )
         + (
-            f" {comparison.unpaired:,} trials without a conclusive partner are left out."
+            (
+                f" {comparison.unpaired:,} trials are excluded because they have no conclusive "
+                "counterpart."
+            )
             if comparison.unpaired
             else ""
         ),

@@ -90,7 +90,10 @@ class AuditEstimate:
         unsure = f", {self.unsure:,} unsure" if self.unsure else ""
         lines = [
             f"{percent(self.rate.value)} % ({interval}) of {self.outputs:,} outputs are wrong.",
-            f"This 95 % interval rests on {self.labels:,} labels ({self.wrong:,} wrong{unsure}).",
+            (
+                f"This 95 % interval is based on {self.labels:,} labels ({self.wrong:,} "
+                f"wrong{unsure})."
+            ),
         ]
         if self.labels_to_halve is not None:
             lines.append(

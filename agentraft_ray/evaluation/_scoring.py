@@ -243,8 +243,8 @@ class Judge:
             return (
                 "inconclusive",
                 (
-                    "The replay took another course and did not reach the fault. Make the step's "
-                    "code deterministic."
+                    "The replay diverged from the clean run and did not reach the fault. Make the "
+                    "step's code deterministic."
                 ),
             )
         for doubt in filter(

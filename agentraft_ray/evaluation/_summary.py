@@ -335,8 +335,8 @@ def compare(baseline: Evaluation, current: Evaluation) -> Comparison:
         )
     if baseline.has_scorer != current.has_scorer and current.mode == "full":
         raise InvalidConfig(
-            "compared evaluations must both have a scorer or both have none, because it decides "
-            "what is silent."
+            "compared evaluations must both have a scorer or both have none, because the scorer "
+            "decides which faults count as silent."
         )
     earlier = {
         trial.id: is_silent(trial.verified)
@@ -350,7 +350,7 @@ def compare(baseline: Evaluation, current: Evaluation) -> Comparison:
     ]
     if not paired:
         raise InvalidConfig(
-            "compared evaluations must have conclusive trials in common, got none. Use the same "
+            "the compared evaluations have no conclusive trials in common. Use the same "
             "tasks, faults and seed."
         )
     changes = {trial.id: is_silent(trial.verified) - earlier[trial.id] for trial in paired}

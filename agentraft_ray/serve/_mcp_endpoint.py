@@ -31,7 +31,7 @@ __all__ = ["PATH", "McpEndpoint"]
 
 PATH = "/v1/mcp"
 
-_STATUS_TOOL = "look_at_run"
+_STATUS_TOOL = "get_run_status"
 _WAIT_S = 45.0  # MCP clients time out after a minute.
 _OUTPUT_CHARS = 65_536
 _RUN_ID = {"type": "string", "pattern": "^[A-Za-z0-9._-]{1,128}$"}

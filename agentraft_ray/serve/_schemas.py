@@ -228,7 +228,8 @@ class Retrying(_Body):
     fresh: bool = Field(
         False,
         description=(
-            "Whether to replay none of the failed step's calls. Its effects still do not run again."
+            "If true, the failed step's recorded calls are not replayed. Its effects still do not "
+            "run again."
         ),
     )
 

@@ -146,8 +146,8 @@ async def check_replay(
         raise AssertionError(f"the uninterrupted run must succeed, got {_status(expected.result)}")
     if not expected.calls:
         raise AssertionError(
-            "the run must make at least one call, got none. Use ctx.call, ctx.once or an agent "
-            "adapter in a step."
+            "the run must make at least one call, but it made none. Use ctx.call, ctx.once or an "
+            "agent adapter in a step."
         )
     expected_actions = list(actions)
     for number, name in enumerate(expected.calls, 1):

@@ -160,9 +160,9 @@ def test_blocking_call_on_cluster_loop_is_rejected() -> None:
 
 def test_coordinator_of_another_cluster_is_rejected() -> None:
     with cluster_of(FakeCoordinator()) as cluster, cluster_of(FakeCoordinator()) as other:
-        with pytest.raises(InvalidConfig, match="another one"):
+        with pytest.raises(InvalidConfig, match="of another Cluster"):
             cluster.map(coordinator_of(other), [ONE])
-        with pytest.raises(InvalidConfig, match="another one"):
+        with pytest.raises(InvalidConfig, match="of another Cluster"):
             cluster.submit(coordinator_of(other), ONE)
 
 

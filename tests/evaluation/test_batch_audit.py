@@ -104,13 +104,13 @@ async def test_invalid_use_is_rejected(coordinator: Coordinator) -> None:
     with pytest.raises(BatchNotFound):
         await BatchAudit(coordinator.client, "other").draw()
     audit = BatchAudit(coordinator.client, "tickets")
-    with pytest.raises(InvalidConfig, match="Draw one first"):
+    with pytest.raises(InvalidConfig, match="Draw a sample first"):
         await audit.estimate()
     await audit.draw()
-    with pytest.raises(InvalidConfig, match="must be in the sample"):
+    with pytest.raises(InvalidConfig, match="must be in the audit sample"):
         await audit.label("another-run", "right")
     with pytest.raises(InvalidConfig, match="must be one of right"):
         await audit.label((await audit.unlabelled())[0].run_id, "fine")  # type: ignore[arg-type]
     await coordinator.batch([], name="empty", goal="Answer").aio.run()
-    with pytest.raises(InvalidConfig, match="has succeeded"):
+    with pytest.raises(InvalidConfig, match="has no successful rows"):
         await BatchAudit(coordinator.client, "empty").draw()

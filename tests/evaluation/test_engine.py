@@ -443,7 +443,7 @@ async def test_wrong_effect_of_a_child_run_is_silent() -> None:
 
 async def test_visible_undeclared_tool_is_listed_before_anything_runs() -> None:
     shop = Shop()
-    with pytest.raises(InvalidConfig, match="declared as effects or as read-only, got lookup"):
+    with pytest.raises(InvalidConfig, match="neither as effects nor as read-only: lookup"):
         await shop.evaluate(read_only=[])
     assert not shop.calls
 
@@ -630,7 +630,7 @@ async def test_stored_output_that_a_new_verifier_rejects_is_an_alarm() -> None:
         [alarm.by for alarm in report.evaluation.clean_runs[0].alarms],
         report.evaluation.trials,
     ) == (["strict"], ())
-    assert "other steps" in other.evaluation.clean_runs[0].skipped
+    assert "different steps" in other.evaluation.clean_runs[0].skipped
 
 
 # --- seeds, budgets and resuming ---
@@ -700,7 +700,7 @@ async def test_results_of_changed_code_are_not_reused(
 
     assert (await evaluated(1)).warnings == ()
     assert "earlier evaluation" in (await evaluated(1)).warnings[0]
-    with pytest.raises(InvalidConfig, match="got changes in eval_helper"):
+    with pytest.raises(InvalidConfig, match="results were stored: eval_helper"):
         await evaluated(22)
     assert "eval_helper" in (await evaluated(22, ignore_code_changes=True)).warnings[-1]
     assert (await evaluated(22, trial="t1/step/wrong_output/0")).trials[0].before == "1"
@@ -723,7 +723,7 @@ async def test_changed_function_of_a_notebook_is_noticed(monkeypatch: pytest.Mon
     await evaluated("PROMPT = 'a'\ndef step(ctx): return PROMPT")
     await evaluated("other = 1\ndef step(ctx): return PROMPT")
     for cell in ("PROMPT = 'b'", "PROMPT = 'a'\ndef step(ctx): return PROMPT * 2"):
-        with pytest.raises(InvalidConfig, match=r"got changes in __main__\.step"):
+        with pytest.raises(InvalidConfig, match=r"results were stored: __main__\.step"):
             await evaluated(cell)
 
 
@@ -763,8 +763,8 @@ async def test_failed_job_raises_and_is_retried_on_resume() -> None:
         ({"read_only": "lookup"}, "read_only must be a collection"),
         ({"scorer": lambda answer: True}, "the parameters of a scorer"),
         ({"tasks": TASKS[:1] * 2}, "must be unique"),
-        ({"tasks": []}, "must have tasks or stored runs"),
-        ({"trial": "t1/find/typo/0"}, "trial must be a trial of this evaluation"),
+        ({"tasks": []}, "requires tasks or stored runs"),
+        ({"trial": "t1/find/typo/0"}, "trial must be the id of a trial of this evaluation"),
     ],
 )
 async def test_invalid_arguments_are_rejected(options: dict[str, Any], message: str) -> None:

@@ -32,7 +32,7 @@ async def agent(server: Served, token: str) -> AsyncIterator[Any]:
 async def test_tool_runs_pipeline_and_returns_output() -> None:
     async with served(tokens=TOKENS) as server, agent(server, BOSS) as client:
         names = {tool.name for tool in (await client.list_tools()).tools}
-        assert {"quick", "memo", "look_at_run"} <= names
+        assert {"quick", "memo", "get_run_status"} <= names
         task = {"goal": "a memo", "run_id": "mine"}
         for _ in range(2):  # The second call finds the existing run.
             result = await client.call_tool("quick", task)
@@ -57,19 +57,19 @@ async def test_tool_reports_waiting_run_and_later_its_result() -> None:
                 "/v1/runs/m/approve", json={"step": "publish"}, headers=headers
             )
         ).status_code == 202
-        done = await client.call_tool("look_at_run", {"run_id": "m"})
+        done = await client.call_tool("get_run_status", {"run_id": "m"})
         assert done.structured_content["output"] == "published 0"
 
 
 async def test_tools_are_limited_by_token_permissions() -> None:
     async with served(tokens=TOKENS) as server:
         async with agent(server, READER) as client:
-            assert [tool.name for tool in (await client.list_tools()).tools] == ["look_at_run"]
+            assert [tool.name for tool in (await client.list_tools()).tools] == ["get_run_status"]
             refused = await client.call_tool("quick", {"goal": "a memo"})
             assert refused.is_error
             assert "submit" in refused.content[0].text
         async with agent(server, SENDER) as client:
-            assert "look_at_run" not in {tool.name for tool in (await client.list_tools()).tools}
+            assert "get_run_status" not in {tool.name for tool in (await client.list_tools()).tools}
         assert (
             await server.client.post("/v1/mcp", json={}, headers={"Authorization": "Bearer wrong"})
         ).status_code == 401
@@ -89,9 +89,9 @@ async def test_large_output_is_returned_in_marked_parts() -> None:
         while (start := results[-1].structured_content["next_start"]) is not None:
             assert f"start={start} for the next" in results[-1].content[0].text
             results.append(
-                await client.call_tool("look_at_run", {"run_id": "large", "start": start})
+                await client.call_tool("get_run_status", {"run_id": "large", "start": start})
             )
-        assert (await client.call_tool("look_at_run", {"run_id": "large", "start": -1})).is_error
+        assert (await client.call_tool("get_run_status", {"run_id": "large", "start": -1})).is_error
     assert "output" not in results[0].structured_content
     assert "".join(result.structured_content["output_part"] for result in results) == text
 

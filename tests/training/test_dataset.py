@@ -79,7 +79,7 @@ def test_wrong_output_without_spans_is_one_example(tmp_path: Path) -> None:
         ({"sources": SOURCE, "output": OUTPUT, "wrong": "no"}, "must be true or false"),
         (ROW | {"label": 1}, "must be one of supported, unsupported"),
         (ROW | {"sources": ""}, "must be a non-empty"),
-        ({"output": OUTPUT, "label": "supported"}, "must have sources"),
+        ({"output": OUTPUT, "label": "supported"}, "has no sources"),
         (ROW | {"span": [[0, 3]]}, "span"),
         (ROW | {"spans": [[0, 41]]}, "end <= 40"),
         (ROW | {"spans": [0, 3]}, r"must be \[start, end\]"),

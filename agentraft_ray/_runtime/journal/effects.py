@@ -281,7 +281,7 @@ class EffectHistory:
         records = [await execution.read(effect.position) for effect in skipped]
         names = ", ".join(repr(record.name) for record in records)
         text = (
-            f"The step performed {names} earlier, but now takes a different course that skips it. "
+            f"The step performed {names} earlier, but the current execution skips it. "
             "Continue anyway?"
         )
         question_id = digest_of_parts(b"skipped", *(effect.id for effect in skipped))[:16]

@@ -171,8 +171,8 @@ class StepJournal:
         if guard is not None:
             if not isinstance(guard, Guard):
                 raise TypeError(
-                    f"guard must be a Guard, got {type(guard).__name__}. Add a verifier to one "
-                    "with guard.before()."
+                    f"guard must be a Guard, got {type(guard).__name__}. To use a verifier as a "
+                    "rule, pass it to guard.before()."
                 )
             # Copy the arguments, so that the caller cannot change them after the rules run.
             args, kwargs = copy.deepcopy((args, dict(kwargs)))
