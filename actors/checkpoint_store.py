@@ -241,7 +241,7 @@ class StoreSpec(msgspec.Struct, frozen=True):
 
     Attributes:
         kind: Whether the store is an embedded server or an external one.
-        place: The absolute data directory of an embedded server, or the URL of an external one.
+        location: The absolute data directory of an embedded server, or the URL of an external one.
         prefix: The prefix of all keys.
         durability: The durability mode of writes.
         limits: The fields of `Limits` that differ from their defaults.
@@ -250,7 +250,7 @@ class StoreSpec(msgspec.Struct, frozen=True):
     """
 
     kind: Literal["embedded", "server"]
-    place: str
+    location: str
     prefix: str = "agentraft"
     durability: str = "fsync"
     limits: dict[str, int | float] | None = None
@@ -279,9 +279,8 @@ class StoreSpec(msgspec.Struct, frozen=True):
         return cls("server", url, limits=plain_limits(limits), **kwargs)
 
     def __repr__(self) -> str:
-        return (
-            f"StoreSpec({self.kind} {redact(self.place) if self.kind == 'server' else self.place})"
-        )
+        location = redact(self.location) if self.kind == "server" else self.location
+        return f"StoreSpec({self.kind} {location})"
 
 
 def plain_limits(limits: Limits | None) -> dict[str, int | float] | None:
@@ -323,14 +322,14 @@ def _arguments(spec: StoreSpec) -> dict[str, Any]:
     }
     kwargs["archive"] = spec.archive
     if spec.kind == "server":
-        return {"url": spec.place, **kwargs}
+        return {"url": spec.location, **kwargs}
     if spec.machine != _this_machine():
         raise InvalidConfig(
-            f"The embedded store {spec.place} is on machine {spec.machine!r} and cannot be used "
+            f"The embedded store {spec.location} is on machine {spec.machine!r} and cannot be used "
             f"from {_this_machine()!r}. For a cluster with several machines, pass a server URL: "
             "store='redis://host:6379'."
         )
-    server = EmbeddedServer(spec.place)
+    server = EmbeddedServer(spec.location)
     return {"url": server.url, "server": server, **kwargs}
 
 

@@ -23,7 +23,7 @@ from agentraft_ray.actors.rpc.listener import Listener
 from agentraft_ray.actors.rpc.messages import Pong, decode, encode
 from agentraft_ray.actors.rpc.tls import CertificateAuthority
 from agentraft_ray.telemetry._logs import JsonFormatter
-from agentraft_ray.telemetry.metrics import FIGURES, Meter, Metric, collect, collecting
+from agentraft_ray.telemetry.metrics import ACTOR_METRICS, Meter, Metric, collect, collecting
 
 __all__ = ["ControlledActor", "Observer", "RayMeter", "Statistics", "TelemetrySettings"]
 
@@ -68,7 +68,7 @@ class Observer:
         self._statistics = statistics
         self._make_meter = make_meter or RayMeter
         self._meter: Meter | None = None
-        self._shown = [metric for metric in FIGURES if self._settings.role in metric.roles]
+        self._shown = [metric for metric in ACTOR_METRICS if self._settings.role in metric.roles]
         self._has_started = False
 
     def begin(self) -> None:
@@ -105,7 +105,7 @@ class Observer:
             return
         statistics = self._statistics()
         for metric in self._shown:
-            value = statistics.get(metric.figure)
+            value = statistics.get(metric.stats_key)
             if isinstance(value, (int, float)):
                 meter.set(metric, value)
         if isinstance(meter, RayMeter):

@@ -601,12 +601,12 @@ def _step_run(
     ending = state.finished.error if state.finished is not None else None
     ended_here = ending is not None and ending.fields.get("step") == name
     status = "failed" if history.attempts_ended or ended_here else "pending"
-    made = history.attempts_ended + (proposal is not None)
+    attempt_count = history.attempts_ended + (proposal is not None)
     return StepRun(
         step,
         name,
         status if proposal is None or ended_here else "waiting",
-        made,
+        attempt_count,
         load_verdict,
         error=last_error(history) or (ending.message if ending is not None and ended_here else ""),
         traceback=history.traceback,

@@ -81,7 +81,7 @@ class ActorOperations(Protocol):
     async def statistics(self, name: str) -> Statistics | None:
         """Return the statistics of a worker or coordinator, or None if it does not respond."""
 
-    async def tell(self, groups: Mapping[str, list[str]]) -> bool:
+    async def publish_groups(self, groups: Mapping[str, list[str]]) -> bool:
         """Send the workers of each group to all coordinators, and return True if all confirm."""
 
 
@@ -214,16 +214,16 @@ class Groups:
         """Return the number of waiting requests for each group that has any."""
         waiting: Counter[str] = Counter()
         for name in self._coordinators:
-            for figure, count in (await self._operations.statistics(name) or {}).items():
-                if figure.startswith(_WAITING):
-                    waiting[figure.removeprefix(_WAITING)] += int(count)
+            for statistic, count in (await self._operations.statistics(name) or {}).items():
+                if statistic.startswith(_WAITING):
+                    waiting[statistic.removeprefix(_WAITING)] += int(count)
         del waiting[""]  # The default group has a fixed size.
         return +waiting
 
     async def _publish(self) -> None:
         """Send the current workers to the coordinators, if they have changed."""
         workers = self.workers
-        if workers != self._published and await self._operations.tell(workers):
+        if workers != self._published and await self._operations.publish_groups(workers):
             self._published = workers
 
     async def _add_started(self, group: _Group) -> None:

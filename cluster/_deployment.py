@@ -389,7 +389,7 @@ class Deployment:
             return await self._actor_factory.poll_stats(name)
         return await self._actor_factory.stats(name)  # Steps may block a worker's loop.
 
-    async def tell(self, groups: Mapping[str, list[str]]) -> bool:
+    async def publish_groups(self, groups: Mapping[str, list[str]]) -> bool:
         """Send the workers of each group to all coordinators, and return True if all confirm."""
         return all(
             await asyncio.gather(
@@ -454,7 +454,7 @@ class Deployment:
         if self._spec.store.kind == "embedded":
             # If this fails, the next user of the directory joins the running server.
             with contextlib.suppress(StoreError, OSError):
-                EmbeddedServer(self._spec.store.place).stop_unused(
+                EmbeddedServer(self._spec.store.location).stop_unused(
                     _GONE_S if self._has_silent else 0.0
                 )
 

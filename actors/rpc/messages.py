@@ -309,23 +309,23 @@ def outcome_of(state: RunState, output: bytes | None, resume_at: float | None = 
 
     `output` is the encoded output of the run's last step.
     """
-    standing = status_result_of(state)
+    status_result = status_result_of(state)
     return Outcome(
         state.run_id,
-        standing.status,
+        status_result.status,
         output,
-        standing.verified_count,
-        standing.steps_total,
-        standing.rollbacks,
-        standing.cost,
-        standing.error_kind,
-        standing.error,
-        _plain(standing.error_fields),
+        status_result.verified_count,
+        status_result.steps_total,
+        status_result.rollbacks,
+        status_result.cost,
+        status_result.error_kind,
+        status_result.error,
+        _plain(status_result.error_fields),
         state.parked or (),
         resume_at,
         state.plan.spec.block[-1].name,
         state.may_have_actions,
-        standing.is_generated,
+        status_result.is_generated,
         RunTotals.of(state),
     )
 

@@ -402,7 +402,7 @@ def fail_attempt(
     message: str,
     final: bool,
     traceback: str = "",
-    away: Outage | None = None,
+    service_outage: Outage | None = None,
     causes: tuple[bytes, ...] = (),
 ) -> None:
     """Record an attempt that produced no output. The step is retried if it has retries left."""
@@ -414,7 +414,7 @@ def fail_attempt(
             )
         )
     run.close(attempt, "error")
-    if away is None:
+    if service_outage is None:
         calls.forget_after_failure(run, attempt, cause, message, causes)
     else:
         calls.forget_causes(run, attempt, causes)
@@ -430,6 +430,6 @@ def fail_attempt(
             attempt.cost,
             run.now,
             traceback,
-            away,
+            service_outage,
         )
     )

@@ -543,11 +543,11 @@ class RunState:
         if suspect is not None:
             self.accusations[accuser] = (suspect, self._positions[suspect])
 
-    def suspect_of(self, accuser: int, blame: int, *, insists: bool = False) -> int | None:
+    def suspect_of(self, accuser: int, blame: int, *, is_repeat: bool = False) -> int | None:
         """Return the committed step to verify again after `accuser` fails, or None.
 
-        `blame` is the step that the verdict blames, or -1. `insists` means that the step repeated a
-        rejected output, which is treated like running out of retries.
+        `blame` is the step that the verdict blames, or -1. `is_repeat` means that the step repeated
+        a rejected output, which is treated like running out of retries.
         """
         policies = self.plan.policies
         if not policies.rollback_on_failure or not policies.max_rollback_depth:
@@ -558,7 +558,7 @@ class RunState:
         if (
             not suspects
             and policies.rollback_on_exhaustion
-            and (insists or self.exhausted(accuser))
+            and (is_repeat or self.exhausted(accuser))
         ):
             suspects = sorted(
                 self.plan.parents(accuser), key=self._positions.__getitem__, reverse=True

@@ -258,7 +258,7 @@ def _settle_repeat(run: Run, attempt: Attempt, opinion: VerificationResult | Non
     if is_fact:
         reject(run, attempt, rejection)
         return
-    suspect = run.state.suspect_of(attempt.step, _blamed(run, verdict), insists=True)
+    suspect = run.state.suspect_of(attempt.step, _blamed(run, verdict), is_repeat=True)
     if suspect is not None:
         reject(run, attempt, replace(rejection, blame=run.plan.name(suspect)))
     else:

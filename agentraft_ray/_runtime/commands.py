@@ -354,7 +354,7 @@ async def end_unattended(
     *,
     poll_s: float,
     epoch: int = 0,
-    tell: Callable[[RunState, Announce], None] | None = None,
+    on_announce: Callable[[RunState, Announce], None] | None = None,
 ) -> bool:
     """Claim a run and apply its pending commands without starting any step.
 
@@ -364,7 +364,7 @@ async def end_unattended(
         run_id: The run to claim.
         poll_s: The delay before retrying after another process has won the claim.
         epoch: The highest known epoch of the run.
-        tell: Called with each resulting event.
+        on_announce: Called with each resulting event.
 
     Returns:
         True if the run has finished. False if it has not, or if another coordinator owns it and
@@ -386,7 +386,7 @@ async def end_unattended(
         if claimed.kind is AnswerKind.FOREIGN:
             raise logs.foreign_key_error(run_id)
         if claimed.kind is not AnswerKind.APPENDED or not await _take_commands(
-            logs, run_id, claimed.token, poll_s, tell
+            logs, run_id, claimed.token, poll_s, on_announce
         ):
             await asyncio.sleep(poll_s)
 
@@ -403,13 +403,13 @@ async def _take_commands(
     run_id: str,
     token: OwnerToken,
     poll_s: float,
-    tell: Callable[[RunState, Announce], None] | None,
+    on_announce: Callable[[RunState, Announce], None] | None,
 ) -> bool:
     """Apply the commands in a claimed run's inbox. Return False if the claim was lost."""
     state = await logs.fold(run_id)
     if state.token != token:
         return False
-    machine = RunMachine(state, encrypt=logs.cipher.encrypt, listening=tell is not None)
+    machine = RunMachine(state, encrypt=logs.cipher.encrypt, listening=on_announce is not None)
     for command in await logs.store.inbox(run_id):
         machine.feed(command_event(run_id, command, logs.cipher), time.time())
     ready = machine.take_ready()
@@ -422,8 +422,8 @@ async def _take_commands(
     if answer.kind is not AnswerKind.APPENDED:
         return False
     for asked in ready.commands:
-        if tell is not None and isinstance(asked, Announce):
-            tell(state, asked)
+        if on_announce is not None and isinstance(asked, Announce):
+            on_announce(state, asked)
     return True
 
 

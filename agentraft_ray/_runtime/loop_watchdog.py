@@ -47,7 +47,7 @@ class WatchedLoop:
             _watched.add(self)
         _start_thread()
 
-    def look(self) -> None:
+    def check(self) -> None:
         """Log a warning if the loop is blocked. The watchdog thread calls this."""
         loop = self._loop
         if loop is None or loop.is_closed():
@@ -64,17 +64,17 @@ class WatchedLoop:
 
     def _name(self, loop: asyncio.AbstractEventLoop, blocked_s: float) -> None:
         task = asyncio.current_task(loop)
-        what = "" if task is None else self._running(task)
+        job = "" if task is None else self._running(task)
         # A loop that is busy with many short jobs is not blocked by any of them.
-        previous, self._suspect = self._suspect, what
-        if blocked_s >= _BLOCKED_S and what and what == previous and what not in self._named:
-            self._named.add(what)
+        previous, self._suspect = self._suspect, job
+        if blocked_s >= _BLOCKED_S and job and job == previous and job not in self._named:
+            self._named.add(job)
             where = at_work(thread=self._thread)
             _log.warning(
                 "%s has blocked its event loop for %.0f s (%s), which stalls all other runs on "
                 "that loop. Make it a plain `def` function, or wrap blocking calls in `await "
                 "asyncio.to_thread(...)`.",
-                what,
+                job,
                 blocked_s,
                 where,
             )
@@ -98,7 +98,7 @@ def _watch_loops() -> None:
         with _changing:
             watched = list(_watched)
         for one in watched:
-            one.look()
+            one.check()
         del watched  # Otherwise the last loop would never be garbage-collected.
 
 

@@ -50,7 +50,7 @@ from agentraft_ray._runtime.run_log import (
     MAX_REMEMBERED_RUNS,
     Acknowledged,
     AcknowledgedLogs,
-    PendingAdmission,
+    PendingSubmission,
     RunLogs,
     append_entry,
     conflict,
@@ -331,16 +331,16 @@ class RunManager(Generic[P]):
             self._attach(one)
         return answers
 
-    def _admission(self, one: RunRequest[P]) -> PendingAdmission:
+    def _admission(self, one: RunRequest[P]) -> PendingSubmission:
         assert one.task is not None
         assert one.hosted is not None
         plan = one.hosted.plan if one.budget is None else one.hosted.plan.within(one.budget)
         # A known run is restored, which detects a lost log.
         owner = self.owner.id if self.known.get(one.run_id) is None else ""
-        return PendingAdmission(self.logs, one.run_id, one.task, plan, owner, one.trace, tracing())
+        return PendingSubmission(self.logs, one.run_id, one.task, plan, owner, one.trace, tracing())
 
     async def _write_admissions(
-        self, admissions: Sequence[PendingAdmission]
+        self, admissions: Sequence[PendingSubmission]
     ) -> list[Admission | StoreError]:
         admitting, new_runs = self.admitting, [admission.new for admission in admissions]
         for new in new_runs:
@@ -379,7 +379,7 @@ class RunManager(Generic[P]):
                 await self.store.append(append_entry(run_id, ready, logs.cipher))
 
     def _start_new(
-        self, one: RunRequest[P], admission: PendingAdmission, *, is_missed: bool
+        self, one: RunRequest[P], admission: PendingSubmission, *, is_missed: bool
     ) -> None:
         assert one.hosted is not None
         state, commits = admission.state, self._new_commits()

@@ -240,8 +240,8 @@ def location_of(run_id: str, event_id: str | None) -> tuple[int, int]:
     """
     if event_id is None:
         return -1, -1
-    run, _, place = event_id.partition(":")
-    position, _, n = place.partition(":")
+    run, _, location = event_id.partition(":")
+    position, _, n = location.partition(":")
     if run != run_id or not _is_number(position) or not _is_number(n):
         raise InvalidConfig(
             f"the event id must belong to run {run_id!r}, got {event_id!r}. Pass Event.id "
@@ -250,12 +250,12 @@ def location_of(run_id: str, event_id: str | None) -> tuple[int, int]:
     return int(position), int(n)
 
 
-def events_after(state: RunState, record: Record, place: tuple[int, int]) -> list[Event]:
-    """Return the events of the last record in `state` that come after `place`."""
+def events_after(state: RunState, record: Record, location: tuple[int, int]) -> list[Event]:
+    """Return the events of the last record in `state` that come after `location`."""
     announced = [
         announce
         for announce in announcements_of(state, record)
-        if (announce.position, announce.n) > place
+        if (announce.position, announce.n) > location
     ]
     return [event_of(state.run_id, state.plan, announce) for announce in announced]
 
@@ -269,12 +269,12 @@ async def logged_events(logs: RunLogs, run_id: str, after: str | None) -> AsyncI
         InvalidConfig: `after` is not an event id of this run.
         LogRewound: The log no longer contains that event.
     """
-    place, index = location_of(run_id, after), 0
+    location, index = location_of(run_id, after), 0
     async for state, record in logs.replay(run_id):
         index = state.index
-        for event in events_after(state, record, place):
+        for event in events_after(state, record, location):
             yield event
-    if place[0] >= index:
+    if location[0] >= index:
         raise rewound_before(run_id, after, index)
 
 

@@ -138,8 +138,8 @@ class OutputType:
         """Return `value` as the declared type, or raise OutputMismatch about `subject`."""
         try:
             return self._validator.validate(value, self.annotation)
-        except TypeMismatch as misfit:
-            flaws, wanted = _flaws_of(misfit), format_annotation(self.annotation)
+        except TypeMismatch as mismatch:
+            flaws, wanted = _flaws_of(mismatch), format_annotation(self.annotation)
             raise OutputMismatch(
                 f"{subject} must be {wanted}: {'; '.join(flaws)}",
                 step=self.step,
@@ -217,17 +217,17 @@ class OutputType:
         ):
             try:
                 value = self._validator.validate(value, self.annotation)
-            except TypeMismatch as misfit:
+            except TypeMismatch as mismatch:
                 if self.votes:
                     raise OutputNotEncodable(
                         "the output does not match the declared type "
-                        f"{format_annotation(self.annotation)}: {misfit}",
+                        f"{format_annotation(self.annotation)}: {mismatch}",
                         field="output",
                     ) from None
-                return self._encode_misfit(value)
+                return self._encode_mismatched(value)
         return self._codec.encode(value)
 
-    def _encode_misfit(self, value: Any) -> bytes:
+    def _encode_mismatched(self, value: Any) -> bytes:
         """Encode a value of the wrong type, which may match once its unknown classes are dropped.
 
         In that case it is converted here, because otherwise each reader would run the constructors
@@ -260,14 +260,14 @@ class OutputType:
                 if self._types or (is_new and self.annotation is not Any)
                 else value
             )
-        except TypeMismatch as misfit:
-            flaws, wanted = _flaws_of(misfit), format_annotation(self.annotation)
+        except TypeMismatch as mismatch:
+            flaws, wanted = _flaws_of(mismatch), format_annotation(self.annotation)
             message = (
                 f"step {self.step!r}: the output does not match the declared type {wanted}: "
                 f"{'; '.join(flaws)}"
             )
             # Only the verdict quotes values, because the message may be logged.
-            flaws = _flaws_with_values(misfit, value) if is_new else flaws
+            flaws = _flaws_with_values(mismatch, value) if is_new else flaws
             raise OutputMismatch(message, step=self.step, type=wanted, flaws=flaws) from None
 
     # --- classes by their names: see `codec.Classes` ---
@@ -448,14 +448,14 @@ class _TaskInputs:
 TASK_INPUTS = _TaskInputs()
 
 
-def _flaws_of(misfit: TypeMismatch) -> tuple[str, ...]:
+def _flaws_of(mismatch: TypeMismatch) -> tuple[str, ...]:
     return tuple(
-        [f"{place.lstrip('.')}: {what}" if place else what for place, what in misfit.flaws]
+        [f"{place.lstrip('.')}: {what}" if place else what for place, what in mismatch.flaws]
     )
 
 
-def _flaws_with_values(misfit: TypeMismatch, value: Any) -> tuple[str, ...]:
-    flaws = [(place.lstrip("."), what) for place, what in misfit.flaws]
+def _flaws_with_values(mismatch: TypeMismatch, value: Any) -> tuple[str, ...]:
+    flaws = [(place.lstrip("."), what) for place, what in mismatch.flaws]
     values = quoted_leaves(value, {place for place, _ in flaws})
     lines = [(place, f"{escaped(place)}: {what}" if place else what) for place, what in flaws]
     return tuple(

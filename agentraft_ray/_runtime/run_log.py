@@ -56,7 +56,7 @@ from agentraft_ray.telemetry._tracing import Tracing, current_trace, tracing
 __all__ = [
     "Acknowledged",
     "AcknowledgedLogs",
-    "PendingAdmission",
+    "PendingSubmission",
     "RunLogs",
     "append_entry",
     "blobs_of",
@@ -198,7 +198,7 @@ class RunLogs:
 
     async def admit(
         self, run_id: str, task: TaskRecord, plan: Plan, owner: str = ""
-    ) -> PendingAdmission:
+    ) -> PendingSubmission:
         """Durably create a run, and claim it for `owner` if one is given.
 
         Raises:
@@ -206,7 +206,7 @@ class RunLogs:
                 pipeline.
             RunExpired: The run existed, but its log has expired.
         """
-        admission = PendingAdmission(self, run_id, task, plan, owner, current_trace(), tracing())
+        admission = PendingSubmission(self, run_id, task, plan, owner, current_trace(), tracing())
         [answer] = await self.store.admit_many([admission.new])
         await admission.settle(answer)
         return admission
@@ -407,7 +407,7 @@ class RunLogs:
         )
 
 
-class PendingAdmission:
+class PendingSubmission:
     """A request to create a run, with the state needed to process the store's reply.
 
     Pass the attribute `new` to `RunStore.admit_many`, and pass the reply to `settle`.

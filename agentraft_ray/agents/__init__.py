@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from agentraft_ray.agents.mcp_tools import mcp_tool
 
 __all__ = [
-    "MADE_FOR",
+    "TESTED_RELEASES",
     "File",
     "adk",
     "crewai",
@@ -43,7 +43,7 @@ __all__ = [
 ]
 
 
-class MadeFor(NamedTuple):
+class TestedReleases(NamedTuple):
     """An adapter's module, and the range of framework releases that it was tested with.
 
     The range includes `first` and excludes `below`.
@@ -55,23 +55,23 @@ class MadeFor(NamedTuple):
     below: str
 
 
-MADE_FOR = {
-    "adk": MadeFor("_adk_agent", "google-adk", "2.17", "2.18"),
-    "crewai": MadeFor("_crewai_agent", "crewai", "1.15", "1.16"),
-    "langgraph": MadeFor("_langgraph_agent", "langgraph", "1.3", "2"),
-    "llama_index": MadeFor("_llama_index_agent", "llama-index-core", "0.14", "0.15"),
-    "mcp_tool": MadeFor("mcp_tools", "mcp", "2.1", "3"),
-    "openai_agents": MadeFor("_openai_agent", "openai-agents", "0.28", "0.29"),
-    "pydantic_ai": MadeFor("_pydantic_ai_agent", "pydantic-ai-slim", "2.75", "3"),
-    "smolagents": MadeFor("_smolagents_agent", "smolagents", "1.26", "1.27"),
-    "strands": MadeFor("_strands_agent", "strands-agents", "1.70", "1.71"),
+TESTED_RELEASES = {
+    "adk": TestedReleases("_adk_agent", "google-adk", "2.17", "2.18"),
+    "crewai": TestedReleases("_crewai_agent", "crewai", "1.15", "1.16"),
+    "langgraph": TestedReleases("_langgraph_agent", "langgraph", "1.3", "2"),
+    "llama_index": TestedReleases("_llama_index_agent", "llama-index-core", "0.14", "0.15"),
+    "mcp_tool": TestedReleases("mcp_tools", "mcp", "2.1", "3"),
+    "openai_agents": TestedReleases("_openai_agent", "openai-agents", "0.28", "0.29"),
+    "pydantic_ai": TestedReleases("_pydantic_ai_agent", "pydantic-ai-slim", "2.75", "3"),
+    "smolagents": TestedReleases("_smolagents_agent", "smolagents", "1.26", "1.27"),
+    "strands": TestedReleases("_strands_agent", "strands-agents", "1.70", "1.71"),
 }
 
 
 def __getattr__(name: str) -> Any:
     """Import an adapter on first use. Raise InvalidConfig if its framework is missing or old."""
-    if name not in MADE_FOR:
+    if name not in TESTED_RELEASES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    made_for = MADE_FOR[name]
-    check_release(*made_for[1:])
-    return getattr(import_module(f"{__name__}.{made_for.module}"), name)
+    releases = TESTED_RELEASES[name]
+    check_release(*releases[1:])
+    return getattr(import_module(f"{__name__}.{releases.module}"), name)

@@ -428,25 +428,26 @@ class SdkRun:
         if id(agent) in self._copies:
             return self._copies[id(agent)]
         check_agent(agent)
-        made = self._copies[id(agent)] = copy.copy(agent)
-        vars(made).update(
+        wrapper = self._copies[id(agent)] = copy.copy(agent)
+        vars(wrapper).update(
             {_ORIGINAL: agent, _OWNER: self, "get_system_prompt": agent.get_system_prompt}
         )
-        made.tools = [self._tool(tool) for tool in agent.tools]
-        made.mcp_servers = list(map(WatchedMcpServer, agent.mcp_servers))
-        made.handoffs = [
+        wrapper.tools = [self._tool(tool) for tool in agent.tools]
+        wrapper.mcp_servers = list(map(WatchedMcpServer, agent.mcp_servers))
+        wrapper.handoffs = [
             self._agent(one) if isinstance(one, Agent) else self._handoff(one)
             for one in agent.handoffs
         ]
-        made.model = (
+        wrapper.model = (
             JournaledSdkModel(agent.model, self) if isinstance(agent.model, Model) else agent.model
         )
-        made.hooks = self._hooks(agent.hooks, AgentHooksBase)
-        made.input_guardrails = [self._guardrail(one) for one in agent.input_guardrails]
-        made.output_guardrails = [self._guardrail(one) for one in agent.output_guardrails]
+        wrapper.hooks = self._hooks(agent.hooks, AgentHooksBase)
+        wrapper.input_guardrails = [self._guardrail(one) for one in agent.input_guardrails]
+        wrapper.output_guardrails = [self._guardrail(one) for one in agent.output_guardrails]
 
         async def get_all_tools(context: Any) -> list[Any]:
-            tools = await type(agent).get_all_tools(made, context)  # adds the tools of MCP servers
+            # Adds the tools of MCP servers.
+            tools = await type(agent).get_all_tools(wrapper, context)
             with _as_final_error():
                 _check_tools(agent, tools)
             schemas = {
@@ -454,22 +455,22 @@ class SdkRun:
                 for tool in tools
                 if isinstance(tool, FunctionTool)
             }
-            vars(made)[_SCHEMAS] = schemas
+            vars(wrapper)[_SCHEMAS] = schemas
             self.journal.note_tools(schemas)
             return [self._tool(tool) for tool in tools]
 
-        made.get_all_tools = get_all_tools
-        return made
+        wrapper.get_all_tools = get_all_tools
+        return wrapper
 
     def _tool(self, tool: Any) -> Any:
         if not isinstance(tool, FunctionTool) or getattr(tool, _OWNER, None) is self:
             return tool
-        made = JournaledTool.copy_of(_original(tool), self)
-        vars(made).update({_ORIGINAL: _original(tool), _OWNER: self})
-        return made
+        wrapper = JournaledTool.copy_of(_original(tool), self)
+        vars(wrapper).update({_ORIGINAL: _original(tool), _OWNER: self})
+        return wrapper
 
     def _handoff(self, handoff: Handoff[Any, Any]) -> Handoff[Any, Any]:
-        target, made = self._agent(handoff_target(handoff)), copy.copy(handoff)
+        target, wrapper = self._agent(handoff_target(handoff)), copy.copy(handoff)
 
         async def on_invoke_handoff(context: Any, arguments: str) -> Agent[Any]:
             async def invoke() -> None:
@@ -483,16 +484,16 @@ class SdkRun:
             await call.turn.tool(call.index, handoff.tool_name, call.arguments, invoke)
             return target
 
-        made.on_invoke_handoff, made._agent_ref = on_invoke_handoff, weakref.ref(target)
+        wrapper.on_invoke_handoff, wrapper._agent_ref = on_invoke_handoff, weakref.ref(target)
         if callable(handoff.is_enabled):
-            made.is_enabled = self.callback(
+            wrapper.is_enabled = self.callback(
                 f"is_enabled of {handoff.tool_name}", handoff.is_enabled, bool, bool
             )
         if handoff.failure_error_function is not None:
-            made.failure_error_function = self.callback(
+            wrapper.failure_error_function = self.callback(
                 f"error of {handoff.tool_name}", handoff.failure_error_function, str, str
             )
-        return made
+        return wrapper
 
     def _guardrail(self, guardrail: Any) -> Any:
         name, function = guardrail.get_name(), self._with_originals(guardrail.guardrail_function)
@@ -512,26 +513,26 @@ class SdkRun:
             info, is_tripped = await scope.call(f"{type(guardrail).__name__} {name}", invoke)
             return GuardrailFunctionOutput(load_value(info, None), is_tripped)
 
-        made = copy.copy(guardrail)
-        made.name, made.guardrail_function = name, verdict
-        return made
+        wrapper = copy.copy(guardrail)
+        wrapper.name, wrapper.guardrail_function = name, verdict
+        return wrapper
 
     def _hooks(self, hooks: Any, base: Any) -> Any:
         if not isinstance(hooks, base):
             return hooks
-        made = base()
+        wrapper = base()
         for name in vars(base):
             method = getattr(hooks, name) if name.startswith("on_") else None
             if method is not None and getattr(method, "__func__", None) is not getattr(base, name):
                 setattr(
-                    made,
+                    wrapper,
                     name,
                     self.callback(f"{base.__name__.removesuffix('Base')}.{name}", method),
                 )
-        return made
+        return wrapper
 
     def _config(self, config: RunConfig) -> RunConfig:
-        made = replace(
+        wrapper = replace(
             config,
             model=JournaledSdkModel(config.model, self)
             if isinstance(config.model, Model)
@@ -541,8 +542,8 @@ class SdkRun:
             output_guardrails=[self._guardrail(one) for one in config.output_guardrails or ()],
             tracing_disabled=config.tracing_disabled or self._settings.live_trace is not None,
         )
-        setattr(made, _ORIGINAL, config)
-        return made
+        setattr(wrapper, _ORIGINAL, config)
+        return wrapper
 
 
 def _original(value: Any) -> Any:

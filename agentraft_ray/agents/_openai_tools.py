@@ -162,22 +162,22 @@ class JournaledTool:
     @classmethod
     def copy_of(cls, tool: FunctionTool, run: _Run) -> FunctionTool:
         """Return a copy of a tool whose calls, guardrails and conditions are journaled in `run`."""
-        made, invoker = copy.copy(tool), cls(tool, run)
-        made.on_invoke_tool, made.timeout_seconds = invoker, None
-        set_function_tool_failure_error_function(made, invoker._describe_cancellation)
-        made.tool_input_guardrails = [
+        journaled, invoker = copy.copy(tool), cls(tool, run)
+        journaled.on_invoke_tool, journaled.timeout_seconds = invoker, None
+        set_function_tool_failure_error_function(journaled, invoker._describe_cancellation)
+        journaled.tool_input_guardrails = [
             invoker._guardrail(one) for one in tool.tool_input_guardrails or ()
         ]
-        made.tool_output_guardrails = [
+        journaled.tool_output_guardrails = [
             invoker._guardrail(one) for one in tool.tool_output_guardrails or ()
         ]
         if callable(tool.is_enabled):
-            made.is_enabled = run.callback(
+            journaled.is_enabled = run.callback(
                 f"is_enabled of {tool.qualified_name}", tool.is_enabled, bool, bool
             )
         if callable(tool.needs_approval):
-            made.needs_approval = invoker._needs_approval
-        return made
+            journaled.needs_approval = invoker._needs_approval
+        return journaled
 
     async def __call__(self, context: ToolContext[Any], arguments: str) -> Any:
         """Return the tool's result, or the text that the model receives for its error."""
@@ -399,11 +399,11 @@ class JournaledTool:
         def load(data: tuple[bytes | None, dict[str, Any]]) -> ToolGuardrailFunctionOutput:
             return ToolGuardrailFunctionOutput(load_value(data[0], None), data[1])
 
-        made = copy.copy(guardrail)
-        made.run = self._run.callback(
+        journaled = copy.copy(guardrail)
+        journaled.run = self._run.callback(
             f"{type(guardrail).__name__} {guardrail.get_name()}", guardrail.run, dump, load
         )
-        return made
+        return journaled
 
 
 def _interruptions(context: ToolContext[Any]) -> list[ToolApprovalItem]:

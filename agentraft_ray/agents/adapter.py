@@ -124,31 +124,31 @@ class _Unpicklable:
     The agent's clients and locks would not work in another process.
     """
 
-    def __init__(self, run: StepFunction, what: str) -> None:
+    def __init__(self, run: StepFunction, description: str) -> None:
         self.run = run
-        self._what = what
+        self._description = description
 
     def __reduce__(self) -> NoReturn:
         raise TypeError(
-            f"{self._what} cannot be serialized for another process. Define its pipeline in a "
-            "module that each worker can import."
+            f"{self._description} cannot be serialized for another process. Define its pipeline "
+            "in a module that each worker can import."
         )
 
 
 def step_function(
-    run: StepFunction, what: str, returns: Any = Any, undeclared_tools: Iterable[str] = ()
+    run: StepFunction, description: str, returns: Any = Any, undeclared_tools: Iterable[str] = ()
 ) -> StepFunction:
     """Return a step function that runs an agent.
 
     Args:
         run: The sync or async function that takes the step context and runs the agent.
-        what: A description of the agent for error messages.
+        description: A description of the agent for error messages.
         returns: The type of the step's output.
         undeclared_tools: The names of the known tools that are not effects. An evaluation lists
             them before it starts.
     """
     module, line = _caller()
-    here = _Unpicklable(run, what)
+    here = _Unpicklable(run, description)
 
     async def agent(ctx: StepContext) -> Any:
         await load_catalogue()  # the first charge would otherwise block the event loop

@@ -720,14 +720,14 @@ class Client:
         await push(self.logs, run_id, _with_id(cancel_command(by, by_parent=by_parent), command_id))
         if meta.status == "open" and await self.store.lease_alive(meta.token.owner):
             return False
-        tell = (
+        on_announce = (
             None
             if on_event is None
             else lambda state, announce: on_event(event_of(run_id, state.plan, announce))
         )
         async with Owner(self.store, self.lease_ttl_s, "client-") as owner:
             if not await end_unattended(
-                self.logs, owner.id, run_id, poll_s=self.watch.poll_s, tell=tell
+                self.logs, owner.id, run_id, poll_s=self.watch.poll_s, on_announce=on_announce
             ):
                 return False
             # The owner of a waiting run may have handled the command first. That owner only sends a

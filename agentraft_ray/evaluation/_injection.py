@@ -221,7 +221,7 @@ class TrialInterceptor:
         return self._children[id(pipeline)][1]
 
     @property
-    def has_struck(self) -> bool:
+    def has_had_effect(self) -> bool:
         """Whether the fault has had any effect, including an outage that ended early."""
         return self.is_injected or self._refusals > 0
 

@@ -93,7 +93,7 @@ def render_html(
             _tag("section", warning, class_="warning")
             for warning in wording.warnings_of(evaluation)
         ),
-        _tag("div", *_figures(summary, word), class_="columns"),
+        _tag("div", *_headline_rates(summary, word), class_="columns"),
         *([_comparison(comparison, word)] if comparison else []),
         _tag("div", _outcomes(summary), _weakest(evaluation, summary), class_="columns wide"),
         _section(
@@ -131,7 +131,7 @@ def _table(table: Sequence[Sequence[str]]) -> _Markup:
     )
 
 
-def _figures(summary: EvaluationSummary, word: str) -> Iterator[_Markup]:
+def _headline_rates(summary: EvaluationSummary, word: str) -> Iterator[_Markup]:
     rates = {f"{word.capitalize()} faults with verification": summary.silent_rate}
     if summary.unverified is not None:
         rates[f"{word.capitalize()} faults without verification"] = summary.unverified.rates[word]
@@ -262,7 +262,7 @@ def _example(trial: Trial) -> _Markup:
     )
     return _tag(
         "div",
-        _tag("h3", trial.fault, _tag("small", f" in the {wording.place(trial)}")),
+        _tag("h3", trial.fault, _tag("small", f" in the {wording.site_text(trial)}")),
         _tag("dl", *fields),
     )
 

@@ -158,7 +158,7 @@ def advice(suggestion: Suggestion) -> str:
     return f"{suggestion.purpose} ({suggestion.silent:,} faults: {', '.join(suggestion.faults)})"
 
 
-def place(trial: Trial) -> str:
+def site_text(trial: Trial) -> str:
     """Return where a fault was injected."""
     return (
         f"{trial.site.replace('_', ' ')}{f' of {trial.call}' if trial.call else ''} in step "
@@ -285,7 +285,9 @@ def _matrix(summary: EvaluationSummary, word: str) -> Iterator[str]:
 
 def _example(trial: Trial, word: str) -> str:
     lines = (f"  {label:<10}{visible(text)}" for label, text in example_fields(trial))
-    return "\n".join([visible(f"{word.capitalize()}: {trial.fault} in the {place(trial)}"), *lines])
+    return "\n".join(
+        [visible(f"{word.capitalize()}: {trial.fault} in the {site_text(trial)}"), *lines]
+    )
 
 
 def _paragraph(text: str, indent: str = "") -> str:

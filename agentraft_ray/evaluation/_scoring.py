@@ -190,7 +190,10 @@ class Judge:
     async def accepts(self, run: Recording, effects: list[CallRecorded] | None = None) -> bool:
         """Return the scorer's decision on a succeeded run, optionally with other effects."""
         assert self._scorer is not None
-        plan, records = self._compiled.plan, _standing(run.effects) if effects is None else effects
+        plan, records = (
+            self._compiled.plan,
+            _effects_in_force(run.effects) if effects is None else effects,
+        )
         values: dict[str, Callable[[], Any]] = {
             "task": lambda: task_copy(run.state.task),
             "output": lambda: self._output(run, self._last),
@@ -239,7 +242,7 @@ class Judge:
         self, run: SandboxRun, live: list[RunRecord], caught: Catch | None, stability: Stability
     ) -> tuple[TrialOutcome, str]:
         result, found = run.result, self._compare(run)
-        if not run.interceptor.has_struck:
+        if not run.interceptor.has_had_effect:
             return (
                 "inconclusive",
                 (
@@ -330,7 +333,11 @@ class Judge:
         effects = [one for one in self._clean.effects if one[0] < run.cut] + [
             one for one in run.recording.effects if one[0] >= run.cut
         ]
-        records, missing, unexpected = _standing(effects), _standing(self._clean.effects), []
+        records, missing, unexpected = (
+            _effects_in_force(effects),
+            _effects_in_force(self._clean.effects),
+            [],
+        )
         for record in records:
             index = next(
                 (index for index, one in enumerate(missing) if self._is_same(one, record)), None
@@ -415,7 +422,7 @@ class Judge:
         )
 
 
-def _standing(effects: list[tuple[int, CallRecorded]]) -> list[CallRecorded]:
+def _effects_in_force(effects: list[tuple[int, CallRecorded]]) -> list[CallRecorded]:
     return [record for _, record in effects if status_of(record) != "failed"]
 
 

@@ -108,11 +108,11 @@ def create_app(settings: ServeSettings, opening: Opening) -> FastAPI:
     document = app.openapi
 
     def openapi() -> dict[str, Any]:
-        made = document()
-        made["components"].setdefault("schemas", {}).setdefault(
+        generated = document()
+        generated["components"].setdefault("schemas", {}).setdefault(
             "Problem", Problem.model_json_schema()
         )
-        return made
+        return generated
 
     app.openapi = openapi  # type: ignore[method-assign]
     return app

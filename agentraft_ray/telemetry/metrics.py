@@ -70,7 +70,7 @@ class Metric:
         about: The help text.
         labels: The names of the labels.
         buckets: The upper bounds of a histogram's buckets.
-        figure: For a metric that actors report, its key in their `stats`.
+        stats_key: For a metric that actors report, its key in their `stats`.
         roles: The roles of the actors that report it.
     """
 
@@ -79,7 +79,7 @@ class Metric:
     about: str
     labels: tuple[str, ...] = ()
     buckets: tuple[float, ...] = ()
-    figure: str = ""
+    stats_key: str = ""
     roles: tuple[str, ...] = ()
 
 
@@ -91,8 +91,8 @@ def _seconds(name: str, about: str, *labels: str) -> Metric:
     return Metric(f"agentraft_{name}_seconds", "histogram", about, labels, _SECONDS)
 
 
-def _actor_metric(kind: Kind, name: str, roles: str, figure: str, about: str) -> Metric:
-    return Metric(f"agentraft_{name}", kind, about, figure=figure, roles=tuple(roles.split()))
+def _actor_metric(kind: Kind, name: str, roles: str, stats_key: str, about: str) -> Metric:
+    return Metric(f"agentraft_{name}", kind, about, stats_key=stats_key, roles=tuple(roles.split()))
 
 
 # These are counted from records, in the process that appends them.
@@ -159,7 +159,7 @@ VERDICT_SECONDS = _seconds(
 RESTARTS = _counter("actor_restarts", "restarts of actors, by role", "role")
 
 # The statistics that the actors of a cluster report.
-FIGURES: Final = (
+ACTOR_METRICS: Final = (
     _actor_metric("gauge", "runs_live", "coordinator", "runs", "runs that a coordinator holds"),
     _actor_metric(
         "gauge",
@@ -270,7 +270,7 @@ METRICS: Final[tuple[Metric, ...]] = (
     STEP_SECONDS,
     VERDICT_SECONDS,
     RESTARTS,
-    *FIGURES,
+    *ACTOR_METRICS,
 )
 """All metrics that AgentRaft exports."""
 

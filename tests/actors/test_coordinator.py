@@ -144,7 +144,7 @@ async def test_steps_wait_until_dedicated_workers_start(
             found: Statistics = await cluster.actor(name).stats()
             return found
 
-        async def tell(self, groups: Mapping[str, list[str]]) -> bool:
+        async def publish_groups(self, groups: Mapping[str, list[str]]) -> bool:
             await client.coordinator_clients[0].call("configure", dict(groups), cluster.verifiers)
             return True
 

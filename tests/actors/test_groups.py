@@ -93,7 +93,7 @@ class FakeOperations:
             else None
         )
 
-    async def tell(self, groups: Mapping[str, list[str]]) -> bool:
+    async def publish_groups(self, groups: Mapping[str, list[str]]) -> bool:
         if self.refusals:
             self.refusals -= 1
             raise AgentRaftError("the store is unavailable")
@@ -334,6 +334,6 @@ async def test_update_reports_whether_all_coordinators_confirmed(
         name="d", coordinators=2, workers=1, colocate_control_plane=False, metrics=False
     )
     deployed = Deployment(settings, coordinator_settings(settings))
-    assert not await deployed.tell({})
+    assert not await deployed.publish_groups({})
     lost.clear()
-    assert await deployed.tell({})
+    assert await deployed.publish_groups({})

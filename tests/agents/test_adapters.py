@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from agentraft_ray import Pipeline, Step, StepContext, Task, wrap
-from agentraft_ray.agents import MADE_FOR, current_step, prompt_of
+from agentraft_ray.agents import TESTED_RELEASES, current_step, prompt_of
 from agentraft_ray.agents._releases import check_release
 from agentraft_ray.agents.adapter import step_function
 from agentraft_ray.errors import InvalidConfig
@@ -28,7 +28,7 @@ def test_extras_require_the_oldest_tested_release() -> None:
     required = {
         re.sub(r"\[.*\]", "", requirement) for extra in extras.values() for requirement in extra
     }
-    assert {f"{package}>={first}" for _, package, first, _ in MADE_FOR.values()} <= required
+    assert {f"{package}>={first}" for _, package, first, _ in TESTED_RELEASES.values()} <= required
 
 
 def test_missing_or_old_framework_is_rejected() -> None:

@@ -68,8 +68,8 @@ async def test_index_entries_expire_with_the_retention_of_their_writer(
     brief = RedisCheckpointStore(server.url, limits=Limits(retention_s=1, idempotency_ttl_s=1))
     alone = RedisCheckpointStore(server.url, prefix="alone", limits=brief.limits)
     pens = [await create_run(one) for one in (store, brief, alone, store)]
-    for pen in pens[:3]:
-        await pen.write(b"end", status="finished", outcome="failed")
+    for writer in pens[:3]:
+        await writer.write(b"end", status="finished", outcome="failed")
     with server.client() as client:
         await until(
             lambda: asyncio.to_thread(lambda: not client.keys("alone:*")),

@@ -222,7 +222,7 @@ async def test_statistics_count_calls_and_round_trips(store: ClusterStore, peer:
 async def test_killed_embedded_server_restarts_on_first_use(
     store: ClusterStore, peer: ActorPeer
 ) -> None:
-    writer, server = await create_run(store), EmbeddedServer(peer.spec.place)
+    writer, server = await create_run(store), EmbeddedServer(peer.spec.location)
     for number, first in enumerate(
         [
             store.read(writer.run_id),

@@ -479,7 +479,7 @@ def test_data_is_never_stored_in_rays_temporary_job_copy(
             tmp_path / "elsewhere",
         )
         places.append([EmbeddedServer(one).directory for one in given])
-        assert StoreSpec.embedded().place == str(places[-1][0])
+        assert StoreSpec.embedded().location == str(places[-1][0])
     ours = tmp_path / "home" / ".agentraft"
     assert (
         places[0]

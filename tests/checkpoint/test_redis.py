@@ -230,8 +230,8 @@ async def test_foreign_key_type_affects_only_its_run(
         client.delete(key)
         client.rpush(key, "theirs") if kind != "list" else client.set(key, "theirs")
         entries = [
-            pen.entry(b"end", blobs=((b"name", b"data"),), taken=("c",), status="finished")
-            for pen in (corrupted, sound)
+            log_writer.entry(b"end", blobs=((b"name", b"data"),), taken=("c",), status="finished")
+            for log_writer in (corrupted, sound)
         ]
         answers = await asyncio.gather(*(store.append(entry) for entry in entries))
         assert [answer.kind for answer in answers] == [AnswerKind.FOREIGN, AnswerKind.APPENDED]
@@ -255,8 +255,8 @@ async def test_foreign_hash_is_not_mistaken_for_run(
         client.hset(store.keys.run(run_id).meta, "their", "field")
     with pytest.raises(ForeignKey):
         await store.admit(run_id, b"d", b"first", b"h")
-    pen = LogWriter(store, run_id, OwnerToken(1, "owner"))
-    assert (await pen.write(b"one")).kind is AnswerKind.FOREIGN
+    log_writer = LogWriter(store, run_id, OwnerToken(1, "owner"))
+    assert (await log_writer.write(b"one")).kind is AnswerKind.FOREIGN
 
 
 async def test_foreign_type_at_index_key_is_detected_at_open(server: TestServer) -> None:
@@ -280,11 +280,11 @@ async def test_foreign_type_at_index_key_is_detected_at_open(server: TestServer)
 async def test_write_waits_while_server_rejects_writes(
     server: TestServer, store: RedisCheckpointStore, write: str, trouble: str, repair: str
 ) -> None:
-    pen = await create_run(store)
+    log_writer = await create_run(store)
     work = (
         create_run(store)
         if write == "admission"
-        else pen.write(b"more", status="open" if write == "append" else "finished")
+        else log_writer.write(b"more", status="open" if write == "append" else "finished")
     )
     trips = store.tally.round_trips
     with server.client() as client:
@@ -296,7 +296,7 @@ async def test_write_waits_while_server_rejects_writes(
         finally:
             client.execute_command(*repair.split())
     await writing
-    assert (await get_meta(store, pen.run_id)).index == (2 if write == "admission" else 3)
+    assert (await get_meta(store, log_writer.run_id)).index == (2 if write == "admission" else 3)
 
 
 async def test_runs_finished_in_one_batch_are_indexed_in_order(
@@ -308,7 +308,7 @@ async def test_runs_finished_in_one_batch_are_indexed_in_order(
     """
     server.flush()
     pens = await asyncio.gather(*(create_run(store) for _ in range(250)))
-    ends = [pen.entry(b"finished", status="finished") for pen in pens]
+    ends = [log_writer.entry(b"finished", status="finished") for log_writer in pens]
     last = ends[-1]
     again = LogWriter(store, last.run_id, OwnerToken(9, "new"), last.index + 1, last.new_head)
     batches = store.tally.batches
@@ -321,7 +321,7 @@ async def test_runs_finished_in_one_batch_are_indexed_in_order(
     assert store.tally.batches == batches + 1
     with server.client() as client:
         assert client.zrange(store.keys.finished, 0, -1) == [
-            pen.run_id.encode() for pen in pens[:-1]
+            log_writer.run_id.encode() for log_writer in pens[:-1]
         ]
         assert client.zrange(store.keys.open, 0, -1) == [last.run_id.encode()]
 
@@ -385,21 +385,21 @@ async def test_finished_run_keys_expire_and_tombstone_remains(
     store = RedisCheckpointStore(
         server.url, prefix="brief", limits=Limits(retention_s=1, idempotency_ttl_s=60)
     )
-    pen = await create_run(store)
-    await store.push_command(pen.run_id, Command("c", b""))
-    await pen.write(b"one", blobs=((b"name", b"data"),))
-    keys = store.keys.run(pen.run_id)
+    log_writer = await create_run(store)
+    await store.push_command(log_writer.run_id, Command("c", b""))
+    await log_writer.write(b"one", blobs=((b"name", b"data"),))
+    keys = store.keys.run(log_writer.run_id)
     with server.client() as client:
         assert {client.pttl(key) for key in keys if key != keys.tombstone} == {-1}, (
             "an open run does not expire"
         )
-        await pen.write(b"end", status="finished", outcome="done")
+        await log_writer.write(b"end", status="finished", outcome="done")
         assert all(0 < client.pttl(key) <= 1000 for key in keys if key != keys.tombstone)
         assert 1000 < client.pttl(keys.tombstone) <= 60_000
         async with asyncio.timeout(5):
             while client.exists(*(key for key in keys if key != keys.tombstone)):
                 await asyncio.sleep(0.02)
-    assert (await get_meta(store, pen.run_id)).expired
+    assert (await get_meta(store, log_writer.run_id)).expired
     assert await store.finished_runs() == []
     assert await store.open_runs() == []
     await store.close()
@@ -411,22 +411,22 @@ async def test_reopened_run_stops_expiring_until_it_ends_again(
     store = RedisCheckpointStore(
         server.url, prefix="again", limits=Limits(retention_s=60, idempotency_ttl_s=90)
     )
-    pen = await create_run(store)
-    await store.push_command(pen.run_id, Command("c", b""))
-    await pen.write(b"one", blobs=((b"name", b"data"),))
-    await pen.write(b"end", status="finished", outcome="failed")
-    meta = await get_meta(store, pen.run_id)
-    new = LogWriter(store, pen.run_id, OwnerToken(meta.token.epoch + 1, "new"))
+    log_writer = await create_run(store)
+    await store.push_command(log_writer.run_id, Command("c", b""))
+    await log_writer.write(b"one", blobs=((b"name", b"data"),))
+    await log_writer.write(b"end", status="finished", outcome="failed")
+    meta = await get_meta(store, log_writer.run_id)
+    new = LogWriter(store, log_writer.run_id, OwnerToken(meta.token.epoch + 1, "new"))
     new.index, new.head = meta.index, meta.head
     await new.write(b"reopened", claim=meta.token, status="parked", reopens=True)
-    keys = store.keys.run(pen.run_id)
+    keys = store.keys.run(log_writer.run_id)
     with server.client() as client:
         assert {key for key in keys if client.exists(key)} == set(keys) - {
             keys.tombstone,
             keys.inbox,
         }
         assert {client.pttl(key) for key in keys if client.exists(key)} == {-1}
-        assert await store.blob(pen.run_id, b"name") == b"data"
+        assert await store.blob(log_writer.run_id, b"name") == b"data"
         await new.write(b"end", status="finished", outcome="done")
         assert all(0 < client.pttl(key) <= 90_000 for key in keys if client.exists(key))
         assert client.exists(keys.tombstone)
@@ -454,7 +454,7 @@ async def test_listing_handles_equal_scores_and_repairs_index(
 ) -> None:
     store = RedisCheckpointStore(server.url, prefix="listed")
     pens = [await create_run(store) for _ in range(5)]
-    ids = sorted((pen.run_id for pen in pens), reverse=True)
+    ids = sorted((log_writer.run_id for log_writer in pens), reverse=True)
     await pens[0].write(b"end", status="finished")
     await store.finished_runs()
     with server.client() as client:
@@ -473,13 +473,13 @@ async def test_listing_repairs_unindexed_finished_run(
     server: TestServer,
 ) -> None:
     store = RedisCheckpointStore(server.url, prefix="unmoved")
-    pen = await create_run(store)
-    await pen.write(b"end", status="finished")
-    assert await store.finished_runs() == [pen.run_id]
+    log_writer = await create_run(store)
+    await log_writer.write(b"end", status="finished")
+    assert await store.finished_runs() == [log_writer.run_id]
     with server.client() as client:
         client.delete(store.keys.finished)
-        client.zadd(store.keys.open, {pen.run_id: 1})
-        assert await store.finished_runs() == [pen.run_id]
+        client.zadd(store.keys.open, {log_writer.run_id: 1})
+        assert await store.finished_runs() == [log_writer.run_id]
         assert client.zrange(store.keys.open, 0, -1) == []
     await store.close()
 
@@ -491,8 +491,8 @@ async def test_reused_run_id_is_indexed_by_latest_finish_time(
     run_id = new_run_id()
     with server.client() as client:
         for _ in range(2):
-            pen = await create_run(store, run_id=run_id)
-            await pen.write(b"end", status="finished")
+            log_writer = await create_run(store, run_id=run_id)
+            await log_writer.write(b"end", status="finished")
             assert await store.finished_runs() == [run_id]
             assert await store.finished_runs(1800) == [], "it has only just finished"
             client.zincrby(store.keys.finished, -3_600_000_000, run_id)
@@ -511,10 +511,10 @@ def test_store_works_across_event_loops_without_leaks(server: TestServer) -> Non
     async def begin() -> LogWriter:
         return await create_run(store)
 
-    pen = asyncio.run(begin())
+    log_writer = asyncio.run(begin())
     for number in range(3):
-        assert asyncio.run(pen.write(b"%d" % number)).kind is AnswerKind.APPENDED
-    assert store.read_blocking(pen.run_id, 2) == b"0"
+        assert asyncio.run(log_writer.write(b"%d" % number)).kind is AnswerKind.APPENDED
+    assert store.read_blocking(log_writer.run_id, 2) == b"0"
     asyncio.run(store.close())
 
 
@@ -522,11 +522,11 @@ async def test_hundreds_of_runs_need_few_connections(server: TestServer) -> None
     store = RedisCheckpointStore(server.url, max_connections=5)
 
     async def work() -> None:
-        pen = await create_run(store)
+        log_writer = await create_run(store)
         for number in range(3):
-            assert (await pen.write(b"%d" % number)).kind is AnswerKind.APPENDED
-            assert (await store.read(pen.run_id, 2 + number, 1)) == [b"%d" % number]
-            assert (await store.meta(pen.run_id)) is not None
+            assert (await log_writer.write(b"%d" % number)).kind is AnswerKind.APPENDED
+            assert (await store.read(log_writer.run_id, 2 + number, 1)) == [b"%d" % number]
+            assert (await store.meta(log_writer.run_id)) is not None
 
     with server.client() as client:
         before = client.info("clients")["connected_clients"]
@@ -540,11 +540,13 @@ async def test_writes_during_batch_in_flight_share_next_batch(
 ) -> None:
     pens = await asyncio.gather(*(create_run(store) for _ in range(60)))
     before = replace(store.tally)
-    first = asyncio.create_task(store.append_many([pen.entry(b"one") for pen in pens[:10]]))
+    first = asyncio.create_task(
+        store.append_many([log_writer.entry(b"one") for log_writer in pens[:10]])
+    )
     while store.tally.batches == before.batches:
         await asyncio.sleep(0)
     later = [
-        store.append_many([pen.entry(b"one") for pen in pens[start : start + 10]])
+        store.append_many([log_writer.entry(b"one") for log_writer in pens[start : start + 10]])
         for start in range(10, 60, 10)
     ]
     await asyncio.gather(first, *later)
@@ -559,16 +561,16 @@ async def test_listing_does_not_wait_for_writers_to_pause(store: RedisCheckpoint
     done = pens.pop()
     stop = asyncio.Event()
 
-    async def write(pen: LogWriter) -> None:
+    async def write(log_writer: LogWriter) -> None:
         while not stop.is_set():
-            await pen.write(b"on and on")
+            await log_writer.write(b"on and on")
 
-    writers = [asyncio.create_task(write(pen)) for pen in pens]
+    writers = [asyncio.create_task(write(log_writer)) for log_writer in pens]
     await done.write(b"end", status="finished")
     async with asyncio.timeout(5):
         assert done.run_id in await store.finished_runs()
         assert done.run_id not in await store.open_runs()
-        assert {pen.run_id for pen in pens} <= {
+        assert {log_writer.run_id for log_writer in pens} <= {
             place.run_id for place in await store.list_runs("unfinished", 1_000)
         }
     stop.set()
@@ -585,7 +587,10 @@ async def test_write_waits_for_capacity_and_oversized_one_goes_alone(
     pens = await asyncio.gather(*(create_run(store) for _ in range(40)))
     parts = (pens[:25], pens[25:26], pens[26:])
     answers = await asyncio.gather(
-        *(store.append_many([pen.entry(b"x" * 100) for pen in part]) for part in parts)
+        *(
+            store.append_many([log_writer.entry(b"x" * 100) for log_writer in part])
+            for part in parts
+        )
     )
     assert [len(part) for part in answers] == [25, 1, 14]
     assert all(
@@ -599,28 +604,28 @@ async def test_write_waits_for_capacity_and_oversized_one_goes_alone(
 async def test_flushed_scripts_are_reloaded(
     server: TestServer, store: RedisCheckpointStore
 ) -> None:
-    pen = await create_run(store)
+    log_writer = await create_run(store)
     with server.client() as client:
         for number in range(3):
             client.script_flush()
-            assert (await pen.write(b"%d" % number)).kind is AnswerKind.APPENDED
+            assert (await log_writer.write(b"%d" % number)).kind is AnswerKind.APPENDED
             client.script_flush()
-            assert (await get_meta(store, pen.run_id)).index == 3 + number
+            assert (await get_meta(store, log_writer.run_id)).index == 3 + number
 
 
 async def test_finished_run_is_indexed_after_scripts_are_flushed(
     server: TestServer,
 ) -> None:
     store = RedisCheckpointStore(server.url, prefix="restarted")
-    pen = await create_run(store)
+    log_writer = await create_run(store)
     with server.client() as client:
         client.script_flush()
         # This reloads the log script but not the index script.
-        await get_meta(store, pen.run_id)
-        await pen.write(b"end", status="finished")
+        await get_meta(store, log_writer.run_id)
+        await log_writer.write(b"end", status="finished")
         await (await store._calls.loop_state()).writer.settled()
         assert client.zrange(store.keys.open, 0, -1) == []
-        assert client.zrange(store.keys.finished, 0, -1) == [pen.run_id.encode()]
+        assert client.zrange(store.keys.finished, 0, -1) == [log_writer.run_id.encode()]
     await store.close()
 
 
@@ -630,12 +635,12 @@ async def test_dropping_connections_does_not_affect_other_calls(
     pens = [await create_run(store) for _ in range(8)]
     connections = (await store._calls.loop_state()).connections
 
-    async def use(pen: LogWriter) -> None:
+    async def use(log_writer: LogWriter) -> None:
         for number in range(30):
-            assert (await pen.write(b"%d" % number)).kind is AnswerKind.APPENDED
-            assert len(await store.read(pen.run_id)) == 3 + number
+            assert (await log_writer.write(b"%d" % number)).kind is AnswerKind.APPENDED
+            assert len(await store.read(log_writer.run_id)) == 3 + number
 
-    users = [asyncio.create_task(use(pen)) for pen in pens]
+    users = [asyncio.create_task(use(log_writer)) for log_writer in pens]
     while not all(user.done() for user in users):
         await connections.drop()
         await asyncio.sleep(0)
@@ -646,7 +651,7 @@ async def test_unexpected_client_error_fails_all_pending_writes(
     store: RedisCheckpointStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pens = [await create_run(store) for _ in range(3)]
-    entries = [pen.entry(b"one") for pen in pens]
+    entries = [log_writer.entry(b"one") for log_writer in pens]
 
     async def fail(*_: object) -> None:
         raise AttributeError("no such thing")
@@ -663,11 +668,11 @@ async def test_unexpected_client_error_fails_all_pending_writes(
 
 
 async def test_full_inbox_rejects_new_commands(store: RedisCheckpointStore) -> None:
-    pen = await create_run(store)
+    log_writer = await create_run(store)
     for number in range(4):
-        assert await store.push_command(pen.run_id, Command(f"c{number}", b""))
+        assert await store.push_command(log_writer.run_id, Command(f"c{number}", b""))
     with pytest.raises(StoreError, match="Resume the run"):
-        await store.push_command(pen.run_id, Command("c4", b""))
+        await store.push_command(log_writer.run_id, Command("c4", b""))
 
 
 def test_invalid_settings_are_rejected() -> None:

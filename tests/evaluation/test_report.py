@@ -140,7 +140,9 @@ def test_comparison_states_dollars_only_if_they_changed() -> None:
 
 @pytest.mark.parametrize("changes", [{"mode": "detect"}, {"has_scorer": True}, {"trials": ()}])
 def test_incomparable_reports_are_rejected(changes: dict[str, object]) -> None:
-    with pytest.raises(InvalidConfig, match="compared evaluations must"):
+    with pytest.raises(
+        InvalidConfig, match=r"compared evaluations (must|have no conclusive trials)"
+    ):
         EvaluationReport(evaluation(), replace(evaluation(), **changes))  # type: ignore[arg-type]
 
 

@@ -207,7 +207,7 @@ def lease_ttl_s_of(cluster: Cluster) -> float:
 
 def server_of(cluster: Cluster) -> int:
     """The pid of the server of its embedded store."""
-    directory = str(cluster._spec.store.place).encode()
+    directory = str(cluster._spec.store.location).encode()
     found = []
     for file in Path("/proc").glob("[0-9]*/cmdline"):
         try:

@@ -215,7 +215,7 @@ async def test_watchdog_does_not_blame_short_steps_on_a_busy_loop(
     watched = loop_watchdog.WatchedLoop(lambda: True, lambda _: next(jobs))
     watched._loop = asyncio.get_running_loop()
     for _ in range(5):
-        watched.look()
+        watched.check()
     assert [message.split()[0] for message in caplog.messages if "has blocked" in message] == [
         "slow"
     ]

@@ -294,7 +294,7 @@ def forgets_claims(claimed: Any) -> Any:
 def counts_outages(_: Any) -> Any:
     def met(run: Run, attempt: Attempt, sample: int, event: StepRaised) -> None:
         dispatch.fail_attempt(
-            run, attempt, event.cause, event.message, event.final, away=event.outage
+            run, attempt, event.cause, event.message, event.final, service_outage=event.outage
         )
 
     return met

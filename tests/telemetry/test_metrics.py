@@ -212,7 +212,7 @@ def test_actor_metrics_match_actor_stats() -> None:
         (metric.name, role)
         for metric in METRICS
         for role in metric.roles
-        if f'"{metric.figure}"' not in source[role]
+        if f'"{metric.stats_key}"' not in source[role]
     ]
     assert missing == []
 

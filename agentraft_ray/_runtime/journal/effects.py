@@ -339,7 +339,7 @@ class _RunOnce(StepCall):
         """Return a cancellation event that does not replace the started work in the trace."""
         return replace(super().cancellation(), details=None)
 
-    async def check_course(self) -> None:
+    async def check_divergence(self) -> None:
         """Check that a new effect does not replace an effect that the step performed earlier."""
         if self.history.note_request(self.effect.id):
             await self.bridge.on_host(self.history.check(self.scope, may_wait=True))
@@ -383,7 +383,7 @@ class EffectCall(_RunOnce):
 
     async def produce(self) -> CallOutcome:
         """See `StepCall.produce`."""
-        await self.check_course()
+        await self.check_divergence()
         return await self.perform()
 
     async def perform(self) -> CallOutcome:
@@ -585,7 +585,7 @@ class ChildCall(_RunOnce):
 
     async def produce(self) -> CallOutcome:
         """See `StepCall.produce`."""
-        await self.check_course()
+        await self.check_divergence()
         execution, bridge = self.execution, self.bridge
         if self.history.children.may_replace(self.effect.id):
             await bridge.on_host(

@@ -355,9 +355,9 @@ class RunPage {
     ], { yes: "Fork" });
     if (!values) return;
     try {
-      const made = await post(`${this.path}/fork`, { step: values.step, ...(values.run_id ? { run_id: values.run_id } : {}) });
-      toast(made.is_driven ? `${made.run_id} is running` : `${made.run_id} was created. Resume it to start it.`);
-      location.hash = `#/run/${made.run_id}`;
+      const forked = await post(`${this.path}/fork`, { step: values.step, ...(values.run_id ? { run_id: values.run_id } : {}) });
+      toast(forked.is_driven ? `${forked.run_id} is running` : `${forked.run_id} was created. Resume it to start it.`);
+      location.hash = `#/run/${forked.run_id}`;
     } catch (error) {
       toast(error.message, "bad");
     }
