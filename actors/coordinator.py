@@ -248,7 +248,11 @@ class CoordinatorActor(ControlledActor):
         follower = _RemoteFollower(self.subscriptions, client)
         requests: list[RunSubmission] = decode(batch, list[RunSubmission])
         submissions = [self._submission(request, follower) for request in requests]
-        answers = iter(await self.manager.submit([one for one in submissions if one is not None]))
+        answers = iter(
+            await self.manager.submit(
+                [submission for submission in submissions if submission is not None]
+            )
+        )
         replies = [
             _reply(request.run_id, None if one is None else next(answers))
             for request, one in zip(requests, submissions, strict=True)

@@ -190,18 +190,18 @@ def outage_of(error: BaseException) -> Outage | None:
         return _outage_of_group(error)
     found: tuple[BaseException, _Classification] | None = None
     endpoint = ""
-    for one in causes_of(error):
-        if isinstance(one, BaseExceptionGroup):
-            return _outage_of_group(one)
-        if isinstance(one, ssl.SSLCertVerificationError):
+    for cause in causes_of(error):
+        if isinstance(cause, BaseExceptionGroup):
+            return _outage_of_group(cause)
+        if isinstance(cause, ssl.SSLCertVerificationError):
             return None
-        endpoint = endpoint or endpoint_of(one)
-        answer = http_response_of(one)
+        endpoint = endpoint or endpoint_of(cause)
+        answer = http_response_of(cause)
         if answer is not None:
-            return _outage_of_response(one, *answer, endpoint)
-        classification = _classify(one)
+            return _outage_of_response(cause, *answer, endpoint)
+        classification = _classify(cause)
         if classification is not None and (found is None or classification[1] is not None):
-            found = one, classification
+            found = cause, classification
             if classification[1] is not None:
                 break
     if found is None:
@@ -212,8 +212,8 @@ def outage_of(error: BaseException) -> Outage | None:
 
 def _outage_of_group(group: BaseExceptionGroup[BaseException]) -> Outage | None:
     """Return the most severe outage in an exception group, or None unless all are outages."""
-    parts = [outage_of(one) for one in group.exceptions]
-    found = [one for one in parts if one is not None]
+    parts = [outage_of(exception) for exception in group.exceptions]
+    found = [part for part in parts if part is not None]
     if len(found) < len(parts):
         return None
     worst = next((one for one in found if not one.is_harmless), found[0])

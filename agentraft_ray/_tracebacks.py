@@ -47,7 +47,7 @@ def described(error: BaseException, max_chars: int = MAX_DESCRIPTION_CHARS) -> s
     max_message_chars = max_chars // 2  # Leave space for the location and the causes.
     causes = list(_causes(error))
     causes = [*causes[:_MAX_CAUSES], *causes[_MAX_CAUSES:][-1:]]  # Always keep the root cause.
-    parts = [_one_line(one, max_message_chars) for one in causes]
+    parts = [_one_line(cause, max_message_chars) for cause in causes]
     return _truncate(_encodable("; caused by ".join(parts)), max_chars)
 
 
@@ -134,7 +134,10 @@ def _causes(error: BaseException) -> Iterator[BaseException]:
 
 def _one_line(error: BaseException, max_chars: int) -> str:
     if isinstance(error, BaseExceptionGroup):
-        parts = [_one_line(one, max_chars // 2) for one in error.exceptions[:_MAX_GROUP_MEMBERS]]
+        parts = [
+            _one_line(exception, max_chars // 2)
+            for exception in error.exceptions[:_MAX_GROUP_MEMBERS]
+        ]
         more = len(error.exceptions) - len(parts)
         return f"{type(error).__name__}: {_truncate(str(error.message), max_chars)}: " + ", ".join(
             [*(f"[{part}]" for part in parts), *[f"and {more} more"] * (more > 0)]

@@ -51,7 +51,7 @@ class RetryPolicy:
 
     def __post_init__(self) -> None:
         numbers = (self.max_retries, self.base_delay, self.max_delay)
-        if not all(isinstance(one, (int, float)) and one >= 0 for one in numbers):
+        if not all(isinstance(number, (int, float)) and number >= 0 for number in numbers):
             raise InvalidConfig(
                 f"The fields of RetryPolicy must be non-negative numbers, got {self!r}."
             )

@@ -233,7 +233,7 @@ class CoordinatorClient:
         return subscription in self._subscriptions.get(subscription.submission.run_id, ())
 
     def _all_subscriptions(self) -> list[Subscription]:
-        return [one for others in self._subscriptions.values() for one in others]
+        return [other for others in self._subscriptions.values() for other in others]
 
     async def _with_definitions(self, batch: Sequence[Subscription]) -> Sequence[Subscription]:
         """Register any missing pipelines of a batch with the coordinator, and return the batch.
@@ -323,7 +323,9 @@ class CoordinatorClient:
     def channel_closed(self, error: PeerLost) -> None:
         """Submit all followed runs again, on a new channel."""
         self._channel = None
-        again = [one for one in self._all_subscriptions() if one.is_submitted]
+        again = [
+            subscription for subscription in self._all_subscriptions() if subscription.is_submitted
+        ]
         for one in self._all_subscriptions():
             one.is_submitted = one.is_attached = False
         if again:
@@ -491,7 +493,11 @@ class Subscriber:
         elapsed_ms = (time.perf_counter() - self._started) * 1000.0
         # Match by name, because the pipeline may have changed since the run ended.
         declared = next(
-            (one for one in reversed(self._compiled.output_types) if one.step == outcome.last_step),
+            (
+                output_type
+                for output_type in reversed(self._compiled.output_types)
+                if output_type.step == outcome.last_step
+            ),
             None,
         )
         return result_of(outcome, PastType(declared), StepsOnDemand(self._steps), elapsed_ms)

@@ -510,8 +510,10 @@ class Deployment:
             ),
         )
         verifiers = [
-            self._child(one, Placement("verifier", lambda: verifier_args, settings.verifier_cpus))
-            for one in spec.verifiers
+            self._child(
+                verifier, Placement("verifier", lambda: verifier_args, settings.verifier_cpus)
+            )
+            for verifier in spec.verifiers
         ]
         # Ray spreads the earliest actors best. Spreading verifiers matters more, unless that would
         # leave too little capacity for the workers.

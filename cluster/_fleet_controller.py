@@ -284,9 +284,10 @@ class FleetController:
         """Hold at least one replica of each model, and wait until it has scored a request."""
         held = [
             replace(
-                one, scaling=replace(one.scaling, min_replicas=max(1, one.scaling.min_replicas))
+                engine,
+                scaling=replace(engine.scaling, min_replicas=max(1, engine.scaling.min_replicas)),
             )
-            for one in engines
+            for engine in engines
         ]
         self._held += held
         try:
@@ -418,7 +419,7 @@ class FleetController:
         for settings in (
             *self._required,
             *self._held,
-            *(one for version in self._versions() for one in version.engines),
+            *(engine for version in self._versions() for engine in version.engines),
         ):
             users[settings.key].append(settings)
         return users

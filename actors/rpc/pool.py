@@ -447,7 +447,10 @@ class PoolPeer:
                 encode(
                     (
                         now,
-                        [one if one.caching is None else self.cache.trim(one) for one in requests],
+                        [
+                            request if request.caching is None else self.cache.trim(request)
+                            for request in requests
+                        ],
                     )
                 )
             )

@@ -95,7 +95,7 @@ def show(sources: bool, file: str | None, printer: Printer) -> None:
     if printer.as_json:
         names = {"store and cluster": "cluster", "serve": "serve"}
         document = {
-            names[title]: {one.name: _displayed(one, sources) for one in settings}
+            names[title]: {setting.name: _displayed(setting, sources) for setting in settings}
             for title, settings in found.items()
         }
         printer.document(document)
@@ -105,10 +105,15 @@ def show(sources: bool, file: str | None, printer: Printer) -> None:
         if sources:
             printer.table(
                 ("setting", "value", "from", "meaning"),
-                [(one.name, one.value, one.source, one.meaning) for one in settings],
+                [
+                    (setting.name, setting.value, setting.source, setting.meaning)
+                    for setting in settings
+                ],
             )
         else:
-            printer.table(("setting", "value"), [(one.name, one.value) for one in settings])
+            printer.table(
+                ("setting", "value"), [(setting.name, setting.value) for setting in settings]
+            )
         printer.line()
 
 

@@ -42,7 +42,7 @@ def doctor(printer: Printer, deployment: ClusterSettings) -> int:
     from agentraft_ray.cluster._checkup import checkup  # noqa: PLC0415
 
     findings = asyncio.run(checkup(deployment))
-    is_healthy = all(one.state != "missing" for one in findings)
+    is_healthy = all(finding.state != "missing" for finding in findings)
     if printer.as_json:
         printer.document({"is_healthy": is_healthy, "findings": findings})
         return OK if is_healthy else FAILED

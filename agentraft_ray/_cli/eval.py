@@ -314,7 +314,9 @@ def _experiment(
         raise InvalidConfig(f"--stubs must name a dict, got {type(stubs).__name__}.")
     return Experiment(
         compile=compile_pipeline,
-        faults=faults_named([one for name in options["fault"] for one in _faults(name)] or None),
+        faults=faults_named(
+            [fault for name in options["fault"] for fault in _faults(name)] or None
+        ),
         steps=frozenset(options["step"]) or None,
         mode="detect" if options["detect"] else "full",
         seed=options["seed"],

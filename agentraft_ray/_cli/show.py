@@ -259,7 +259,8 @@ async def _read_transcripts(
         )
     transcripts = [await client.transcript(view.run_id, name, attempt) for name in names]
     return [
-        (one, await _output_at(client, view.run_id, one.output_position)) for one in transcripts
+        (transcript, await _output_at(client, view.run_id, transcript.output_position))
+        for transcript in transcripts
     ]
 
 

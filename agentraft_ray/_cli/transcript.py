@@ -48,9 +48,9 @@ def print_transcript(
         print_value(printer, "waiting on", question, full=True, indent="    ")
     _print_outcome(printer, transcript, output, full=full)
     if others := [
-        f"{one.attempt} ({one.status})"
-        for one in transcript.attempts
-        if one.attempt != transcript.attempt
+        f"{attempt.attempt} ({attempt.status})"
+        for attempt in transcript.attempts
+        if attempt.attempt != transcript.attempt
     ]:
         printer.line(
             f"    Other attempts: {', '.join(others)}. Use --step {shlex.quote(transcript.step)} "

@@ -116,7 +116,7 @@ def called(run: Run, attempt: Attempt, event: StepCalled) -> None:
         reply = replace(
             children.pop(),
             budget=share,
-            earlier=tuple([replace(one, budget=share) for one in children]),
+            earlier=tuple([replace(child, budget=share) for child in children]),
         )
     elif inner.kind == "call" and inner.stage == "began":
         reply = replace(
@@ -271,9 +271,10 @@ def await_answers(run: Run, attempt: Attempt) -> None:
     questions = run.state.questions.get(attempt.step, {}).values()
     attempt.phase = Phase.ANSWER
     attempt.due = min(
-        filter(None, [attempt.children_due, *(one.until for one in questions)]), default=None
+        filter(None, [attempt.children_due, *(question.until for question in questions)]),
+        default=None,
     )
-    text = "; ".join(one.text for one in questions)
+    text = "; ".join(question.text for question in questions)
     attempt.waits_for = (
         Wait("answer", f"{run.plan.name(attempt.step)}: {text}") if questions else None
     )

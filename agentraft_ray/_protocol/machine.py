@@ -338,14 +338,16 @@ class RunMachine(Run):
             sorted(
                 {
                     wait
-                    for one in self.attempts.values()
-                    for wait in (one.waits_for, *one.children)
+                    for attempt in self.attempts.values()
+                    for wait in (attempt.waits_for, *attempt.children)
                     if wait is not None
                 }
             )
         )
         if self.state.parked != waits:
-            in_outage = [one for one in self.attempts.values() if one.phase is Phase.OUTAGE]
+            in_outage = [
+                attempt for attempt in self.attempts.values() if attempt.phase is Phase.OUTAGE
+            ]
             since = min([one.outage_since for one in in_outage], default=0.0)
             self.persist(
                 RunParked.on(

@@ -389,10 +389,10 @@ class GuardCheck(_Value, frozen=True):
     def allows(self, arguments: bytes) -> bool:
         """Return True if an effect may start with the arguments that have this digest."""
         valid = [
-            one
-            for one in self.verdicts
-            if one.arguments == arguments
-            and (self.is_shadow or one.outcome in ("pass", "approved"))
+            verdict
+            for verdict in self.verdicts
+            if verdict.arguments == arguments
+            and (self.is_shadow or verdict.outcome in ("pass", "approved"))
         ]
         return len(valid) == len(self.verdicts) and {one.rule for one in valid} == set(self.rules)
 
@@ -400,10 +400,10 @@ class GuardCheck(_Value, frozen=True):
     def objections(self) -> list[GuardVerdict]:
         """The verdicts that stop the call or, in shadow mode, would stop or escalate it."""
         return [
-            one
-            for one in self.verdicts
-            if one.outcome in ("block", "error", "refused")
-            or (self.is_shadow and one.outcome == "abstain")
+            verdict
+            for verdict in self.verdicts
+            if verdict.outcome in ("block", "error", "refused")
+            or (self.is_shadow and verdict.outcome == "abstain")
         ]
 
     @property

@@ -303,8 +303,8 @@ class RunState:
     def effect_positions(self) -> list[int]:
         """The position of the latest record of each effect and child run, in ascending order."""
         return sorted(
-            {one.position for one in self.effects.values()}
-            | {one.position for one in self.started_children.values()}
+            {effect.position for effect in self.effects.values()}
+            | {child.position for child in self.started_children.values()}
         )
 
     def trace_of(self, step: int, sample: int | None = 0) -> Trace:
@@ -730,7 +730,9 @@ class RunState:
                 forgotten.pop(step, None)
         self._binding_cache.clear()
         gone = set(cone)
-        for reserved in [one for one in self.reservations if one[0] in gone]:
+        for reserved in [
+            reservation for reservation in self.reservations if reservation[0] in gone
+        ]:
             del self.reservations[reserved]
         self.ready.add(suspect)
         self._progress(record.at)
@@ -883,7 +885,14 @@ class RunState:
 
     def _charge_part(self, step: int, attempt: int, cost: Cost) -> None:
         """Charge a running attempt's cost so far against its reservation."""
-        key = next((one for one in self.reservations if one[:2] == (step, attempt)), None)
+        key = next(
+            (
+                reservation
+                for reservation in self.reservations
+                if reservation[:2] == (step, attempt)
+            ),
+            None,
+        )
         if key is None:
             self._charge(cost)
             return

@@ -117,8 +117,8 @@ def _fault(error: Any, endpoint: str) -> VerifierFault:
     """Convert an API error to a fault, using the reason, quota and delay in its details."""
     body = error.details.get("error", {}) if isinstance(error.details, dict) else {}
     details = [one for one in body.get("details") or () if isinstance(one, dict)]
-    delays = [duration_s(str(one["retryDelay"])) for one in details if "retryDelay" in one]
-    reasons = [str(one["reason"]) for one in details if "reason" in one]
+    delays = [duration_s(str(detail["retryDelay"])) for detail in details if "retryDelay" in detail]
+    reasons = [str(detail["reason"]) for detail in details if "reason" in detail]
     headers = getattr(error.response, "headers", None) or {}
     code = reasons[0] if reasons else error.status or ""
     fault = fault_of_status(
@@ -129,7 +129,7 @@ def _fault(error: Any, endpoint: str) -> VerifierFault:
         code=code,
         after_s=delays[0] if delays else None,
     )
-    quotas = str([one.get("violations") for one in details])
+    quotas = str([detail.get("violations") for detail in details])
     if fault.kind is FaultKind.RATE_LIMITED and "PerDay" in quotas:
         return VerifierFault(
             FaultKind.QUOTA, fault.message, endpoint, fault.retry_after_s, fault.status

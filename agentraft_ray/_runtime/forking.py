@@ -103,7 +103,7 @@ class Sharing:
         needed = (
             origin.plan.parents(present)
             if present is not None
-            else (origin.plan.index_of(plan.name(one)) for one in plan.parents(at))
+            else (origin.plan.index_of(plan.name(parent)) for parent in plan.parents(at))
         )
         start = (
             max(
@@ -170,9 +170,9 @@ class Sharing:
                 found |= {
                     step,
                     *(
-                        one
-                        for one in self._origin.plan.descendants(step)
-                        if self._new_indexes[one] not in self._rerun_steps
+                        descendant
+                        for descendant in self._origin.plan.descendants(step)
+                        if self._new_indexes[descendant] not in self._rerun_steps
                     ),
                 }
         return found
@@ -546,7 +546,9 @@ def _without_effects(shared: list[Record], steps: set[int]) -> list[Record]:
     effects = [
         one for one in shared if isinstance(one, CallRecorded) and one.kind in ("effect", "run")
     ]
-    repeated = {one.id for one in effects} - {one.id for one in effects if one.step not in steps}
+    repeated = {effect.id for effect in effects} - {
+        effect.id for effect in effects if effect.step not in steps
+    }
     return [
         replace(one, id=b"", kind="call", path=b"", is_delivered=False)
         if isinstance(one, CallRecorded) and one.id in repeated

@@ -530,7 +530,9 @@ class Scheduler(Generic[R]):
         if len(self._timers) > _TIMERS_PER_RUN * len(self.runs) + _TIMERS_SPARE:
             runs = self.runs
             self._timers = [
-                one for one in self._timers if one[1] in runs and runs[one[1]].wake_at == one[0]
+                timer
+                for timer in self._timers
+                if timer[1] in runs and runs[timer[1]].wake_at == timer[0]
             ]
             heapq.heapify(self._timers)
         while self._timers and self._timers[0][0] <= now:

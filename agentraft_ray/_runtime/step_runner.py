@@ -222,7 +222,9 @@ class RunningStep:
             root = root.child(b"sample %d" % self._ctx.sample)
             replay = msgspec.structs.replace(
                 replay,
-                entries=tuple(one for one in replay.entries if one.path.startswith(root.path)),
+                entries=tuple(
+                    entry for entry in replay.entries if entry.path.startswith(root.path)
+                ),
             )
         loop = HostLoop(self._loop, self._runner.threads, self._ctx, has_thread=not self.is_async)
         outage_timeout_s = compiled.plan.policies.outage_timeout_s

@@ -106,7 +106,9 @@ def traced_call(record: CallRecorded, depth: int, *, is_repeat: bool) -> TracedC
 def _action(record: CallRecorded, run_id: str, step: str) -> Action:
     call = traced_call(record, 0, is_repeat=False)
     return Action(
-        **{one.name: getattr(call, one.name) for one in fields(call)}, run_id=run_id, step=step
+        **{field.name: getattr(call, field.name) for field in fields(call)},
+        run_id=run_id,
+        step=step,
     )
 
 

@@ -132,17 +132,17 @@ def _imported_for_checkers(module: str | None) -> dict[str, Callable[[], Any]]:
             if isinstance(line, ast.ImportFrom):
                 where = "." * line.level + (line.module or "")
                 found |= {
-                    one.asname or one.name: functools.partial(
-                        _import_from, where, package, one.name
+                    name.asname or name.name: functools.partial(
+                        _import_from, where, package, name.name
                     )
-                    for one in line.names
+                    for name in line.names
                 }
             elif isinstance(line, ast.Import):
                 found |= {
-                    one.asname or one.name.partition(".")[0]: functools.partial(
-                        _import, one.name, one.asname
+                    name.asname or name.name.partition(".")[0]: functools.partial(
+                        _import, name.name, name.asname
                     )
-                    for one in line.names
+                    for name in line.names
                 }
     return found
 

@@ -230,10 +230,10 @@ class Family:
         parameters = inspect.signature(kind).parameters.values()
         return tuple(
             [
-                one.name
-                for one in parameters
-                if one.default is one.empty
-                and one.kind not in {one.VAR_KEYWORD, one.VAR_POSITIONAL}
+                parameter.name
+                for parameter in parameters
+                if parameter.default is parameter.empty
+                and parameter.kind not in {parameter.VAR_KEYWORD, parameter.VAR_POSITIONAL}
             ]
         )
 
@@ -524,9 +524,14 @@ def _model_keys(kind: Any) -> dict[str, str]:
 @_cached_by_class
 def _with_validators(kind: Any) -> frozenset[str]:
     """Return the fields whose custom validators replace pydantic's own validation."""
-    validators = [one.info for one in kind.__pydantic_decorators__.field_validators.values()]
+    validators = [
+        validator.info for validator in kind.__pydantic_decorators__.field_validators.values()
+    ]
     return frozenset(
-        name for one in validators if one.mode in {"plain", "wrap"} for name in one.fields
+        name
+        for validator in validators
+        if validator.mode in {"plain", "wrap"}
+        for name in validator.fields
     )
 
 
@@ -575,7 +580,7 @@ def _has_hook(hint: Any, *, enums: bool) -> bool:
     ):
         return True
     return not isinstance(hint, list) and any(
-        _has_hook(one, enums=enums) for one in typing.get_args(hint)
+        _has_hook(argument, enums=enums) for argument in typing.get_args(hint)
     )
 
 

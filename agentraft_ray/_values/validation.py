@@ -234,7 +234,7 @@ class TypeValidator:
         built = (
             kind
             if kind in _SEQUENCES
-            else next((one for one in _SEQUENCES if issubclass(one, kind)), list)
+            else next((sequence for sequence in _SEQUENCES if issubclass(sequence, kind)), list)
         )
 
         def validate(value: Any) -> Any:

@@ -43,8 +43,8 @@ def _value(value: Any, declared: Any, root: Schema, depth: int) -> Any:
     if depth > _MAX_DEPTH:
         return value
     options = _options(declared, root)
-    fitting = [one for one in options if _type_of(one) in (None, _TYPES.get(type(value)))]
-    candidates = fitting or [one for one in options if one.get("type") != "null"]
+    fitting = [option for option in options if _type_of(option) in (None, _TYPES.get(type(value)))]
+    candidates = fitting or [option for option in options if option.get("type") != "null"]
     schema = candidates[0] if len(candidates) == 1 else {}
     if isinstance(value, dict):
         return _object(value, schema, root, depth + 1)
@@ -76,7 +76,7 @@ def _options(schema: Any, root: Schema, followed: tuple[str, ...] = ()) -> list[
         return (
             [{}]
             if "properties" in schema
-            else [one for branch in branches for one in _options(branch, root, followed)]
+            else [option for branch in branches for option in _options(branch, root, followed)]
         )
     return (
         [{**schema, "type": kind} for kind in schema["type"]]
@@ -98,7 +98,7 @@ def _object(value: dict[str, Any], schema: Schema, root: Schema, depth: int) -> 
         if isinstance(one, Mapping) and "default" in one
     }
     for key in required:  # a strict schema requires every key, and omits a default of None
-        if any(one.get("type") == "null" for one in _options(properties.get(key), root)):
+        if any(option.get("type") == "null" for option in _options(properties.get(key), root)):
             defaults.setdefault(key, None)
     # If declared keys are missing, the others may be aliases for them.
     is_complete = all(key in value or key in defaults for key in required)

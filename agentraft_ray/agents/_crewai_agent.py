@@ -123,7 +123,7 @@ def _charge(llm: Any, event: LLMCallCompletedEvent) -> None:
     call.stop_reason = event.finish_reason
     call.finish(attempt)
     if isinstance(event.messages, list) and any(
-        one.get("content") == _FORCED_ANSWER for one in event.messages
+        message.get("content") == _FORCED_ANSWER for message in event.messages
     ):
         attempt.fail(limit_error(f"The agent {event.agent_role or 'of the crew'!r}", "max_iter"))
 

@@ -168,7 +168,9 @@ def _describe(interrupt: Interrupt[Any], position: int) -> _Request:
             }
             return _Request(
                 position,
-                actions=[(one["name"], one["args"], allowed[one["name"]]) for one in actions],
+                actions=[
+                    (action["name"], action["args"], allowed[action["name"]]) for action in actions
+                ],
                 is_batch=True,
             )
         case {"type": "tool_approval", "name": name, "args": arguments} if schema is not None:

@@ -225,7 +225,10 @@ def _result_view(result: Any) -> Any:
     if isinstance(result, Command):
         messages = result.update.get("messages") if isinstance(result.update, dict) else None
         result = (
-            next((one for one in reversed(messages) if isinstance(one, ToolMessage)), None)
+            next(
+                (message for message in reversed(messages) if isinstance(message, ToolMessage)),
+                None,
+            )
             if isinstance(messages, list)
             else None
         )

@@ -435,15 +435,19 @@ class SdkRun:
         wrapper.tools = [self._tool(tool) for tool in agent.tools]
         wrapper.mcp_servers = list(map(WatchedMcpServer, agent.mcp_servers))
         wrapper.handoffs = [
-            self._agent(one) if isinstance(one, Agent) else self._handoff(one)
-            for one in agent.handoffs
+            self._agent(handoff) if isinstance(handoff, Agent) else self._handoff(handoff)
+            for handoff in agent.handoffs
         ]
         wrapper.model = (
             JournaledSdkModel(agent.model, self) if isinstance(agent.model, Model) else agent.model
         )
         wrapper.hooks = self._hooks(agent.hooks, AgentHooksBase)
-        wrapper.input_guardrails = [self._guardrail(one) for one in agent.input_guardrails]
-        wrapper.output_guardrails = [self._guardrail(one) for one in agent.output_guardrails]
+        wrapper.input_guardrails = [
+            self._guardrail(guardrail) for guardrail in agent.input_guardrails
+        ]
+        wrapper.output_guardrails = [
+            self._guardrail(guardrail) for guardrail in agent.output_guardrails
+        ]
 
         async def get_all_tools(context: Any) -> list[Any]:
             # Adds the tools of MCP servers.
@@ -538,8 +542,12 @@ class SdkRun:
             if isinstance(config.model, Model)
             else config.model,
             model_provider=JournaledProvider(config.model_provider, self),
-            input_guardrails=[self._guardrail(one) for one in config.input_guardrails or ()],
-            output_guardrails=[self._guardrail(one) for one in config.output_guardrails or ()],
+            input_guardrails=[
+                self._guardrail(guardrail) for guardrail in config.input_guardrails or ()
+            ],
+            output_guardrails=[
+                self._guardrail(guardrail) for guardrail in config.output_guardrails or ()
+            ],
             tracing_disabled=config.tracing_disabled or self._settings.live_trace is not None,
         )
         setattr(wrapper, _ORIGINAL, config)

@@ -166,10 +166,10 @@ class JournaledTool:
         journaled.on_invoke_tool, journaled.timeout_seconds = invoker, None
         set_function_tool_failure_error_function(journaled, invoker._describe_cancellation)
         journaled.tool_input_guardrails = [
-            invoker._guardrail(one) for one in tool.tool_input_guardrails or ()
+            invoker._guardrail(guardrail) for guardrail in tool.tool_input_guardrails or ()
         ]
         journaled.tool_output_guardrails = [
-            invoker._guardrail(one) for one in tool.tool_output_guardrails or ()
+            invoker._guardrail(guardrail) for guardrail in tool.tool_output_guardrails or ()
         ]
         if callable(tool.is_enabled):
             journaled.is_enabled = run.callback(

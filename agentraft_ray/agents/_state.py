@@ -233,9 +233,9 @@ def takes_context(factory: Callable[..., Any], option: str) -> bool:
     except ValueError:  # a built-in class such as dict
         return False
     named = [
-        one
-        for one in signature.parameters.values()
-        if one.kind not in {one.VAR_POSITIONAL, one.VAR_KEYWORD}
+        parameter
+        for parameter in signature.parameters.values()
+        if parameter.kind not in {parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD}
     ]
     required = [one for one in named if one.default is one.empty]
     first = named[0] if named and named[0].kind is not inspect.Parameter.KEYWORD_ONLY else None

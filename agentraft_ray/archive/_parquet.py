@@ -144,12 +144,12 @@ def _columns_from_log(run: FinishedRun) -> dict[str, Any]:
         "error": error and error.message,
         "rejections": [
             {
-                "step": state.plan.name(one.step),
-                "attempt": one.attempt,
-                "verifier": one.verifier,
-                "error_type": one.error_type,
+                "step": state.plan.name(verdict.step),
+                "attempt": verdict.attempt,
+                "verifier": verdict.verifier,
+                "error_type": verdict.error_type,
             }
-            for one in verdicts
+            for verdict in verdicts
         ],
     }
 

@@ -541,7 +541,7 @@ class AsyncBatch:
             yield (
                 entries
                 if where is None
-                else [one for one in entries if where(await self._row(table, one))]
+                else [entry for entry in entries if where(await self._row(table, entry))]
             )
 
     async def _row(self, table: BatchTable, entry: Entry, *, with_inputs: bool = False) -> BatchRow:

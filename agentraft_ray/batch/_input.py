@@ -455,9 +455,9 @@ def _list_files(url: str) -> list[_File]:
     if is_file:
         return [_File(Path(root).name, partial(opener, root))]
     names = [
-        one.name
-        for one in location.files()
-        if not any(part.startswith((".", "_")) for part in one.name.split("/"))
+        file.name
+        for file in location.files()
+        if not any(part.startswith((".", "_")) for part in file.name.split("/"))
     ]
     if not names:
         raise InvalidConfig(

@@ -101,8 +101,14 @@ def _entry_with(entry: Entry, outcome: RunOutcome) -> Entry:
         charged=charged + (Amount.of(totals.charged) - inherited_charge),
         limit=NOTHING if result.status in FINISHED else entry.limit,
         effects=tuple(
-            RowEffect(one.name, one.step, one.status, _json(dict(one.arguments)), _json(one.result))
-            for one in result.effects
+            RowEffect(
+                effect.name,
+                effect.step,
+                effect.status,
+                _json(dict(effect.arguments)),
+                _json(effect.result),
+            )
+            for effect in result.effects
         ),
         output=totals.output,
         score=totals.score,

@@ -101,7 +101,7 @@ def merged(old: Mapping[str, str], annotation: Any) -> dict[str, str]:
 def _required(annotation: Any) -> Any:
     """Return `X` for `X | None`."""
     annotation = bare(annotation)
-    options = [one for one in typing.get_args(annotation) if one is not type(None)]
+    options = [argument for argument in typing.get_args(annotation) if argument is not type(None)]
     return (
         bare(options[0])
         if typing.get_origin(annotation) in UNIONS and len(options) == 1
@@ -114,9 +114,9 @@ def _type_name(annotation: Any) -> str:
     origin, arguments = typing.get_origin(kind), typing.get_args(kind)
     if origin is typing.Literal or (isinstance(kind, type) and issubclass(kind, enum.Enum)):
         values = [
-            one.value if isinstance(one, enum.Enum) else one
-            for one in (arguments or kind)
-            if one is not None
+            argument.value if isinstance(argument, enum.Enum) else argument
+            for argument in (arguments or kind)
+            if argument is not None
         ]
         names = {_TYPES.get(type(value), "json") for value in values}
         return names.pop() if len(names) == 1 else "json"

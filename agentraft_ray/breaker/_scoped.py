@@ -604,7 +604,7 @@ def _scope_to_plain(found: _Scope) -> dict[str, Any]:
         ],
         "in_a_row": found.window.in_a_row,
         "runs_in_a_row": sorted(found.window.runs_in_a_row),
-        "outcomes": [list(one) for one in found.window.outcomes],
+        "outcomes": [list(outcome) for outcome in found.window.outcomes],
     }
 
 

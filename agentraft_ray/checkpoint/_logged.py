@@ -116,10 +116,10 @@ class LoggedCheckpointStore(CheckpointStore, RunStore):
         """
         cipher = self._cipher
         if isinstance(cipher, EncryptingCipher):
-            for one in cipher.blob_names(digest(name.encode())):
-                stored = await self._document(_ENCRYPTED + one.hex())
+            for blob_name in cipher.blob_names(digest(name.encode())):
+                stored = await self._document(_ENCRYPTED + blob_name.hex())
                 if stored is not None:
-                    return self._decrypt_document(_ENCRYPTED + one.hex(), stored)[1]
+                    return self._decrypt_document(_ENCRYPTED + blob_name.hex(), stored)[1]
         return await self._document(name)  # It may have been written without encryption.
 
     async def documents(self) -> dict[str, bytes]:

@@ -343,5 +343,5 @@ async def _closing(*connections: ServerConnections) -> AsyncGenerator[None, None
     try:
         yield
     finally:
-        for one in connections:
-            await one.close()
+        for connection in connections:
+            await connection.close()

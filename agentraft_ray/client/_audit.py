@@ -119,7 +119,7 @@ async def export(logs: RunLogs, run_id: str) -> str:
     StoreUnavailable.
     """
     meta = await require_run(logs, run_id)
-    stored = [one async for one in _records(logs, run_id)][: meta.index]
+    stored = [record async for record in _records(logs, run_id)][: meta.index]
     lines = [
         json.dumps(
             {

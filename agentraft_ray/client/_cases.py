@@ -180,9 +180,9 @@ class _Reader:
         plan, stored = plan_of(self._admitted.plan), self._admitted.task
         spec = plan.step(step)
         before = [
-            (plan.name(one), *self._outputs[one])
-            for one in _history_steps(plan, step)
-            if one in self._outputs
+            (plan.name(history_step), *self._outputs[history_step])
+            for history_step in _history_steps(plan, step)
+            if history_step in self._outputs
         ]
         task = Task(stored.goal, decode_output(stored.inputs), self._run_id)
         verified_step = Step(

@@ -322,7 +322,8 @@ def _call_view(
         rules=()
         if check is None
         else tuple(
-            RuleView(rule=one.rule, outcome=one.outcome, hint=one.hint) for one in check.verdicts
+            RuleView(rule=verdict.rule, outcome=verdict.outcome, hint=verdict.hint)
+            for verdict in check.verdicts
         ),
         is_shadow=check is not None and check.is_shadow,
         child_run_id=record.name if record.kind == "run" else None,

@@ -48,7 +48,9 @@ def notebook_digests() -> Code:
     for name, value in [] if namespace.get("__file__") else list(namespace.items()):
         members = vars(value).values() if isinstance(value, type) else [value]
         functions = [
-            one for one in members if isinstance(one, FunctionType) and one.__globals__ is namespace
+            member
+            for member in members
+            if isinstance(member, FunctionType) and member.__globals__ is namespace
         ]
         if functions and not name.startswith("_"):
             parts = [

@@ -81,7 +81,7 @@ class Detector:
                 detail=stability.doubt_about(found[0].step, found[0].by),
                 spent=spent,
             )
-        if all(one.passed for one in verdicts):
+        if all(verdict.passed for verdict in verdicts):
             return TrialRun(outcome="missed", spent=spent)
         return TrialRun(
             outcome="inconclusive", detail="A rule of the guard was unavailable.", spent=spent
@@ -141,7 +141,9 @@ def guard_objections(run: SandboxRun) -> list[Catch]:
     injection = run.interceptor.injection
     assert injection is not None
     objecting = (
-        one for one in run.interceptor.verdicts or () if one.blocks or one.outcome == "abstain"
+        verdict
+        for verdict in run.interceptor.verdicts or ()
+        if verdict.blocks or verdict.outcome == "abstain"
     )
     return [Catch(one.rule, injection.step, one.hint[:MAX_REASON_CHARS]) for one in objecting]
 

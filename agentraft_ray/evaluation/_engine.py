@@ -678,7 +678,7 @@ class _Driver:
         return _FREE_TRIALS_PER_JOB if is_free else _TRIALS_PER_JOB
 
     def _warnings(self, clean_runs: Sequence[CleanRun], trials: Sequence[Trial]) -> Iterable[str]:
-        differing = sum(bool(one.controls_differing) for one in clean_runs)
+        differing = sum(bool(run.controls_differing) for run in clean_runs)
         if differing and self._experiment.scorer is not None:
             yield (
                 f"{differing} of {len(clean_runs)} tasks fail or are wrong when they are repeated "

@@ -286,9 +286,9 @@ class _Work:
             verdicts=_count_verdicts(clean),
             alarms=(
                 *(
-                    one.catch
-                    for one in objections(clean.entries)
-                    if one.catch.by not in ("error", "reviewer")
+                    objection.catch
+                    for objection in objections(clean.entries)
+                    if objection.catch.by not in ("error", "reviewer")
                 ),
                 *alarms,
             ),
@@ -336,7 +336,7 @@ class _Work:
         A rule may object, for example, because the effect has already happened.
         """
         if self._experiment.mode == "detect" and all(
-            one.site.kind != "effect_arguments" for one in self._candidates(clean)
+            candidate.site.kind != "effect_arguments" for candidate in self._candidates(clean)
         ):
             return ()
         found = []
@@ -491,7 +491,10 @@ class _Work:
             try:
                 before, *others = (
                     decode_output(data, kind)
-                    for data in (clean.value(site), *(one[key] for one in job.others if key in one))
+                    for data in (
+                        clean.value(site),
+                        *(other[key] for other in job.others if key in other),
+                    )
                 )
             except OutputMismatch:  # a stored run has an output of an older type
                 before, others = decode_output(clean.value(site)), []
@@ -561,19 +564,23 @@ def _why_unusable(run: SandboxRun) -> str:
 def _count_verdicts(clean: Recording) -> int:
     records = [entry.record for entry in clean.entries]
     checks = (
-        one.check for one in records if isinstance(one, CallRecorded) and one.check is not None
+        record.check
+        for record in records
+        if isinstance(record, CallRecorded) and record.check is not None
     )
     guarded = sum(bool(check.verdicts) and not check.is_copy for check in checks)
     return (
         guarded
-        + sum(isinstance(one, StepCommitted | AttemptRejected) for one in records)
+        + sum(isinstance(record, StepCommitted | AttemptRejected) for record in records)
         + len(clean.state.proposed)
     )
 
 
 def _verification_cost(clean: Recording) -> Cost:
-    rejected = (one.cost for one in clean.records if isinstance(one, AttemptRejected))
+    rejected = (record.cost for record in clean.records if isinstance(record, AttemptRejected))
     passed = (
-        one.certificate.cost or FREE for one in clean.records if isinstance(one, StepCommitted)
+        record.certificate.cost or FREE
+        for record in clean.records
+        if isinstance(record, StepCommitted)
     )
     return sum((*rejected, *passed), FREE)

@@ -117,9 +117,9 @@ async def read_recording(logs: RunLogs, run_id: str, *, is_simulated: bool) -> R
             continue  # the parent ended before it created this child
         for record in own:
             for digest in (
-                one.digest
-                for one in payloads_of(record)
-                if one.data is None and one.digest not in blobs
+                payload.digest
+                for payload in payloads_of(record)
+                if payload.data is None and payload.digest not in blobs
             ):
                 if (data := await logs.blob(current, digest)) is None:
                     raise LogCorrupted(
@@ -193,9 +193,10 @@ class Recording:
         records = [first, *(_certified(record, plan) for record in self.records[1:])]
         certificates = (self.commit(step).certificate for step in range(plan.size))
         reverified = tuple(
-            one.step
-            for one in certificates
-            if (one.goal, one.policy) != plan.standards[one.step % plan.width]
+            certificate.step
+            for certificate in certificates
+            if (certificate.goal, certificate.policy)
+            != plan.standards[certificate.step % plan.width]
         )
         changed = Recording(
             replace(
@@ -419,16 +420,17 @@ class Recording:
         if site.call is None or site.kind != "tool_result":
             return []
         wanted = traced_call(site.call, 0, is_repeat=False)
-        records = (one.record for one in self.entries if one.position < site.cut)
+        records = (entry.record for entry in self.entries if entry.position < site.cut)
         calls = (
-            traced_call(one, 0, is_repeat=False)
-            for one in records
-            if isinstance(one, CallRecorded) and one.details is not None
+            traced_call(record, 0, is_repeat=False)
+            for record in records
+            if isinstance(record, CallRecorded) and record.details is not None
         )
         return [
-            one.result
-            for one in calls
-            if (one.name, one.arguments, one.status) == (wanted.name, wanted.arguments, "succeeded")
+            call.result
+            for call in calls
+            if (call.name, call.arguments, call.status)
+            == (wanted.name, wanted.arguments, "succeeded")
         ]
 
     def _sites_of(self, step: int) -> Iterator[Site]:

@@ -248,8 +248,8 @@ def render_text(
         "\n".join(
             [_paragraph(weakest_step(evaluation, summary))]
             + [
-                _paragraph(f"Add {one.check}, which {advice(one)}.", "  ")
-                for one in summary.suggestions[:MAX_SUGGESTIONS]
+                _paragraph(f"Add {suggestion.check}, which {advice(suggestion)}.", "  ")
+                for suggestion in summary.suggestions[:MAX_SUGGESTIONS]
             ]
         ),
     ]

@@ -241,14 +241,16 @@ def estimate(strata: Sequence[Stratum], labels: Mapping[str, Judgment]) -> Audit
 
 
 def _rate(tallies: Sequence[_Tally]) -> Estimate:
-    best = stratified_rate([StratumCounts(one.size, one.labels, one.wrong) for one in tallies])
-    if not any(one.unsure for one in tallies):
+    best = stratified_rate(
+        [StratumCounts(tally.size, tally.labels, tally.wrong) for tally in tallies]
+    )
+    if not any(tally.unsure for tally in tallies):
         return best
     worst = stratified_rate(
-        [StratumCounts(one.size, one.labels, one.wrong + one.unsure) for one in tallies]
+        [StratumCounts(tally.size, tally.labels, tally.wrong + tally.unsure) for tally in tallies]
     )
     decided = stratified_rate(
-        [StratumCounts(one.size, one.labels - one.unsure, one.wrong) for one in tallies]
+        [StratumCounts(tally.size, tally.labels - tally.unsure, tally.wrong) for tally in tallies]
     )
     return Estimate(decided.value, best.low, worst.high)
 
@@ -257,7 +259,7 @@ def _labels_to_reach(
     strata: Sequence[Stratum], tallies: Sequence[_Tally], width: float
 ) -> int | None:
     """Return how many more labels would narrow the interval to `width` at the current rates."""
-    sequence, now = list(_sequence(strata)), round(sum(one.labels for one in tallies))
+    sequence, now = list(_sequence(strata)), round(sum(tally.labels for tally in tallies))
 
     def is_enough(labels: int) -> bool:
         counts = Counter(sequence[:labels])

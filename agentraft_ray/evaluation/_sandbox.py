@@ -213,6 +213,8 @@ def _is_routine(wait: WaitView, interceptor: TrialInterceptor) -> bool:
     ):
         return True
     return any(
-        isinstance(one.record, OutputProposed) and one.record.certificate and one.step == wait.step
-        for one in clean.entries
+        isinstance(entry.record, OutputProposed)
+        and entry.record.certificate
+        and entry.step == wait.step
+        for entry in clean.entries
     )

@@ -58,12 +58,14 @@ def scorer_parameters(scorer: Scorer | None) -> tuple[str, ...]:
         raise InvalidConfig(f"scorer must be a function, got {type(scorer).__name__}.")
     parameters = inspect.signature(scorer).parameters.values()
     if unknown := [
-        one.name for one in parameters if one.name not in _PARAMETERS and one.default is one.empty
+        parameter.name
+        for parameter in parameters
+        if parameter.name not in _PARAMETERS and parameter.default is parameter.empty
     ]:
         raise InvalidConfig(
             f"the parameters of a scorer must be among {', '.join(_PARAMETERS)}, got {unknown}."
         )
-    return tuple(one.name for one in parameters if one.name in _PARAMETERS)
+    return tuple(parameter.name for parameter in parameters if parameter.name in _PARAMETERS)
 
 
 def usage_of(cost: Cost) -> Usage:
@@ -251,7 +253,11 @@ class Judge:
                 ),
             )
         for doubt in filter(
-            None, (stability.doubt_about(one.catch.step, one.catch.by) for one in objections(live))
+            None,
+            (
+                stability.doubt_about(objection.catch.step, objection.catch.by)
+                for objection in objections(live)
+            ),
         ):
             return "inconclusive", doubt
         if read := self._read_after_stub(run, found):
@@ -330,8 +336,8 @@ class Judge:
         )
 
     def _compare(self, run: SandboxRun) -> _Comparison:
-        effects = [one for one in self._clean.effects if one[0] < run.cut] + [
-            one for one in run.recording.effects if one[0] >= run.cut
+        effects = [effect for effect in self._clean.effects if effect[0] < run.cut] + [
+            effect for effect in run.recording.effects if effect[0] >= run.cut
         ]
         records, missing, unexpected = (
             _effects_in_force(effects),
@@ -397,9 +403,9 @@ class Judge:
         if injection.site.kind == "infrastructure":
             return Catch("runtime", injection.step)
         usual = {
-            (one.catch.by, one.catch.step, one.subject)
-            for one in objections(self._clean.entries)
-            if one.subject
+            (objection.catch.by, objection.catch.step, objection.subject)
+            for objection in objections(self._clean.entries)
+            if objection.subject
         }
         for catch, subject in objections(live):
             if (catch.by, catch.step, subject) not in usual:

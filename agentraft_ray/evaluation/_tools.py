@@ -45,7 +45,9 @@ def _called_by(fn: Any) -> Iterator[str]:
             and node.args
             and ast.unparse(node.func) == f"{function.__code__.co_varnames[0]}.call"
         ):
-            options = {one.arg: getattr(one.value, "value", None) for one in node.keywords}
+            options = {
+                keyword.arg: getattr(keyword.value, "value", None) for keyword in node.keywords
+            }
             called = variables.get(node.args[0].id) if isinstance(node.args[0], ast.Name) else None
             name = options.get("name", getattr(called, "__name__", None))
             if isinstance(name, str) and options.get("kind", "tool") == "tool":

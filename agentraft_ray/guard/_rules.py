@@ -79,12 +79,17 @@ class _Precondition:
 
     def __init__(self, function: Callable[..., Any], name: str) -> None:
         parameters = inspect.signature(function).parameters.values()
-        if any(one.kind in (one.POSITIONAL_ONLY, one.VAR_POSITIONAL) for one in parameters):
+        if any(
+            parameter.kind in (parameter.POSITIONAL_ONLY, parameter.VAR_POSITIONAL)
+            for parameter in parameters
+        ):
             raise InvalidConfig(
                 f"the parameters of rule {name!r} must be usable as keywords, because they are "
                 "bound by name."
             )
-        named = [one for one in parameters if one.kind is not one.VAR_KEYWORD]
+        named = [
+            parameter for parameter in parameters if parameter.kind is not parameter.VAR_KEYWORD
+        ]
         self.name = name
         self.parameters = [one.name for one in named if one.name not in _TRACE_PARAMETERS]
         self._function = function
@@ -463,7 +468,9 @@ class Guard:
             GuardTrace(TracedCall(kind="effect", name=tool, arguments=arguments), task=task)
         )
         if not self._shadow and (
-            objections := [(one.rule, one.hint) for one in verdicts if not one.passed]
+            objections := [
+                (verdict.rule, verdict.hint) for verdict in verdicts if not verdict.passed
+            ]
         ):
             raise blocked_error(tool, objections)
         with permitted(self, tool, arguments):

@@ -81,8 +81,12 @@ def describe_tool(tool: object) -> ToolInfo:
     if signature is None:
         return ToolInfo(name, function=function)
     parameters = signature.parameters.values()
-    is_open = any(one.kind is one.VAR_KEYWORD for one in parameters)
-    defaults = {one.name: one.default for one in parameters if one.default is not one.empty}
+    is_open = any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters)
+    defaults = {
+        parameter.name: parameter.default
+        for parameter in parameters
+        if parameter.default is not parameter.empty
+    }
     for key, default in list(defaults.items()):
         # A pydantic default, as in `amount: int = Field(...)`.
         if type(default).__name__ == "FieldInfo":
@@ -134,7 +138,7 @@ def takes_any_keyword(function: Callable[..., Any]) -> bool:
     """Return True if a function has a ``**`` parameter, or its signature is unknown."""
     signature = _signature(function)
     return signature is None or any(
-        one.kind is one.VAR_KEYWORD for one in signature.parameters.values()
+        parameter.kind is parameter.VAR_KEYWORD for parameter in signature.parameters.values()
     )
 
 

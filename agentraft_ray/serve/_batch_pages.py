@@ -226,8 +226,8 @@ class BatchPages(AsyncBatch):
                 seconds=cost.seconds,
             ),
             effects=[
-                f"{one.name} {abbreviated(one.arguments, _MAX_VALUE_CHARS)}: {one.status}"
-                for one in entry.effects[:_MAX_FIELDS]
+                f"{effect.name} {abbreviated(effect.arguments, _MAX_VALUE_CHARS)}: {effect.status}"
+                for effect in entry.effects[:_MAX_FIELDS]
             ],
             run_id=table.run_id(entry) if entry.has_run else None,
             input_changed=entry.input_changed,

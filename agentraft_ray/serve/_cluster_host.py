@@ -60,7 +60,9 @@ class ClusterHost:
             self._adopter = asyncio.create_task(self._keep_adopting(), name="adopting runs")
 
     async def _keep_adopting(self) -> None:
-        fingerprints = [one.compiled.plan.fingerprint for one in self._coordinators.values()]
+        fingerprints = [
+            coordinator.compiled.plan.fingerprint for coordinator in self._coordinators.values()
+        ]
         while True:
             try:
                 await self._cluster.adopt(fingerprints)

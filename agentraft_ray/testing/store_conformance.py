@@ -231,7 +231,10 @@ class StoreConformance:
             run_id = new_run_id()
             records = [b"from %d" % number for number in range(10)]
             answers = await asyncio.gather(
-                *(store.admit(run_id, digest(one), one, chain(GENESIS, one)) for one in records)
+                *(
+                    store.admit(run_id, digest(record), record, chain(GENESIS, record))
+                    for record in records
+                )
             )
             assert sum(answer.created for answer in answers) == 1
             assert len({answer.meta for answer in answers}) == 1
@@ -294,7 +297,10 @@ class StoreConformance:
             ]
             claims = [writer.entry(b"claim", claim=NO_OWNER) for writer in writers]
             answers = await store.admit_many(
-                [NewRun(one.run_id, digest(b"task"), b"first", head, claim=one) for one in claims]
+                [
+                    NewRun(claim.run_id, digest(b"task"), b"first", head, claim=claim)
+                    for claim in claims
+                ]
             )
             assert answers == [
                 Admission(True, await get_meta(store, run_id)),
@@ -486,7 +492,10 @@ class StoreConformance:
             admissions = await store.admit_many(
                 [NewRun(run_id, digest(b"task"), b"first", head) for run_id in ids]
             )
-            assert all(not isinstance(one, StoreError) and one.created for one in admissions)
+            assert all(
+                not isinstance(admission, StoreError) and admission.created
+                for admission in admissions
+            )
             writers = [LogWriter(store, run_id, OwnerToken(1, "first"), 1, head) for run_id in ids]
             claims = [
                 writer.entry(b"claimed", claim=NO_OWNER, index=1 + number % 2)
@@ -1111,8 +1120,8 @@ class StoreConformance:
                 Checkpoint(task_id, number, f"step-{number}", {"n": number}, 0)
                 for number in range(3)
             ]
-            for one in checkpoints:
-                await store.save(one)
+            for checkpoint in checkpoints:
+                await store.save(checkpoint)
             assert await store.history(task_id) == checkpoints
             assert await store.latest(task_id) == checkpoints[2]
             assert await store.at(task_id, 1) == checkpoints[1]

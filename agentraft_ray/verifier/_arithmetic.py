@@ -186,10 +186,10 @@ class Arithmetic:
         This applies only if the sources contain few numbers.
         """
         numbers = (
-            one
+            mention
             for index in self._sources.indexes
-            for one in index.mentions
-            if one.written and not one.is_year
+            for mention in index.mentions
+            if mention.written and not mention.is_year
         )
         few = list(islice(numbers, _MAX_TERMS + 1))
         given = [

@@ -191,9 +191,9 @@ class Index:
         invoice.
         """
         found = [
-            one
+            mention
             for text in self._texts
-            for one in mentions(_GLUED.sub(" ", text), decimal_mark=decimal_mark_of(text))
+            for mention in mentions(_GLUED.sub(" ", text), decimal_mark=decimal_mark_of(text))
         ]
         return found + [
             number_in_data(path, leaf) for path, leaf in self._leaves if is_number(leaf)
@@ -252,9 +252,9 @@ class Index:
         """The adjacent numbers of each number, by absolute value."""
         found: dict[Decimal, set[Decimal]] = {}
         values = (
-            abs(max(one.values))
-            for one in self.mentions
-            if one.written and not one.is_year and PERCENT not in one.units
+            abs(max(mention.values))
+            for mention in self.mentions
+            if mention.written and not mention.is_year and PERCENT not in mention.units
         )
         for first, second in pairwise(values):
             found.setdefault(first, set()).add(second)
@@ -265,7 +265,9 @@ class Index:
     def counted(self) -> frozenset[str]:
         """The stems of the nouns that follow a number other than one."""
         return frozenset(
-            counted_by(one) for one in self.mentions if one.written - {1} and not one.units
+            counted_by(mention)
+            for mention in self.mentions
+            if mention.written - {1} and not mention.units
         ) - {""}
 
     @cached_property
@@ -273,7 +275,7 @@ class Index:
         """The table rows, detected as two or more amounts with no words between them."""
         rows: list[Row] = []
         context, end = "", 0
-        for one in (one for one in self.mentions if one.text and not one.in_words):
+        for one in (mention for mention in self.mentions if mention.text and not mention.in_words):
             gap = one.context[end if one.context is context else 0 : one.span[0]]
             context, end = one.context, one.span[1]
             if lines := [
@@ -287,15 +289,22 @@ class Index:
     @cached_property
     def written(self) -> frozenset[Decimal]:
         """The numbers that have a size word, without the multiplier: 5 for "5 million"."""
-        return frozenset(value for one in self.mentions if one.size > 1 for value in one.written)
+        return frozenset(
+            value for mention in self.mentions if mention.size > 1 for value in mention.written
+        )
 
     @cached_property
     def wholes(self) -> frozenset[Decimal]:
         """The numbers that are not part of a date or a code."""
-        stated = {value for one in self.mentions for value in one.values | one.fields}
+        stated = {value for mention in self.mentions for value in mention.values | mention.fields}
         return frozenset(
             stated
-            | {value / 100 for one in self.mentions if PERCENT in one.units for value in one.values}
+            | {
+                value / 100
+                for mention in self.mentions
+                if PERCENT in mention.units
+                for value in mention.values
+            }
         )
 
     @cached_property
@@ -306,7 +315,7 @@ class Index:
     @cached_property
     def stated_days(self) -> frozenset[Day]:
         """The dates as they are written."""
-        return frozenset(day for one in self.mentions for day in one.days)
+        return frozenset(day for mention in self.mentions for day in mention.days)
 
     @cached_property
     def days(self) -> frozenset[Day]:
@@ -317,7 +326,9 @@ class Index:
     @cached_property
     def minutes(self) -> frozenset[int]:
         """The times of day, in minutes."""
-        found = {one.minute: one.text for one in self.mentions if one.minute is not None}
+        found = {
+            mention.minute: mention.text for mention in self.mentions if mention.minute is not None
+        }
         if any(has_am_or_pm(text) for text in found.values()):  # "from 6:30 pm, dinner 7:15"
             found.update(
                 {
@@ -365,7 +376,7 @@ class Index:
     def code_shapes(self) -> frozenset[str]:
         """The codes with each letter replaced by "A" and each number by "0"."""
         return frozenset(
-            re.sub(r"\d+", "0", re.sub(r"[^\W\d]", "A", one.code)) for one in self.mentions
+            re.sub(r"\d+", "0", re.sub(r"[^\W\d]", "A", mention.code)) for mention in self.mentions
         )
 
     @cached_property

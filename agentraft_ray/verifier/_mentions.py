@@ -365,8 +365,8 @@ def mentions(text: str, *, decimal_mark: str = "") -> Iterator[Mention]:
     language = language_of(text)
     for start, piece in pieces(text):
         yield from (
-            one._replace(start=start + one.start) if start else one
-            for one in _mentions(piece, language, decimal_mark)
+            mention._replace(start=start + mention.start) if start else mention
+            for mention in _mentions(piece, language, decimal_mark)
         )
 
 

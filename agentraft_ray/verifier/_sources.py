@@ -148,9 +148,9 @@ class Sources:
                 for _, one in index.between(*bounds)
             )
             yield from (
-                min(Support.DOUBTFUL, unit_support(claim, one))
-                for one in cells
-                if one.size == 1 and is_cell(one)
+                min(Support.DOUBTFUL, unit_support(claim, cell))
+                for cell in cells
+                if cell.size == 1 and is_cell(cell)
             )
 
     def _number_supports(self, claim: Mention, low: Decimal, high: Decimal) -> Iterator[Support]:
@@ -305,27 +305,27 @@ class Sources:
     def _has_successive_years(self, count: Decimal) -> bool:
         """Return whether a table has columns for `count` consecutive years."""
         return count in range(2, _MAX_TABLE_YEARS + 1) and any(
-            self._years.issuperset(range(one, one + int(count))) for one in self._years
+            self._years.issuperset(range(year, year + int(count))) for year in self._years
         )
 
     @cached_property
     def _years(self) -> set[int]:
         return {
-            int(one.text)
+            int(mention.text)
             for index in self.indexes
-            for one in index.mentions
-            if one.is_year and is_cell(one)
+            for mention in index.mentions
+            if mention.is_year and is_cell(mention)
         }
 
     def _durations(self, factors: dict[str, int]) -> set[int]:
         found = (
             value * factor
             for index in self.indexes
-            for one in index.mentions
+            for mention in index.mentions
             for unit, factor in factors.items()
-            if unit in one.units
-            and (_OFFSET_BEFORE.search(one.before) or _OFFSET_AFTER.match(one.after))
-            for value in one.values
+            if unit in mention.units
+            and (_OFFSET_BEFORE.search(mention.before) or _OFFSET_AFTER.match(mention.after))
+            for value in mention.values
         )
         return {int(value) for value in found if 0 < value <= 1_000 and value == int(value)}
 
@@ -423,10 +423,10 @@ class Sources:
             ),
         ]
         return frozenset(
-            abs(one - other)
+            abs(moment - other)
             for moments in groups
             if len(moments) <= _MAX_MOMENTS
-            for one in moments
+            for moment in moments
             for other in moments
         ) - {0}
 

@@ -374,7 +374,7 @@ def conversions(unit: str) -> tuple[tuple[str, Decimal], ...]:
     measured = _registry().Quantity(Decimal(1), _in_pint(name))
     names = {
         *_UNITS.get(kind, "").split(),
-        *(one.partition("-")[2] for one in _SPELLINGS if one.startswith(f"{kind}-")),
+        *(spelling.partition("-")[2] for spelling in _SPELLINGS if spelling.startswith(f"{kind}-")),
     }
     others = sorted(names - {name})
     return tuple((f"{kind}-{other}", measured.to(_in_pint(other)).magnitude) for other in others)

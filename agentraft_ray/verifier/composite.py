@@ -138,7 +138,11 @@ class QuorumVerifier(Verifier):
 
     def calibrations(self, criticality: Criticality) -> tuple[CalibrationSummary | None, ...]:
         """Return the calibration of each model that may decide, or None if it has none."""
-        return tuple(one for member in self._members for one in member.calibrations(criticality))
+        return tuple(
+            calibration
+            for member in self._members
+            for calibration in member.calibrations(criticality)
+        )
 
     def missing(self) -> tuple[str, ...]:
         """Return one message for each package or credential that this process lacks."""
@@ -146,14 +150,16 @@ class QuorumVerifier(Verifier):
 
     def engines(self) -> tuple[EngineSettings, ...]:
         """Return the settings of the vLLM servers that this verifier needs."""
-        return tuple(dict.fromkeys(one for member in self._members for one in member.engines()))
+        return tuple(
+            dict.fromkeys(engine for member in self._members for engine in member.engines())
+        )
 
     @nonblocking
     async def verify(self, request: VerifyInput) -> VerificationResult:
         """Collect the members' votes, and combine them by the voting rule."""
         if request.is_unexpectedly_empty and any(
-            isinstance(one, SchemaVerifier) and one.allows_empty(request.output)
-            for one in self._members
+            isinstance(member, SchemaVerifier) and member.allows_empty(request.output)
+            for member in self._members
         ):
             request = replace(request, step=replace(request.step, may_be_empty=True))
         if self._rule == "k_of_n":

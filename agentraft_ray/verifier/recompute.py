@@ -134,7 +134,7 @@ def _read(output: Any, expected: Any) -> Any:
         and not isinstance(expected, bool)
         and isinstance(output, str)
     ):
-        stated = [value for one in mentions(output) for value in one.values or (None,)]
+        stated = [value for mention in mentions(output) for value in mention.values or (None,)]
         return stated[0] if len(stated) == 1 else output
     return structured(output)
 

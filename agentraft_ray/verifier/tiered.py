@@ -120,10 +120,10 @@ class TieredVerifier(Verifier):
         # decide.
         above = (self.l2, self.l3) if criticality is Criticality.HIGH else self._above(criticality)
         return tuple(
-            one
+            calibration
             for tier in (self.l1, *above)
             if tier is not None
-            for one in tier.calibrations(criticality)
+            for calibration in tier.calibrations(criticality)
         )
 
     def missing(self) -> tuple[str, ...]:
@@ -139,10 +139,10 @@ class TieredVerifier(Verifier):
         """Return the settings of the vLLM servers that this verifier needs."""
         return tuple(
             dict.fromkeys(
-                one
+                engine
                 for tier in (self.l1, self.l2, self.l3)
                 if tier is not None
-                for one in tier.engines()
+                for engine in tier.engines()
             )
         )
 

@@ -325,9 +325,9 @@ class Execution:
         position = self._entries[path].position
         self._order.exempt(
             [
-                one.path
-                for one in self._entries.values()
-                if one.position < position and one.path.startswith(within)
+                entry.path
+                for entry in self._entries.values()
+                if entry.position < position and entry.path.startswith(within)
             ]
         )
 

@@ -193,11 +193,14 @@ def _parameters(fn: Callable[..., Any]) -> tuple[list[str], str]:
     except (TypeError, ValueError):  # some built-in functions have no signature
         return [], "args"
     names = [
-        one.name
-        for one in parameters
-        if one.kind in (one.POSITIONAL_ONLY, one.POSITIONAL_OR_KEYWORD)
+        parameter.name
+        for parameter in parameters
+        if parameter.kind in (parameter.POSITIONAL_ONLY, parameter.POSITIONAL_OR_KEYWORD)
     ]
-    return names, next((one.name for one in parameters if one.kind is one.VAR_POSITIONAL), "args")
+    return names, next(
+        (parameter.name for parameter in parameters if parameter.kind is parameter.VAR_POSITIONAL),
+        "args",
+    )
 
 
 _cached_parameters = functools.lru_cache(maxsize=1_024)(_parameters)

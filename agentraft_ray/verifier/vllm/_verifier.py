@@ -237,7 +237,10 @@ class VLLMVerifier(ThresholdVerifier):
 
     def _worst_window(self, scores: Scores) -> _WorstWindow:
         """Return the scores of the window with the lowest pass probability."""
-        found = [dict(zip(self._model.labels, one, strict=True)) for one in scores.probabilities]
+        found = [
+            dict(zip(self._model.labels, probability, strict=True))
+            for probability in scores.probabilities
+        ]
         where = min(range(len(found)), key=lambda at: found[at][PASS])
         wrong = {label: share for label, share in found[where].items() if label != PASS}
         return _WorstWindow(
