@@ -57,7 +57,7 @@ async def test_faults_reach_the_agent_and_effects_do_not_run(framework: str) -> 
         "verifier": MockVerifier(),
         "stubs": {"refund": lambda amount: {"paid": amount}},
     }
-    with pytest.raises(InvalidConfig, match="got lookup"):
+    with pytest.raises(InvalidConfig, match="read-only: lookup"):
         await evaluate(Pipeline([Step("support", agent)]), [TASK], **options)
     assert ran == []
     evaluation = (
@@ -147,7 +147,7 @@ async def test_effect_cannot_run_through_the_tool_manager_of_pydantic_ai() -> No
 
 
 async def test_mcp_step_needs_confirmation() -> None:
-    with pytest.raises(InvalidConfig, match="got mcp:send"):
+    with pytest.raises(InvalidConfig, match="read-only: mcp:send"):
         await evaluate(
             Pipeline([Step("send", agents.mcp_tool("http://127.0.0.1:1/mcp", "send"))]),
             [TASK],

@@ -691,7 +691,7 @@ async def test_unreachable_server_is_named_in_error() -> None:
     store = RedisCheckpointStore("unix:///nowhere/socket", limits=Limits(store_wait_s=0.2))
     with pytest.raises(StoreUnavailable, match="nowhere"):
         await store.open()
-    with pytest.raises(StoreUnavailable, match="Resume the run"):
+    with pytest.raises(StoreUnavailable, match="resume the run"):
         await store.admit("run", b"d", b"first", b"h")
     with pytest.raises(StoreUnavailable):
         await store.read("run")

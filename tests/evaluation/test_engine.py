@@ -458,7 +458,7 @@ async def test_tool_that_only_a_fault_reaches_waits_for_confirmation() -> None:
                 await ctx.call(tools[name], name=name)
         return "done"
 
-    with pytest.raises(InvalidConfig, match="got alert"):
+    with pytest.raises(InvalidConfig, match="read-only: alert"):
         await trials_of([ten, act], [OUTPUT], confirm=False)
     assert ran == []
     [trial] = await trials_of(
