@@ -231,8 +231,8 @@ def error_from(refusal: ErrorValue) -> AgentRaftError:
     return _KINDS.get(refusal.kind, StoreError)(refusal.message, **refusal.fields)
 
 
-# Per process and event loop. A cluster has many of those, and the server limits its total
-# connections.
+# The limit for each process and event loop. It is low because a cluster has many processes, and the
+# server limits its total connections.
 _MAX_CONNECTIONS = 8
 
 

@@ -120,12 +120,13 @@ class LeaseWatch:
 
 _log = logging.getLogger("agentraft_ray")
 
-_MAX_CREDITS = 50_000  # Open requests from this coordinator to one worker.
+_MAX_CREDITS = 50_000  # The maximum number of open requests from this coordinator to one worker.
 # A worker with reserved resources gets one request at a time, so that the next step goes to the
 # first free worker.
 _MAX_RESERVED_CREDITS = 1
 _IDLE_TICKS = 20  # A coordinator without runs checks its lease this many times less often.
-# A coordinator holds many live objects, and every collection visits them all.
+# Collect garbage rarely, because a coordinator holds many live objects and every collection visits
+# them all.
 _GC_THRESHOLD = 50_000
 
 
@@ -254,8 +255,8 @@ class CoordinatorActor(ControlledActor):
             )
         )
         replies = [
-            _reply(request.run_id, None if one is None else next(answers))
-            for request, one in zip(requests, submissions, strict=True)
+            _reply(request.run_id, None if submitted is None else next(answers))
+            for request, submitted in zip(requests, submissions, strict=True)
         ]
         return encode(replies)
 

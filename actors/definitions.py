@@ -107,7 +107,7 @@ def _copy_schema(schema: Any, copies: dict[int, Any]) -> Any:
 def _struct_arguments(kind: Any) -> tuple[Any, ...]:
     """Return the arguments that `_make_struct` needs to recreate a Struct class."""
     own = [name for name in vars(kind).get("__annotations__", ()) if name in kind.__struct_fields__]
-    given = kind.__struct_defaults__  # These belong to the last fields.
+    given = kind.__struct_defaults__  # These defaults belong to the last fields.
     defaults: dict[str, Any] = dict(
         zip(reversed(kind.__struct_fields__), reversed(given), strict=False)
     )
@@ -132,7 +132,8 @@ def _struct_arguments(kind: Any) -> tuple[Any, ...]:
         "__qualname__": kind.__qualname__,
         "__doc__": kind.__doc__,
     }
-    if "__orig_bases__" in vars(kind):  # A generic class cannot be created without it.
+    # A generic class cannot be recreated without its original bases.
+    if "__orig_bases__" in vars(kind):
         names["__orig_bases__"] = kind.__orig_bases__
     values = {name: value for name, value in values.items() if name not in factories}
     identity = _IDENTITIES.setdefault(kind, uuid.uuid4().hex)

@@ -65,13 +65,14 @@ T = TypeVar("T")
 LoadDefinition = Callable[[bytes], CompiledPipeline]
 OpenStore = Callable[[bytes], RunStore]
 
-# Pipelines loaded in one process. The least recently used one is evicted first.
+# The number of pipelines loaded in one process. The least recently used is evicted first.
 MAX_DEFINITIONS = 256
 MAX_DEFINITIONS_BYTES = 256 * 1024 * 1024  # The total size of their definitions.
 # The timeout for reading a request's inputs. After it, the request is returned to the client while
 # the read continues for the next request.
 READ_TIMEOUT_S = 5.0
-MAX_OPEN_REQUESTS = 100_000  # Open requests per client. Further requests are returned.
+# The maximum number of open requests per client. Further requests are returned to the client.
+MAX_OPEN_REQUESTS = 100_000
 
 
 # Records per server response, which is at most 32 MiB of inline outputs.
@@ -472,8 +473,8 @@ class RequestActor(ControlledActor):
         """Start a batch of requests, or return them to the client if they cannot be accepted."""
         accepts = not is_stale and self._accepts()
         for message in messages:
-            # Update the cache even for a returned request, because the client counts its data as
-            # sent.
+            # Update the cache even if the request is returned, because the client assumes that its
+            # data has arrived.
             cached = client_queue.cache.update(message)
             if accepts:
                 self._admit(

@@ -141,7 +141,7 @@ def forget_oldest(loaded: dict[bytes, T], max_count: int, max_bytes: int) -> lis
 
     The newest entry is never evicted.
     """
-    size = sum(len(one.definition) for one in loaded.values())
+    size = sum(len(pipeline.definition) for pipeline in loaded.values())
     gone: list[bytes] = []
     for key in list(loaded)[:-1]:
         if len(loaded) <= max_count and size <= max_bytes:
@@ -238,7 +238,8 @@ class LoadedPipelines:
 
     def _add(self, hosted: LoadedPipeline) -> LoadedPipeline:
         known = self._known.get(hosted.identity)
-        if known is None:  # Otherwise a concurrent call has already loaded it.
+        # If the pipeline is known by now, a concurrent call has already loaded it.
+        if known is None:
             self.on_loaded(hosted)
             known = self._known[hosted.identity] = hosted
         return self._used(known)

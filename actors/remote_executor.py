@@ -201,7 +201,9 @@ class RemoteExecutor:
             run.on_leave = self._release
             version = (state.admitted_at, state.token.epoch, state.rollbacks)
             caching = Caching(
-                version, task_bytes, tuple([state.output_digest(one) for one, _ in parents])
+                version,
+                task_bytes,
+                tuple([state.output_digest(parent_step) for parent_step, _ in parents]),
             )
         return state.task if task_bytes <= _MAX_SENT_BYTES else None, tuple(parents), caching
 

@@ -75,7 +75,8 @@ class ShardWatch:
         zombie. It cannot renew its lease, and its appends are rejected once its runs are claimed.
         """
         stored = (await self._store.document(self._owner_document(self._index)) or b"").decode()
-        if stored != owner:  # Otherwise this is a retry after a store failure.
+        # If the stored owner is already this one, this is a retry after a store failure.
+        if stored != owner:
             self._predecessor = stored
         if self._predecessor:
             await self._store.revoke_lease(self._predecessor)
@@ -162,7 +163,7 @@ class ShardWatch:
                     if not owner or await self._store.lease_alive(owner):
                         missing.pop(index, None)
                     elif missing.get(index) != owner:
-                        # Wait one round, because it may be about to restart.
+                        # Wait one round, because the coordinator may be about to restart.
                         missing[index] = owner
                     else:
                         await self._disown(index)

@@ -89,12 +89,12 @@ class RestartHistory:
 
     def add(self, now_s: float, period_s: float, max_restarts: int) -> RestartHistory:
         """Return a copy with a restart at `now_s` added and outdated restarts removed."""
-        recent = [one for one in self.times_s if now_s - period_s <= one <= now_s]
+        recent = [time_s for time_s in self.times_s if now_s - period_s <= time_s <= now_s]
         return RestartHistory((*recent, now_s)[-(max_restarts + 1) :])
 
     def is_exceeded(self, now_s: float, period_s: float, max_restarts: int) -> bool:
         """Return True if more than `max_restarts` restarts occurred in the last `period_s`."""
-        return sum(now_s - period_s <= one <= now_s for one in self.times_s) > max_restarts
+        return sum(now_s - period_s <= time_s <= now_s for time_s in self.times_s) > max_restarts
 
 
 @dataclass(frozen=True, slots=True)
@@ -357,14 +357,14 @@ class Supervisor:
         """Create and supervise another child, unless one with this name exists."""
         async with self._lock:
             if spec.name not in self._children:
-                self._specs = sorted([*self._specs, spec], key=lambda one: one.order)
+                self._specs = sorted([*self._specs, spec], key=lambda child: child.order)
                 self._children[spec.name] = Child(self._clock())
                 await self._create(spec, "it is wanted")
 
     async def remove(self, name: str) -> None:
         """Kill a child and stop supervising it. Unknown names are ignored."""
         async with self._lock:
-            spec = next((one for one in self._specs if one.name == name), None)
+            spec = next((child for child in self._specs if child.name == name), None)
             if spec is not None:
                 await self._try_action(spec, "kill", self._actor_factory.kill(name, False))
                 self._specs.remove(spec)
@@ -373,7 +373,7 @@ class Supervisor:
     async def replace(self, name: str, why: str) -> None:
         """Kill a child and immediately recreate it with the factory's current arguments."""
         async with self._lock:
-            spec = next((one for one in self._specs if one.name == name), None)
+            spec = next((child for child in self._specs if child.name == name), None)
             if spec is not None and await self._try_action(
                 spec, "kill", self._actor_factory.kill(name, False)
             ):
@@ -417,11 +417,11 @@ class Supervisor:
         started_at_s = self._clock()
         check = await asyncio.gather(*(self._check_child(spec, child) for spec, child in known))
         self._checked_at_s = started_at_s
-        for (spec, before), one in zip(known, check, strict=True):
+        for (spec, before), health in zip(known, check, strict=True):
             async with self._lock:
                 # Skip a child that was removed or replaced during the check.
                 if self._children.get(spec.name) is before:
-                    await self._apply_check(spec, before, one)
+                    await self._apply_check(spec, before, health)
 
     async def stop(self) -> None:
         """Drain and kill all children in descending `order`."""

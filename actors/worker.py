@@ -154,11 +154,11 @@ class CoordinatorRecorder:
         """Return the result of an existing child run."""
         return await self._children().result(pipeline, run_id)
 
-    async def _request(self, method: str, what: bytes | int) -> bytes:
+    async def _request(self, method: str, key: bytes | int) -> bytes:
         pause_s = _PAUSE_S
         while True:
             try:
-                answer: bytes = await self._peer().call(method, self._run_id, what)
+                answer: bytes = await self._peer().call(method, self._run_id, key)
                 return answer
             except PeerLost as error:
                 _log.debug(

@@ -257,14 +257,16 @@ class _S3Prefix(Location):
                 Bucket=self._bucket, Prefix=prefix
             )
             objects = [
-                one
+                entry
                 for page in pages
-                for one in page.get("Contents", ())
-                if not one["Key"].endswith("/")
+                for entry in page.get("Contents", ())
+                if not entry["Key"].endswith("/")
             ]
         return sorted(
             FileInfo(
-                one["Key"].removeprefix(self._prefix), one["Size"], one["LastModified"].timestamp()
+                entry["Key"].removeprefix(self._prefix),
+                entry["Size"],
+                entry["LastModified"].timestamp(),
             )
-            for one in objects
+            for entry in objects
         )

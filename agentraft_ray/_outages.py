@@ -216,8 +216,8 @@ def _outage_of_group(group: BaseExceptionGroup[BaseException]) -> Outage | None:
     found = [part for part in parts if part is not None]
     if len(found) < len(parts):
         return None
-    worst = next((one for one in found if not one.is_harmless), found[0])
-    waits = [one.retry_after_s for one in found if one.retry_after_s is not None]
+    worst = next((outage for outage in found if not outage.is_harmless), found[0])
+    waits = [outage.retry_after_s for outage in found if outage.retry_after_s is not None]
     return msgspec.structs.replace(worst, retry_after_s=max(waits, default=None))
 
 
@@ -232,7 +232,9 @@ def causes_of(error: BaseException) -> Iterator[BaseException]:
         yield current
         # urllib and urllib3 store the cause as `reason`, and requests as the first argument.
         inner = [current.__cause__, getattr(current, "reason", None), *current.args[:1]]
-        cause = next((one for one in inner if isinstance(one, BaseException)), None)
+        cause = next(
+            (candidate for candidate in inner if isinstance(candidate, BaseException)), None
+        )
         if (
             cause is None
             and not current.__suppress_context__
@@ -347,7 +349,7 @@ def endpoint_of(error: BaseException) -> str:
         _read(error, "response"),
         _read(error, "request_info"),
     )
-    url = next(filter(None, (_read(one, "url") for one in holders)), None)
+    url = next(filter(None, (_read(candidate, "url") for candidate in holders)), None)
     if url is None and isinstance(_read(error, "kwargs"), Mapping):
         url = error.kwargs.get("endpoint_url")  # type: ignore[attr-defined]
     if url:

@@ -86,13 +86,15 @@ def chain_of(error: BaseException) -> Iterator[BaseException]:
     """
     waiting, seen = [error], set[int]()
     while waiting and len(seen) < _MAX_CHAIN_LENGTH:
-        one = waiting.pop()
-        if id(one) not in seen:
-            seen.add(id(one))
-            yield one
-            members = one.exceptions if isinstance(one, BaseExceptionGroup) else ()
+        current = waiting.pop()
+        if id(current) not in seen:
+            seen.add(id(current))
+            yield current
+            members = current.exceptions if isinstance(current, BaseExceptionGroup) else ()
             waiting += [
-                other for other in (one.__context__, one.__cause__, *members) if other is not None
+                other
+                for other in (current.__context__, current.__cause__, *members)
+                if other is not None
             ]
 
 
@@ -213,13 +215,13 @@ def _drop_package_frames(trace: traceback.TracebackException) -> None:
     """Remove AgentRaft's own frames from a traceback and from those of its causes."""
     waiting = [trace]
     while waiting:
-        one = waiting.pop()
-        external = [frame for frame in one.stack if not frame.filename.startswith(_PACKAGE_DIR)]
+        current = waiting.pop()
+        external = [frame for frame in current.stack if not frame.filename.startswith(_PACKAGE_DIR)]
         if external:
-            one.stack = traceback.StackSummary.from_list(external)
+            current.stack = traceback.StackSummary.from_list(external)
         waiting += [
             other
-            for other in (one.__cause__, one.__context__, *(one.exceptions or ()))
+            for other in (current.__cause__, current.__context__, *(current.exceptions or ()))
             if other is not None
         ]
 

@@ -72,7 +72,7 @@ class TracedCall:
         `arguments` and `result` are not converted, so they may contain dates or bytes.
         """
         cost = {"tokens": self.cost.tokens, "usd": self.cost.usd}
-        return {one.name: getattr(self, one.name) for one in fields(self)} | {
+        return {attribute.name: getattr(self, attribute.name) for attribute in fields(self)} | {
             "arguments": dict(self.arguments),
             "cost": cost,
         }

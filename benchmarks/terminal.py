@@ -49,10 +49,15 @@ def paragraph(text: str, indent: str = "") -> str:
     )
 
 
-def heading(title: str, what: str = "") -> str:
+def heading(title: str, description: str = "") -> str:
     """Return an underlined title, followed by an optional description."""
     return "\n".join(
-        ["", title, "-" * min(WIDTH, len(title)), *([paragraph(what), ""] if what else [])]
+        [
+            "",
+            title,
+            "-" * min(WIDTH, len(title)),
+            *([paragraph(description), ""] if description else []),
+        ]
     )
 
 
@@ -109,7 +114,7 @@ def share(interval: Interval) -> str:
 
 
 @contextmanager
-def progress_on(what: str) -> Iterator[Callable[[int, int], None]]:
+def progress_on(description: str) -> Iterator[Callable[[int, int], None]]:
     """Yield a `(done, total)` callback that reports progress on standard error.
 
     On a terminal it updates one line in place. Otherwise it prints a line every ten seconds.
@@ -124,7 +129,7 @@ def progress_on(what: str) -> Iterator[Callable[[int, int], None]]:
             return
         reported_at = now
         left_s = (total - done) * (now - started) / done if done else 0.0
-        line = f"{what}: {done:,} of {total:,}, {left_s:,.0f} s left"
+        line = f"{description}: {done:,} of {total:,}, {left_s:,.0f} s left"
         sys.stderr.write(f"\r{line:<{WIDTH - 1}}" if is_terminal else f"{line}\n")
         sys.stderr.flush()
 

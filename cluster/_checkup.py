@@ -74,7 +74,7 @@ def _disk(settings: ClusterSettings) -> Iterator[Check]:
     if settings.store != "embedded":
         return
     directory = data_directory(settings.directory)
-    existing = next(one for one in (directory, *directory.parents) if one.exists())
+    existing = next(path for path in (directory, *directory.parents) if path.exists())
     free = shutil.disk_usage(existing).free
     text = f"{directory}, {free / 1e9:,.1f} GB free"
     if not os.access(existing, os.W_OK):

@@ -165,7 +165,7 @@ class CoordinatorClient:
     def forget(self, subscription: Subscription) -> None:
         """Stop following a run. The run itself continues."""
         run_id = subscription.submission.run_id
-        left = [one for one in self._subscriptions.get(run_id, ()) if one is not subscription]
+        left = [other for other in self._subscriptions.get(run_id, ()) if other is not subscription]
         if left:
             self._subscriptions[run_id] = left
         else:
@@ -219,15 +219,19 @@ class CoordinatorClient:
             batch, self._queue = self._queue[:_MAX_BATCH], self._queue[_MAX_BATCH:]
             try:
                 await self._submit(
-                    [one for one in await self._with_definitions(batch) if self._is_followed(one)]
+                    [
+                        item
+                        for item in await self._with_definitions(batch)
+                        if self._is_followed(item)
+                    ]
                 )
             except AgentRaftError as error:
                 # The coordinator is unreachable, so fail the other batches now instead of timing
                 # out on each.
                 if self._channel is None:
                     batch, self._queue = self._all_subscriptions(), []
-                for one in batch:
-                    self._fail(one, error)
+                for queued in batch:
+                    self._fail(queued, error)
 
     def _is_followed(self, subscription: Subscription) -> bool:
         return subscription in self._subscriptions.get(subscription.submission.run_id, ())
@@ -242,20 +246,20 @@ class CoordinatorClient:
         definition.
         """
         wanted = {
-            one.submission.definition: one.definition
-            for one in batch
-            if one.submission.task is not None or one.is_unknown
+            item.submission.definition: item.definition
+            for item in batch
+            if item.submission.task is not None or item.is_unknown
         }
         for identity in wanted.keys() - self._registered:
             loaded = await self.register(identity, wanted[identity])
             if loaded.error:
                 error = error_of(loaded.error, loaded.message, {})
-                for one in [one for one in batch if one.submission.definition == identity]:
-                    if one.submission.task is not None:
-                        self._fail(one, error)
+                for queued in [item for item in batch if item.submission.definition == identity]:
+                    if queued.submission.task is not None:
+                        self._fail(queued, error)
                     else:
-                        one.submission, one.is_unknown = (
-                            msgspec.structs.replace(one.submission, definition=b""),
+                        queued.submission, queued.is_unknown = (
+                            msgspec.structs.replace(queued.submission, definition=b""),
                             False,
                         )
         return batch
@@ -263,25 +267,27 @@ class CoordinatorClient:
     async def _submit(self, batch: Sequence[Subscription]) -> None:
         if not batch:
             return
-        data = encode([one.submission for one in batch])
+        data = encode([item.submission for item in batch])
         channel, responses = await self._with_retries(lambda: self._call_submit(data))
         again: list[Subscription] = []
-        for one, accepted in zip(batch, responses, strict=True):
+        for queued, accepted in zip(batch, responses, strict=True):
             # The definition was never registered, or the coordinator has restarted since.
             if accepted.error == UNKNOWN_DEFINITION:
-                self._registered.discard(one.submission.definition)
-                one.is_unknown = True
-                again.append(one)
+                self._registered.discard(queued.submission.definition)
+                queued.is_unknown = True
+                again.append(queued)
             elif accepted.error == COORDINATOR_FULL:
-                again.append(one)
+                again.append(queued)
             elif accepted.error:
-                self._fail(one, error_of(accepted.error, accepted.message, dict(accepted.fields)))
+                self._fail(
+                    queued, error_of(accepted.error, accepted.message, dict(accepted.fields))
+                )
             else:
-                one.is_submitted = channel is self._channel
-                if not one.is_submitted:  # The channel broke during the call.
-                    again.append(one)
-                if not one.accepted.done():
-                    one.accepted.set_result(accepted)
+                queued.is_submitted = channel is self._channel
+                if not queued.is_submitted:  # The channel broke during the call.
+                    again.append(queued)
+                if not queued.accepted.done():
+                    queued.accepted.set_result(accepted)
         if again:
             self._queue += again
             await asyncio.sleep(self._pauses_s[0])
@@ -326,8 +332,8 @@ class CoordinatorClient:
         again = [
             subscription for subscription in self._all_subscriptions() if subscription.is_submitted
         ]
-        for one in self._all_subscriptions():
-            one.is_submitted = one.is_attached = False
+        for candidate in self._all_subscriptions():
+            candidate.is_submitted = candidate.is_attached = False
         if again:
             _log.warning(
                 "Resubmitting runs after losing their coordinator: %s (%d runs)", error, len(again)
@@ -336,9 +342,9 @@ class CoordinatorClient:
 
     def _deliver(self, notification: Notification) -> None:
         for subscription in [
-            one
-            for one in self._subscriptions.get(notification.run_id, ())
-            if one.wants(notification)
+            candidate
+            for candidate in self._subscriptions.get(notification.run_id, ())
+            if candidate.wants(notification)
         ]:
             match notification:
                 case EventNotification():

@@ -242,7 +242,7 @@ def actor_names(deployment: str) -> list[str]:
         listed: list[dict[str, Any]] = ray.util.list_named_actors(all_namespaces=True)
     except RayError as error:
         raise AgentRaftError(f"Cannot list the actors of the Ray cluster: {error}") from None
-    ours = [one["name"] for one in listed if one["namespace"] == names.NAMESPACE]
+    ours = [entry["name"] for entry in listed if entry["namespace"] == names.NAMESPACE]
     return sorted(name for name in ours if not deployment or name.startswith(f"{deployment}/"))
 
 
@@ -355,8 +355,8 @@ def unplaced_requests() -> list[dict[str, float]]:
             f"Cannot read the pending resource requests from Ray: {error}"
         ) from None
     return [
-        {name: round(amount, 4) for name, amount in one.request.resources_bundle.items()}
-        for one in found
+        {name: round(amount, 4) for name, amount in entry.request.resources_bundle.items()}
+        for entry in found
     ]
 
 

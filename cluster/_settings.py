@@ -92,8 +92,8 @@ def load_settings(settings: type[S], **arguments: Any) -> S:
         ) from None
     except ValidationError as error:
         wrong = "; ".join(
-            f"{'.'.join(map(str, one['loc']))}: {one['msg']} (got {one['input']!r})"
-            for one in error.errors()
+            f"{'.'.join(map(str, detail['loc']))}: {detail['msg']} (got {detail['input']!r})"
+            for detail in error.errors()
         )
         prefix, table = settings.model_config.get("env_prefix", ""), settings.table
         raise InvalidConfig(

@@ -45,8 +45,8 @@ def explain_local_settings(**arguments: Any) -> list[Setting]:
     if with_store == arguments:
         return found
     return [
-        one._replace(source="environment REDIS_URL") if one.name == "store" else one
-        for one in found
+        setting._replace(source="environment REDIS_URL") if setting.name == "store" else setting
+        for setting in found
     ]
 
 
@@ -96,5 +96,7 @@ def _with_store(arguments: dict[str, Any]) -> dict[str, Any]:
     url = os.environ.get("REDIS_URL")
     if not url or "store" in arguments:
         return arguments
-    named = next(one for one in explain(ClusterSettings, **arguments) if one.name == "store")
+    named = next(
+        setting for setting in explain(ClusterSettings, **arguments) if setting.name == "store"
+    )
     return {**arguments, "store": url} if named.source == "default" else arguments

@@ -88,7 +88,9 @@ async def measure(documents: int, cluster: Cluster) -> tuple[list[str], Counter[
             }
             result = await coordinator.run(Task("Read everything", inputs | {"documents": names}))
             result.raise_for_error()
-            paid = Counter(str(one.body["messages"][0]["content"]) for one in server.requests)
+            paid = Counter(
+                str(received.body["messages"][0]["content"]) for received in server.requests
+            )
             return result.output, paid, await asyncio.to_thread(killed.exists)
 
 

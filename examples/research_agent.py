@@ -91,8 +91,8 @@ async def measure() -> tuple[int, Counter[str], Counter[int]]:
                 )
                 code = await process.wait()
             requests = Counter(
-                sum(message["role"] == "tool" for message in one.body["messages"])
-                for one in server.requests
+                sum(message["role"] == "tool" for message in request.body["messages"])
+                for request in server.requests
             )
         return processes, Counter((root / "bill").read_text().splitlines()), requests
 

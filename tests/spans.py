@@ -36,7 +36,7 @@ class Spans:
         """Return a span's parent, or None for a root. Fail if the parent was not recorded."""
         if span.parent is None:
             return None
-        (found,) = (one for one in self.all() if one.context.span_id == span.parent.span_id)
+        (found,) = (item for item in self.all() if item.context.span_id == span.parent.span_id)
         return found
 
     def path(self, span: ReadableSpan) -> list[str]:
@@ -58,7 +58,7 @@ class Spans:
 
     def links(self, span: ReadableSpan) -> list[tuple[str, str]]:
         """Return the reason and the target span's name for each link of a span."""
-        by_id = {one.context.span_id: one.name for one in self.all()}
+        by_id = {item.context.span_id: item.name for item in self.all()}
         return [
             (link.attributes["agentraft.link"], by_id.get(link.context.span_id, "?"))
             for link in span.links

@@ -83,7 +83,8 @@ class BreakerActor(ControlledActor):
         # not delayed.
         self._try_store_at = 0.0
         self._lock = asyncio.Lock()
-        self._changes = 0  # State changes, which are saved before clients see them.
+        # The number of state changes. Each change is saved before clients see it.
+        self._changes = 0
         self._written = 0
         self._stale = False  # True if outcomes arrived since the last write.
         self._writer: asyncio.Task[None] | None = None
@@ -94,7 +95,8 @@ class BreakerActor(ControlledActor):
     def open_channel(self, channel: Channel, is_reconnect: bool) -> LimiterSession:
         """Accept the channel on which a worker or verifier requests permits under rate limits."""
         self.bind_work_loop()
-        if is_reconnect and not self._has_reconnects:  # This actor has probably restarted.
+        # A client is reconnecting, so this actor has probably restarted.
+        if is_reconnect and not self._has_reconnects:
             self._has_reconnects = True
             self._limiter.pause(RECONNECT_GRACE_S)
         return LimiterSession(self._limiter, channel)
@@ -180,7 +182,7 @@ class BreakerActor(ControlledActor):
     # --- Persistence ---
 
     async def _restore(self) -> None:
-        """Load the snapshot of the previous incarnation, once.
+        """Load the snapshot that was saved before this actor restarted, unless already loaded.
 
         Nothing is written until the load succeeds, so the snapshot cannot be overwritten.
         """

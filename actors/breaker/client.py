@@ -27,7 +27,7 @@ __all__ = ["ClusterBreakers"]
 _log = logging.getLogger("agentraft_ray")
 
 _CALL_TIMEOUT_S = 10.0
-_BACKOFF_S = (0.1, 0.2, 0.5, 1.0)  # The last delay repeats.
+_BACKOFF_S = (0.1, 0.2, 0.5, 1.0)  # The delays between retries. The last delay repeats.
 _FLUSH_TIMEOUT_S = 2.0
 _BUFFERED_WINDOWS = 4  # Older outcomes of a scope are dropped while the actor is unavailable.
 # Marks permits granted before the actor's first reply. Their outcomes are not counted.
@@ -253,9 +253,9 @@ class ClusterBreakers:
 
     async def _call(self, batch: _Batch, probes: tuple[ProbeRequest, ...]) -> SyncReply:
         outcomes = tuple(
-            one
+            observation
             for scope, buffered in batch.outcomes.items()
-            for one in self._relevant(scope, buffered)
+            for observation in self._relevant(scope, buffered)
         )
         delays = iter(_BACKOFF_S)
         while True:
@@ -281,7 +281,7 @@ class ClusterBreakers:
     def _relevant(
         self, scope: str, outcomes: deque[tuple[LocalPermit, bool]]
     ) -> list[tuple[LocalPermit, bool]]:
-        """Return the outcomes without the successes that cannot change the scope's window.
+        """Return the outcomes to report, omitting successes that cannot affect the breaker.
 
         A healthy scope keeps one success, which ends a series of failures reported by another
         client.

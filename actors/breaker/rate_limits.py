@@ -64,7 +64,7 @@ class LimiterSession:
         """Withdraw the client's waiting requests, and then free its slots."""
         reservations, self._reservations = self._reservations, {}
         for reservation in sorted(
-            reservations.values(), key=lambda one: (bool(one.entries), -one.number)
+            reservations.values(), key=lambda queue: (bool(queue.entries), -queue.number)
         ):
             self._limiter.release(reservation)
 

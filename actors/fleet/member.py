@@ -41,7 +41,8 @@ __all__ = ["FleetMember"]
 
 _log = logging.getLogger("agentraft_ray.shadow")
 
-_MAX_SHADOW_VERDICTS = 8  # In flight at a time. Further outputs are skipped.
+# The maximum number of shadow verdicts in flight. Further outputs are skipped.
+_MAX_SHADOW_VERDICTS = 8
 _MAX_REASONING_CHARS = 300
 _RETRY_AFTER_S = 5.0
 _DEFAULT_TIMEOUT_S = Limits().verifier_timeout_s

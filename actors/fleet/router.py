@@ -18,7 +18,9 @@ from agentraft_ray.verifier.vllm._settings import EngineSettings, Input, Scores
 
 __all__ = ["Router"]
 
-_MAX_LOSSES = 3  # Limited per request, because the request itself may be crashing the servers.
+# The number of lost replicas that one request tolerates, because the request itself may be crashing
+# the servers.
+_MAX_LOSSES = 3
 _SUSPENSION_S = 3.0  # A failed replica is skipped this long, until the controller notices.
 _SLOTS_PER_TARGET = 2  # Further requests wait here, where a new replica can take them.
 _LOSSES = (FaultKind.CONNECTION, FaultKind.SERVER_ERROR)

@@ -164,9 +164,9 @@ def _model_lines(model: ModelStatus) -> list[str]:
         *(f"  adapter {adapter}" for adapter in model.adapters),
         *(
             (
-                f"  {one.name}  {one.state}  {one.running} running, {one.restarts} restarts  "
-                f"{one.error}"
+                f"  {entry.name}  {entry.state}  {entry.running} running, {entry.restarts} "
+                f"restarts  {entry.error}"
             ).rstrip()
-            for one in model.replicas
+            for entry in model.replicas
         ),
     ]

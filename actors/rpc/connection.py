@@ -184,7 +184,7 @@ class Connection(FrameProtocol):
         return not all(result.done() for result in self._calls.values())
 
     def _may_wait(self) -> bool:
-        """Return True if this end is waiting, or can start to wait without sending anything."""
+        """Return True if this end is waiting for the peer, or may wait without sending first."""
         return self._is_waiting()
 
     async def _watch_silence(self) -> None:
@@ -200,7 +200,8 @@ class Connection(FrameProtocol):
                 pong = await self._check_peer()
                 if pong is not None:
                     lag_s = pong.lag_s
-                elif self._frames_received == received:  # Otherwise the connection has recovered.
+                elif self._frames_received == received:
+                    # If frames have arrived meanwhile, the connection has recovered.
                     self.abort(_GONE)
                     return
             if not self.transport.is_closing():

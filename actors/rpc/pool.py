@@ -62,7 +62,7 @@ _ROUNDS_TO_SEND = 3  # Event loop iterations until a queued append or request re
 
 
 async def _confirmed() -> None:
-    """Do nothing. This is the default `confirm` callback, for a client without a successor."""
+    """Do nothing. This is the default `confirm` callback, for a client that cannot be replaced."""
 
 
 class Pool:
@@ -174,7 +174,7 @@ class Pool:
         return False
 
     def release(self, run_id: str) -> None:
-        """Remove a run from the caches of the peers. Each is informed with its next request."""
+        """Remove a run from the peers' caches. Each peer is informed with its next request."""
         for peer in self._peers:
             peer.cache.evict(run_id)
 
@@ -242,7 +242,7 @@ class Pool:
         )
         if reserved is not None:
             reserved.push([self.alone.popleft()], is_alone=True)
-        # While a request waits for a peer of its own, the first peer accepts nothing new until it
+        # While a request waits to run alone on a peer, the first peer gets no new requests until it
         # is free for that request.
         self.kept_free = (
             next((peer for peer in self._peers if peer.is_ready and not peer.is_exclusive), None)
@@ -336,10 +336,11 @@ class PoolPeer:
         self._last_pause_s = 0.0
         self._channel: Channel | None = None
         self._had_channel = False
-        self._unsent: list[AnyRequest] | None = None  # A list while the channel is being opened.
+        # The requests that wait while the channel is being opened, or None.
+        self._unsent: list[AnyRequest] | None = None
         self._unacknowledged = 0  # Counts batches, not requests.
         self._gather_until = 0.0
-        # A list while received messages wait to be processed.
+        # The received messages that wait to be processed, or None.
         self._replies: list[Reply | StepWaits] | None = None
         self._silent_since = 0.0
         self._is_watching = False

@@ -25,7 +25,8 @@ from agentraft_ray.actors.rpc.run_cache import RunCache
 
 __all__ = ["ClientQueue", "RequestServer"]
 
-MAX_EARLY_CANCELS = 1_024  # Cancellations per client that arrived before their requests.
+# The number of cancellations to remember for each client if they arrive before their requests.
+MAX_EARLY_CANCELS = 1_024
 HEARTBEAT_S = 2.0  # A client with open requests receives a message at least this often.
 GATHER_S = 0.002  # The minimum interval between messages while more replies are expected.
 
@@ -184,7 +185,7 @@ class RequestServer(Generic[R]):
 
     @property
     def open(self) -> Iterator[R]:
-        """The requests without a reply."""
+        """The requests that have not received a reply yet."""
         return chain.from_iterable(queue.open.values() for queue in self._queues.values())
 
     def connect(

@@ -69,7 +69,7 @@ class PrivateKey:
         context.load_verify_locations(cadata=trusted.decode())
         if is_server:
             context.num_tickets = 0  # Sessions are never resumed.
-        # `ssl` loads keys only from files. This one has mode 0600, and its password stays in
+        # `ssl` loads keys only from files. This file has mode 0600, and its password stays in
         # memory.
         password = secrets.token_hex(32).encode()
         with tempfile.NamedTemporaryFile(prefix="agentraft-tls-") as file:

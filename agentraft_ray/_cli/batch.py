@@ -217,7 +217,7 @@ def run(
     job = _Job(name, **options)
     return job.execute(
         pipeline,
-        lambda one, progress: one.run(progress=progress),
+        lambda opened, progress: opened.run(progress=progress),
         rows=rows,
         id_column=id_column,
         goal=goal,
@@ -266,10 +266,10 @@ def retry(
     if all(value is None for value in filters.values()):
         filters["status"] = "failed"
 
-    def start(one: AsyncBatch, progress: _Progress) -> Awaitable[BatchStatus]:
+    def start(opened: AsyncBatch, progress: _Progress) -> Awaitable[BatchStatus]:
         if step is None:
-            return one.retry(fresh=fresh, by=by, progress=progress, **filters)
-        return one.fork(step, by=by, progress=progress, **filters)
+            return opened.retry(fresh=fresh, by=by, progress=progress, **filters)
+        return opened.fork(step, by=by, progress=progress, **filters)
 
     return job.execute(pipeline, start)
 
@@ -324,16 +324,16 @@ class _Job:
             self._warnings(),
             self._coordinator(pipeline) as coordinator,
         ):
-            one = coordinator.batch(name=self._name, **source, **self._limits).aio
+            opened = coordinator.batch(name=self._name, **source, **self._limits).aio
             try:
                 (status, causes), is_interrupted = (
-                    coordinator.connection.block_on(self._run(one, start), may_block_loop=False),
+                    coordinator.connection.block_on(self._run(opened, start), may_block_loop=False),
                     False,
                 )
             except KeyboardInterrupt:
                 try:
                     (status, causes), is_interrupted = (
-                        coordinator.connection.block_on(_summary(one), may_block_loop=False),
+                        coordinator.connection.block_on(_summary(opened), may_block_loop=False),
                         True,
                     )
                 except BatchNotFound:
@@ -377,14 +377,14 @@ class _Job:
         )
 
     async def _run(
-        self, one: AsyncBatch, start: Callable[[AsyncBatch, _Progress], Awaitable[BatchStatus]]
+        self, opened: AsyncBatch, start: Callable[[AsyncBatch, _Progress], Awaitable[BatchStatus]]
     ) -> tuple[BatchStatus, dict[str, int]]:
         status = await start(
-            one, lambda status: None if self._line is None else self._line(progress_text(status))
+            opened, lambda status: None if self._line is None else self._line(progress_text(status))
         )
         if self._output is not None and status.state in ("finished", "waiting"):
-            await one.export(self._output)
-        return status, await one.causes()
+            await opened.export(self._output)
+        return status, await opened.causes()
 
     @contextmanager
     def _coordinator(self, pipeline: str) -> Iterator[Coordinator]:
@@ -509,7 +509,7 @@ def list_command(printer: Printer, deployment: ClusterSettings) -> int:
     """  # noqa: D301
     found = _with_client(deployment, lambda client: client.batches())
     if printer.as_json:
-        printer.document({"batches": [one.to_dict() for one in found]})
+        printer.document({"batches": [status.to_dict() for status in found]})
     elif not found:
         printer.note("The store has no batches. Start one with `agentraft batch run`.")
     else:
@@ -527,17 +527,17 @@ def list_command(printer: Printer, deployment: ClusterSettings) -> int:
             ),
             [
                 (
-                    one.name,
-                    one.pipeline,
-                    one.state,
-                    one.total,
-                    one.succeeded,
-                    one.failed,
-                    one.waiting,
-                    cost_text(one.cost),
-                    ago(one.updated_at),
+                    status.name,
+                    status.pipeline,
+                    status.state,
+                    status.total,
+                    status.succeeded,
+                    status.failed,
+                    status.waiting,
+                    cost_text(status.cost),
+                    ago(status.updated_at),
                 )
-                for one in found
+                for status in found
             ],
         )
     return OK
@@ -562,13 +562,13 @@ def status_command(name: str, wait: bool, printer: Printer, deployment: ClusterS
     """  # noqa: D301
 
     async def read(client: Client) -> tuple[BatchStatus, dict[str, int]]:
-        one, line = client.batch(name), ProgressLine()
-        while wait and (status := await one.status(refresh=False)).state == "running":
+        opened, line = client.batch(name), ProgressLine()
+        while wait and (status := await opened.status(refresh=False)).state == "running":
             line(progress_text(status))
             await asyncio.sleep(_POLL_S)
         if wait:
             line.end(progress_text(status))
-        return await _summary(one)
+        return await _summary(opened)
 
     status, causes = _with_client(deployment, read, follows=wait)
     _print_status(printer, status, causes)
@@ -653,8 +653,8 @@ def export(
     """  # noqa: D301
 
     async def write(client: Client) -> tuple[int, BatchStatus]:
-        one = client.batch(name)
-        return await one.export(destination, **filters), await one.status(refresh=False)
+        opened = client.batch(name)
+        return await opened.export(destination, **filters), await opened.status(refresh=False)
 
     with _file_errors():
         written, status = _with_client(deployment, write)
@@ -757,8 +757,8 @@ def _with_client(
     return asyncio.run(call())
 
 
-async def _summary(one: AsyncBatch) -> tuple[BatchStatus, dict[str, int]]:
-    return await one.status(), await one.causes()
+async def _summary(opened: AsyncBatch) -> tuple[BatchStatus, dict[str, int]]:
+    return await opened.status(), await opened.causes()
 
 
 def _exit_code(status: BatchStatus) -> int:

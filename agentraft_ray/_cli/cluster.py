@@ -94,9 +94,9 @@ def up(
         "resume_all": resume_all,
     }
     settings: dict[str, Any] = {
-        one: getattr(deployment, one) for one in deployment.model_fields_set
+        setting: getattr(deployment, setting) for setting in deployment.model_fields_set
     }
-    settings |= {one: value for one, value in given.items() if value is not None}
+    settings |= {setting: value for setting, value in given.items() if value is not None}
     chosen = name or deployment.name
     if detach:
         _detach(printer, deployment, chosen)

@@ -148,7 +148,7 @@ def _displayed(setting: Setting, sources: bool) -> object:
 def _plain(value: object) -> object:
     if isinstance(value, dict):
         return {
-            name: one.model_dump(mode="json") if hasattr(one, "model_dump") else str(one)
-            for name, one in value.items()
+            name: item.model_dump(mode="json") if hasattr(item, "model_dump") else str(item)
+            for name, item in value.items()
         }
     return list(value) if isinstance(value, tuple) else str(value)

@@ -46,10 +46,10 @@ def doctor(printer: Printer, deployment: ClusterSettings) -> int:
     if printer.as_json:
         printer.document({"is_healthy": is_healthy, "findings": findings})
         return OK if is_healthy else FAILED
-    for one in findings:
-        printer.line(f"{_SIGNS[one.state]} {one.what:<12} {one.found}")
-        if one.fix:
-            printer.line(f"  {'':<12} → {one.fix}")
+    for check in findings:
+        printer.line(f"{_SIGNS[check.state]} {check.what:<12} {check.found}")
+        if check.fix:
+            printer.line(f"  {'':<12} → {check.fix}")
     return OK if is_healthy else FAILED
 
 
@@ -108,12 +108,12 @@ def bench(
     printer.line(f"one durable write: {results['write_ms']:.2f} ms (median of {_WRITES})")
     rows = [
         (
-            one["max_concurrency"],
-            f"{one['steps_per_s']:,.0f}",
-            f"{one['step_ms']:.2f}",
-            f"{one['cpu_us_per_step']:,.0f}",
+            load["max_concurrency"],
+            f"{load['steps_per_s']:,.0f}",
+            f"{load['step_ms']:.2f}",
+            f"{load['cpu_us_per_step']:,.0f}",
         )
-        for one in results["loads"]
+        for load in results["loads"]
     ]
     printer.table(("concurrency", "steps/s", "ms per step", "CPU us per step"), rows)
 

@@ -363,8 +363,8 @@ def _command(name: str) -> str:
         else:
             parts += [
                 word
-                for one in (value if isinstance(value, tuple) else [value])
-                for word in (option.opts[0], str(one))
+                for item in (value if isinstance(value, tuple) else [value])
+                for word in (option.opts[0], str(item))
             ]
     return shlex.join([*parts, "--name", name])
 

@@ -176,8 +176,10 @@ def _configured_pipelines() -> Iterator[PipelineReference]:
     from agentraft_ray.cluster._settings import load_settings  # noqa: PLC0415
     from agentraft_ray.serve.settings import ServeSettings  # noqa: PLC0415 - slow import
 
-    for name, one in load_settings(ServeSettings).pipelines.items():
+    for name, pipeline_settings in load_settings(ServeSettings).pipelines.items():
         try:
-            yield load_reference(one.path, one.verifier, one.run_settings())
+            yield load_reference(
+                pipeline_settings.path, pipeline_settings.verifier, pipeline_settings.run_settings()
+            )
         except AgentRaftError as error:
             _log.warning("pipeline %s of [serve.pipelines] cannot be loaded: %s", name, error)

@@ -124,7 +124,7 @@ class Printer:
 
     def table(self, columns: Sequence[str], rows: Sequence[Sequence[Any]]) -> None:
         """Print rows in aligned columns. Colours appear only in a terminal."""
-        texts = [[_cell(one) for one in row] for row in rows]
+        texts = [[_cell(cell) for cell in row] for row in rows]
         widths = [
             max(len(row[column]) for row in [list(columns), *texts])
             for column in range(len(columns))

@@ -300,7 +300,7 @@ def resolve_invocation(
     found = (
         [known[pipeline]]
         if pipeline in known
-        else [one for one in known.values() if one.path == pipeline and not verifier]
+        else [entry for entry in known.values() if entry.path == pipeline and not verifier]
     )
     if len(found) == 1:
         [named] = found
@@ -436,7 +436,7 @@ def _report(
         if rest:
             printer.table(
                 ("run", "status", "reason"),
-                [(one.run_id, one.status, abbreviated(one.error or "")) for one in rest],
+                [(other.run_id, other.status, abbreviated(other.error or "")) for other in rest],
             )
         if any(wait.kind == "approval" for result in rest for wait in result.waits):
             printer.note(

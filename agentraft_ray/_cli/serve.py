@@ -118,7 +118,7 @@ def serve(
     }
     given = {name: value for name, value in given.items() if value is not None}
     listed = {
-        name: one.model_dump() for name, one in load_settings(ServeSettings).pipelines.items()
+        name: entry.model_dump() for name, entry in load_settings(ServeSettings).pipelines.items()
     }
     settings = load_settings(
         ServeSettings, **given, pipelines={**listed, **{path: {"path": path} for path in pipelines}}

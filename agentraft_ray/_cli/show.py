@@ -206,7 +206,7 @@ def show(
         document |= {"outputs": report.outputs, "rejected": report.rejected}
     if report.transcripts is not None:
         document["transcripts"] = [
-            msgspec.to_builtins(one) | {"output": output} for one, output in report.transcripts
+            msgspec.to_builtins(entry) | {"output": output} for entry, output in report.transcripts
         ]
     printer.document(document)
 
@@ -251,7 +251,11 @@ async def _read_report(client: Client, run_id: str, *, log: bool, outputs: bool)
 async def _read_transcripts(
     client: Client, view: RunView, step: str | None, attempt: int | None
 ) -> list[tuple[Transcript, OutputView | None]]:
-    names = [step] if step is not None else [one.name for one in view.steps_shown if one.attempts]
+    names = (
+        [step]
+        if step is not None
+        else [shown_step.name for shown_step in view.steps_shown if shown_step.attempts]
+    )
     if len(names) > _MAX_TRANSCRIPTS:  # Each transcript reads the whole log.
         raise click.UsageError(
             f"--transcript shows at most {_MAX_TRANSCRIPTS} steps, but this run has started more. "
@@ -483,7 +487,8 @@ def _print_waits(printer: Printer, view: RunView) -> None:
         since = f", for {ago(view.waits_since)}" if view.waits_since else ""
         # Questions are printed in full below.
         reasons = [
-            abbreviated(one) if one.startswith("answer:") else one for one in view.waiting_for
+            abbreviated(reason) if reason.startswith("answer:") else reason
+            for reason in view.waiting_for
         ]
         printer.line(f"waits for {describe_waits(reasons)}{since}".replace("\n", " "))
     if view.status == "running" and not view.owner_alive:
@@ -527,22 +532,22 @@ def _describe_schema(form: dict[str, Any]) -> str:
     """Summarize a JSON Schema, for example as ``{"street": string, "zip": integer}``."""
     known = form.get("$defs", {})
 
-    def describe(one: dict[str, Any]) -> str:
-        one = known.get(one.get("$ref", "").rpartition("/")[2], one)
-        if "properties" in one:
+    def describe(entry: dict[str, Any]) -> str:
+        entry = known.get(entry.get("$ref", "").rpartition("/")[2], entry)
+        if "properties" in entry:
             return (
                 "{"
                 + ", ".join(
-                    f'"{name}": {describe(part)}' for name, part in one["properties"].items()
+                    f'"{name}": {describe(part)}' for name, part in entry["properties"].items()
                 )
                 + "}"
             )
-        if "enum" in one:
-            return " or ".join(map(json.dumps, one["enum"]))
+        if "enum" in entry:
+            return " or ".join(map(json.dumps, entry["enum"]))
         return (
-            " or ".join(map(describe, one["anyOf"]))
-            if "anyOf" in one
-            else str(one.get("format") or one.get("type", "any value"))
+            " or ".join(map(describe, entry["anyOf"]))
+            if "anyOf" in entry
+            else str(entry.get("format") or entry.get("type", "any value"))
         )
 
     return describe(form)

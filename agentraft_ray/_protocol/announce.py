@@ -211,7 +211,7 @@ def _describe_block(check: GuardCheck) -> str:
         return f"{check.tool} was refused by a human"
     return (
         f"{check.tool} {'would have been' if check.is_shadow else 'was'} blocked by "
-        f"{', '.join(one.rule for one in check.objections)}"
+        f"{', '.join(objection.rule for objection in check.objections)}"
     )
 
 

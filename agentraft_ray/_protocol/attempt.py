@@ -23,13 +23,14 @@ T = TypeVar("T")
 
 
 class Phase(Enum):
-    """The phase of an attempt, named after the event that it waits for.
+    """The phase of an attempt. Each value describes the event that the attempt waits for.
 
-    The first seven phases end automatically. The last six depend on something outside the run.
+    The phases from `BACKOFF` to `RECHECK` end automatically. The phases in `EXTERNAL_WAIT_PHASES`
+    depend on a human, a service or another run.
     """
 
-    # Members are singletons; Enum's own hash is slow Python, and phases key the table of
-    # transitions.
+    # Phases are keys of the transition table, and `Enum.__hash__` is slow because it is written in
+    # Python. Members are singletons, so hashing by identity is safe.
     __hash__ = object.__hash__
 
     BACKOFF = "the retry delay"
@@ -108,7 +109,7 @@ class Attempt(msgspec.Struct, gc=False, eq=False):
     outage: Outage | None = None  # the unavailable service that the attempt waits for
     outage_since: float = 0.0
     probe: object = None  # the permit to probe that service on behalf of all waiting runs
-    unmade: int = 0  # calls that found the service unavailable
+    unmade: int = 0  # The number of samples that failed because the service was unavailable.
     is_probe: bool = False  # whether the attempt is the probe of a half-open breaker
     # Set after waiting for a verifier, so that retrying it does not resume a waiting run.
     parked: bool = False
@@ -117,7 +118,8 @@ class Attempt(msgspec.Struct, gc=False, eq=False):
     # The reasons why child runs wait while the attempt is suspended.
     children: tuple[Wait, ...] = ()
     children_due: float | None = None
-    is_woken: bool = False  # a wait may have ended while the step was still running
+    # Whether an answer or wake command arrived while the step was still running.
+    is_woken: bool = False
 
 
 def leader(votes: Mapping[T, int]) -> tuple[T | None, int]:

@@ -22,7 +22,10 @@ UNPRICED = (
 def reserve(
     run: Run, step: int, lineage: int, number: int, sample: int
 ) -> tuple[str, float] | None:
-    """Reserve the cost of one execution, or return the (resource, limit) that prevents it."""
+    """Reserve the cost of one execution of a step.
+
+    Return None on success, or the (resource, limit) of the budget that is too small.
+    """
     budget = run.policies.budget
     if budget is None:
         return None
@@ -66,8 +69,8 @@ def allowance(run: Run, attempt: Attempt) -> Allowance | None:
         return None
     own = sum(
         (
-            one
-            for key, one in run.state.reservations.items()
+            reservation
+            for key, reservation in run.state.reservations.items()
             if key[:2] == (attempt.step, attempt.number)
         ),
         FREE,
@@ -83,7 +86,7 @@ def allowance(run: Run, attempt: Attempt) -> Allowance | None:
 
 
 def used_up(run: Run, attempt: Attempt) -> tuple[str, float] | None:
-    """Return (resource, limit) if a running step has exhausted the budget and must stop calling."""
+    """Return (resource, limit) if a running step has exhausted the budget, otherwise None."""
     budget, left = run.policies.budget, allowance(run, attempt)
     if budget is None or left is None:
         return None

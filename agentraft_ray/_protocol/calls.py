@@ -61,9 +61,9 @@ def replay_for(run: Run, attempt: Attempt) -> Replay:
     )
     feedback = state.history(attempt.step).feedback
     children = tuple(
-        KnownChild(name, one.position, one.path)
-        for name, one in state.started_children.items()
-        if one.step in (attempt.step, None)
+        KnownChild(name, child.position, child.path)
+        for name, child in state.started_children.items()
+        if child.step in (attempt.step, None)
     )
     return Replay(
         entries,
@@ -94,7 +94,8 @@ def called(run: Run, attempt: Attempt, event: StepCalled) -> None:
     children: list[CallAcknowledged] = []
     for inner in event.events:
         if inner.stage == "began":
-            # A plain call only checks the budget and reads the trace.
+            # The start of a plain call is not recorded. The step reports it only to check the
+            # budget or to read the trace.
             if exceeded_limit is not None or inner.kind == "call":
                 break
             known = _reply_if_already_started(run, attempt, inner, reply) or _held_by_guard(
@@ -130,7 +131,7 @@ def called(run: Run, attempt: Attempt, event: StepCalled) -> None:
 
 
 def _record_live(run: Run, attempt: Attempt, call: int, inner: InnerCall, cost: Cost) -> None:
-    """Record an event of an open attempt, with the cost since its previous record."""
+    """Record a journal event of an open attempt, and the cost since its previous record."""
     _record(run, attempt.step, attempt.lineage, attempt.number, _confirmed_once(run, inner), cost)
     attempt.cost, attempt.booked = attempt.cost + cost, attempt.booked + cost
     if inner.kind == "effect" and inner.stage == "began":
@@ -167,8 +168,8 @@ def _held_by_guard(
 ) -> CallAcknowledged | None:
     """Return the reply for a guarded effect that cannot start yet, otherwise None.
 
-    A guarded effect needs its verdicts, and waits for the step's other guarded effects unless they
-    enclose it.
+    An effect with a guard starts only after the guard's rules have passed it. It also waits for the
+    step's other guarded effects to finish, except for those that it is nested in.
     """
     if inner.check is None:
         return None
@@ -184,9 +185,10 @@ def _held_by_guard(
 
 
 def _confirmed_once(run: Run, inner: InnerCall) -> InnerCall:
-    """Downgrade a human's confirmation of an effect to "reused" if it is outdated.
+    """Return `inner`, with the stage "reused" if it is an outdated confirmation of an effect.
 
-    It is outdated if another request has ended or restarted the effect since the question.
+    A human confirms that an effect has happened if its outcome is unknown. The confirmation is
+    outdated if another call has ended or restarted the effect since the human was asked.
     """
     if inner.stage != "ended" or inner.restarts < 0:
         return inner
@@ -289,11 +291,11 @@ def forget_causes(run: Run, attempt: Attempt, causes: tuple[bytes, ...]) -> None
 def forget_after_failure(
     run: Run, attempt: Attempt, cause: FailureCause, message: str, causes: tuple[bytes, ...]
 ) -> None:
-    """Decide which part of the journal the next attempt replays.
+    """Discard the recorded calls that the next attempt must repeat instead of replaying.
 
-    After a timeout or a lost worker it replays everything. After an exception it repeats the failed
-    calls that caused it. If that did not help, an earlier result may be the cause, so the journal
-    is rewound to the last effect.
+    After a timeout or a lost worker, nothing is discarded. After an exception, the failed calls
+    that caused the exception are discarded. If the retry fails again without progress, an earlier
+    result may be the cause, so all calls after the last effect are discarded.
     """
     journal, history = run.state.journals.get(attempt.step), run.state.history(attempt.step)
     if not journal or cause in _INTERRUPTIONS:

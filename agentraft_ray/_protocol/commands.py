@@ -59,8 +59,12 @@ def _take_answer(run: Run, attempt: Attempt | None, command: CommandReceived) ->
 
 
 def _take_wake(run: Run, command: CommandReceived) -> None:
-    """Resume the steps that may be waiting for a child run that has received a command."""
-    attempts = [one for one in run.attempts.values() if one.children or one.phase is Phase.RUNNING]
+    """Handle a wake command by resuming each step that may be waiting for a child run."""
+    attempts = [
+        candidate
+        for candidate in run.attempts.values()
+        if candidate.children or candidate.phase is Phase.RUNNING
+    ]
     _take(run, command, bool(attempts))
     for attempt in attempts:
         # Resuming an earlier attempt may have exhausted the budget.
@@ -71,9 +75,9 @@ def _take_wake(run: Run, command: CommandReceived) -> None:
 def end_wait(run: Run, attempt: Attempt) -> None:
     """Apply the defaults of timed-out questions, or resume a step whose child run is due."""
     late = [
-        (name, one)
-        for name, one in run.state.questions.get(attempt.step, {}).items()
-        if one.until and one.until <= run.now
+        (name, pending)
+        for name, pending in run.state.questions.get(attempt.step, {}).items()
+        if pending.until and pending.until <= run.now
     ]
     for name, question in late:
         command = CommandReceived(

@@ -1,4 +1,4 @@
-"""Rules that take a ready step to its output: breaker permits, dispatch, votes and failures."""
+"""Rules for running a ready step: breaker permits, dispatch to workers, votes and failures."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ _MAX_LAST_ERROR_CHARS = 2_000
 
 
 def open_attempt(run: Run, step: int) -> None:
-    """Open the next attempt of a ready step, in the phase that the run's state requires."""
+    """Open the next attempt of a ready step, and choose its first phase from the run's state."""
     state, spec = run.state, run.plan.step(step)
     history = state.history(step)
     attempt = run.attempts[step] = Attempt(
@@ -171,7 +171,7 @@ def probe_granted(run: Run, attempt: Attempt, event: PermitGranted) -> None:
 
 def probe_denied(run: Run, attempt: Attempt, event: PermitDenied) -> None:
     run.close_call(attempt, event.call.number)
-    if event.is_tried:  # Another run's probe may take as long as its step.
+    if event.is_tried:  # Another run is probing the service, which may take as long as its step.
         attempt.phase, attempt.due = Phase.OUTAGE, event.retry_at
     else:
         outage.wait_until(run, attempt, event.retry_at)
@@ -282,7 +282,7 @@ def answered(run: Run, attempt: Attempt) -> None:
 
 
 def wake(run: Run, attempt: Attempt) -> None:
-    """Resume a suspended step. A step that is still running resumes as soon as it is suspended."""
+    """Resume a suspended step. If the step is still running, resume it once it is suspended."""
     if attempt.phase is Phase.ANSWER:
         resume_step(run, attempt)
     elif attempt.phase is Phase.RUNNING:
@@ -349,7 +349,7 @@ def raised(run: Run, attempt: Attempt, event: StepRaised) -> None:
         if event.outage is not None:
             outage.note(run, attempt, event)
         attempt.last_sample_error = (event.message, event.traceback)
-        _count_votes(run, attempt)  # a malformed sample is discarded, never repaired
+        _count_votes(run, attempt)  # A sample that raised is discarded, and casts no vote.
         return
     if event.outage is not None:
         outage.open_breaker(
@@ -381,13 +381,15 @@ def _on_harmless_outage(run: Run, attempt: Attempt, sample: int, event: StepRais
     if attempt.votes is None:
         outage.wait(run, attempt)
     else:
-        _count_votes(run, attempt)  # the other samples may be enough
+        _count_votes(run, attempt)  # The remaining samples may still decide the vote.
 
 
 def worker_lost(run: Run, attempt: Attempt, event: WorkerLost) -> None:
     sample = run.close_call(attempt, event.call.number)
     run.running_effects = {
-        name: one for name, one in run.running_effects.items() if one.call != event.call.number
+        name: effect
+        for name, effect in run.running_effects.items()
+        if effect.call != event.call.number
     }
     losses = attempt.losses[sample] = attempt.losses.get(sample, 0) + 1
     if losses > run.policies.max_worker_losses:

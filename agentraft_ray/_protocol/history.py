@@ -77,7 +77,7 @@ class StepHistory:
         ] = {}
 
     def start_lineage(self, hint: str | None) -> None:
-        """Start a new lineage after a rollback has closed the step's open attempt."""
+        """Reset the retry counters after a rollback, which starts a new lineage of attempts."""
         self.feedback, self.cause = (self.attempt, hint) if hint else None, ""
         self.lineage += 1
         self.attempt += 1

@@ -20,9 +20,9 @@ __all__ = ["SEGMENT_BYTES", "WHOLE_STEP", "Journal", "enclosing_paths"]
 
 SEGMENT_BYTES = 12
 WHOLE_STEP = b""
-"""The path of the step itself.
+"""The journal path of the step itself, which encloses all its calls.
 
-If it is among the causes of a failure, the retry starts after the last effect.
+If the causes of a failure include this path, the retry repeats all calls after the last effect.
 """
 
 
@@ -91,7 +91,11 @@ class Journal:
         self.retried_at, self.has_progressed = position, False
 
     def rewind(self, position: int) -> None:
-        """Discard the outcomes after the last effect's agent turn, or all if there is no effect."""
+        """Discard the outcomes that follow the last effect, so that a retry repeats those calls.
+
+        Calls that ran in parallel with an effect, or in the same agent turn, are kept. If the step
+        has no effects, all outcomes are discarded.
+        """
         enclosing = {outer for path in self.effects for outer in enclosing_paths(path)}
         ends = [use.position for use in self.effects.values()]
         ends += [outcome.position for path, outcome in self.outcomes.items() if path in enclosing]
@@ -119,9 +123,10 @@ class Journal:
         )
 
     def _is_hidden(self, path: bytes) -> bool:
-        """Return True if an enclosing call has an outcome, so that `path` is never requested.
+        """Return True if a call that encloses `path` has a recorded outcome.
 
-        A cancelled call may run again, so the completed calls inside it stay visible.
+        A replay returns the outer outcome and never makes the inner call. The exception is a
+        cancelled outer call, which may run again and then needs its completed inner calls.
         """
         outcomes = self.outcomes
         return any(

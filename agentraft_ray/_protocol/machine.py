@@ -82,7 +82,7 @@ class RunMachine(Run):
         self._conclude()
 
     def feed(self, event: AnyEvent, now: float) -> None:
-        """Process one event. A reply to a closed call only adds its cost.
+        """Process one event. A reply to a request that is no longer open only adds its cost.
 
         If the clock has moved backwards since the last event, all deadlines move back equally.
         """
@@ -242,7 +242,7 @@ class RunMachine(Run):
     # --- after each event ---
 
     def _open_attempts(self) -> None:
-        """Open an attempt for each ready step that has none. Rules never open attempts."""
+        """Open an attempt for each ready step that has none. No other code opens attempts."""
         state, attempts = self.state, self.attempts
         if not self._is_started or self._is_drained or len(attempts) == len(state.ready):
             return
@@ -258,9 +258,9 @@ class RunMachine(Run):
 
     def _tick(self) -> None:
         self.running_effects = {
-            name: one
-            for name, one in self.running_effects.items()
-            if one.due is None or one.due > self.now
+            name: effect
+            for name, effect in self.running_effects.items()
+            if effect.due is None or effect.due > self.now
         }
         if self.deferred or transitions.fail_if_out_of_time(self):
             return
@@ -274,16 +274,18 @@ class RunMachine(Run):
                 self._open_attempts()
 
     def _take_command(self, command: CommandReceived) -> None:
-        """Apply a command without resuming a run that was never started.
+        """Apply an external command, and keep the run waiting if it needs an operator.
 
-        A rewound or poisoned run keeps waiting for an operator even if its question is answered.
+        A run whose log lost records ("rewound") or that was claimed too often ("poisoned") waits
+        for an operator even after its question is answered.
         """
         if self.deferred or (
             command.kind == "cancel"
             and self.running_effects
             and command.id not in self.state.commands
         ):
-            # The command stays in the inbox until then, so a crash cannot lose it.
+            # The command is applied once the running effects finish. It stays in the inbox until
+            # then, so a crash cannot lose it.
             self.stop_work(partial(self._take_command, command))
             return
         waits = None if self._is_started else self.state.parked
@@ -348,12 +350,15 @@ class RunMachine(Run):
             in_outage = [
                 attempt for attempt in self.attempts.values() if attempt.phase is Phase.OUTAGE
             ]
-            since = min([one.outage_since for one in in_outage], default=0.0)
+            since = min([waiting.outage_since for waiting in in_outage], default=0.0)
             self.persist(
                 RunParked.on(
                     waits,
                     self.now,
                     since,
-                    any(one.outage is not None and one.outage.has_answered for one in in_outage),
+                    any(
+                        waiting.outage is not None and waiting.outage.has_answered
+                        for waiting in in_outage
+                    ),
                 )
             )

@@ -61,7 +61,7 @@ __all__ = [
 
 
 class Call(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The identifier of one request within one epoch of a run."""
+    """The identifier of a request from the state machine: an owner token and a number."""
 
     token: OwnerToken
     number: int
@@ -249,9 +249,10 @@ AnyEvent = (
 
 
 class ReplayEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A recorded outcome to replay.
+    """A reference to a recorded call outcome that the step will replay.
 
-    `is_inherited` is set if the outcome predates a retry, which does not have to repeat the call.
+    `is_inherited` is set if an earlier attempt recorded the outcome. The current attempt is then
+    allowed to skip the call.
     """
 
     path: bytes
@@ -274,7 +275,10 @@ class KnownEffect(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class KnownChild(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A child run of a step, with its latest log position and, if known, its journal path."""
+    """A child run that a step has started.
+
+    `position` is the log position of its latest record. `path` is its journal path, if known.
+    """
 
     id: bytes
     position: int
@@ -282,7 +286,7 @@ class KnownChild(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Replay(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The history that an execution of a step starts from.
+    """The recorded calls, effects and feedback that a step receives when it is executed.
 
     Attributes:
         entries: The outcomes to replay, in log order.
@@ -384,7 +388,7 @@ class CallAcknowledged(_Event, frozen=True):
 
 
 class CancelAttempt(_Event, frozen=True):
-    """The command to stop a call that is no longer needed, if possible."""
+    """The command to stop a step or verifier whose reply is no longer needed, if possible."""
 
     call: Call
 

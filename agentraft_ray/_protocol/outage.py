@@ -66,8 +66,9 @@ def wait(run: Run, attempt: Attempt) -> None:
 
 
 def spread_retry(run: Run, attempt: Attempt, history: StepHistory, outage: Outage) -> bool:
-    """Delay the retry of a request that may have succeeded despite the outage.
+    """Delay the retry of a request that failed in an outage but may have been processed.
 
+    Such a retry counts against the step's limit, so the delays spread the retries over the outage.
     Return False if the delay has already passed.
     """
     retry = max(0, history.errors - 1)

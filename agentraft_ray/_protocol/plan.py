@@ -269,10 +269,10 @@ class Plan:
 
 
 def identifying_part(spec: PlanSpec) -> PlanSpec:
-    """Return the part of a plan that identifies its pipeline: steps, edges, verifiers, approvals.
+    """Return the part of a plan that the pipeline's fingerprint covers.
 
-    Timeout, retry and budget settings are reset, because a run keeps the values that it was
-    submitted with.
+    This includes the steps, edges, verifiers and approvals. Timeout, retry and budget settings are
+    reset to their defaults, because a run keeps the values that it was submitted with.
     """
     default = StepSpec("", ())
     kept = {

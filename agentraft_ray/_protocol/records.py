@@ -185,9 +185,10 @@ class RunAdmitted(_Record, frozen=True, tag="admitted.1"):
 
 
 class OwnerClaimed(_Record, frozen=True, tag="claimed.1"):
-    """The record of a coordinator claiming the run. Only its token may append afterwards.
+    """The record of a coordinator taking ownership of the run.
 
-    `trace` is the tracing context of this epoch.
+    Afterwards, only the owner token (`epoch`, `owner`) may append to the log. `trace` is the
+    tracing context of this epoch.
     """
 
     epoch: int
@@ -230,7 +231,8 @@ class OutputProposed(_Record, frozen=True, tag="proposed.1"):
 class StepCommitted(_Record, frozen=True, tag="committed.1"):
     """The record of a committed output.
 
-    The certificate covers exactly this output. Either it passes, or a human approved the output.
+    The certificate holds the verdict on exactly this output. Either the verdict is a pass, or a
+    human has approved the output.
     """
 
     certificate: Certificate
@@ -302,7 +304,7 @@ CallStage = Literal["began", "ended", "cancelled", "interrupted", "void", "reuse
 """
 
 ORPHANED = -1
-"""The `lineage` of a child run in a fork that lacks the step which started it."""
+"""The `lineage` of a copied child run record whose step is not part of the fork."""
 
 EFFECT_END_STAGES = ("ended", "interrupted", "void")
 """The stages after which an effect is no longer running."""
@@ -326,7 +328,9 @@ class Question(_Value, frozen=True):
 
 
 class CallDetails(_Value, frozen=True):
-    """How a call appears in the trace of its step; see `TracedCall`.
+    """The name, arguments and result of a call as the step's trace shows them.
+
+    See `TracedCall` for the public form.
 
     Attributes:
         name: The name of the function, tool, model or pipeline, without any arguments.
@@ -335,7 +339,7 @@ class CallDetails(_Value, frozen=True):
         view: The result in a framework-neutral form (see `encode_view`), or None if the record's
             output is the result.
         error: The error text. It is also set if a tool returned a result that reports a failure.
-        cost: The tokens and money that the call used, without those of the traced calls inside it.
+        cost: The tokens and money that the call used, excluding the traced calls inside it.
         sample: The number of the sample that made the call, if the step votes.
         actions: The effects and blocked calls of a child run that has ended (see `encode_actions`),
             or None if its result lists none.
@@ -372,12 +376,11 @@ class GuardVerdict(_Value, frozen=True):
 
 
 class GuardCheck(_Value, frozen=True):
-    """The verdicts on a call of `tool`, which needs one from each of `rules`.
+    """A guard's verdicts on one call of `tool`. The call needs a verdict from each of `rules`.
 
     Attributes:
-        is_shadow: Whether the verdicts are only recorded.
-        is_copy: Whether an earlier record has the same check, so that this one does not count
-            again.
+        is_shadow: Whether the verdicts are only recorded, and do not block the call.
+        is_copy: Whether this check repeats an earlier record and must not be counted again.
     """
 
     tool: str
@@ -394,7 +397,7 @@ class GuardCheck(_Value, frozen=True):
             if verdict.arguments == arguments
             and (self.is_shadow or verdict.outcome in ("pass", "approved"))
         ]
-        return len(valid) == len(self.verdicts) and {one.rule for one in valid} == set(self.rules)
+        return len(valid) == len(self.verdicts) and {item.rule for item in valid} == set(self.rules)
 
     @property
     def objections(self) -> list[GuardVerdict]:
@@ -484,7 +487,8 @@ class CallRecorded(_Record, frozen=True, tag="called.2"):
 class CallsForgotten(_Record, frozen=True, tag="forgotten.2"):
     """The record that discards the outcomes at `paths`, so that the step repeats those calls.
 
-    With `rewinds`, the step also repeats every call after the turn of its last effect.
+    If `rewinds` is set, the step also repeats the calls after its last effect. See
+    `Journal.rewind`.
     """
 
     step: int
@@ -683,7 +687,7 @@ class RunResumed(_Record, frozen=True, tag="resumed.1"):
 class CostBooked(_Record, frozen=True, tag="booked.1"):
     """The record of costs that belong to no other record.
 
-    They come from late replies, abandoned attempts and failed verifiers.
+    These costs come from late replies, abandoned attempts and failed verifiers.
 
     Attributes:
         given_up: The (step, attempt, sample) of abandoned samples, whose reservations stay charged.

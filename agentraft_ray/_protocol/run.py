@@ -115,7 +115,7 @@ class Run:
             self._commands.extend(announcements(state, record, state.index - 1))
 
     def command(self, command: AnyCommand) -> None:
-        """Queue an action for after the next append."""
+        """Queue a command for the host to execute after the pending records are appended."""
         self._commands.append(command)
 
     def announce(self, type_: str, step: int, attempt: int, detail: str = "") -> None:
@@ -124,7 +124,10 @@ class Run:
             self._commands.append(Announce(type_, step, attempt, detail=detail, at=self.now))
 
     def stored(self, payload: Payload) -> Payload:
-        """Return the payload to put in a record. Large data becomes a blob of the same append."""
+        """Return the form of `payload` that goes into a record.
+
+        Large data is replaced by its digest, and is written as a blob together with the record.
+        """
         if payload.data is None:
             self._needs += (payload.digest,)
             return payload
@@ -134,13 +137,13 @@ class Run:
         return Payload(payload.digest, payload.size, None)
 
     def keep(self, payload: Payload) -> None:
-        """Store an output as a blob with the next append."""
+        """Queue an output to be stored as a blob together with the pending records."""
         if payload.data is not None:
             self._blobs += ((payload.digest, payload.data),)
             self._bytes += payload.size
 
     def taken(self, command_id: str) -> None:
-        """Remove a command from the run's inbox with the next append."""
+        """Queue the removal of a command from the run's inbox with the pending records."""
         self._taken += (command_id,)
 
     def record_late_costs(

@@ -88,7 +88,7 @@ _ABANDONED_CAUSES = frozenset({FailureCause.TIMED_OUT.value, FailureCause.WORKER
 
 _FRESH = StepHistory()
 _NOTHING_INHERITED = (FREE, FREE)
-# Most of a run's sets stay empty. Sharing one saves 232 bytes for each of them.
+# Most of a run's sets stay empty. Sharing one empty set saves 232 bytes for each of them.
 _NOTHING: frozenset[Any] = frozenset()
 
 
@@ -118,7 +118,13 @@ class Effect(NamedTuple):
 
 
 class StartedChild(NamedTuple):
-    """A child run's latest log position, journal path and step (None if a fork removed it)."""
+    """A child run that a step has started.
+
+    Attributes:
+        position: The log position of the child's latest record in the parent's log.
+        path: The journal path of the call that started the child.
+        step: The step that started the child, or None if a fork removed that step.
+    """
 
     position: int
     path: bytes
@@ -206,7 +212,8 @@ class RunState:
         self.histories: dict[int, StepHistory] = {}
         # Maps a blaming step to (blamed step, position of its commit).
         self.accusations: dict[int, tuple[int, int]] = {}
-        # Dismissed blame, as (blaming step, its lineage, position of the blamed commit).
+        # The blamed commits that were verified again and not rejected, as (blaming step, its
+        # lineage, position of the blamed commit).
         self.cleared: Set[tuple[int, int, int]] = _NOTHING
         self.proposed: dict[int, OutputProposed] = {}
         self.approved: dict[int, tuple[int, bytes]] = {}  # step -> (lineage, output digest)
@@ -237,7 +244,7 @@ class RunState:
         self.attempts_started = 0
         self.attempts_ended = 0  # excluding attempts that a fork has copied
         self.max_score = 0.0  # the highest error probability in any verdict on an attempt
-        # The cost and charge of the records that a fork has copied.
+        # The values of `cost` and `charged` at the end of the records that a fork has copied.
         self.inherited = _NOTHING_INHERITED
         self.cost = FREE
         self.charged = FREE
@@ -358,8 +365,8 @@ class RunState:
         asks_humans = self.plan.policies.on_undecided == "ask"
         undecided = {
             step
-            for step, one in self.proposed.items()
-            if one.certificate is not None and not one.certificate.passed
+            for step, proposal in self.proposed.items()
+            if proposal.certificate is not None and not proposal.certificate.passed
         }
         return tuple(
             step
@@ -375,8 +382,9 @@ class RunState:
     def priced(self, cost: Cost, reserved: Cost) -> Cost:
         """Return `cost` as the budget counts it, with `reserved` in place of an unknown price.
 
-        An empty reservation has already been charged. If the budget reserves no money at all, the
-        price stays unknown.
+        If `reserved` holds no money but the budget reserves some, the reservation has already been
+        charged, and only the known part of the price is added. If the budget reserves no money at
+        all, the price stays unknown.
         """
         budget = self.plan.policies.budget
         if cost.usd is not None or not (
@@ -393,7 +401,7 @@ class RunState:
         ]
         return tuple((step, self._positions[step]) for step in sorted(removed_steps))
 
-    # --- the fold ---
+    # --- applying records ---
 
     def apply(self, record: Record, stored: bytes) -> None:
         """Apply the next record, or raise `LogCorrupted` if it is invalid at this position."""
@@ -868,7 +876,7 @@ class RunState:
             if booked.usd is not None or cost.tokens > 0:
                 self._charge(cost)
                 return
-        # Without reservations, the cost and the charge are the same object.
+        # As long as nothing was reserved, `cost` and `charged` share one object.
         if self.charged is self.cost and not self.reservations:
             self.charged = self.cost = self.cost + cost
             return
@@ -977,7 +985,7 @@ class RunState:
             )
 
     def _is_copied(self) -> bool:
-        """Return True if the next record was copied from the run that this run is a fork of."""
+        """Return True if this run is a fork and the next record was copied from its origin."""
         return self.forked_from is not None and self.index < self.forked_from[1]
 
     def _has_inherited_policy(self, certificate: Certificate) -> bool:

@@ -1,4 +1,4 @@
-"""The totals of a run, which its result carries so that a batch need not read the log."""
+"""The totals of a run. Its result includes them, so that a batch need not read the log."""
 
 from __future__ import annotations
 

@@ -38,8 +38,8 @@ TRANSITIONS: dict[tuple[Phase, type], Callable[[Run, Attempt, Any], None]] = {
 }
 """The rule for each phase and event type.
 
-An unlisted event is a late reply and changes nothing. A lost verifier is reported as a fault
-verdict.
+An event that is not listed for the attempt's phase is a late reply and changes nothing. The loss of
+a verifier arrives as a `VerdictReturned` whose kind is FAULT.
 """
 
 

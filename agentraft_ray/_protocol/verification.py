@@ -1,4 +1,4 @@
-"""Rules that take an output to its commit: verdicts, faults, approvals and rollbacks."""
+"""Rules for verifying and committing an output: verdicts, faults, approvals and rollbacks."""
 
 from __future__ import annotations
 
@@ -243,17 +243,18 @@ def _blamed(run: Run, result: VerificationResult) -> int:
 
 
 def _settle_repeat(run: Run, attempt: Attempt, opinion: VerificationResult | None = None) -> None:
-    """Handle a step that repeats a rejected output, where more retries are unlikely to help.
+    """Handle a step that returned an output which was already rejected.
 
-    An objective rejection stands. Otherwise, a blamed earlier step is verified again, or a human
-    decides. `opinion` is a second verifier's rejection, or None if there is no second verifier.
+    More retries are unlikely to help. If the rejection was objective, the output is rejected again.
+    Otherwise, a blamed earlier step is verified again, or a human decides. `opinion` is a second
+    verifier's rejection, or None if there is no second verifier.
     """
     assert attempt.payload is not None
     before = run.state.rejected_before(attempt.step, attempt.payload.digest, attempt.sample)
     verdict = opinion or _repeated(
-        [one for one in before if one.certificate.verifier != _MEMORY][-1]
+        [earlier for earlier in before if earlier.certificate.verifier != _MEMORY][-1]
     )
-    is_fact = verdict.is_fact or any(one.is_fact for one in before)
+    is_fact = verdict.is_fact or any(earlier.is_fact for earlier in before)
     rejection = opinion or _from_memory(verdict, is_fact)
     if is_fact:
         reject(run, attempt, rejection)
@@ -333,8 +334,8 @@ def verifier_failed(
 def _wait_for_verifier(run: Run, attempt: Attempt, why: str, failure: VerifierFault | None) -> Wait:
     """Return the `Wait` for a run whose verifier has failed.
 
-    The text stays the same while the kind of fault does. Otherwise each new time or count in the
-    message would append another `RunParked` record.
+    The previous `Wait` is reused as long as the kind of fault is the same. Otherwise, each change
+    in the error message, such as a timestamp, would append another `RunParked` record.
     """
     name = run.plan.name(attempt.step)
     if failure is None:
@@ -421,16 +422,16 @@ def _undecided_reason(certificate: Certificate) -> str:
     """Explain why an undecided output needs a human, including the verifier's reasoning."""
     remarks = certificate.remarks or Remarks()
     if certificate.kind == "reject":  # The hint was meant for the step, so it is left out.
-        what, remarks_text = (
+        summary, remarks_text = (
             f"the step returned the same output after {certificate.verifier} rejected it",
             remarks.reasoning,
         )
     else:
-        what, remarks_text = (
+        summary, remarks_text = (
             "the verifier abstained",
             "; ".join(filter(None, [remarks.reasoning, remarks.hint])),
         )
-    return ": ".join(filter(None, [what, remarks_text]))[:_MAX_DETAIL_CHARS]
+    return ": ".join(filter(None, [summary, remarks_text]))[:_MAX_DETAIL_CHARS]
 
 
 def recheck(run: Run, attempt: Attempt) -> None:

@@ -202,7 +202,7 @@ async def _open(known: Provider, config: ProviderConfig) -> Any:
     if not known.is_installed():
         raise VerifierUnavailable(
             f"the {config.provider} verifier needs the package {known.package}: "
-            f"{known.install_hint()}, or pass complete_fn=",
+            f"{known.install_hint()}. To use your own client instead, pass it as complete_fn=.",
             provider=config.provider,
         )
     # The import takes seconds, so run it in a thread and let other requests continue.

@@ -116,7 +116,7 @@ class GeminiClient:
 def _fault(error: Any, endpoint: str) -> VerifierFault:
     """Convert an API error to a fault, using the reason, quota and delay in its details."""
     body = error.details.get("error", {}) if isinstance(error.details, dict) else {}
-    details = [one for one in body.get("details") or () if isinstance(one, dict)]
+    details = [item for item in body.get("details") or () if isinstance(item, dict)]
     delays = [duration_s(str(detail["retryDelay"])) for detail in details if "retryDelay" in detail]
     reasons = [str(detail["reason"]) for detail in details if "reason" in detail]
     headers = getattr(error.response, "headers", None) or {}

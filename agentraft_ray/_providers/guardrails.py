@@ -127,20 +127,20 @@ async def apply_guardrail(
 def _assessment(response: Mapping[str, Any]) -> Assessment:
     assessments = response["assessments"]
     filters = [
-        one
+        entry
         for assessment in assessments
-        for one in assessment.get(_GROUNDING_POLICY, {}).get("filters", ())
+        for entry in assessment.get(_GROUNDING_POLICY, {}).get("filters", ())
     ]
     interventions = tuple(dict.fromkeys(_intervening_policies(assessments)))
     if (
         response["action"] != "NONE"
         and not interventions
-        and all(one["action"] == "NONE" for one in filters)
+        and all(entry["action"] == "NONE" for entry in filters)
     ):
         interventions = ("an unknown policy",)
     return Assessment(
-        grounding=tuple(_score(one) for one in filters if one["type"] == "GROUNDING"),
-        relevance=tuple(_score(one) for one in filters if one["type"] == "RELEVANCE"),
+        grounding=tuple(_score(entry) for entry in filters if entry["type"] == "GROUNDING"),
+        relevance=tuple(_score(entry) for entry in filters if entry["type"] == "RELEVANCE"),
         interventions=interventions,
         guarded_chars=response.get("guardrailCoverage", {})
         .get("textCharacters", {})

@@ -87,7 +87,8 @@ class OpenAIClient(SdkClient):
         except openai.APIStatusError as error:
             # Some servers repeat the HTTP status as the error code.
             code = next(
-                (one for one in (error.code, error.type) if one and not str(one).isdigit()), ""
+                (value for value in (error.code, error.type) if value and not str(value).isdigit()),
+                "",
             )
             return fault_of_status(
                 error.status_code,

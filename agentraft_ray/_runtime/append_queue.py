@@ -18,10 +18,11 @@ __all__ = ["AppendQueue"]
 R = TypeVar("R", bound=ActiveRun)
 
 _MAX_IN_FLIGHT = 2
-# While one batch is in flight, a second is sent once it has this many appends or has waited this
-# long. Otherwise it is sent when the first returns.
+# While one batch is in flight, a second batch is sent once it has this many appends or has waited
+# this long. Otherwise it is sent when the first batch returns.
 _GATHER_RUNS, _GATHER_S = 64, 0.02
-_ROUNDS_TO_SEND = 2  # event loop iterations until a started batch reaches its socket
+# The number of event loop iterations that a new batch needs to reach its socket.
+_ROUNDS_TO_SEND = 2
 
 
 class AppendQueue(Generic[R]):
@@ -55,7 +56,7 @@ class AppendQueue(Generic[R]):
         self._is_instant = appended is None and store.append_now([]) is not None
 
     def want(self) -> None:
-        """Schedule a batch, because the scheduler has new appends."""
+        """Schedule a write, because the scheduler has new appends."""
         if self._is_wanted or self._is_flushing or self._in_flight >= _MAX_IN_FLIGHT:
             return
         if not self._in_flight or len(self._scheduler.appends) >= _GATHER_RUNS:
@@ -65,10 +66,10 @@ class AppendQueue(Generic[R]):
             self._gathering = asyncio.get_running_loop().call_later(_GATHER_S, self._start)
 
     def end(self, run: R) -> None:
-        """Cancel a run's children, and then append the end of the run.
+        """Cancel a run's child runs, and then append the record that ends the run.
 
-        In this order, a crash between the two leaves no orphans: the run resumes elsewhere and
-        cancels its children again.
+        With this order, a crash between the two leaves no orphaned children, because the run
+        resumes elsewhere and cancels them again.
         """
         self._spawn(self._end(run))
 
@@ -113,7 +114,7 @@ class AppendQueue(Generic[R]):
         taken = self._scheduler.take_appends(self._max_runs)
         try:
             answers = await self._answers([entry for _, entry in taken])
-            # The store works on the next batch while these answers are processed.
+            # Send the next batch first, so that the store works while these replies are processed.
             if self._scheduler.appends and self._in_flight == 1:
                 self._start()
                 for _ in range(_ROUNDS_TO_SEND):

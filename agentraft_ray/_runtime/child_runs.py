@@ -38,17 +38,20 @@ _MAX_DEPTH = 5  # Each level of nesting multiplies the retries of the levels bel
 _MAX_ORIGIN_CHARS = 100
 _POLL_S = 0.1
 _MAX_DEFINITIONS = 10_000
-# A step that builds its child's pipeline needs a new coordinator each time.
+# The cache is limited, because a step that builds its child's pipeline needs a new coordinator each
+# time.
 _MAX_IDLE_COORDINATORS = 16
 _MODULE = re.compile(r"\w+\.")  # A module has a different name when it is run as a script.
 _CHILD = re.compile(r"(.+)\.(\d+)\.[0-9a-f]{16}")
 
 ChildMode = Literal["start", "resume", "retry"]
-"""The state of a child run according to its parent's log.
+"""How to start a child run, given what its parent's log records about it.
 
-"start": it is new, so it is submitted without reading the store first. "resume": it may exist.
-"retry": it may exist, and is retried if it has failed. A child that was cancelled with its parent
-is retried in both cases.
+- "start": The child is new, so it is submitted without reading the store first.
+- "resume": The child may already exist.
+- "retry": The child may already exist, and is retried if it has failed.
+
+In the last two modes, a child that was cancelled together with its parent is retried.
 """
 
 
@@ -114,19 +117,20 @@ class _Wrapped:
 
     async def close(self) -> None:
         await asyncio.wait([self.coordinator])
-        if self.coordinator.exception() is None:  # otherwise the step has received that error
+        # If creating the coordinator failed, the step has already received that error.
+        if self.coordinator.exception() is None:
             await self.coordinator.result().close()
 
 
 class ChildRuns:
-    """The runner of child runs for one step host.
+    """A runner that starts and follows the child runs of one process's steps.
 
     `wrap` creates a coordinator for a pipeline, and may block.
     """
 
     def __init__(self, wrap: Callable[[Pipeline], _Coordinator]) -> None:
         self._wrap = wrap
-        # By the id of the pipeline, least recently used first.
+        # Keyed by the id of the pipeline, least recently used first.
         self._coordinators: dict[int, _Wrapped] = {}
         self._running: dict[str, asyncio.Future[RunResult]] = {}
         self._leaving: set[asyncio.Future[None]] = set()
@@ -159,7 +163,8 @@ class ChildRuns:
             if result.is_parked and await coordinator.connection.call(
                 add_parent(coordinator.client.logs, run_id, parent)
             ):
-                # A decision made before the parent was registered did not wake it.
+                # Check the child again. A decision that arrived before this parent was registered
+                # did not wake the parent.
                 return await self._follow(wrapped, task, run_id, budget, "resume")
             return result
 
@@ -192,7 +197,7 @@ class ChildRuns:
             raise
 
     async def close(self) -> None:
-        """Drain the child runs in progress."""
+        """Release the child runs in progress, so that another coordinator can resume them."""
         await asyncio.gather(*self._leaving)
         running = list(self._running.values())
         for work in running:
@@ -228,7 +233,8 @@ class ChildRuns:
         if self._running.get(run_id) is work:
             del self._running[run_id]
         if not work.cancelled():
-            work.exception()  # its caller may have been cancelled
+            # Mark the exception as retrieved, because the caller may have been cancelled.
+            work.exception()
 
 
 async def _drive(
@@ -332,9 +338,9 @@ def fingerprint_of_child(pipeline: Pipeline) -> bytes:
 
 
 class ChildDefinitions:
-    """A check against requesting one child run with two pipelines that differ only in code.
+    """A registry that detects when one child run id is requested with different step functions.
 
-    Code is compared only within one process, because a new deployment may change it without
+    Code is compared only within one process, because a new deployment may change the code without
     changing its meaning.
     """
 
@@ -361,7 +367,7 @@ def _code_of(fn: Any) -> tuple[Any, ...]:
         )
     bound = list(getattr(fn, "__defaults__", None) or ())
     for cell in getattr(fn, "__closure__", None) or ():
-        with contextlib.suppress(ValueError):  # an empty cell
+        with contextlib.suppress(ValueError):  # The closure variable has no value yet.
             bound.append(cell.cell_contents)
     return (
         getattr(fn, "__code__", None),

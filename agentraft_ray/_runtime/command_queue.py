@@ -20,7 +20,7 @@ __all__ = ["QueueReader"]
 
 _log = logging.getLogger("agentraft_ray")
 
-_POLLS_PER_SWEEP = 120  # 30 seconds by default
+_POLLS_PER_SWEEP = 120  # With the default poll interval, this is a sweep every 30 seconds.
 
 
 class QueueReader:
@@ -85,7 +85,8 @@ class QueueReader:
     async def _read(self) -> None:
         is_lost = False
         while True:
-            if self._lapses != self._owner.lapses:  # nothing is queued for an owner without a lease
+            # Nothing was queued for this owner while its lease was expired.
+            if self._lapses != self._owner.lapses:
                 self._lapses = self._owner.lapses
                 self._sweep_now.set()
             try:

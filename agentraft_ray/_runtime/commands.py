@@ -1,4 +1,7 @@
-"""External commands: approve, deny, answer and cancel through a run's inbox, and retry."""
+"""External commands for runs.
+
+Approve, deny, answer and cancel go through a run's inbox. Retry reopens the run's log.
+"""
 
 from __future__ import annotations
 
@@ -63,9 +66,11 @@ __all__ = [
 
 _log = logging.getLogger("agentraft_ray")
 
-_MAX_TEXT_CHARS = 2_000  # the same limit as for hints, because a note becomes a hint
+# This is the same limit as for hints, because a reviewer's note becomes a hint.
+_MAX_TEXT_CHARS = 2_000
 MAX_ANSWER_CHARS = 100_000
-_ADDED_PARENT = "parent "  # the prefix of a command id, followed by a run id
+# The prefix of the id of a command that registers a parent. The parent's run id follows.
+_ADDED_PARENT = "parent "
 
 
 class _Body(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -91,7 +96,8 @@ async def push(logs: RunLogs, run_id: str, command: Command, *, wakes_parent: bo
         run_id,
         Command(command.id, logs.cipher.encrypt_blob(run_id, _blob_name(command), command.body)),
     )
-    # Do this for a repeated command too, because its first sender may have failed here.
+    # Wake the parent for a repeated command too, because the first sender may have failed before
+    # doing so.
     if wakes_parent and isinstance(first, RunAdmitted):
         await wake_parent(logs, first.task.parent, run_id, command.id)
     return is_pushed
@@ -104,16 +110,17 @@ async def wake_parent(logs: RunLogs, parent: str, run_id: str, command_id: str) 
     """
     if parent:
         wake_id = f"wake-{digest_of_parts(run_id.encode(), command_id.encode()).hex()[:32]}"
-        for one in (parent, *await added_parents(logs, run_id)):
+        for parent_id in (parent, *await added_parents(logs, run_id)):
             with contextlib.suppress(RunNotFound, RunExpired):
-                await push(logs, one, wake_command()._replace(id=wake_id))
+                await push(logs, parent_id, wake_command()._replace(id=wake_id))
 
 
 async def add_parent(logs: RunLogs, run_id: str, parent: str) -> bool:
-    """Make commands to a child run wake `parent` too. Return False if they already do.
+    """Register `parent` to be woken by commands to a child run.
 
-    A fork shares child runs with its origin, and a child's task names only the run that created it.
-    The other parents are recorded in the child's log as commands without effect.
+    Return False if it is already registered. A fork shares child runs with its origin, but a
+    child's task names only the run that created it. The other parents are recorded in the child's
+    log as commands without effect.
     """
     if (await logs.first_record(run_id)).task.parent == parent:
         return False
@@ -129,7 +136,11 @@ async def added_parents(logs: RunLogs, run_id: str) -> list[str]:
     ids = {command.id for command in await logs.store.inbox(run_id)}
     with contextlib.suppress(RunNotFound, RunExpired):
         ids.update((await logs.fold(run_id)).commands)
-    return sorted(one.removeprefix(_ADDED_PARENT) for one in ids if one.startswith(_ADDED_PARENT))
+    return sorted(
+        command_id.removeprefix(_ADDED_PARENT)
+        for command_id in ids
+        if command_id.startswith(_ADDED_PARENT)
+    )
 
 
 def wake_command() -> Command:
@@ -224,11 +235,11 @@ async def asking_run(logs: RunLogs, state: RunState, question: str) -> RunState:
 
 def _open_questions(state: RunState, question: str) -> list[tuple[int, bytes, Question]]:
     asked = [
-        (step, name, one)
+        (step, name, pending)
         for step, questions in state.questions.items()
-        for name, one in questions.items()
+        for name, pending in questions.items()
     ]
-    return [one for one in asked if not question or question in (one[1].hex(), one[2].text)]
+    return [entry for entry in asked if not question or question in (entry[1].hex(), entry[2].text)]
 
 
 def open_question(state: RunState, question: str) -> tuple[int, bytes, Question]:
@@ -246,7 +257,9 @@ def open_question(state: RunState, question: str) -> tuple[int, bytes, Question]
             "Check the run's status first."
         )
     if len(found) > 1:
-        texts = "; ".join(f"{name.hex()} {abbreviated(one.text, 100)!r}" for _, name, one in found)
+        texts = "; ".join(
+            f"{name.hex()} {abbreviated(pending.text, 100)!r}" for _, name, pending in found
+        )
         raise AgentRaftError(
             f"run {state.run_id} has several open questions. Select one by its id: {texts}"
         )
@@ -394,7 +407,7 @@ async def end_unattended(
 async def end_children(logs: RunLogs, owner: str, parent: RunState, *, poll_s: float) -> None:
     """Apply the parent's cancellation to child runs that no coordinator is executing."""
     for child in parent.children:
-        with contextlib.suppress(RunNotFound):  # it was about to be created
+        with contextlib.suppress(RunNotFound):  # The child run has not been created yet.
             await end_unattended(logs, owner, child, poll_s=poll_s)
 
 

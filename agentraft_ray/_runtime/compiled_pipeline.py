@@ -91,7 +91,7 @@ class RunSettings:
     on_undecided: OnUndecided | None = None  # None uses the pipeline's setting.
     outage_timeout_s: float = 900.0
     prices: dict[str, Price] = field(default_factory=dict)
-    # A `Redact` function or its import path; an encoded definition holds only a path.
+    # A `Redact` function or its import path. An encoded definition holds only the path.
     redact: Any = None
     rate_limits: dict[str, RateLimit] = field(default_factory=dict)
 
@@ -156,7 +156,7 @@ class CompiledPipeline:
     def limit_scope(self, run_id: str, permits: Permits) -> LimitScope | None:
         """Return the value of `current_limits` for the steps and verifiers of a run."""
         if current_interceptor.get() is not None and (job := current_limits.get()) is not None:
-            # A trial on a worker shares the cluster's limits.
+            # An evaluation trial that runs on a worker shares the cluster's rate limits.
             return LimitScope(self.rate_limits, job.permits, job.is_batch)
         is_batch = is_batch_run(run_id)
         return (
@@ -204,7 +204,10 @@ class CompiledPipeline:
 
     @cached_property
     def identity(self) -> bytes:
-        """The pipeline's id between processes. Unlike the fingerprint, it covers the definition."""
+        """The id by which processes refer to this pipeline.
+
+        Unlike the fingerprint, it covers the whole definition.
+        """
         return (
             digest_of_parts(self.plan.fingerprint, self.definition)
             if self.definition
@@ -411,19 +414,19 @@ def _calibration_problem(
             else calibration.flaw(wanted, step, now)
         )
         if flaw is not None:
-            who = "" if calibration is None else f"the calibration of {calibration.verifier} "
-            return f"{who}{flaw}; {_HOW_TO_MEASURE}"
+            subject = "" if calibration is None else f"the calibration of {calibration.verifier} "
+            return f"{subject}{flaw}; {_HOW_TO_MEASURE}"
     return None
 
 
 def _check_outputs(pipeline: Pipeline) -> None:
     """Warn about declared output types that cannot be stored and passed to later steps."""
     for output in output_types(pipeline):
-        what = f"step {output.step!r}: {output.unkept}"
-        if output.unkept and what not in _warned:
-            _warned.add(what)
+        problem = f"step {output.step!r}: {output.unkept}"
+        if output.unkept and problem not in _warned:
+            _warned.add(problem)
             warnings.warn(
-                f"{what}. Return plain data, a dataclass or a pydantic model "
+                f"{problem}. Return plain data, a dataclass or a pydantic model "
                 "(see docs/reference/values.md).",
                 stacklevel=4,
             )
@@ -433,17 +436,17 @@ def _check_models(high: Mapping[str, Verifier], require_model: bool) -> None:
     unseen = [name for name, verifier in high.items() if not verifier.uses_model(Criticality.HIGH)]
     if not unseen:
         return
-    what = (
+    problem = (
         f"HIGH steps ({_first_names(unseen)}) are verified only by rules, because no model "
         "verifier is configured"
     )
     if require_model:
         raise InvalidConfig(
-            f"{what}. Pass verifier=TieredVerifier(l2=...), or set a provider's API key."
+            f"{problem}. Pass verifier=TieredVerifier(l2=...), or set a provider's API key."
         )
     if "high" not in _warned:
         _warned.add("high")
-        warnings.warn(f"{what}. Their certificates record this.", stacklevel=4)
+        warnings.warn(f"{problem}. Their certificates record this.", stacklevel=4)
 
 
 def _first_names(names: Iterable[str]) -> str:
@@ -492,7 +495,7 @@ class HostedPipeline:
     """
 
     breakers: Breakers
-    # Checks for rate limits that matched nothing.
+    # A callback that warns about rate limits that no call has used.
     on_first_success: Callable[[], None] | None = None
 
     def __init__(self, compiled: CompiledPipeline) -> None:

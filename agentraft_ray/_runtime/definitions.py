@@ -49,7 +49,7 @@ class Definition(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def is_by_path(self) -> bool:
-        """Whether the definition has only import paths, and can therefore outlive its cluster."""
+        """Whether the definition consists only of import paths, so any cluster can load it."""
         return not self.value
 
 
@@ -95,7 +95,7 @@ def importable_part(compiled: CompiledPipeline) -> Definition:
 
 
 class DefinitionRecorder:
-    """The writer of an in-process pipeline's definition, which `agentraft resume RUN` needs.
+    """A writer that stores an in-process pipeline's definition for `agentraft resume RUN`.
 
     Nothing is written if the pipeline, an explicit verifier or the redaction hook is not a variable
     of an importable module. An existing definition is kept, because a cluster may rely on it.
@@ -120,7 +120,8 @@ class DefinitionRecorder:
             return
         definition = self._definition()
         if definition is not None and await definition_in(store, self._plan) is None:
-            with contextlib.suppress(StoreFull):  # a full store must still be readable
+            # Ignore a full store, so that its runs can still be read.
+            with contextlib.suppress(StoreFull):
                 await store.put_document(
                     document_name(self._plan.fingerprint), msgspec.msgpack.encode(definition)
                 )

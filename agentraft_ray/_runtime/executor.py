@@ -89,11 +89,11 @@ class _Call(Job):
             self.executor.manager.interrupt(self.run, answer)
 
     def recorder(self) -> LocalRecorder:
-        """See `StepHost`."""
+        """Return the recorder that sends the step's calls to its run."""
         return self.executor.recorder(self)
 
     def stop(self, running: RunningStep) -> None:
-        """See `StepHost`."""
+        """Stop a step that has timed out or is suspended."""
         self.executor.end(self, running)
 
 
@@ -110,7 +110,7 @@ class LocalRecorder:
     async def record(
         self, events: tuple[InnerCall, ...], cost: Cost, sequence: int
     ) -> CallAcknowledged | None:
-        """See `Recorder`."""
+        """Durably append journal events. Return None if the attempt was abandoned."""
         done: asyncio.Future[CallAcknowledged | None] = asyncio.get_running_loop().create_future()
         self._manager.appends.after(
             self._manager.scheduler.record,
@@ -121,7 +121,7 @@ class LocalRecorder:
         return await done
 
     async def recorded(self, position: int) -> CallRecorded:
-        """See `Recorder`."""
+        """Return the call record at a log position, or None if the attempt is over."""
         return await self._run.outputs.fetch_call(position)
 
     async def run(
@@ -132,13 +132,13 @@ class LocalRecorder:
         budget: BudgetSpec | None,
         mode: ChildMode,
     ) -> RunResult:
-        """See `Recorder`."""
+        """Run a child run until it finishes or waits."""
         return await self._run.hosted.children.run(
             pipeline, task, run_id, budget, self._run.run_id, mode
         )
 
     async def child_result(self, pipeline: Pipeline, run_id: str) -> RunResult:
-        """See `Recorder`."""
+        """Return the current result of an earlier child run."""
         return await self._run.hosted.children.result(pipeline, run_id)
 
 
@@ -147,7 +147,8 @@ class LocalExecutor:
 
     def __init__(self, manager: RunManager[LocalPipeline]) -> None:
         self.manager = manager
-        self._fed = 0  # replies since the runs last advanced
+        # The number of replies that were passed to the scheduler since it last advanced.
+        self._fed = 0
         self.pool = TaskPool(self)
 
     def answered(self, run: LocalRun, event: AnyEvent, step: int) -> None:
@@ -167,7 +168,7 @@ class LocalExecutor:
     # --- the `Executor` interface ---
 
     def run_step(self, run: LocalRun, command: RunStep | Verify) -> None:
-        """See `Executor`."""
+        """Queue a step function for execution."""
         call = run.calls[command.call.number] = _Call(run, command, self)
         self.pool.add(call)
         self.pool.go()
@@ -175,7 +176,7 @@ class LocalExecutor:
     verify = run_step
 
     def cancel(self, run: LocalRun, number: int) -> AnyEvent | None:
-        """See `Executor`."""
+        """Stop a step or verification, and return the event with its cost if that is known."""
         call: _Call | None = run.calls.pop(number, None)
         if call is None or call.is_settled:
             return None
@@ -186,7 +187,7 @@ class LocalExecutor:
         return event
 
     def spent(self, run: LocalRun) -> Cost:
-        """See `Executor`."""
+        """Return the cost so far of the run's steps and verifications that are in progress."""
         return sum(
             (call.running.bill() for call in run.calls.values() if call.running is not None), FREE
         )
@@ -194,7 +195,7 @@ class LocalExecutor:
     # --- one call ---
 
     def begin(self, call: _Call) -> Awaitable[AnyEvent]:
-        """See `JobHost`."""
+        """Return an awaitable that runs a step or verification."""
         return (
             self._step(call, call.command)
             if isinstance(call.command, RunStep)
@@ -202,19 +203,22 @@ class LocalExecutor:
         )
 
     def waits(self, call: _Call) -> None:
-        """See `JobHost`."""
+        """Handle a step or verification that did not finish immediately."""
         running = call.running
         if isinstance(running, RunningStep) and running.is_async:
             running.watch_timeout()
 
     def reply(self, call: _Call, done: AnyEvent) -> AnyEvent:
-        """See `JobHost`. Cancelled work is reported too, so that its late cost is charged."""
+        """Convert a job's return value to an event.
+
+        Cancelled work is reported too, so that its cost is charged.
+        """
         if call.is_settled:
             self.answered(call.run, done, call.command.step)
         return done
 
     def failed(self, call: _Call, error: BaseException) -> AnyEvent | BaseException:
-        """See `JobHost`."""
+        """Convert a job's exception to an event."""
         command, running = call.command, call.running
         if isinstance(error, AgentRaftError) or running is None or call.run.is_cancelled:
             return error
@@ -225,7 +229,7 @@ class LocalExecutor:
         return event
 
     def name(self, call: _Call) -> str:
-        """See `JobHost`."""
+        """Return the job's name, for warnings about a blocked event loop."""
         step = call.run.hosted.plan.name(call.command.step)
         return (
             f"{'step' if isinstance(call.command, RunStep) else 'the verifier at step'} {step!r} "
@@ -252,7 +256,8 @@ class LocalExecutor:
         if self.manager.may_be_taken_over(run):
             await self.manager.confirm_ownership(run)
         parents = run.hosted.plan.parents(step)
-        # Read before the step would block the loop.
+        # Load the parents' outputs now, because reading them in the step would block the event
+        # loop.
         near = run.outputs.cached_outputs(parents) or await run.outputs.fetch(parents)
         running = call.running = run.hosted.runner.prepare(
             command, run.hosted.compiled, run.run_id, run.state.task, run.outputs, near, call

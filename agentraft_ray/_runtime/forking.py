@@ -43,7 +43,7 @@ from agentraft_ray.telemetry._tracing import current_trace, tracing
 __all__ = ["first_step_to_run", "fork"]
 
 NOTHING = CostBooked(FREE, 0.0)
-"""The placeholder in a fork for an omitted record of its origin."""
+"""The record that a fork stores in place of a record that it omits from the original run."""
 
 _OF_A_STEP = (
     AttemptStarted
@@ -77,7 +77,7 @@ class Sharing:
         accused = {step for record in records[self._cut :] for step in _accused_in(record)}
         self._later = self._unchanged(committed, accused)
         self._left_out = self._removed_or_changed()
-        # Commits before the cut that a later rollback has removed.
+        # The commits before the fork point that a later rollback has removed.
         self._undone = {
             position
             for record in records[self._cut :]
@@ -86,7 +86,10 @@ class Sharing:
         }
 
     def candidates(self) -> Iterator[list[Record]]:
-        """Yield the candidate lists of records to copy: with parallel branches, then without."""
+        """Yield the lists of records that the fork could copy, in order of preference.
+
+        The first list includes the commits of parallel branches, and the second omits them.
+        """
         last = max(map(self._origin.position, self._later), default=-1)
         if last >= self._cut:
             yield [*self._before(), *self._of_other_branches(last + 1)]
@@ -108,9 +111,9 @@ class Sharing:
         start = (
             max(
                 (
-                    origin.position(one)
-                    for one in needed
-                    if one is not None and origin.is_committed(one)
+                    origin.position(entry)
+                    for entry in needed
+                    if entry is not None and origin.is_committed(entry)
                 ),
                 default=0,
             )
@@ -145,7 +148,7 @@ class Sharing:
                 )
 
     def _unchanged(self, committed: list[int], accused: set[int]) -> set[int]:
-        """Return the steps of parallel branches that committed after the cut and can be kept.
+        """Return the parallel steps that committed after the fork point and can be kept.
 
         A step can be kept if it and all its ancestors are unchanged in the fork.
         """
@@ -243,7 +246,7 @@ def _steps_of(record: Record) -> Iterator[int]:
 
 
 def _accused_in(record: Record) -> Iterator[int]:
-    """Yield the steps involved in a record of blame, which cannot be copied separately."""
+    """Yield the steps that a record of blame links, which must be copied together."""
     if isinstance(record, RolledBack | SuspectCleared) or (
         isinstance(record, AttemptRejected) and record.blame >= 0
     ):
@@ -338,7 +341,7 @@ async def fork(
         "" if new_keys else origin.keys_of or run_id,
         step,
     )
-    # Use a thread, because folding a long log takes seconds and would delay lease renewals.
+    # Use a thread, because replaying a long log takes seconds and would delay lease renewals.
     admitted, shared = await runtime_threads.run(_shared, origin, records, admitted, index)
     state = RunState(new_id)
     first = logs.cipher.encrypt(new_id, 0, encode_record(admitted))
@@ -478,8 +481,10 @@ def _shared(
             open_now = _folded(begun, shared).reservations
             if open_now:
                 shared = [  # noqa: PLW2901
-                    NOTHING if isinstance(one, AttemptStarted) and _key(one) in open_now else one
-                    for one in shared
+                    NOTHING
+                    if isinstance(record, AttemptStarted) and _key(record) in open_now
+                    else record
+                    for record in shared
                 ]
                 _folded(begun, shared)
         except LogCorrupted as error:
@@ -544,16 +549,18 @@ def _without_effects(shared: list[Record], steps: set[int]) -> list[Record]:
     removed their step.
     """
     effects = [
-        one for one in shared if isinstance(one, CallRecorded) and one.kind in ("effect", "run")
+        record
+        for record in shared
+        if isinstance(record, CallRecorded) and record.kind in ("effect", "run")
     ]
     repeated = {effect.id for effect in effects} - {
         effect.id for effect in effects if effect.step not in steps
     }
     return [
-        replace(one, id=b"", kind="call", path=b"", is_delivered=False)
-        if isinstance(one, CallRecorded) and one.id in repeated
-        else one
-        for one in shared
+        replace(record, id=b"", kind="call", path=b"", is_delivered=False)
+        if isinstance(record, CallRecorded) and record.id in repeated
+        else record
+        for record in shared
     ]
 
 
@@ -571,7 +578,7 @@ def _key(record: AttemptStarted) -> tuple[int, int, int]:
 
 
 def _former_verifiers(kept: RunState, plan: Plan) -> tuple[str, ...]:
-    """Return the verifiers behind the copied verdicts, other than the verifier of `plan`."""
+    """Return the verifiers that gave the copied verdicts, except the verifier of `plan`."""
     verifiers = (kept.plan.policies.verifier, *kept.former_verifiers)
     return tuple(
         verifier for verifier in dict.fromkeys(verifiers) if verifier != plan.policies.verifier

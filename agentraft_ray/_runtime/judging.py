@@ -44,7 +44,7 @@ async def with_approval(
 ) -> VerificationResult:
     """Add the result of the step's `needs_approval` function to a passing verdict.
 
-    `output` returns a private copy of the output for that function.
+    `output` is a callable that returns a private copy of the output for `needs_approval`.
     """
     if not verdict.passed or not callable(step.needs_approval):
         return verdict
@@ -54,7 +54,7 @@ async def with_approval(
 async def _call_needs_approval(
     needs_approval: Callable[[Any], Any], output: Callable[[], Any]
 ) -> str:
-    """Call `needs_approval`. If it fails, return the reason, which makes approval required."""
+    """Call `needs_approval`. If it raises, require approval and return the error as the reason."""
     try:
         async with asyncio.timeout(_APPROVAL_TIMEOUT_S) as timer:
             answer = await in_thread(needs_approval, output())
@@ -92,7 +92,8 @@ async def verify_output(
         try:
             verify_input = request()  # Decoding the output runs the user's types, which may raise.
         except OutputMismatch as error:
-            if is_suspect:  # It was valid when committed, so the code has changed since.
+            # The output was valid when it was committed, so the code has changed since.
+            if is_suspect:
                 raise
             return checked(type_mismatch_verdict(error))
         if is_suspect:
@@ -111,7 +112,8 @@ async def verify_output(
             raise
         return checked(fault(error, described(error), verifier.name, spending))
     finally:
-        with suppress(ValueError):  # an abandoned coroutine is closed in another context
+        # An abandoned coroutine is closed in another context, where the reset fails.
+        with suppress(ValueError):
             pipeline_prices.reset(priced)
             current_limits.reset(limited)
     verdict = checked(result)
@@ -124,9 +126,9 @@ async def verify_output(
 
 
 class RunningVerdict:
-    """A verification in progress, with its clock and cost, so that it is charged if cancelled.
+    """A verification in progress, which tracks its time and cost in case it is cancelled.
 
-    `call` is the host's id for it, which is included in the resulting event.
+    `call` is the host's id for the verification, and is included in the resulting event.
     """
 
     __slots__ = ("_began", "_billed", "call", "spending")
@@ -156,7 +158,7 @@ class RunningVerdict:
         )
 
     def returned(self, result: VerificationResult | None) -> VerdictReturned:
-        """Return the event for a verdict. It is free if `bill` has already reported its cost."""
+        """Return the event for a verdict, without the cost if `bill` has already reported it."""
         if self._billed is None:
             return VerdictReturned(self.call, result, self.seconds)
         return VerdictReturned(self.call, None if result is None else replace(result, cost=FREE))
@@ -217,7 +219,7 @@ async def judge(
 
 
 def waits_long(state: RunState, wait_s: float, limits: Limits) -> bool:
-    """Return True if a run is waiting for a human, or too long for a verifier."""
+    """Return True if a run is waiting for a human, or has a long wait for a verifier."""
     if waits_only_for_humans(state.parked or ()):
         return wait_s > 0.0  # Otherwise a question gets its default answer immediately.
     if not any(wait.kind == "verifier" for wait in state.parked or ()):

@@ -1,6 +1,6 @@
-"""The label of a run: the fields that lists show and filter by.
+"""The label of a run, which holds the fields that run lists show and filter by.
 
-The first record has the same fields, but also the task's inputs, which may be megabytes.
+The first log record has the same fields, but also the task's inputs, which may be megabytes.
 """
 
 from __future__ import annotations

@@ -29,7 +29,8 @@ class Owner:
         """Create an owner whose id is `name` followed by a random suffix."""
         self.id = name + uuid.uuid4().hex[:16]
         self.is_revoked = False  # whether a successor has declared this owner dead
-        # The number of renewals that may have come after expiry, when others could claim the runs.
+        # The number of renewals that may have come after the lease expired. Other coordinators
+        # could claim the runs during each such gap.
         self.lapses = 0
         self._store = store
         self._ttl_s = ttl_s
@@ -42,7 +43,10 @@ class Owner:
         self._changing = asyncio.Lock()  # Keeps a release from overtaking the next renewal.
 
     async def enter(self) -> None:
-        """Add a user, and keep renewing the lease while it has any. May raise StoreError."""
+        """Register a user of the lease, which is renewed until the last user leaves.
+
+        May raise StoreError.
+        """
         if not self._users and not self._is_fresh:
             async with self._changing:
                 if not self._users and not self._is_fresh:
@@ -52,7 +56,7 @@ class Owner:
         self._renew_later()
 
     async def leave(self, *, keeps_lease: bool = False) -> None:
-        """Remove a user, and release the lease if it was the last one.
+        """Unregister a user of the lease, and release the lease if no user is left.
 
         Pass `keeps_lease` if no unfinished run is left. The lease is then reused by the next user,
         or expires.

@@ -68,7 +68,7 @@ class LocalBreakers:
             return PermitDenied(command.call, answer.scope, answer.retry_at_s)
 
     def statuses(self, now: float) -> dict[str, tuple[ScopeStatus, int, int]]:
-        """See `ScopedBreakers.statuses`."""
+        """Return the status of the breaker of each scope."""
         with self._turn:
             return self._scoped.statuses(now)
 

@@ -1,6 +1,6 @@
-"""Polling for runs that this process follows but does not own.
+"""Polling for changes in runs that this process follows but does not own.
 
-Owners are notified through their queue instead.
+The owner of a run is notified through its queue instead.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _POLL_S = 0.25
 
 _log = logging.getLogger("agentraft_ray")
 
-_GATHER_S = 0.01  # runs that change together are read together
+_GATHER_S = 0.01  # This delay lets runs that change together be read in one batch.
 _MAX_BUSY_SHARE = 0.2  # the maximum share of time spent polling, for any number of runs
 _MAX_PAUSE_S = 2.0
 
@@ -65,7 +65,7 @@ class LogWatcher:
         await self.until(run_id, Condition(lambda meta: meta.index != index))
 
     def nudge(self, run_id: str) -> None:
-        """Poll immediately if this run, which has just changed, is watched."""
+        """Poll immediately if the run is being watched. Call this after changing the run."""
         if run_id in self._waiting:
             self._nudged.set()
 
@@ -128,7 +128,7 @@ class LogWatcher:
         )
 
         def is_over(run_id: str, condition: Condition) -> bool:
-            if run_id not in metas:  # added during this poll
+            if run_id not in metas:  # The run was added during this poll.
                 return False
             meta = metas[run_id]
             if not isinstance(meta, RunMeta) or condition.is_met(meta):

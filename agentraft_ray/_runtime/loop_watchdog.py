@@ -97,8 +97,8 @@ def _watch_loops() -> None:
         time.sleep(_CHECK_INTERVAL_S)
         with _changing:
             watched = list(_watched)
-        for one in watched:
-            one.check()
+        for watch in watched:
+            watch.check()
         del watched  # Otherwise the last loop would never be garbage-collected.
 
 

@@ -33,7 +33,7 @@ class PipelineFinder(Protocol[P_co]):
 
 
 class RunReport(NamedTuple):
-    """A finished run.
+    """The report that followers receive when a run has finished.
 
     Attributes:
         output: The encoded output of the last step, if the run succeeded.

@@ -1,7 +1,9 @@
-"""The life cycle of runs: submit, claim, restore, detect a rewind, take commands, adopt orphans.
+"""The run manager, which handles the life cycle of runs.
 
-One process, the coordinator actor, the command line and the HTTP server all host `RunManager`. They
-differ in the executor, in how pipelines are found, and in their followers.
+It submits, claims and restores runs, detects lost log records, applies commands and adopts runs
+whose owner has died. The in-process coordinator, the coordinator actor, the command line and the
+HTTP server all use `RunManager`. They differ in the executor, in how pipelines are found, and in
+their followers.
 """
 
 from __future__ import annotations
@@ -94,12 +96,12 @@ V = TypeVar("V")
 OUTAGES = (StoreUnavailable, StoreFull, DurabilityUnverified)
 """Store failures that end automatically or after a repair."""
 
-_MAX_RECOVERIES = 64  # logs that are read concurrently
-_MAX_APPEND_RUNS = 256  # runs in one call of `append_many`
-_CHUNK = 500  # runs in one store call
+_MAX_RECOVERIES = 64  # The number of logs that are read concurrently.
+_MAX_APPEND_RUNS = 256  # The number of runs in one call of `append_many`.
+_CHUNK = 500  # The number of runs in one store call.
 _CLAIM_PAUSE_S = 0.05
 _CLOSE_POLL_S = 0.01
-# The type of a marker among a run's events, after which new listeners receive them.
+# The type of a marker in a run's event stream. New listeners receive the events after it.
 _ATTACHED = "attached"
 
 
@@ -183,7 +185,8 @@ class RunManager(Generic[P]):
         self.admitting: dict[str, int] = {}  # the number of submissions in flight, by run id
         # The reason why a run's pipeline is unavailable, by run id.
         self.stuck: OrderedDict[str, str] = OrderedDict()
-        self._ended: OrderedDict[str, None] = OrderedDict()  # see `resume_lost`
+        # Runs that ended recently. See `resume_lost`.
+        self._ended: OrderedDict[str, None] = OrderedDict()
         # Runs whose creation may have been written. Kept separately, so that the many ended runs do
         # not evict them.
         self._unconfirmed: OrderedDict[str, None] = OrderedDict()
@@ -191,7 +194,7 @@ class RunManager(Generic[P]):
         self._yielded: OrderedDict[str, None] = OrderedDict()
         # Runs that appeared in the queue while they were being created.
         self._missed: set[str] = set()
-        # Runs that have waited for a human; most still do.
+        # Runs that have waited for a human. Most of them are still waiting.
         self._resting: set[ManagedRun[P]] = set()
         # Runs with an unreported wait, and whether to check each one's owner.
         self._unreported: dict[ManagedRun[P], bool] = {}
@@ -239,17 +242,19 @@ class RunManager(Generic[P]):
         """
         answers: dict[int, bool | AgentRaftError] = {}
         new: list[tuple[int, RunRequest[P]]] = []
-        for at, one in enumerate(submissions):
+        for at, request in enumerate(submissions):
             if self._persistent and self.scheduler.is_draining:
-                answers[at] = self._closed_error(one.run_id)
-            elif one.task is None or one.run_id in self.runs:
-                answers[at] = self._conflict(one) or self._attach(one)
+                answers[at] = self._closed_error(request.run_id)
+            elif request.task is None or request.run_id in self.runs:
+                answers[at] = self._conflict(request) or self._attach(request)
             else:
-                new.append((at, one))
+                new.append((at, request))
         count = (
             len(new)
             if self._max_runs is None
-            else await self._capacity_for([one for _, one in new], may_wait=not answers)
+            else await self._capacity_for(
+                [run_request for _, run_request in new], may_wait=not answers
+            )
         )
         for at, _ in new[count:]:
             answers[at] = AtCapacity(
@@ -261,16 +266,19 @@ class RunManager(Generic[P]):
             answers |= await self._admit(new[:count])
         return [answers[at] for at in range(len(submissions))]
 
-    def _conflict(self, one: RunRequest[P]) -> AgentRaftError | None:
-        if one.task is None or one.hosted is None:
+    def _conflict(self, request: RunRequest[P]) -> AgentRaftError | None:
+        if request.task is None or request.hosted is None:
             return None
-        state = self.runs[one.run_id].state
-        if is_same(one.task, state.task) and one.hosted.fingerprint == state.plan.fingerprint:
+        state = self.runs[request.run_id].state
+        if (
+            is_same(request.task, state.task)
+            and request.hosted.fingerprint == state.plan.fingerprint
+        ):
             return None
-        return conflict(one.run_id, (state.task, state.plan), one.task, one.hosted.plan)
+        return conflict(request.run_id, (state.task, state.plan), request.task, request.hosted.plan)
 
     async def _capacity_for(self, new: Sequence[RunRequest[P]], *, may_wait: bool) -> int:
-        """Return how many submissions there is capacity for, waiting briefly if there is none."""
+        """Return how many submissions fit within `max_runs`, waiting briefly if none does."""
         assert self._max_runs is not None
         loop = asyncio.get_running_loop()
         deadline = loop.time() + self._capacity_wait_s
@@ -279,8 +287,8 @@ class RunManager(Generic[P]):
                 run for run in self._resting if not run.is_gone and run.state.parked is not None
             }
             free, count = self._max_runs - self.held + len(self._resting), 0
-            for one in new:
-                free -= one.run_id not in self.pending
+            for request in new:
+                free -= request.run_id not in self.pending
                 if free < 0:
                     break
                 count += 1
@@ -301,43 +309,50 @@ class RunManager(Generic[P]):
     async def _admit(
         self, new: Sequence[tuple[int, RunRequest[P]]]
     ) -> dict[int, bool | AgentRaftError]:
-        admissions = [self._admission(one) for _, one in new]
+        admissions = [self._admission(run_request) for _, run_request in new]
         lapses = self.owner.lapses
         stored = await self._write_admissions(admissions)
         answers: dict[int, bool | AgentRaftError] = {}
-        # Created runs come first, with no await between them: while the log of another run is read,
-        # a recovery could advance one.
-        for (at, one), admission, answer in sorted(
+        # Start the newly created runs first, without awaiting in between. Otherwise a recovery
+        # could advance one of them while the log of another run is being read.
+        for (at, request), admission, answer in sorted(
             zip(new, admissions, stored, strict=True), key=lambda entry: _exists(entry[2])
         ):
-            is_missed = one.run_id in self._missed
-            self._missed.discard(one.run_id)
+            is_missed = request.run_id in self._missed
+            self._missed.discard(request.run_id)
             try:
                 await admission.settle(answer)
             except AgentRaftError as error:
                 answers[at] = error
                 # The run may have been created anyway, under a lease that excludes other owners.
                 if isinstance(answer, OUTAGES):
-                    self._note(self._unconfirmed, one.run_id, None)
+                    self._note(self._unconfirmed, request.run_id, None)
                 continue
             answers[at] = admission.created
             # If the lease has lapsed, another owner may have claimed the run.
             is_ours = admission.is_claimed and self.owner.lapses == lapses
-            if is_ours and one.run_id not in self.runs and one.run_id not in self.pending:
-                self._start_new(one, admission, is_missed=is_missed)
+            if is_ours and request.run_id not in self.runs and request.run_id not in self.pending:
+                self._start_new(request, admission, is_missed=is_missed)
                 continue
-            if admission.is_claimed:  # a recovery in progress may have looked for the run too early
-                self._note(self._unconfirmed, one.run_id, None)
-            self._attach(one)
+            # A recovery in progress may have looked for the run before it was created.
+            if admission.is_claimed:
+                self._note(self._unconfirmed, request.run_id, None)
+            self._attach(request)
         return answers
 
-    def _admission(self, one: RunRequest[P]) -> PendingSubmission:
-        assert one.task is not None
-        assert one.hosted is not None
-        plan = one.hosted.plan if one.budget is None else one.hosted.plan.within(one.budget)
+    def _admission(self, request: RunRequest[P]) -> PendingSubmission:
+        assert request.task is not None
+        assert request.hosted is not None
+        plan = (
+            request.hosted.plan
+            if request.budget is None
+            else request.hosted.plan.within(request.budget)
+        )
         # A known run is restored, which detects a lost log.
-        owner = self.owner.id if self.known.get(one.run_id) is None else ""
-        return PendingSubmission(self.logs, one.run_id, one.task, plan, owner, one.trace, tracing())
+        owner = self.owner.id if self.known.get(request.run_id) is None else ""
+        return PendingSubmission(
+            self.logs, request.run_id, request.task, plan, owner, request.trace, tracing()
+        )
 
     async def _write_admissions(
         self, admissions: Sequence[PendingSubmission]
@@ -379,14 +394,18 @@ class RunManager(Generic[P]):
                 await self.store.append(append_entry(run_id, ready, logs.cipher))
 
     def _start_new(
-        self, one: RunRequest[P], admission: PendingSubmission, *, is_missed: bool
+        self, request: RunRequest[P], admission: PendingSubmission, *, is_missed: bool
     ) -> None:
-        assert one.hosted is not None
+        assert request.hosted is not None
         state, commits = admission.state, self._new_commits()
         if commits is not None:
             commits.expect(state.plan.size)
         run = self._new_run(
-            PendingRun(one.run_id, one.followers()), one.hosted, state, admission.trace, commits
+            PendingRun(request.run_id, request.followers()),
+            request.hosted,
+            state,
+            admission.trace,
+            commits,
         )
         for follower in run.listeners:
             follower.attached(run.run_id, state.index, state)
@@ -421,18 +440,25 @@ class RunManager(Generic[P]):
 
     # --- following ---
 
-    def _attach(self, one: RunRequest[P]) -> bool:
+    def _attach(self, request: RunRequest[P]) -> bool:
         """Follow an existing run, restoring it if needed. Return False, as no run is created."""
-        run = self.runs.get(one.run_id)
-        if run is not None and one.restart and run.state.parked is not None and not run.is_draining:
-            self.restart(one.run_id, one.hosted)
+        run = self.runs.get(request.run_id)
+        if (
+            run is not None
+            and request.restart
+            and run.state.parked is not None
+            and not run.is_draining
+        ):
+            self.restart(request.run_id, request.hosted)
             run = None
         if run is None or (run.is_draining and not self.scheduler.is_draining):
             self._add_pending(
-                PendingRun(one.run_id, one.followers(), one.hosted, passive=one.passive)
+                PendingRun(
+                    request.run_id, request.followers(), request.hosted, passive=request.passive
+                )
             )
-        elif one.follower is not None:
-            self._attach_active(run, one.follower, one.listening)
+        elif request.follower is not None:
+            self._attach_active(run, request.follower, request.listening)
         return False
 
     def _attach_active(self, run: ManagedRun[P], follower: Follower, listening: bool) -> None:
@@ -519,7 +545,8 @@ class RunManager(Generic[P]):
         hosted: P | None = None,
     ) -> None:
         """Restore a run that the scheduler has dropped, for the same followers."""
-        # An apparent new owner, or a store that was unavailable, may hide a loss of records.
+        # Remember the log's state, because an apparent new owner or an unavailable store may hide a
+        # loss of records.
         self._remember(run)
         pending = PendingRun(
             run.run_id,
@@ -573,7 +600,7 @@ class RunManager(Generic[P]):
             except OwnershipLost:
                 continue
             except FingerprintMismatch as error:
-                # If it differs, a follower has supplied the pipeline in the meantime.
+                # If the pipelines differ, a follower has supplied another pipeline in the meantime.
                 if pending.hosted is hosted:
                     self._note(self.stuck, run_id, str(error))
                     self._give_up(pending, error)
@@ -663,7 +690,10 @@ class RunManager(Generic[P]):
         return hosted
 
     async def _reason_to_yield(self, pending: PendingRun[P], meta: RunMeta) -> _Watch | None:
-        """Return the change to wait for if a passive manager should not claim a waiting run."""
+        """Return the change to wait for if a waiting run should be left to another owner.
+
+        Return None if this manager should claim the run.
+        """
         if meta.status != "parked":
             return None
         state = await self.logs.fold(pending.run_id)
@@ -786,7 +816,7 @@ class RunManager(Generic[P]):
                 raise RunExpired(message, run_id=run_id, outcome=meta.outcome)
             commits = self._new_commits()
             state = await self.logs.fold(run_id, None if commits is None else _noting(commits))
-            if state.finished is None:  # reopened meanwhile
+            if state.finished is None:  # Another process has reopened the run in the meantime.
                 return
             last, outputs = (
                 state.plan.size - 1,
@@ -834,7 +864,7 @@ class RunManager(Generic[P]):
         self._has_left.set()
 
     def _remember(self, run: ManagedRun[P]) -> None:
-        # A loss must not be forgotten until the log records it.
+        # Keep track of a loss of records until the log itself records that loss.
         if run.acknowledged.index > run.rewound_at:
             self.recovery.remember(run)
 
@@ -916,7 +946,7 @@ class RunManager(Generic[P]):
                 await asyncio.sleep(self.poll_s)
 
     async def _check_quietly(self, run_id: str) -> None:
-        with contextlib.suppress(StoreError):  # the next sweep finds the commands
+        with contextlib.suppress(StoreError):  # After an error, the next sweep finds the commands.
             await self._take_commands(run_id)
 
     async def _check_all(self) -> None:
@@ -926,7 +956,7 @@ class RunManager(Generic[P]):
             for run_id, commands in (await self.store.inboxes(list(runs))).items():
                 self._take(runs[run_id], commands)
             await self._check_owners(runs)
-            await asyncio.sleep(0)  # a store in memory never yields
+            await asyncio.sleep(0)  # Yield explicitly, because an in-memory store never does.
 
     async def _check_owners(self, run_ids: Iterable[str]) -> None:
         """Drop any of these waiting runs that another owner has claimed.
@@ -1062,15 +1092,15 @@ class RunManager(Generic[P]):
     # --- calls from the scheduler and the executor ---
 
     def on_append(self) -> None:
-        """See `SchedulerHost`."""
+        """Schedule a write of the scheduler's new appends."""
         self.appends.want()
 
     def on_ending(self, run: ManagedRun[P]) -> None:
-        """See `SchedulerHost`."""
+        """Cancel the child runs of a run that is about to end, then append its end."""
         self.appends.end(run)
 
     def on_event(self, run: ManagedRun[P], announce: Announce) -> None:
-        """See `SchedulerHost`."""
+        """Pass an event of a run to its followers."""
         if announce.type == _ATTACHED:
             follower = run.joining.pop(0)
             if follower in run.followers:
@@ -1084,7 +1114,7 @@ class RunManager(Generic[P]):
             follower.event(run.run_id, announce)
 
     def on_finished(self, run: ManagedRun[P]) -> None:
-        """See `SchedulerHost`."""
+        """Report a finished run to its followers."""
         state, last = run.state, run.state.plan.size - 1
         assert state.finished is not None
         self._note(self._ended, run.run_id, None)
@@ -1093,7 +1123,7 @@ class RunManager(Generic[P]):
             return
         has_output = state.finished.outcome == "succeeded"
         output = run.outputs.cached_outputs((last,)).get(last) if has_output else None
-        if has_output and output is None:  # too large to have stayed in memory
+        if has_output and output is None:  # The output was too large to stay in memory.
             self._add_pending(
                 PendingRun(run.run_id, dict.fromkeys(run.followers, False), run.hosted)
             )
@@ -1103,7 +1133,7 @@ class RunManager(Generic[P]):
             follower.finished(report)
 
     def on_waiting(self, run: ManagedRun[P]) -> None:
-        """See `SchedulerHost`."""
+        """Handle a run that has started a long wait or, if it `is_gone`, was released."""
         if not run.is_gone:
             self._report_wait_soon(run, checks_owner=False)
             return
@@ -1173,7 +1203,7 @@ class RunManager(Generic[P]):
             self.restart(run.run_id)
 
     def on_refused(self, run: ManagedRun[P], answer: Answer | StoreError) -> None:
-        """See `SchedulerHost`."""
+        """Handle a run that was dropped because the store rejected its append."""
         run_id = run.run_id
         if isinstance(answer, StoreError):
             self.on_broken(run, answer)
@@ -1210,7 +1240,7 @@ class RunManager(Generic[P]):
             )
 
     def on_broken(self, run: ManagedRun[P], error: Exception) -> None:
-        """See `SchedulerHost`."""
+        """Handle a run that was dropped because of an error."""
         if isinstance(error, OwnershipLost) or (
             self._persistent
             and isinstance(error, StoreError)
@@ -1300,7 +1330,7 @@ class RunManager(Generic[P]):
             self._start_restoring(successor)
 
     def on_timer(self, due: float) -> None:
-        """See `SchedulerHost`."""
+        """Arrange for `Scheduler.tick` to be called by the Unix time `due`."""
         if self._timer is not None:
             if self._timer_at <= due:
                 return
@@ -1322,18 +1352,18 @@ class RunManager(Generic[P]):
         answers: Sequence[Answer | StoreError],
     ) -> None:
         """Update the user's checkpoint store before the runs continue."""
-        for one, answer in zip(taken, answers, strict=True):
+        for item, answer in zip(taken, answers, strict=True):
             if isinstance(answer, Answer) and answer.kind is AnswerKind.APPENDED:
-                self.spawn(self._mirror_append(one, answer))
+                self.spawn(self._mirror_append(item, answer))
             else:
-                self.scheduler.appended([one], [answer])
+                self.scheduler.appended([item], [answer])
 
-    async def _mirror_append(self, one: tuple[ManagedRun[P], AppendEntry], answer: Answer) -> None:
-        run, ready = one[0], one[0].ready
+    async def _mirror_append(self, item: tuple[ManagedRun[P], AppendEntry], answer: Answer) -> None:
+        run, ready = item[0], item[0].ready
         assert ready is not None
         assert self._mirror is not None
         await self._mirror.follow(run.state, run.outputs, ready.index, ready.decided)
-        self.scheduler.appended([one], [answer])
+        self.scheduler.appended([item], [answer])
 
     # --- tasks and shutdown ---
 

@@ -82,7 +82,7 @@ class EventSink:
 
 
 _BEFORE_ALL = (-1, -1)
-_FIRST_CLAIM = 2  # the length of a log that ends with its first claim
+_FIRST_CLAIM = 2  # The number of records in a log that ends with its first claim.
 
 
 class EventSequencer:
@@ -95,7 +95,8 @@ class EventSequencer:
     def __init__(self, logs: RunLogs, run_id: str, plan: Plan, hook: EventHook) -> None:
         self._logs = logs
         self._run_id = run_id
-        self._plan = plan  # replaced by the plan in the log, which may differ for a finished run
+        # This is replaced by the plan in the log, which may differ for a finished run.
+        self._plan = plan
         self._sink = EventSink(hook)
         self._began_at = time.time()
         self._last = _BEFORE_ALL  # (position, n) of the last event that derives from the log
@@ -322,10 +323,10 @@ class Mirror:
                 await self._repeat(state, outputs, first, records)
         except Exception:  # noqa: BLE001 - user code may raise anything
             self._followed.pop(state.run_id, None)  # The next append copies all missed commits.
-            what, run_id = type(self._store).__name__, state.run_id
+            subject, run_id = type(self._store).__name__, state.run_id
             _log.exception(
                 "the checkpoint store %s failed to mirror run %s",
-                what,
+                subject,
                 run_id,
                 extra={"run_id": run_id},
             )

@@ -68,7 +68,7 @@ __all__ = [
     "types_in_log",
 ]
 
-_MAX_CACHED_BYTES = 1024 * 1024  # per run
+_MAX_CACHED_BYTES = 1024 * 1024  # The limit for each run.
 
 
 _UNREAD: Any = object()
@@ -114,8 +114,8 @@ class OutputType:
         self._names: dict[type, str | None] = {}
         for kind in self._types:
             name = kind.__name__
-            # Two classes of one name are distinguished by their order, which is the same
-            # everywhere.
+            # Two classes with the same name are distinguished by their order, which is the same in
+            # every process.
             while name in self._kinds:
                 name += "'"
             self._kinds[name], self._names[kind] = kind, name
@@ -163,12 +163,14 @@ class OutputType:
         if self.flaw:
             return f"its return annotation cannot be resolved: {self.flaw}"
         fields = (
-            one
+            step_type
             for types_ in self._types.values()
-            for one in types_.values()
-            if typing.get_origin(one) not in UNIONS
+            for step_type in types_.values()
+            if typing.get_origin(step_type) not in UNIONS
         )
-        for part in (part for one in (self.annotation, *fields) for part in parts_of(one)):
+        for part in (
+            part for annotation in (self.annotation, *fields) for part in parts_of(annotation)
+        ):
             if isinstance(part, type) and not self._is_kept(part):
                 return (
                     f"it declares {format_annotation(self.annotation)}, but a "
@@ -228,10 +230,10 @@ class OutputType:
         return self._codec.encode(value)
 
     def _encode_mismatched(self, value: Any) -> bytes:
-        """Encode a value of the wrong type, which may match once its unknown classes are dropped.
+        """Encode a value of the wrong type, converting it if its plain data has the right type.
 
-        In that case it is converted here, because otherwise each reader would run the constructors
-        again and could get a different value.
+        The conversion happens here, because otherwise each reader would run the constructors again
+        and could get a different value.
         """
         data = self._codec.encode(value)
         with contextlib.suppress(TypeMismatch):
@@ -335,15 +337,15 @@ class OutputType:
         names = [name for name, value in namespace.items() if value is kind]
         # The qualified name differs if the class is nested in another class.
         within = dict.fromkeys([kind.__name__, kind.__qualname__])
-        for name in (*names, *(f"{beside}.{one}" for one in within for beside in namespace)):
+        for name in (*names, *(f"{beside}.{member}" for member in within for beside in namespace)):
             if self._kinds.get(name, kind) is kind and _class_at(namespace, name) is kind:
                 return name
         lost = f"{kind.__module__}.{kind.__qualname__}"
-        what = (
+        problem = (
             "the class is not in the step's annotation or in a module that it uses, so later "
             "steps receive plain data. Add the class to the return annotation."
         )
-        _log.warning("step %r returned a %s: %s", self.step, lost, what)
+        _log.warning("step %r returned a %s: %s", self.step, lost, problem)
         return None
 
     # --- types of fields ---
@@ -433,12 +435,12 @@ class _TaskInputs:
     def name_of(self, kind: type) -> None:
         if is_data_class(kind) and kind not in self._warned:
             self._warned.add(kind)
-            what = "its value" if issubclass(kind, enum.Enum) else "its data"
+            part = "its value" if issubclass(kind, enum.Enum) else "its data"
             _log.warning(
                 "the task's inputs contain a %s.%s. Steps receive only %s, without the class.",
                 kind.__module__,
                 kind.__qualname__,
-                what,
+                part,
             )
 
     def find(self, name: str) -> None:
@@ -450,14 +452,19 @@ TASK_INPUTS = _TaskInputs()
 
 def _flaws_of(mismatch: TypeMismatch) -> tuple[str, ...]:
     return tuple(
-        [f"{place.lstrip('.')}: {what}" if place else what for place, what in mismatch.flaws]
+        [
+            f"{place.lstrip('.')}: {problem}" if place else problem
+            for place, problem in mismatch.flaws
+        ]
     )
 
 
 def _flaws_with_values(mismatch: TypeMismatch, value: Any) -> tuple[str, ...]:
-    flaws = [(place.lstrip("."), what) for place, what in mismatch.flaws]
+    flaws = [(place.lstrip("."), problem) for place, problem in mismatch.flaws]
     values = quoted_leaves(value, {place for place, _ in flaws})
-    lines = [(place, f"{escaped(place)}: {what}" if place else what) for place, what in flaws]
+    lines = [
+        (place, f"{escaped(place)}: {problem}" if place else problem) for place, problem in flaws
+    ]
     return tuple(
         evidence_line(line, values[place]) if place in values else line for place, line in lines
     )
@@ -499,9 +506,9 @@ def types_in_log(state: RunState, declared: Iterable[Any]) -> list[Any]:
 
     `declared` has the output types of the local pipeline, which may differ from the run's.
     """
-    known = {one.step: one for one in declared}
+    known = {entry.step: entry for entry in declared}
     present = [known.get(step.name) for step in state.plan.spec.block]
-    return present if state.finished is None else [PastType(one) for one in present]
+    return present if state.finished is None else [PastType(item) for item in present]
 
 
 class CommittedOutputs(Protocol):
@@ -658,7 +665,7 @@ class RunOutputs:
                 await asyncio.sleep(_STORE_PAUSE_S)
 
     async def actions(self) -> list[Action]:
-        """See `CallReader.actions`."""
+        """Return the effects and blocked calls of the run and its descendants."""
         return await self.calls.actions(self.state)
 
     @property
@@ -686,9 +693,9 @@ def _after_loading(name: str) -> Any:
     method = getattr(dict, name)
 
     def call(self: AncestorOutputs, *arguments: Any, **named: Any) -> Any:
-        for one in (self, *arguments):
-            if isinstance(one, AncestorOutputs):
-                one.read()
+        for part in (self, *arguments):
+            if isinstance(part, AncestorOutputs):
+                part.read()
         return method(self, *arguments, **named)
 
     return call

@@ -41,7 +41,7 @@ class ProcessGuard:
         self._numbers = itertools.count()
 
     async def enter(self, endpoint: str, limits: ProviderLimits) -> object | float:
-        """See `EndpointGuard`."""
+        """Return a permit to call the endpoint, or the seconds to wait before retrying."""
         now_s = self._clock()
         with self._lock:
             breakers = self._of(limits)
@@ -56,13 +56,13 @@ class ProcessGuard:
             )
 
     def leave(self, held: object, outcome: Outcome) -> None:
-        """See `EndpointGuard`."""
+        """Report the outcome of a call made under a permit from `enter`."""
         assert isinstance(held, _HeldPermit)
         with self._lock:
             held.breakers.settle(held.permit, outcome, self._clock())
 
     def open_for(self, endpoint: str, limits: ProviderLimits, for_s: float) -> None:
-        """See `EndpointGuard`."""
+        """Open the endpoint's breaker for `for_s` seconds."""
         with self._lock:
             self._of(limits).open_for(endpoint, for_s, self._clock())
 

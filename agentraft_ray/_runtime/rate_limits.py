@@ -47,7 +47,7 @@ class ProcessPermits(Permits):
 
     @property
     def loop(self) -> asyncio.AbstractEventLoop:
-        """See `Permits`."""
+        """The event loop on which permits are requested and granted."""
         with self._starting:
             if self._loop is None:
                 self._loop = asyncio.new_event_loop()
@@ -55,7 +55,7 @@ class ProcessPermits(Permits):
             return self._loop
 
     def unused(self, names: list[str]) -> list[str]:
-        """See `RateLimiter.unused`."""
+        """Return the rate limit names for which no permit has been requested."""
         return self._limiter.unused(names)
 
     def _request(self, ticket: Ticket) -> None:
@@ -136,7 +136,7 @@ def _warn_undefined(name: str) -> None:
 
 
 def warn_unused(pipeline: str, names: Iterable[str]) -> None:
-    """Log the limits that have matched nothing during the first successful run of a pipeline."""
+    """Warn about rate limits that no call used during a pipeline's first successful run."""
     for name in names:
         _log.warning(
             "The rate limit %r of pipeline %r has not matched any call so far. Its name must be a "

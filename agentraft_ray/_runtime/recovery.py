@@ -114,7 +114,7 @@ async def check_outputs_readable(logs: RunLogs, run_id: str, compiled: CompiledP
         RunExpired: The run's log has expired.
     """
     types = compiled.output_types
-    if not any(one.has_classes for one in types):
+    if not any(step_type.has_classes for step_type in types):
         return
     outputs: dict[int, Payload] = {}
 

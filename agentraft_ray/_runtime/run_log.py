@@ -69,7 +69,8 @@ __all__ = [
     "task_record",
 ]
 
-MAX_REMEMBERED_RUNS = 10_000  # unfinished runs whose acknowledged log length a manager remembers
+# The number of unfinished runs whose acknowledged log length a manager remembers.
+MAX_REMEMBERED_RUNS = 10_000
 
 
 def is_same(task: TaskRecord, other: TaskRecord) -> bool:
@@ -141,7 +142,7 @@ def is_partial(forked_from: tuple[str, int] | None, meta: RunMeta) -> bool:
 
 
 def payloads_of(record: Record) -> list[Payload]:
-    """Return the outputs, arguments and views in a record."""
+    """Return the payloads in a record: its output, call arguments and displayed results."""
     if isinstance(record, CallRecorded):
         return record.payloads
     payload = getattr(record, "output", None)
@@ -190,7 +191,7 @@ def append_entry(run_id: str, ready: Ready, cipher: Cipher) -> AppendEntry:
 
 
 class RunLogs:
-    """The logs of a store, with their cipher."""
+    """A reader and writer of the run logs in a store, which encrypts them if it has a key."""
 
     def __init__(self, store: RunStore, cipher: Cipher) -> None:
         self.store = store
@@ -281,7 +282,8 @@ class RunLogs:
             and meta.status == "parked"
             and meta.token.owner != owner
         ):
-            # The previous owner may still hold the run; its next sweep would notice too.
+            # Notify the previous owner, which may still hold the run. If that fails, its next sweep
+            # notices the claim.
             with contextlib.suppress(StoreError):
                 await self.store.notify(meta.token.owner, run_id)
         return answer
@@ -455,7 +457,10 @@ class PendingSubmission:
         )
 
     async def settle(self, answer: Admission | StoreError) -> None:
-        """Process the store's reply, raising it if it is an error; see `RunLogs.check_same_run`."""
+        """Process the store's reply to the submission, and raise it if it is an error.
+
+        See `RunLogs.check_same_run` for the errors about an existing run.
+        """
         if isinstance(answer, StoreError):
             raise answer
         state, claim = self.state, self.new.claim
@@ -610,9 +615,11 @@ def conflict(
         if stored is None
         else _listed([*_changes(stored[0], task), *_plan_changes(stored[1], plan)])
     )
-    what = f"with a different {_subject(stored, task, plan)}{f' ({changed})' if changed else ''}"
+    difference = (
+        f"with a different {_subject(stored, task, plan)}{f' ({changed})' if changed else ''}"
+    )
     return RunIdConflict(
-        f"run {run_id!r} already exists {what}. Use another run id, or resume that run.",
+        f"run {run_id!r} already exists {difference}. Use another run id, or resume that run.",
         run_id=run_id,
         changed=changed,
     )
@@ -666,7 +673,7 @@ def _by_name(plan: Plan, step: StepSpec) -> dict[str, Any]:
 def _differing_fields(old: Any, new: Any, names: dict[str, str]) -> list[str]:
     """Return the user-facing names of the fields in which two values differ."""
     before, after = (
-        one if isinstance(one, dict) else msgspec.structs.asdict(one) for one in (old, new)
+        value if isinstance(value, dict) else msgspec.structs.asdict(value) for value in (old, new)
     )
     return sorted(
         {names.get(field, field) for field in before if before[field] != after[field]} - {""}

@@ -1,4 +1,4 @@
-"""Normalization of error texts, verdicts and type mismatches from user code for the log."""
+"""Conversion of error texts and verdicts from user code to plain values for the log."""
 
 from __future__ import annotations
 

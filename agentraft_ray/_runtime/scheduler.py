@@ -68,7 +68,7 @@ _log = logging.getLogger("agentraft_ray")
 
 
 class ActiveRun:
-    """A claimed run, until it finishes, is released or gets another owner.
+    """A run that this process owns and executes.
 
     Attributes:
         acknowledged: The store's reply to the last append.
@@ -136,7 +136,10 @@ class ActiveRun:
         self.on_leave: Callable[[str], None] | None = None
 
     def appended(self, answer: Answer) -> tuple[Sequence[AnyCommand], int]:
-        """Process a stored append, and return its commands and its number of commits."""
+        """Process the store's confirmation of a write.
+
+        Return the commands that may now run, and the number of steps that the write committed.
+        """
         ready = self.ready
         assert ready is not None
         self.ready = None
@@ -188,7 +191,7 @@ class ActiveRun:
 
 
 def _is_clean_success(state: RunState, record: RunFinished | RunParked) -> bool:
-    """Return True if a run succeeded under its first owner, which made all of its calls."""
+    """Return True if a run succeeded without ever changing its owner."""
     return (
         isinstance(record, RunFinished) and record.outcome == "succeeded" and state.token.epoch == 1
     )
@@ -299,8 +302,9 @@ def _instant_verdict(run: ActiveRun, command: Verify) -> VerificationResult | No
 
 # A larger output costs the scheduler more to verify than to pass to the executor.
 _MAX_INSTANT_BYTES = 4 * 1024
-_DRAIN_S = 5.0  # how long a run that is cancelled or drained may take to record that
-_EFFECT_SHARE_OF_DRAIN = 0.8  # the rest is for the last append
+_DRAIN_S = 5.0  # How long a run may take to record that it was cancelled or released, in seconds.
+# The share of that time for running effects to finish. The rest is for the last append.
+_EFFECT_SHARE_OF_DRAIN = 0.8
 _TIMERS_PER_RUN = 4
 _TIMERS_SPARE = 256
 
@@ -329,7 +333,7 @@ class Scheduler(Generic[R]):
         # runs of one owner can have equal call numbers.
         self._asked: dict[int, tuple[Call, R]] = {}
         self._due: dict[R, None] = {}  # runs whose machines were fed since they were last advanced
-        self._events: list[tuple[R, AnyEvent]] = []  # for the next round of `advance`
+        self._events: list[tuple[R, AnyEvent]] = []  # The events for the next round of `advance`.
         self._recorded = 0
         self._timers: list[tuple[float, str]] = []
         self._seen_at = 0.0
@@ -372,7 +376,7 @@ class Scheduler(Generic[R]):
             self._drop_broken(run, error)
 
     def drain(self) -> None:
-        """Release every run; each leaves when its last append is stored."""
+        """Release every run. Each run is removed once its last records are stored."""
         self.is_draining = True
         for run in list(self.runs.values()):
             self.release(run)
@@ -413,7 +417,7 @@ class Scheduler(Generic[R]):
     # --- inputs ---
 
     def answered(self, run: R, event: AnyEvent, step: int) -> None:
-        """Call `feed` with one reply, and then `advance`."""
+        """Pass one reply from the executor to its run, and advance the runs immediately."""
         self.feed(run, event, step)
         self.advance()
 
@@ -482,7 +486,7 @@ class Scheduler(Generic[R]):
             self.advance()
 
     def append(self, run: R) -> None:
-        """Queue a run's pending append."""
+        """Queue a run's pending records to be written to the store."""
         if not run.is_gone:
             self.appends.append(run)
             self.host.on_append()
@@ -500,7 +504,7 @@ class Scheduler(Generic[R]):
     def appended(
         self, taken: Sequence[tuple[R, AppendEntry]], answers: Sequence[Answer | StoreError]
     ) -> None:
-        """Process the store's replies to a batch of appends. Each run succeeds or fails alone."""
+        """Process the store's replies to a batch of appends. A failure affects only its own run."""
         now = self.clock()
         for (run, _), answer in zip(taken, answers, strict=True):
             if run.is_gone:
@@ -576,9 +580,9 @@ class Scheduler(Generic[R]):
         self.advance()
 
     def advance(self) -> None:
-        """Advance each run that received events, up to its next append.
+        """Let each run process its new events, until it has records to write to the store.
 
-        A run has at most one append in flight. All runs go through each stage together, which takes
+        A run has at most one write in flight. All runs go through each stage together, which takes
         less CPU than advancing one run after another.
         """
         while self._due or self._events:
@@ -608,7 +612,7 @@ class Scheduler(Generic[R]):
                 self.host.on_append()
 
     def _rest(self, run: R) -> None:
-        """Handle a run that has no pending output: finish it, set its timer or report its wait."""
+        """Handle a run with no pending work: finish it, set its timer or report its wait."""
         if run.state.finished is not None:
             self._leave(run)
             self.host.on_finished(run)

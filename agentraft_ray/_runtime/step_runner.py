@@ -116,7 +116,8 @@ class RunningStep:
         self._host = host
         self._compiled = compiled
         self._replay = replay
-        # How many calls have stopped the clock, and since when.
+        # The number of calls that have paused the step's clock, and the time at which it was
+        # paused.
         self._stops: tuple[int, float] = (0, 0.0)
         self._stopped_s = 0.0
         self._timer: asyncio.TimerHandle | None = None
@@ -244,7 +245,8 @@ class RunningStep:
     def note_cost(self, cost: Cost) -> None:
         """Attribute usage that the step has charged to the running call, if there is one."""
         count_tokens(cost.tokens)
-        if (journal := self._journal) is not None:  # the event loop may release it meanwhile
+        # Read the attribute once, because the event loop may release the journal meanwhile.
+        if (journal := self._journal) is not None:
             journal.scope.charge(cost)
 
     def _wait_for_permit(self, granted: concurrent.futures.Future[None]) -> Any:
@@ -257,12 +259,12 @@ class RunningStep:
         return self.journal.execution.host.enter(lambda bridge: bridge.on_host(wait()))
 
     def suspend(self) -> None:
-        """See `HostedAttempt`."""
+        """Stop the step without raising in its code, so that it can be resumed later."""
         self._host.stop(self)
 
     @contextmanager
     def clock_stopped(self) -> Iterator[None]:
-        """See `HostedAttempt`."""
+        """Return a context manager during which the step's timeout does not advance."""
         count, since = self._stops
         self._stops = (count + 1, since if count else time.perf_counter())
         try:
@@ -321,7 +323,8 @@ class RunningStep:
             return self._billed
         try:
             total = Cost.of(used.tokens, used.usd, used.seconds + seconds, used.known_usd)
-        except (TypeError, ValueError, AttributeError):  # the step has replaced `ctx.cost`
+        except (TypeError, ValueError, AttributeError):
+            # The step has replaced `ctx.cost` with an invalid value.
             total = Cost(0, None, seconds)
         part = total if self._billed is FREE else total.less(self._billed)
         self._billed = total
@@ -428,7 +431,7 @@ class RunningStep:
 
 
 class _NoHost:
-    """The host of a context that cannot make calls."""
+    """The placeholder host of a step context that cannot make calls."""
 
     def note_cost(self, cost: Cost) -> None:
         """Do nothing, because no call is running."""
@@ -467,7 +470,10 @@ def is_cancellation_or_exit(error: BaseException) -> bool:
 
 
 class StepRunner:
-    """The runner of steps on this event loop and in `threads`, with outputs up to `max_bytes`."""
+    """A runner that executes steps on this event loop or in `threads`.
+
+    An encoded output may have at most `max_bytes` bytes.
+    """
 
     def __init__(
         self,
@@ -525,7 +531,7 @@ _is_batch = operator.attrgetter("is_batch")
 
 
 class Job:
-    """A unit of work that is settled once, when it finishes, times out or is cancelled.
+    """A unit of work that receives one result, when it finishes, times out or is cancelled.
 
     It starts in a copy of `context`, so that context variables do not leak between jobs.
     """
@@ -541,7 +547,7 @@ class Job:
         self.timer: asyncio.TimerHandle | None = None  # cancelled when the job is settled
 
     def settle(self, answer: Any) -> None:
-        """Settle the job with its result. The job must not be settled yet."""
+        """Set the job's result. The job must not have a result yet."""
         self.is_settled = True
         self.running = None
         if self.timer is not None:
@@ -656,7 +662,7 @@ class TaskPool:
         return queued
 
     def stop(self, job: Job) -> asyncio.Task[None] | None:
-        """Cancel and return the task that runs a settled job, or return None if it is queued."""
+        """Cancel and return the task of a job that has a result, or return None if it is queued."""
         task = None if job.worker is None else job.worker.task
         if task is not None:
             task.cancel()
@@ -709,7 +715,9 @@ class TaskPool:
                 if not job.is_settled:
                     job.settle(answer)
                 if not is_clean:
-                    return  # Its cancellation or context changes must not affect the next job.
+                    # End this task, so that the job's cancellation or context changes do not affect
+                    # the next job.
+                    return
                 if time.perf_counter() - worker.since > MAX_LOOP_HOLD_S and queue:
                     worker.is_yielding = True
                     await asyncio.sleep(0)

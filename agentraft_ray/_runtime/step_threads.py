@@ -62,7 +62,8 @@ class StepThreads:
     def __init__(self, max_threads: int) -> None:
         self._max_threads = max_threads
         self._slots = asyncio.Semaphore(max_threads)
-        self._batch_turn = asyncio.Lock()  # other runs wait behind at most one step of a batch
+        # Batch steps queue for a slot one at a time, so other runs wait behind at most one of them.
+        self._batch_turn = asyncio.Lock()
         self._ended: deque[tuple[_Call, Any, BaseException | None]] = deque()
         self._is_notified = False  # whether the event loop is already scheduled to process `_ended`
         self._active = 0
@@ -99,7 +100,7 @@ class StepThreads:
         self._slots.release()
 
     def reclaim_slot(self) -> None:
-        """Reclaim the next free slot for a function that continues without waiting for it."""
+        """Take back the next free slot for a function that has already resumed running."""
         task = asyncio.get_running_loop().create_task(self._slots.acquire())
         self._reclaiming.add(task)
         task.add_done_callback(self._reclaiming.discard)

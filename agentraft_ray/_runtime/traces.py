@@ -137,7 +137,10 @@ def _data(payload: Payload) -> bytes:
 
 
 class _OwnActions(NamedTuple):
-    """The actions in the log that ends with `head`, and each child run's step by its run id."""
+    """The effects and blocked calls of one run, excluding those of its child runs.
+
+    It also holds the `head` hash of the log that was read, and the step of each child run.
+    """
 
     head: bytes
     actions: list[Action]
@@ -186,8 +189,8 @@ class CallReader:
 
     async def _own_actions(self, state: RunState) -> _OwnActions:
         actions: list[Action] = [
-            _blocked(one, self._run_id, state.plan.name(one.step))
-            for one in await self.records(state.blocked)
+            _blocked(blocked, self._run_id, state.plan.name(blocked.step))
+            for blocked in await self.records(state.blocked)
         ]
         children: dict[str, str] = {}
         for record in await self.records(state.effect_positions):
@@ -206,7 +209,7 @@ class CallReader:
         for (run_id, step), meta in zip(own.children.items(), metas, strict=True):
             if isinstance(meta, Exception):
                 raise meta
-            if meta is None:  # it has not been created yet
+            if meta is None:  # The child run has not been created yet.
                 continue
             reader = CallReader(self._store, self._cipher, run_id)
             child = None if meta.expired else await reader._read_own_actions(meta, cache)
@@ -232,7 +235,7 @@ class CallReader:
         if cache is not None and (own := cache.get(self._run_id, meta.head)):
             return own
         records = await read_records(self._store, self._cipher, self._run_id)
-        if not records:  # it has expired since `meta` was read
+        if not records:  # The child's log has expired since `meta` was read.
             return None
         own = await self._own_actions(fold(self._run_id, records))
         if cache is not None:
@@ -245,9 +248,9 @@ class CallReader:
         while len(records) < len(positions):
             start = positions[len(records)]
             wanted = [
-                one
-                for one in positions[len(records) : len(records) + _MAX_READ_RECORDS]
-                if one < start + _MAX_READ_RECORDS
+                log_position
+                for log_position in positions[len(records) : len(records) + _MAX_READ_RECORDS]
+                if log_position < start + _MAX_READ_RECORDS
             ]
             stored = await self._store.read(self._run_id, start, wanted[-1] - start + 1)
             for position in wanted:

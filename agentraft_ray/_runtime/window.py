@@ -30,7 +30,8 @@ from agentraft_ray.result import RunResult, error_result
 __all__ = ["OnWaiting", "RunWait", "RunWindow", "refused", "undecided"]
 
 _DEFAULT_CONCURRENCY = 1_000
-_MAX_WAITING = 1_000  # runs that wait for a human and are held back until the others have ended
+# The most runs that may wait for a human before their results are returned early.
+_MAX_WAITING = 1_000
 # The longest time for which the consumer blocks, so that progress is reported and Ctrl-C works.
 _POLL_S = 0.2
 _RECHECK_S = 0.5  # the interval between checks of the waiting runs
@@ -88,7 +89,7 @@ class RunWindow:
         self._on_change = on_change
         # Changed only by the consumer; the attributes below are changed only on the event loop.
         self._unreturned = 0
-        # None only wakes the consumer.
+        # A None in this queue only wakes the consumer.
         self._ended: queue.SimpleQueue[RunResult | BaseException | None] = queue.SimpleQueue()
         self._has_changed = asyncio.Event()
         self._tasks: dict[asyncio.Task[RunResult], Task | str] = {}
@@ -259,7 +260,7 @@ class RunWindow:
         run_ids = [run_id for _, run_id, _ in waiting]
         try:
             undecided = await self._undecided(run_ids)
-        except StoreError:  # they were waiting when the store last answered
+        except StoreError:  # The runs were still waiting when the store last responded.
             undecided = set(run_ids)
         self._decided = sum(run_id not in undecided for run_id in run_ids)
         if not self._decided or len(waiting) >= _MAX_WAITING:
@@ -292,8 +293,7 @@ async def undecided(store: RunStore, run_ids: Sequence[str]) -> set[str]:
     """Return the given waiting runs that still wait and have not received a decision."""
     inboxes = await store.inboxes(run_ids)
     silent = [run_id for run_id in run_ids if not inboxes.get(run_id)]
-    # A command leaves the inbox with the record that follows from it, so the log is read after the
-    # inbox.
+    # Read the inbox before the log, because a command moves from the inbox to the log.
     metas = await store.metas(silent)
     return {
         run_id

@@ -118,7 +118,9 @@ def _headline(case: LabelledCase) -> str:
 
 
 def _first_line(text: str) -> str:
-    line = "".join(one if one.isprintable() else " " for one in text[: _MAX_LINE_CHARS + 1])
+    line = "".join(
+        character if character.isprintable() else " " for character in text[: _MAX_LINE_CHARS + 1]
+    )
     return line if len(line) <= _MAX_LINE_CHARS else f"{line[:_MAX_LINE_CHARS]} ..."
 
 
@@ -175,7 +177,8 @@ def review(arguments: Namespace) -> None:
 def _readable(text: str) -> str:
     """Truncate text for display, and replace terminal control characters."""
     clean = "".join(
-        one if one.isprintable() or one == "\n" else " " for one in text[:_MAX_REVIEW_CHARS]
+        character if character.isprintable() or character == "\n" else " "
+        for character in text[:_MAX_REVIEW_CHARS]
     )
     return clean + f"\n... and {len(text) - _MAX_REVIEW_CHARS} more characters" * (
         len(text) > _MAX_REVIEW_CHARS

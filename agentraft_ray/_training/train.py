@@ -158,7 +158,7 @@ def _measure(title: str, verifier: FaithfulnessVerifier, cases: Sequence[Labelle
             f"{faults[0].reasoning}"
         )
     right, wrong = (
-        [one for one in zip(cases, verdicts, strict=True) if one[0].is_right is is_right]
+        [pair for pair in zip(cases, verdicts, strict=True) if pair[0].is_right is is_right]
         for is_right in (True, False)
     )
     area = auroc(

@@ -82,11 +82,16 @@ def field_types(kind: Any, namespace: Mapping[str, Any]) -> tuple[dict[str, Any]
                 **(vars(module) if module is not None else {}),
                 base.__name__: base,
             }
-            found |= {name: _resolved(one, names, base.__module__) for name, one in raw.items()}
+            found |= {
+                name: _resolved(annotation, names, base.__module__)
+                for name, annotation in raw.items()
+            }
     fields = {
-        name: one for name, one in found.items() if family is None or name in family.names(kind)
+        name: annotation
+        for name, annotation in found.items()
+        if family is None or name in family.names(kind)
     }
-    return {name: one for name, (one, _) in fields.items()}, [
+    return {name: annotation for name, (annotation, _) in fields.items()}, [
         f"{name}: {flaw}" for name, (_, flaw) in fields.items() if flaw
     ]
 
@@ -211,7 +216,7 @@ def required_keys(kind: Any, types_of: Mapping[str, Any]) -> frozenset[str]:
         name for name in kind.__required_keys__ if qualifiers.get(name) is not typing.NotRequired
     }
     return frozenset(
-        required | {name for name, one in qualifiers.items() if one is typing.Required}
+        required | {name for name, qualifier in qualifiers.items() if qualifier is typing.Required}
     )
 
 
@@ -237,7 +242,7 @@ def classes_within(
                 and (is_data_class(part) or is_typed_dict(part))
             ):
                 found[part], unresolved = field_types(part, namespace)
-                flaws += [f"{part.__qualname__}.{one}" for one in unresolved]
+                flaws += [f"{part.__qualname__}.{name}" for name in unresolved]
                 left += found[part].values()
     return found, flaws
 

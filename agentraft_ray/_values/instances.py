@@ -118,12 +118,14 @@ class TypeMismatch(Exception):
     """A value does not match its type. `flaws` lists the path and description of each problem."""
 
     def __init__(self, *flaws: Flaw) -> None:
-        super().__init__("; ".join(f"{path}: {what}" if path else what for path, what in flaws))
+        super().__init__(
+            "; ".join(f"{path}: {problem}" if path else problem for path, problem in flaws)
+        )
         self.flaws = flaws[:_MAX_FLAWS]
 
     def under(self, path: str) -> list[Flaw]:
         """Return the problems with a parent's path prepended."""
-        return [(path + inner, what) for inner, what in self.flaws]
+        return [(path + inner, problem) for inner, problem in self.flaws]
 
 
 class Family:
@@ -433,8 +435,8 @@ class _Pydantic(Family):
 def _private_of(kind: Any, known: Mapping[str, Any] | None) -> dict[str, Any]:
     """Return the private attributes, with defaults for any that the model has gained."""
     added = {
-        name: one.get_default()
-        for name, one in kind.__private_attributes__.items()
+        name: attribute.get_default()
+        for name, attribute in kind.__private_attributes__.items()
         if name not in (known or {})
     }
     return {
@@ -457,9 +459,9 @@ def check_model(kind: Any, data: Any) -> Any:
         raise TypeMismatch(("", str(error))) from None
     except ValidationError as error:
         flaws = [
-            _flaw(one)
-            for one in error.errors(include_url=False, include_context=False)
-            if not _is_day(one)
+            _flaw(detail)
+            for detail in error.errors(include_url=False, include_context=False)
+            if not _is_day(detail)
         ]
         if flaws:
             raise TypeMismatch(*flaws) from None
@@ -509,10 +511,10 @@ def _misread(value: Any, raw: Any) -> list[Flaw]:
     else:
         return []
     return [
-        (path.format(key) + inner, what)
+        (path.format(key) + inner, problem)
         for key, item, was in parts
         if item is not was
-        for inner, what in _misread(item, was)
+        for inner, problem in _misread(item, was)
     ]
 
 
@@ -550,8 +552,8 @@ def is_left_to_pydantic(kind: Any, name: str, hint: Any) -> bool:
         name in validated
         or "*" in validated
         or any(
-            _has_hook(one, enums=config.get("use_enum_values", False))
-            for one in annotations_of_field
+            _has_hook(annotation, enums=config.get("use_enum_values", False))
+            for annotation in annotations_of_field
         )
     )
 
@@ -821,16 +823,16 @@ def json_value(value: Any) -> Any:
     match value:
         case dict():
             found = {
-                str(key if isinstance(key, (str, int, tuple)) else json_like(key)): json_value(one)
-                for key, one in value.items()
+                str(key if isinstance(key, (str, int, tuple)) else json_like(key)): json_value(item)
+                for key, item in value.items()
             }
             return (
                 found
                 if len(found) == len(value)
-                else [[json_value(key), json_value(one)] for key, one in value.items()]
+                else [[json_value(key), json_value(item)] for key, item in value.items()]
             )
         case list() | tuple():
-            return [json_value(one) for one in value]
+            return [json_value(item) for item in value]
         case bytes():
             return {"base64": base64.b64encode(value).decode()}
         case float() if not math.isfinite(value):

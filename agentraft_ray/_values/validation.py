@@ -193,20 +193,20 @@ class TypeValidator:
             (self._keys_of(option), self._converter_for(option, is_data)) for option in options
         ]
         expected = " | ".join(map(_named, options))
-        accepted = frozenset[type]().union(*(_accepted(one) for _, one in converters))
+        accepted = frozenset[type]().union(*(_accepted(converter) for _, converter in converters))
 
         def validate(value: Any) -> Any:
             if type(value) in accepted:
                 return value
             converted: list[Any] = []
             flaws: list[TypeMismatch] = []
-            for _, one in (
+            for _, converter in (
                 sorted(converters, key=lambda pair: len(value.keys() - pair[0]))
                 if type(value) is dict
                 else converters
             ):
                 try:
-                    found = one(value)
+                    found = converter(value)
                 except TypeMismatch as mismatch:
                     flaws.append(mismatch)
                     continue
@@ -278,7 +278,7 @@ class TypeValidator:
         if kind is collections.Counter:
             inside = (*inside, int) if inside else ()
         convert_key, convert_item = (
-            (self._converter_for(one, is_data) for one in inside)
+            (self._converter_for(item, is_data) for item in inside)
             if len(inside) == 2
             else (_anything, _anything)
         )
@@ -351,7 +351,9 @@ class TypeValidator:
                 for name, hint in hints.items()
                 if name in names
             }
-            return [(name, _accepted(one), one) for name, one in converters.items()]
+            return [
+                (name, _accepted(converter), converter) for name, converter in converters.items()
+            ]
 
         def validate(value: Any) -> Any:
             actual = type(value)
@@ -627,7 +629,7 @@ def _of_data(kind: Any, value: Any) -> Any:
     except (ValueError, TypeError):
         if issubclass(kind, enum.Enum):
             raise TypeMismatch(
-                ("", f"expected one of {', '.join(repr(one.value) for one in kind)}")
+                ("", f"expected one of {', '.join(repr(member.value) for member in kind)}")
             ) from None
     raise _unexpected(_named(kind), value)
 
@@ -702,7 +704,7 @@ def _with(hint: Any, parameters: Mapping[Any, Any]) -> Any:
         return parameters[hint]
     free = getattr(hint, "__parameters__", ())
     return (
-        hint[tuple([parameters.get(one, one) for one in free])]
+        hint[tuple([parameters.get(item, item) for item in free])]
         if free and typing.get_origin(hint)
         else hint
     )

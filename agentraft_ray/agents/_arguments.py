@@ -93,9 +93,9 @@ def _object(value: dict[str, Any], schema: Schema, root: Schema, depth: int) -> 
     properties, others = schema.get("properties") or {}, schema.get("additionalProperties")
     required = schema["required"] if isinstance(schema.get("required"), list) else []
     defaults = {
-        key: one["default"]
-        for key, one in properties.items()
-        if isinstance(one, Mapping) and "default" in one
+        key: property_schema["default"]
+        for key, property_schema in properties.items()
+        if isinstance(property_schema, Mapping) and "default" in property_schema
     }
     for key in required:  # a strict schema requires every key, and omits a default of None
         if any(option.get("type") == "null" for option in _options(properties.get(key), root)):

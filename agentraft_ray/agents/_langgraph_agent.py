@@ -157,7 +157,11 @@ def langgraph(
         return output(final) if callable(output) else final.get(output)
 
     undeclared = other_tools(
-        {name: tool for one in graphs_within(graph) for name, tool in tools_of(one).items()},
+        {
+            name: tool
+            for subgraph in graphs_within(graph)
+            for name, tool in tools_of(subgraph).items()
+        },
         effects,
         guard,
     )
@@ -304,8 +308,8 @@ def _check_graph(graph: object) -> None:
             else "Pass the result of compile() or create_agent()."
         )
         raise InvalidConfig(f"graph must be a compiled graph, got {type(graph).__name__}. {advice}")
-    for one in graphs_within(graph):
-        if problem := unsupported_feature(one):
+    for subgraph in graphs_within(graph):
+        if problem := unsupported_feature(subgraph):
             raise InvalidConfig(problem)
 
 
@@ -336,7 +340,9 @@ def _checked_tool_names(
 
     Tool calls do not add names, because a replay skips the calls of finished nodes.
     """
-    tools = {name: tool for one in graphs_within(graph) for name, tool in tools_of(one).items()}
+    tools = {
+        name: tool for subgraph in graphs_within(graph) for name, tool in tools_of(subgraph).items()
+    }
     is_complete = is_prebuilt_agent(graph) and not any(map(_may_run_other_tools, tools.values()))
     check_tool_names(effects, repeatable, tools if is_complete else None)
     check_guard(guard, tools, is_complete=is_complete)

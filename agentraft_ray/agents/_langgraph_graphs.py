@@ -408,7 +408,7 @@ async def _record(
         try:
             with frame.entered():
                 output = await with_interrupts(
-                    frame, scope, config, lambda one: resolved(invoke(one))
+                    frame, scope, config, lambda item: resolved(invoke(item))
                 )
         except ParentCommand as raised:
             # From a graph inside the node; its namespace differs in each replay.

@@ -79,7 +79,7 @@ def invalid_answers_escaping() -> Iterator[None]:
         yield
     except Exception as error:
         if is_invalid_resume(error):
-            raise _InvalidAnswer("; ".join(one["msg"] for one in error.errors())) from None  # type: ignore[attr-defined]
+            raise _InvalidAnswer("; ".join(detail["msg"] for detail in error.errors())) from None  # type: ignore[attr-defined]
         raise
 
 

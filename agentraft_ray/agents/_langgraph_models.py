@@ -130,9 +130,9 @@ async def _call(
         b"model", name.encode(), *(_identity(frame, messages) for messages in conversations)
     )
     instructions = [
-        text_of(one.content)
+        text_of(message.content)
         for messages in conversations
-        for one in itertools.takewhile(_is_system, messages)
+        for message in itertools.takewhile(_is_system, messages)
     ]
     view = ModelView(
         instructions, _latest_first(frame, conversations), lambda _: _response_of(responses)
@@ -169,8 +169,8 @@ def _latest_first(frame: Frame, conversations: Sequence[Conversation]) -> Iterat
 def _response_of(responses: Sequence[AIMessage]) -> Response:
     calls = [
         (call["name"] or "", call["args"])
-        for one in responses
-        for call in (*one.tool_calls, *one.invalid_tool_calls)
+        for reply in responses
+        for call in (*reply.tool_calls, *reply.invalid_tool_calls)
     ]
     return "\n".join(text_of(response.content) for response in responses), calls
 

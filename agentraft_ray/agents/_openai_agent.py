@@ -294,13 +294,14 @@ async def _known_tools(reachable: list[Agent[Any]], guard: Guard, context: Any) 
 
 
 def _output_type(agent: Agent[Any]) -> Any:
-    declared = [one.output_type for one in _reachable(agent, through_tools=False)]
+    declared = [reachable.output_type for reachable in _reachable(agent, through_tools=False)]
     types = [
-        (one.output_type if isinstance(one, AgentOutputSchema) else one) or str for one in declared
+        (reachable.output_type if isinstance(reachable, AgentOutputSchema) else reachable) or str
+        for reachable in declared
     ]
     return (
         Any
-        if any(isinstance(one, AgentOutputSchemaBase) for one in types)
+        if any(isinstance(output_type, AgentOutputSchemaBase) for output_type in types)
         else functools.reduce(operator.or_, types)
     )
 

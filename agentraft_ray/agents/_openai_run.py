@@ -484,7 +484,11 @@ class SdkRun:
                         "created for."
                     )
 
-            call = next(one for one in self.calls.values() if one.name == handoff.tool_name)
+            call = next(
+                tool_call
+                for tool_call in self.calls.values()
+                if tool_call.name == handoff.tool_name
+            )
             await call.turn.tool(call.index, handoff.tool_name, call.arguments, invoke)
             return target
 
@@ -598,7 +602,10 @@ def _enclosing() -> SdkRun | None:
 def _enter_nested(
     stack: contextlib.ExitStack, agent: Agent[Any], items: Any, options: dict[str, Any]
 ) -> tuple[Agent[Any], dict[str, Any]]:
-    """Return the arguments for the SDK's runner, which are unchanged outside a step."""
+    """Attach a nested agent run to the enclosing step until `stack` is closed.
+
+    Return the agent and options to pass to the SDK's runner. Outside a step, they are unchanged.
+    """
     parent = _enclosing()
     if parent is None:
         return agent, options

@@ -130,7 +130,7 @@ def pydantic_ai(
     names = _tool_names([agent, *sub_agents], toolsets, capabilities)
     check_tool_names(effects, repeatable, names, advice)
     tools = _function_tools(
-        [*toolsets, *(toolset for one in (agent, *sub_agents) for toolset in one.toolsets)]
+        [*toolsets, *(toolset for member in (agent, *sub_agents) for toolset in member.toolsets)]
     )
     check_guard(guard, tools, is_complete=names is not None, advice=advice)
     has_fixed_tools = (

@@ -183,7 +183,11 @@ class IsolatingToolset(WrapperToolset[Any]):  # type: ignore[misc]
                 "Change them in after_tool_validate."
             )
         before = copy.copy(ctx.usage)
-        values = {one.name: getattr(ctx, one.name) for one in fields(ctx) if one.init}
+        values = {
+            attribute.name: getattr(ctx, attribute.name)
+            for attribute in fields(ctx)
+            if attribute.init
+        }
         own = _ToolContext(
             **values | {"usage": copy.copy(before), "pending_messages": changes.enqueued}
         )
@@ -283,7 +287,8 @@ class ToolSignal(ToolReport):
         record = json.loads(str(self))
         if "invalid" in record:
             return "; ".join(
-                f"{'.'.join(map(str, one['loc']))}: {one['msg']}" for one in record["invalid"]
+                f"{'.'.join(map(str, detail['loc']))}: {detail['msg']}"
+                for detail in record["invalid"]
             )
         return (
             None
@@ -301,11 +306,11 @@ class ToolSignal(ToolReport):
         elif "invalid" in record:
             details: list[Any] = [
                 {
-                    "type": PydanticCustomError(one["type"], one["msg"]),
-                    "loc": tuple(one["loc"]),
-                    "input": one["input"],
+                    "type": PydanticCustomError(detail["type"], detail["msg"]),
+                    "loc": tuple(detail["loc"]),
+                    "input": detail["input"],
                 }
-                for one in record["invalid"]
+                for detail in record["invalid"]
             ]
             error = ValidationError.from_exception_data(record["title"], details)
         else:

@@ -154,7 +154,9 @@ def _metered(model: Any, attempt: AgentAttempt) -> Any:
             for delta in _observed(model, call).generate_stream(*args, **kwargs):
                 used += [delta.token_usage] if delta.token_usage is not None else []
                 yield delta
-        call.count(sum(one.input_tokens for one in used), sum(one.output_tokens for one in used))
+        call.count(
+            sum(usage.input_tokens for usage in used), sum(usage.output_tokens for usage in used)
+        )
         call.finish(attempt)
         attempt.check()
 

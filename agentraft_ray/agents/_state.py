@@ -212,7 +212,10 @@ class AgentState:
 
 
 class _Unsupported(Exception):
-    """A part of the state that cannot be captured or restored."""
+    """Raised for a part of the state that cannot be captured or restored.
+
+    `problem` continues a sentence that starts with the name of the part at `path`.
+    """
 
     def __init__(self, path: _Path, problem: str) -> None:
         super().__init__(problem)
@@ -237,7 +240,7 @@ def takes_context(factory: Callable[..., Any], option: str) -> bool:
         for parameter in signature.parameters.values()
         if parameter.kind not in {parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD}
     ]
-    required = [one for one in named if one.default is one.empty]
+    required = [candidate for candidate in named if candidate.default is candidate.empty]
     first = named[0] if named and named[0].kind is not inspect.Parameter.KEYWORD_ONLY else None
     is_context = first is not None and (
         first.name == "ctx" or "StepContext" in str(first.annotation)
@@ -313,12 +316,14 @@ def _all_same(old: list[Any], new: list[Any]) -> bool:
 @functools.lru_cache(maxsize=1024)
 def _descriptors(kind: Any, descriptor_type: Any) -> dict[str, Any]:
     found = {
-        name: one
+        name: member
         for base in reversed(kind.__mro__)
-        for name, one in vars(base).items()
-        if isinstance(one, descriptor_type)
+        for name, member in vars(base).items()
+        if isinstance(member, descriptor_type)
     }
-    return {name: one for name, one in found.items() if name not in {"__dict__", "__weakref__"}}
+    return {
+        name: member for name, member in found.items() if name not in {"__dict__", "__weakref__"}
+    }
 
 
 def _slots(value: Any) -> dict[str, Any]:
@@ -501,8 +506,8 @@ class _Graph:
 
         plain = (object, tuple, *_CONTAINERS)
         return is_application(kind) and all(
-            one in plain or _package(one) in _BASE_PACKAGES or is_application(one)
-            for one in kind.__mro__
+            ancestor in plain or _package(ancestor) in _BASE_PACKAGES or is_application(ancestor)
+            for ancestor in kind.__mro__
         )
 
     def _walk(self) -> Iterator[tuple[_Path, Any, _Node | None]]:
@@ -777,7 +782,9 @@ def _blank(kind: Any, maxlen: int | None) -> Any:
     if family is not None and issubclass(kind, msgspec.Struct):
         return builder_of(kind)(dict.fromkeys(family.names(kind)), ())
     base: Any = next(
-        one for one in kind.__mro__ if one.__module__ in {"builtins", "collections", "types"}
+        ancestor
+        for ancestor in kind.__mro__
+        if ancestor.__module__ in {"builtins", "collections", "types"}
     )
     value = base.__new__(kind)
     if isinstance(value, deque):

@@ -191,7 +191,9 @@ class LogGroup:
         blobs = self._blobs[self._rows[run_id]].values
         names, data = blobs.field("name").to_pylist(), blobs.field("data")
         return {
-            one: data[position].as_py() for position, one in enumerate(names) if name in {None, one}
+            column: data[position].as_py()
+            for position, column in enumerate(names)
+            if name in {None, column}
         }
 
 

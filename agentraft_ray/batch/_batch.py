@@ -76,8 +76,9 @@ _log = logging.getLogger("agentraft_ray")
 T = TypeVar("T")
 Params = ParamSpec("Params")
 
-_MAX_DRIVERS = 8  # leases that are checked to tell whether a batch is running
-_MAX_DECISIONS = 32  # concurrent approvals or cancellations
+# The number of driver leases that are checked to find out whether a batch is running.
+_MAX_DRIVERS = 8
+_MAX_DECISIONS = 32  # The number of concurrent approvals or cancellations.
 _NOTEBOOK_ROWS = 10
 _CANCEL_TRIES = 5
 _CANCEL_RETRY_S = 0.2
@@ -133,7 +134,8 @@ class AsyncBatch:
         self._client = client
         self._table: tuple[asyncio.AbstractEventLoop, BatchTable] | None = None
         self._coordinator = coordinator
-        self._runner = coordinator  # differs after a retry with another pipeline
+        # The coordinator that runs rows. A retry with another pipeline replaces it.
+        self._runner = coordinator
         self._is_rewrapped = False
         self._drives = 0
         self._source = source
@@ -152,7 +154,7 @@ class AsyncBatch:
 
         async def call() -> T:
             loop = asyncio.get_running_loop()
-            # Calls that share a table do not conflict.
+            # Calls share one table object, so that their transactions do not conflict.
             if (shared := self._table) is None or shared[0] is not loop:
                 shared = self._table = (loop, BatchTable(self._client.logs, self.name))
             return await work(shared[1])
@@ -258,7 +260,8 @@ class AsyncBatch:
     async def _process(self, table: BatchTable, source: BatchInput) -> pa.Table:
         async with self._driving(table, source, is_whole=False) as (runner, head, reader):
             assert reader is not None
-            # Concurrent calls share it, and one table, so that their writes do not conflict.
+            # Concurrent calls share one set of slots and one table, so that their writes do not
+            # conflict.
             limit = head.settings.max_concurrency
             table, slots = self._shared.setdefault(
                 (asyncio.get_running_loop(), limit), (table, asyncio.Semaphore(limit))
@@ -352,7 +355,7 @@ class AsyncBatch:
     async def _driving(
         self, table: BatchTable, source: BatchInput | None, *, is_whole: bool
     ) -> AsyncIterator[tuple[CoordinatorPort, Head, RowReader | None]]:
-        """Open the input, store the settings, and hold the lease of a driver."""
+        """Open the input, store the settings, and hold a lease while the batch runs."""
         runner = self._require_runner()
         async with contextlib.AsyncExitStack() as stack:
             stored, reader = None, None
@@ -534,9 +537,9 @@ class AsyncBatch:
             table.scan(statuses, start) if positions is None else _entries_at(table, positions)
         ):
             entries = [
-                one
-                for one in chunk
-                if one.status in statuses and one.position >= start and cause in (None, one.cause)
+                row
+                for row in chunk
+                if row.status in statuses and row.position >= start and cause in (None, row.cause)
             ]
             yield (
                 entries
@@ -746,7 +749,8 @@ class AsyncBatch:
         def mark(selected: Entry, _: Head, entry: Entry) -> Entry | None:
             if (entry.status, entry.generation) != (selected.status, selected.generation):
                 return None
-            if not entry.has_run:  # it was cancelled before it started, so it needs its input
+            # The row was cancelled before it started, so it must be read from the input again.
+            if not entry.has_run:
                 return (
                     replace(entry, status="pending", cause="", reason="")
                     if entry.status == "cancelled"
@@ -940,7 +944,9 @@ async def _positions_of(
         raise InvalidConfig(f"ids must be a list of ids, got {ids!r:.100}.")
     if ids is not None:
         salt, found = (await table.head()).salt, set[int]()
-        by_key = {key_of(salt, text): one for one in ids if (text := text_of_id(one)) is not None}
+        by_key = {
+            key_of(salt, text): row_id for row_id in ids if (text := text_of_id(row_id)) is not None
+        }
         keys = list(by_key)
         for start in range(0, len(keys), CHUNK_ROWS):
             chunk = keys[start : start + CHUNK_ROWS]
@@ -1010,7 +1016,8 @@ async def list_batches(client: ClientPort) -> list[BatchStatus]:
     """Return the status of every batch from its counters, newest first."""
     found = []
     for name in reversed(await batch_names(client.logs)):
-        with contextlib.suppress(BatchNotFound):  # it has expired, or is being created or deleted
+        # The batch has expired, or is being created or deleted.
+        with contextlib.suppress(BatchNotFound):
             found.append(await AsyncBatch(client, name).status(refresh=False))
     return found
 

@@ -1,8 +1,8 @@
-"""The driver that runs a batch's rows through a bounded window.
+"""The driver that runs a batch's rows with limited concurrency.
 
-Any number of drivers may run one batch concurrently. A driver keeps no essential state: a row is
-marked as running before its run is created, run ids follow from row ids, and a result that was not
-copied to its row is still in the log.
+Any number of drivers may run one batch concurrently, and a driver may crash at any time. A row is
+marked as running before its run is created, run ids are derived from row ids, and a result that was
+not copied to its row is still in the run's log.
 """
 
 from __future__ import annotations
@@ -55,25 +55,30 @@ from agentraft_ray.result import RunResult
 
 __all__ = ["BatchDriver", "rows_per_block"]
 
-_BLOCK_FACTOR = 4  # a block has this many times as many rows as may be in progress
-_TICK_S = 0.5  # between two reads of the head, for progress and for pauses by other processes
+_BLOCK_FACTOR = 4  # A block has this many rows for each row that may run concurrently.
+# The interval between reads of the batch's counters, which show progress and pauses by other
+# processes.
+_TICK_S = 0.5
 _ADMISSION_POLL_S = 0.1
-# A batch pauses when no row has ended for so many cooldowns of an open breaker.
+# A batch pauses when no row has ended for this many cooldowns of an open breaker.
 _BREAKER_COOLDOWNS = 3
-# For another driver to create the run of a row that it has marked as running.
+# How long another driver may take to create the run of a row that it has marked as running.
 _CREATION_GRACE_S = 1.0
-_GENERATED_ID = re.compile(r"[0-9a-f]{12}")  # the default of `Task.id`
+_GENERATED_ID = re.compile(r"[0-9a-f]{12}")  # The form of the random default of `Task.id`.
 _OUTAGES = (StoreUnavailable, StoreFull, DurabilityUnverified)
 
 
 def rows_per_block(max_concurrency: int) -> int:
-    """Return the number of rows for which one call of `process` requests slots at a time."""
+    """Return the number of rows that one call of `process` keeps queued or running."""
     return max(CHUNK_ROWS, _BLOCK_FACTOR * max_concurrency)
 
 
 @dataclass(slots=True)
 class _Work:
-    """A row in the window. `wait` is the latest wait of its run, and `woken` reports a change."""
+    """A row that this driver is running.
+
+    `wait` is the latest wait of its run, and the future `woken` completes when the run changes.
+    """
 
     entry: Entry
     task: Task | None = None
@@ -148,7 +153,8 @@ class BatchDriver:
                 await self._table.change_head(_mark_read)
 
         await self._drain(items())
-        # For the rows of other drivers, and for decisions and retries that arrived meanwhile.
+        # Repeat until nothing changes, to finish the rows of other drivers and to handle decisions
+        # and retries that arrived meanwhile.
         while self._head.pause is None:
             before = await self._table.head()
             await self._drain(self._unfinished(is_first=False))
@@ -157,7 +163,10 @@ class BatchDriver:
                 return
 
     async def _supervised(self, work: Awaitable[None]) -> None:
-        tasks = [asyncio.ensure_future(one) for one in (work, self._admit_queued(), self._watch())]
+        tasks = [
+            asyncio.ensure_future(coroutine)
+            for coroutine in (work, self._admit_queued(), self._watch())
+        ]
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             done.pop().result()
@@ -196,7 +205,7 @@ class BatchDriver:
 
         Only the first pass retries rows that were waiting for an operator to fix an error.
         """
-        # Pending rows may wait for the end of the others.
+        # Pending rows come last, because they may be unable to start until the other rows end.
         passes: list[list[RowStatus]] = [["running", "waiting"], ["pending"]]
         for statuses in passes:
             async for entries in self._table.scan(statuses):
@@ -208,23 +217,24 @@ class BatchDriver:
     async def _continuable(self, entries: Sequence[Entry], *, is_first: bool) -> list[Entry]:
         entries = [entry for entry in entries if entry.has_run and entry.position not in self._rows]
         idle = {
-            self._table.run_id(one): one
-            for one in entries
-            if one.status == "waiting" and (one.needs_decision or not is_first)
+            self._table.run_id(row): row
+            for row in entries
+            if row.status == "waiting" and (row.needs_decision or not is_first)
         }
         skipped = (
             {idle[run_id].position for run_id in await undecided(self._client.store, list(idle))}
             if idle
             else set()
         )
-        # A run that a human has decided is parked again if its owner was closed before it ended.
+        # Refresh these rows first. A run may be waiting again after a human's decision, because its
+        # owner was closed before the run ended.
         await refresh(
             self._client, self._table, [entry for entry in entries if entry.position in skipped]
         )
         skipped = {
-            one.position
-            for one in await self._table.entries(list(skipped))
-            if one.needs_decision or not is_first
+            row.position
+            for row in await self._table.entries(list(skipped))
+            if row.needs_decision or not is_first
         }
         found = [entry for entry in entries if entry.position not in skipped]
         # A driver that was killed may have marked rows as running without creating their runs.
@@ -264,14 +274,15 @@ class BatchDriver:
         if slots is None:
             window = RunWindow(self._follow, self._undecided, limit)
         else:
-            # A whole block queues for slots, or concurrent blocks would end together and leave the
-            # slots empty.
+            # Queue a whole block for the slots. Otherwise concurrent blocks would end together and
+            # leave the slots empty.
             window = RunWindow(
                 partial(self._follow_in_slot, slots), self._undecided, rows_per_block(limit)
             )
         async with contextlib.aclosing(window.results(positions())) as results:
             async for result in results:
-                # The errors of rows are in the table, so this one concerns the batch.
+                # The errors of rows are stored in the table, so this error concerns the whole
+                # batch.
                 if result.error is not None:
                     result.raise_for_error()
 
@@ -322,8 +333,9 @@ class BatchDriver:
         answers: dict[int, Entry | None] = {}
         for position in positions:
             entry, work = transaction.get(position), self._rows.get(position)
-            is_stopped = self._starts[position].cancelled()  # while this change was queued
-            # Another row has taken its id.
+            # The start may have been cancelled while this change was queued.
+            is_stopped = self._starts[position].cancelled()
+            # A row with other content may have taken this row's id.
             is_replaced = work is not None and work.entry.content != entry.content
             if is_stopped or is_replaced:
                 answers[position] = None
@@ -349,7 +361,7 @@ class BatchDriver:
                         entry if entry.content == self._rows[entry.position].entry.content else None
                     )
             found = await self._continuable(entries, is_first=False)
-            # The window may have taken some meanwhile.
+            # This driver may have started following some of these rows meanwhile.
             works = [_Work(entry) for entry in found if entry.position not in self._rows]
             self._rows |= {work.entry.position: work for work in works}
             await asyncio.gather(
@@ -444,8 +456,8 @@ class BatchDriver:
                     seen = wait
                     await self._record(work, None, **({} if wait.stop else {"status": "running"}))
                     on_waiting(wait)
-                # If another process is trying a stuck run, this one is not told when it waits
-                # again.
+                # Poll a stuck run, because this process is not notified if another process resumes
+                # it and it waits again.
                 await asyncio.wait([work.woken], timeout=_TICK_S if is_stuck else None)
         finally:
             await _cancel(running)
@@ -468,7 +480,7 @@ class BatchDriver:
     async def _record(
         self, work: _Work, outcome: RunOutcome | None = None, **overrides: Any
     ) -> None:
-        """Copy the outcome of a run into its row. By default, read it from the log."""
+        """Copy the outcome of a run into its row. If no outcome is given, read it from the log."""
         outcome = outcome or await read_outcome(self._client, self._table.run_id(work.entry))
         work.entry = await self._table.update(
             work.entry.position, partial(applied, work.entry, outcome, **overrides)
@@ -528,13 +540,13 @@ class BatchDriver:
         return parked, len(parked) == len(works)
 
     async def _waits_of(self, work: _Work) -> tuple[Wait, ...]:
-        # The row's own task reports these.
+        # The task that follows the row reports these errors.
         with contextlib.suppress(RunNotFound, RunExpired, LogCorrupted):
             return (await self._client.logs.fold(self._table.run_id(work.entry))).parked or ()
         return ()
 
     async def _release_parked(self) -> None:
-        """Stop following the runs that wait, so that a paused batch returns."""
+        """Stop following the waiting runs, so that `run` can return when the batch is paused."""
         for work in (await self._parked())[0]:
             if (waits := await self._waits_of(work)) and not waits_only_for_humans(waits):
                 work.wait = RunWait(waits, time.time(), None)

@@ -1,4 +1,7 @@
-"""Writes the results of a batch with blocking calls. A file appears only when it is complete."""
+"""Export of a batch's results to files. A file appears only when it is complete.
+
+All functions in this module block.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +33,7 @@ __all__ = ["Exporter", "check_destination"]
 _SUFFIXES = (".parquet", ".jsonl", ".csv")
 _PART = re.compile(r"part-\d{5,}\.parquet")
 _MAX_PART_BYTES = 32 * 1024 * 1024
-_MAX_GROUP_BYTES = 4 * 1024 * 1024  # of a Parquet row group in memory
+_MAX_GROUP_BYTES = 4 * 1024 * 1024  # The maximum size of a Parquet row group in memory.
 
 
 def _suffix(destination: str | os.PathLike[str]) -> str:
@@ -39,8 +42,8 @@ def _suffix(destination: str | os.PathLike[str]) -> str:
     suffix = "" if url.endswith("/") or Path(url).is_dir() else Path(url).suffix.lower()
     if suffix and suffix not in _SUFFIXES:
         raise InvalidConfig(
-            f"The output must end in {', '.join(_SUFFIXES)} or, for a directory of Parquet files, "
-            f"in /, got {url!r}."
+            f"The output must end in {', '.join(_SUFFIXES)}, got {url!r}. To write a "
+            "directory of Parquet files, end the path with a slash."
         )
     return suffix
 
@@ -64,8 +67,8 @@ def check_destination(destination: str | os.PathLike[str], source: object = None
 def _overlaps(destination: str | os.PathLike[str], source: str | os.PathLike[str]) -> bool:
     """Return True if an export would replace the input, or add files to it."""
     output, rows = (
-        url if (url := open_location(one).url).startswith("s3://") else os.path.realpath(url)
-        for one in (destination, source)
+        url if (url := open_location(location).url).startswith("s3://") else os.path.realpath(url)
+        for location in (destination, source)
     )
     written, read = PurePosixPath(output), PurePosixPath(rows)
     if written.is_relative_to(read):

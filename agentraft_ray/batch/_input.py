@@ -40,7 +40,8 @@ from agentraft_ray.pipeline import Task
 
 __all__ = ["BatchInput", "InputRow", "RowReader", "key_of", "text_of_id"]
 
-# A slow source delays the rows that it has already produced by no more than one row.
+# A chunk is returned after this long, so that a slow source does not hold back the rows that it has
+# already produced.
 _MAX_CHUNK_S = 0.05
 _MAX_ID_CHARS = 1_000
 _MAX_EXACT_FLOAT = 2**53  # larger integers are rounded when they become floats
@@ -135,7 +136,7 @@ def text_of_id(value: object) -> str | None:
 
 
 def _canonical(value: Any) -> Any:
-    """Convert whole floats to integers, because one null turns a pandas column into floats."""
+    """Convert whole floats to integers, because pandas stores nullable integers as floats."""
     kind = type(value)
     if kind is float:
         return int(value) if value.is_integer() and abs(value) < _MAX_EXACT_FLOAT else value
@@ -354,7 +355,7 @@ def _pandas_cell(value: Any) -> Any:
 
 
 def _open(source: Any) -> tuple[int | None, Iterator[Any]]:
-    """Return the number of records if it is known, and the records."""
+    """Return the number of records in the source (None if unknown), and an iterator over them."""
     if isinstance(source, (str, os.PathLike)):
         return _open_files(os.fspath(source))
     if _is_instance(source, "pandas", "DataFrame"):
@@ -368,7 +369,7 @@ def _open(source: Any) -> tuple[int | None, Iterator[Any]]:
     if _is_instance(source, "ray.data", "Dataset"):
         # With a batch size, Ray joins blocks, which fails or converts values if their types differ.
         return None, _arrow_records(source.iter_batches(batch_size=None, batch_format="pyarrow"))
-    # Iterating it would yield columns.
+    # Iterating over such a table would yield its columns instead of its rows.
     is_other_table = hasattr(source, "__arrow_c_stream__") or hasattr(source, "__dataframe__")
     if isinstance(source, (Mapping, bytes)) or is_other_table or not isinstance(source, Iterable):
         kinds = "an iterable of rows, a path, a pandas or Arrow table, or a Ray Dataset"
@@ -403,7 +404,7 @@ def _arrow_records(batches: Iterable[Any]) -> Iterator[Any]:
             try:
                 yield from part.to_pylist()
             except (ValueError, OverflowError):
-                # Invalid UTF-8, or a date that Python does not have.
+                # The batch contains invalid UTF-8, or a date that Python cannot represent.
                 yield from (_arrow_record(part.slice(row, 1)) for row in range(len(part)))
 
 
@@ -492,7 +493,7 @@ def _parquet(stream: IO[bytes]) -> Any:
 
 
 def _file_records(file: _File) -> Iterator[Any]:
-    # Hive partitions.
+    # Folder names of the form column=value are Hive partitions.
     folders = (folder.partition("=") for folder in file.name.split("/")[:-1] if "=" in folder)
     partitions = {
         name: None if value == "__HIVE_DEFAULT_PARTITION__" else urllib.parse.unquote(value)

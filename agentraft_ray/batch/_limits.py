@@ -23,7 +23,9 @@ LAST_FAILURE = " Last failure: "
 
 _MIN_RECENT = 20
 _MAX_RECENT = 100
-_MAX_BLOCKED = 3  # as for a breaker, so that one bad row does not stop the others
+# Several rows must be blocked before the batch pauses, so that one bad row does not stop the
+# others.
+_MAX_BLOCKED = 3
 
 
 class RowBudget:
@@ -86,7 +88,7 @@ class RowBudget:
         tokens, usd = own.tokens, own.usd
         if self._bounds_tokens:
             tokens = min(spent.tokens + granted.tokens, tokens or spent.tokens + granted.tokens)
-        if self._bounds_usd:  # a nanodollar more, so that rounding cannot reject the last attempt
+        if self._bounds_usd:  # Add a nanodollar, so that rounding cannot reject the last attempt.
             limit = spent.usd_at_least + granted.usd + 1e-9
             usd = min(limit, usd or limit)
         if (own.attempts, tokens, usd, own.seconds) == (
@@ -109,7 +111,8 @@ def admit(head: Head, entry: Entry, budget: RowBudget) -> Entry | Literal["wait"
         return "wait"
     granted: Amount | None = NOTHING
     if settings.budget_tokens is not None or settings.budget_usd is not None:
-        # Concurrency grows with the number of rows behind the estimate.
+        # While the cost per row is only an estimate, concurrency is limited by the number of rows
+        # that the estimate is based on.
         if budget.is_estimated and running > head.sampled:
             return "wait"
         total = Amount.of(Cost(settings.budget_tokens or 0, settings.budget_usd or 0.0))
@@ -197,7 +200,8 @@ def _check_canary(head: Head) -> None:
             "canary",
             f"{failed} of the {size} rows of the canary have failed. {_advice(head)}",
         )
-    else:  # rows that were interrupted or cancelled have shown nothing, so others take their places
+    else:
+        # Interrupted or cancelled rows have no outcome, so other rows replace them in the canary.
         head.canary_started = None if len(head.recent) >= size else len(head.recent)
 
 

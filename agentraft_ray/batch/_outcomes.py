@@ -202,7 +202,7 @@ def lost(error: AgentRaftError, run: Entry, head: Head, entry: Entry) -> Entry |
 
 
 async def refresh(client: ClientPort, table: BatchTable, entries: Sequence[Entry]) -> None:
-    """Update the rows whose runs have changed, as after a decision without a driver."""
+    """Update the rows whose runs have changed, for example by a decision while no driver ran."""
     entries = [entry for entry in entries if entry.has_run and entry.redo is None]
     metas = await client.store.metas([table.run_id(entry) for entry in entries])
     reads = asyncio.Semaphore(_MAX_READS)
@@ -214,7 +214,7 @@ async def refresh(client: ClientPort, table: BatchTable, entries: Sequence[Entry
         except (RunExpired, RunNotFound, LogCorrupted) as error:
             await table.update(entry.position, partial(lost, error, entry))
         else:
-            # As for a breaker.
+            # The row keeps its status during a short wait, such as for an open breaker.
             is_short_wait = entry.status == "running" and not waits_only_for_humans(outcome.waits)
             overrides: dict[str, Any] = {"status": "running"} if is_short_wait else {}
             await table.update(entry.position, partial(applied, entry, outcome, **overrides))

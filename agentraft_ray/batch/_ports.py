@@ -1,4 +1,7 @@
-"""The parts of `Client` and `Coordinator` that a batch uses. Both import this package."""
+"""Protocols for the parts of `Client` and `Coordinator` that a batch uses.
+
+They avoid an import cycle, because both classes import this package.
+"""
 
 from __future__ import annotations
 
@@ -77,7 +80,7 @@ class ConnectionPort(Protocol):
 
 @runtime_checkable
 class DatasetPort(Protocol):
-    """A connection to a cluster, which other processes can join too."""
+    """A connection to a cluster that can process a Ray Dataset from other processes."""
 
     def map_dataset(
         self,

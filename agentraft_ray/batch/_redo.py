@@ -25,7 +25,7 @@ from agentraft_ray.errors import AgentRaftError, RunIdConflict, RunWaiting
 __all__ = ["apply_redo"]
 
 _POLL_S = 0.2
-_TIMEOUT_S = 120.0  # for a cancelled run to end, which includes the effects that are in flight
+_TIMEOUT_S = 120.0  # How long to wait for a cancelled run to end, including its effects in flight.
 _FORK_TRIES = 5
 
 
@@ -38,7 +38,7 @@ async def apply_redo(
     state = await client.logs.fold(table.run_id(entry))
     step = redo.step or first_step_to_run(state, plan)
     is_changed = state.plan.fingerprint != plan.fingerprint
-    # Before a crash.
+    # The fork may have been created before a crash.
     is_forked = await client.store.meta(table.run_id(entry, next_generation=True)) is not None
     if is_forked or (step and (redo.step or redo.discards or is_changed)):
         return await _fork(coordinator, table, entry, budget, state)
@@ -51,7 +51,7 @@ async def apply_redo(
         try:
             await coordinator.reopen(state.run_id, budget=limits, by=redo.by, fresh=redo.fresh)
         except AgentRaftError:
-            # Otherwise another process has reopened it.
+            # If the log has grown, another process has already reopened the run.
             if (await client.logs.meta(state.run_id)).index <= state.index:
                 raise
     return await table.update(
@@ -82,7 +82,7 @@ async def _fork(
         and _is_before(plan, changed, step)
     ):
         step = changed
-    # Enough for the whole pipeline, because a fork counts the shared steps too.
+    # The budget must cover the whole pipeline, because a fork also counts the shared steps.
     if limits := budget.for_run(entry.held):
         plan = plan.within(budget_spec(limits))
     is_forked = await _is_complete(coordinator, new_id)
@@ -101,7 +101,9 @@ async def _fork(
             return None
         if not step and not is_forked:  # the run has succeeded before the cancellation arrived
             return replace(now, redo=None)
-        scratch = replace(head)  # the origin has not ended as a row, so it must not count as one
+        # Update a copy of the counters, because the row continues in the fork and must not count as
+        # ended.
+        scratch = replace(head)
         last = applied(entry, outcome, scratch, replace(now, redo=None)) or now
         earlier = (last.cost, last.charged, last.attempts)
         cleared = replace(

@@ -73,7 +73,7 @@ class BatchRow:
 
     def to_dict(self) -> dict[str, Any]:
         """Return the row as plain data for JSON."""
-        return {one.name: getattr(self, one.name) for one in fields(self)} | {
+        return {attribute.name: getattr(self, attribute.name) for attribute in fields(self)} | {
             "cost": _cost_dict(self.cost),
             "effects": [effect._asdict() for effect in self.effects],
             "output": output_as_json(self.output),

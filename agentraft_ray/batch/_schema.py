@@ -33,7 +33,7 @@ __all__ = [
     "record_of",
 ]
 
-_OUTPUT = ""  # stands for the whole output among the fields
+_OUTPUT = ""  # The field name that stands for the whole output.
 _TYPES: dict[type, str] = {
     bool: "bool",
     int: "int",
@@ -69,7 +69,8 @@ def columns_of(annotation: Any) -> dict[str, str]:
     columns = {_OUTPUT: "text" if kind is str else "json"}
     if isinstance(kind, type) and (is_data_class(kind) or is_typed_dict(kind)):
         columns |= {
-            name: _type_name(one) for name, one in classes_within(kind, {})[0][kind].items()
+            name: _type_name(field_type)
+            for name, field_type in classes_within(kind, {})[0][kind].items()
         }
     return columns
 
@@ -138,8 +139,8 @@ def column_names(columns: Mapping[str, str]) -> list[str]:
 
 
 def record_of(row: BatchRow, columns: Mapping[str, str]) -> dict[str, Any]:
-    """Return a row in the schema. A field that is missing or has another type is None."""
-    output = decode_output(encode_output(row.output))  # as plain data
+    """Convert a row to a record of the result schema. Missing or mistyped fields become None."""
+    output = decode_output(encode_output(row.output))  # Convert the output to plain data.
     text = output if columns.get(_OUTPUT) == "text" and isinstance(output, str) else _json(output)
     is_null = row.status != "succeeded" or (output is None and columns.get(_OUTPUT) == "text")
     fields = (

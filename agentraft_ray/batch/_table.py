@@ -49,20 +49,24 @@ __all__ = [
 
 T = TypeVar("T")
 
-CHUNK_ROWS = 256  # rows in one read or transaction
+CHUNK_ROWS = 256  # The number of rows in one read or transaction.
 _PAGE_ROWS = 1_024
 _PAGES_PER_READ = 64
 _MAX_BACKOFF_S = 0.05
-# Of the event loop, in which the start of the next row joins the result of the last one.
+# The number of event loop iterations to wait before a write, so that the start of the next row
+# shares a transaction with the result of the last one.
 _GATHER_ROUNDS = 4
 _NANO = 10**9
 _NAME = re.compile(r"[A-Za-z0-9_-]{1,64}")
 _REGISTRY = "batches"
-_PREFIX = "batch."  # of the name of a table
+_PREFIX = "batch."  # The prefix of the name of a batch's table.
 
 
 class Amount(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """An amount in integers, so that sums stay exact. `unpriced` counts unknown prices."""
+    """An amount of a budget, stored as integers so that sums stay exact.
+
+    `unpriced` counts the costs whose price is unknown.
+    """
 
     tokens: int = 0
     nano_usd: int = 0
@@ -295,7 +299,7 @@ _decode_position = msgspec.msgpack.Decoder(int).decode
 
 
 class Transaction:
-    """The head of a batch and the rows that have been loaded, with the changes to write."""
+    """A transaction on a batch: its counters, the loaded rows, and the changes to write."""
 
     def __init__(self, table: BatchTable, head: Head, values: dict[str, bytes]) -> None:
         self.head = head
@@ -388,7 +392,7 @@ class BatchTable:
         self._writer: asyncio.Task[None] | None = None
 
     def run_id(self, entry: Entry, *, next_generation: bool = False) -> str:
-        """Return the id of a row's run. `is_batch_run` recognizes its form."""
+        """Return the id of a row's run, in the form that `is_batch_run` recognizes."""
         generation = entry.generation + next_generation
         return f"{self.name}.{entry.key}" + (f".{generation}" if generation else "")
 
@@ -433,7 +437,7 @@ class BatchTable:
     async def scan(
         self, statuses: Collection[RowStatus] = ROW_STATUSES, start: int = 0
     ) -> AsyncIterator[list[Entry]]:
-        """Yield the rows with these statuses in order, a chunk at a time, from a position on."""
+        """Yield the rows with these statuses in order and in chunks, from a starting position."""
         head, positions = await self.head(), list[int]()
         codes = {ROW_STATUSES.index(status) for status in statuses}
         firsts = range(
@@ -458,13 +462,15 @@ class BatchTable:
                         positions[CHUNK_ROWS:],
                     )
                     yield [entry for entry in entries if entry.status in statuses]
-                    await asyncio.sleep(0)  # a store in memory never yields
+                    # Yield explicitly, because an in-memory store never does.
+                    await asyncio.sleep(0)
 
     # --- writing ---
 
     async def create(self) -> None:
         """Create the batch unless it exists."""
-        await _register(self._logs, self.name)  # so that a crash leaves no unlisted batch
+        # Register the name first, so that a crash cannot leave an unlisted batch.
+        await _register(self._logs, self.name)
         await self._write(b"", {"head": _encode(Head(secrets.token_bytes(16), time.time()))})
         # Another process may have removed the name meanwhile.
         await _register(self._logs, self.name)
@@ -477,7 +483,7 @@ class BatchTable:
     async def transact(
         self, work: Callable[[Transaction], Awaitable[T]], positions: Iterable[int] = ()
     ) -> T:
-        """Call `work` on the head and some rows, and write its changes. Repeat on a conflict."""
+        """Call `work` on the counters and some rows, and write its changes. Retry on a conflict."""
         fields, backoff_s = ["head", *_fields_of(positions)], _MAX_BACKOFF_S / 16
         async with self._lock:
             while True:  # a conflict means that another writer has made progress
@@ -514,9 +520,10 @@ class BatchTable:
         return await self.transact(work)
 
     async def share(self, work: Callable[[Transaction], T], positions: Sequence[int]) -> T:
-        """Like `transact`, but concurrent calls share a transaction, in the order of the calls.
+        """Run `work` in a transaction that concurrent calls share, in the order of the calls.
 
-        `work` is applied even if the caller is cancelled. If it raises, all calls that wait fail.
+        Like `transact`, this retries on a conflict. `work` is applied even if the caller is
+        cancelled. If it raises, all waiting calls fail.
         """
         future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         self._queue.append(_Queued(work, positions, future))
@@ -540,22 +547,23 @@ class BatchTable:
         while self._queue:
             for _ in range(_GATHER_ROUNDS):
                 await asyncio.sleep(0)
-            sizes = itertools.accumulate(len(one.positions) for one in self._queue[:CHUNK_ROWS])
+            sizes = itertools.accumulate(len(item.positions) for item in self._queue[:CHUNK_ROWS])
             count = max(1, sum(size <= CHUNK_ROWS for size in sizes))
             queued, self._queue = self._queue[:count], self._queue[count:]
             try:
                 results = await self.transact(
                     partial(_apply_all, queued),
-                    [position for one in queued for position in one.positions],
+                    [position for item in queued for position in item.positions],
                 )
             except Exception as error:  # noqa: BLE001 - raised to the callers
                 queued, self._queue = queued + self._queue, []
-                for one in queued:
-                    one.future.set_exception(error)
-                    one.future.exception()  # its caller may be gone
+                for write in queued:
+                    write.future.set_exception(error)
+                    # Mark the exception as retrieved, because the caller may have been cancelled.
+                    write.future.exception()
                 return
-            for one, result in zip(queued, results, strict=True):
-                one.future.set_result(result)
+            for write, result in zip(queued, results, strict=True):
+                write.future.set_result(result)
 
     async def update_many(self, changes: Sequence[tuple[int, Change]]) -> list[Entry]:
         """Change rows in one transaction, and return their entries."""
@@ -567,7 +575,7 @@ class BatchTable:
 
 
 async def _apply_all(queued: Sequence[_Queued], transaction: Transaction) -> list[Any]:
-    return [one.work(transaction) for one in queued]
+    return [write.work(transaction) for write in queued]
 
 
 def _page_of(position: int) -> str:
@@ -599,7 +607,8 @@ async def _register(logs: RunLogs, new: str | None) -> None:
             if name == new or (await logs.store.read_table(_PREFIX + name, []))[0]
         ]
         kept += [] if new is None or new in names else [new]
-        # Writing an unchanged list makes a concurrent removal of the new name conflict.
+        # Write the list even if it is unchanged, so that a concurrent removal of the new name
+        # conflicts.
         if await logs.store.write_table(
             _REGISTRY, version, secrets.token_bytes(12), {"names": " ".join(kept).encode()}
         ):

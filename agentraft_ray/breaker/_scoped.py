@@ -454,7 +454,7 @@ class ScopedBreakers:
             "generations": self._generations,
             "first_generation": self._first_generation,
             "permits": self._permits,
-            "counted": [list(one) for one in self._counted_in_order],
+            "counted": [list(entry) for entry in self._counted_in_order],
             "scopes": {name: _scope_to_plain(found) for name, found in self._scopes.items()},
         }
 

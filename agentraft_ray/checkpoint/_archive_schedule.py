@@ -251,9 +251,9 @@ class ArchiveSchedule:
         ranks = sorted({0, *random.sample(range(count), min(count, _SAMPLE_RUNS))})
         sample = (
             [
-                one
-                for one in await self._calls.run_script(_AT_RANKS, (self._keys.finished,), ranks)
-                if one
+                entry
+                for entry in await self._calls.run_script(_AT_RANKS, (self._keys.finished,), ranks)
+                if entry
             ]
             if count
             else []

@@ -269,7 +269,7 @@ class ArchivedRuns:
             newest = [(name, found), *self._indexes.items()][:_CACHED_INDEXES]
             rows = itertools.accumulate(len(index.rows) for _, (_, index) in newest)
             self._indexes = dict(
-                one for one, total in zip(newest, rows, strict=True) if total <= _CACHED_ROWS
+                entry for entry, total in zip(newest, rows, strict=True) if total <= _CACHED_ROWS
             )
         return found
 

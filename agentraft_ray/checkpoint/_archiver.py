@@ -157,7 +157,9 @@ class Archiver:
         async for candidates in self._backlog(
             math.ceil((survey.now_s - older_than_s) * 1_000_000) + 999, strays
         ):
-            exported = [one for chunk in _chunks(candidates) for one in await self._export(chunk)]
+            exported = [
+                export for chunk in _chunks(candidates) for export in await self._export(chunk)
+            ]
             written += [await self._write(group) for group in _by_expiry(exported)]
             del exported
             if not should_continue():
@@ -279,8 +281,10 @@ class Archiver:
 
     async def _write(self, exported: Sequence[_Exported]) -> tuple[int, int]:
         """Move runs to a new file, and return the number moved and the file size in bytes."""
-        runs = [one.run for one in exported]
-        name = new_name(runs[0].finished_us, math.ceil(max(one.expires_s for one in exported)))
+        runs = [export.run for export in exported]
+        name = new_name(
+            runs[0].finished_us, math.ceil(max(export.expires_s for export in exported))
+        )
         outcomes = dict(Counter(run.outcome for run in runs))
         entry = FileEntry(
             self.files.location.url,
@@ -388,16 +392,18 @@ def _by_expiry(exported: Sequence[_Exported]) -> list[list[_Exported]]:
     """
     groups: list[list[_Exported]] = []
     deadline_s = -math.inf
-    for one in sorted(exported, key=lambda one: one.expires_s):
-        if one.expires_s > deadline_s:
+    for export in sorted(exported, key=lambda entry: entry.expires_s):
+        if export.expires_s > deadline_s:
             groups.append([])
             deadline_s = math.inf
-        groups[-1].append(one)
+        groups[-1].append(export)
         deadline_s = min(
-            deadline_s, one.expires_s + max(_MIN_OVERSTAY_S, _OVERSTAY_SHARE * one.retention_s)
+            deadline_s,
+            export.expires_s + max(_MIN_OVERSTAY_S, _OVERSTAY_SHARE * export.retention_s),
         )
     return [
-        sorted(group, key=lambda one: (one.run.finished_us, one.run.run_id)) for group in groups
+        sorted(group, key=lambda entry: (entry.run.finished_us, entry.run.run_id))
+        for group in groups
     ]
 
 

@@ -684,7 +684,7 @@ def is_kept(kind: type) -> bool:
     return (
         builtin_of(stored_type_of(kind)) is not None
         or is_url(kind)
-        or any(issubclass(one, kind) or issubclass(kind, one) for one in standard)
+        or any(issubclass(entry, kind) or issubclass(kind, entry) for entry in standard)
     )
 
 

@@ -127,8 +127,8 @@ class LoggedCheckpointStore(CheckpointStore, RunStore):
         found = await self._documents()
         encrypted = {name: found.pop(name) for name in list(found) if name.startswith(_ENCRYPTED)}
         return found | dict(
-            self._decrypt_document(*one)
-            for one in encrypted.items()
+            self._decrypt_document(*item)
+            for item in encrypted.items()
             if isinstance(self._cipher, EncryptingCipher)
         )
 

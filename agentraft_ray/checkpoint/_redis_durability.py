@@ -106,8 +106,8 @@ async def verify_durability(
     """
     required = parse_durability(wanted) if isinstance(wanted, str) else wanted
     barrier = Barrier()
-    for one in [node] if node else await _primaries(client):
-        server = _Server(client, one)
+    for primary in [node] if node else await _primaries(client):
+        server = _Server(client, primary)
         await _reject_kvrocks(server, required)
         if required.level != "trust-server":
             await _reject_eviction(server, required)
@@ -140,9 +140,10 @@ async def promotable_replicas(client: Any, connection: Any) -> int:
     # Sentinel can take ten seconds to discover a new replica, and may then promote it immediately.
     replication = await _Server(client, None).info("replication")
     connected = [
-        one
-        for one in replication.values()
-        if isinstance(one, dict) and one.get("lag", _MAX_REPLICA_LAG_S) < _MAX_REPLICA_LAG_S
+        node_info
+        for node_info in replication.values()
+        if isinstance(node_info, dict)
+        and node_info.get("lag", _MAX_REPLICA_LAG_S) < _MAX_REPLICA_LAG_S
     ]
     return max(len(known), len(connected))
 

@@ -137,7 +137,9 @@ class ServerCalls:
         )
         with self._loops_lock:
             self._loops = {
-                one: held for one, held in self._loops.items() if not one.is_closed()
+                event_loop: held
+                for event_loop, held in self._loops.items()
+                if not event_loop.is_closed()
             } | {loop: state}
         # An event loop finalizes its asynchronous generators when it ends, so the sockets are
         # closed even if the store is not.

@@ -403,7 +403,12 @@ class CheckpointStore(ABC):
             step_index: The position of the step in the pipeline.
         """
         return next(
-            (one for one in await self.history(task_id) if one.step_index == step_index), None
+            (
+                checkpoint
+                for checkpoint in await self.history(task_id)
+                if checkpoint.step_index == step_index
+            ),
+            None,
         )
 
     async def outputs(self, task_id: str) -> dict[str, Any]:
@@ -412,7 +417,9 @@ class CheckpointStore(ABC):
         Args:
             task_id: The id of the task.
         """
-        return {one.step_name: one.output for one in await self.history(task_id)}
+        return {
+            checkpoint.step_name: checkpoint.output for checkpoint in await self.history(task_id)
+        }
 
 
 class RunStore(ABC):

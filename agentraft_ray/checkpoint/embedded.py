@@ -664,11 +664,11 @@ class EmbeddedServer:
             time.sleep(_POLL_S)
         return True
 
-    def _unavailable(self, what: str, waited_s: float) -> StoreUnavailable:
+    def _unavailable(self, subject: str, waited_s: float) -> StoreUnavailable:
         log = self.directory / "server.log"
         tail = log.read_text(errors="replace")[-_LOG_TAIL_CHARS:] if log.exists() else "(no log)"
         return StoreUnavailable(
-            f"The embedded server of {self.directory} {what} after {waited_s:.1f} s. The end of "
+            f"The embedded server of {self.directory} {subject} after {waited_s:.1f} s. The end of "
             f"{log}:\n{tail}",
             url=self.url,
             waited_s=waited_s,
@@ -701,7 +701,7 @@ atexit.register(_leave_all)
 os.register_at_fork(after_in_child=_reset_after_fork)
 
 
-def _acquire_lock(fd: int, kind: int, deadline: float, what: str) -> None:
+def _acquire_lock(fd: int, kind: int, deadline: float, subject: str) -> None:
     """Lock `fd`, or raise `StoreUnavailable` at the monotonic time `deadline`."""
     started = time.monotonic()
     while True:
@@ -712,11 +712,13 @@ def _acquire_lock(fd: int, kind: int, deadline: float, what: str) -> None:
             if time.monotonic() > deadline:
                 waited = time.monotonic() - started
                 raise StoreUnavailable(
-                    f"Another process has held {what} for {waited:.0f} s.", url="", waited_s=waited
+                    f"Another process has held {subject} for {waited:.0f} s.",
+                    url="",
+                    waited_s=waited,
                 ) from None
         except OSError as error:
             raise InvalidConfig(
-                f"Cannot acquire {what} ({error.strerror}). Put the data directory on a local "
+                f"Cannot acquire {subject} ({error.strerror}). Put the data directory on a local "
                 "file system."
             ) from None
         time.sleep(_POLL_S)

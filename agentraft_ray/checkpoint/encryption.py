@@ -185,7 +185,7 @@ class EncryptingCipher:
             )
         self._keys = tuple(map(_key_bytes, given))
         self._ids = tuple(map(_key_id, self._keys))
-        self._name_keys = tuple(_derive(one, b"blob name") for one in self._keys)
+        self._name_keys = tuple(_derive(entry, b"blob name") for entry in self._keys)
         make_cipher = _import_aesgcm()
         keys = self._keys
 
@@ -350,6 +350,6 @@ def _import_aesgcm() -> Callable[[bytes], AESGCM]:
     return AESGCM
 
 
-def _corrupted(run_id: str, index: int | None, what: str) -> LogCorrupted:
+def _corrupted(run_id: str, index: int | None, subject: str) -> LogCorrupted:
     location = "a blob" if index is None else f"record {index}"
-    return LogCorrupted(f"{location} of run {run_id!r} {what}", run_id=run_id, index=index)
+    return LogCorrupted(f"{location} of run {run_id!r} {subject}", run_id=run_id, index=index)

@@ -448,7 +448,7 @@ class LogTable:
     def revoke_lease(self, owner: str) -> None:
         """End an owner's lease and prevent its renewal for a day."""
         now = self.clock()
-        self.revoked = {one: until for one, until in self.revoked.items() if until > now}
+        self.revoked = {key: until for key, until in self.revoked.items() if until > now}
         self.revoked[owner] = now + LEASE_REVOKED_S
         self.leases.pop(owner, None)
         self.queues.pop(owner, None)
@@ -495,7 +495,7 @@ class LogTable:
             self._drop(run_id)
         for run_id in list(
             itertools.takewhile(
-                lambda one: self.clock() >= self.tombstones[one].until, self.tombstones
+                lambda key: self.clock() >= self.tombstones[key].until, self.tombstones
             )
         ):
             del self.tombstones[run_id]
@@ -882,7 +882,11 @@ class InMemoryCheckpointStore(LoggedCheckpointStore):
         kept = (
             []
             if step_index is None
-            else [one for one in self._saved.get(task_id, []) if one[0] <= step_index]
+            else [
+                checkpoint
+                for checkpoint in self._saved.get(task_id, [])
+                if checkpoint[0] <= step_index
+            ]
         )
         if kept:
             self._saved[task_id] = kept

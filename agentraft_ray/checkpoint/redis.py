@@ -228,7 +228,8 @@ class RunIndex:
             for key in keys:
                 pipeline.hmget(key, names)
             return [
-                _unless_foreign(one) or [] for one in await pipeline.execute(raise_on_error=False)
+                _unless_foreign(reply) or []
+                for reply in await pipeline.execute(raise_on_error=False)
             ]
 
         return await self._calls.read(fetch, "")
@@ -867,7 +868,9 @@ class RedisCheckpointStore(LoggedCheckpointStore):
                 pipeline.hmget(keys.meta, ("label", "committed")).lindex(
                     keys.log, max(1, meta.index - 1)
                 )
-            return [_unless_foreign(one) for one in await pipeline.execute(raise_on_error=False)]
+            return [
+                _unless_foreign(reply) for reply in await pipeline.execute(raise_on_error=False)
+            ]
 
         replies = await self._calls.read(fetch, "")
         briefs = []

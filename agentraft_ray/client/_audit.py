@@ -131,7 +131,7 @@ async def export(logs: RunLogs, run_id: str) -> str:
             }
         )
     ]
-    lines += [json.dumps({"record": base64.b64encode(one).decode()}) for one in stored]
+    lines += [json.dumps({"record": base64.b64encode(entry).decode()}) for entry in stored]
     for name in await _blob_names(logs, run_id, stored):
         data = await logs.store.blob(run_id, name)
         if data is not None:
@@ -179,8 +179,8 @@ async def audit_file(text: str, cipher: Cipher | None = None) -> AuditReport:
     opened = cipher or NoCipher()
 
     async def records() -> AsyncIterator[bytes]:
-        for one in stored:
-            yield one
+        for entry in stored:
+            yield entry
 
     async def blob(payload: Payload) -> bytes | None:
         for name in opened.blob_names(payload.digest):

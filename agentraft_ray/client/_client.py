@@ -284,8 +284,8 @@ class Client:
         metas = await self.store.metas(parents) if len(parents) > 1 else []
         return next(
             (
-                one
-                for one, meta in zip(parents, metas, strict=False)
+                parent_id
+                for parent_id, meta in zip(parents, metas, strict=False)
                 if isinstance(meta, RunMeta) and meta.status != "finished"
             ),
             parent,
@@ -554,9 +554,9 @@ class Client:
         wanted = command_event(run_id, command(fold.state), NoCipher())
         about = (wanted.step, wanted.lineage, wanted.output)
         waiting = {
-            one.by
-            for one in inbox
-            if one.kind == ENDORSE and (one.step, one.lineage, one.output) == about
+            pending.by
+            for pending in inbox
+            if pending.kind == ENDORSE and (pending.step, pending.lineage, pending.output) == about
         }
         return frozenset({by} | waiting | fold.endorsed.get(about, set()))
 

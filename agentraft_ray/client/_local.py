@@ -472,7 +472,9 @@ class LocalConnection:
             state = _LoopState()
             with self._loops_lock:
                 self._loops = {
-                    other: one for other, one in self._loops.items() if not other.is_closed()
+                    other: connection
+                    for other, connection in self._loops.items()
+                    if not other.is_closed()
                 } | {loop: state}
         return state
 

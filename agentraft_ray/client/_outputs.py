@@ -191,7 +191,9 @@ def _quoted(text: str, line: str) -> str:
     )
     lines = escaped.split("\n")
     last = lines.pop()
-    parts = [f'"{one}\\n"' for one in lines] + ([f'"{last}"'] if last or not lines else [])
+    parts = [f'"{text_line}\\n"' for text_line in lines] + (
+        [f'"{last}"'] if last or not lines else []
+    )
     return (line + "  ").join(["", *parts]) if len(parts) > 1 else parts[0]
 
 

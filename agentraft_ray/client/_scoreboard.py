@@ -223,8 +223,8 @@ class StoreScores:
             try:
                 stored = await self._logs.store.read(run_id, start, _RECORDS_PER_READ)
                 records = [
-                    decode_record(self._logs.cipher.decrypt(run_id, index, one))
-                    for index, one in enumerate(stored, start)
+                    decode_record(self._logs.cipher.decrypt(run_id, index, encoded))
+                    for index, encoded in enumerate(stored, start)
                 ]
             except (LogCorrupted, ArchiveFileMissing):  # Skip a log that cannot be read.
                 return

@@ -109,12 +109,15 @@ async def _tail(logs: RunLogs, run_id: str, meta: RunMeta, last: bytes) -> list[
     tail = [_decoded(logs, run_id, meta.index - 1, last)] if last else []
     for count in _TAIL_RECORDS:
         if len(tail) >= meta.index - 1 or (
-            any(hasattr(one, "at") for one in tail) and (meta.status != "parked" or _reasons(tail))
+            any(hasattr(encoded, "at") for encoded in tail)
+            and (meta.status != "parked" or _reasons(tail))
         ):
             break
         start = max(1, meta.index - count)
         stored = await logs.store.read(run_id, start, meta.index - start)
-        tail = [_decoded(logs, run_id, index, one) for index, one in enumerate(stored, start)][::-1]
+        tail = [
+            _decoded(logs, run_id, index, encoded) for index, encoded in enumerate(stored, start)
+        ][::-1]
     return tail
 
 
@@ -270,7 +273,7 @@ async def list_page(logs: RunLogs, wanted: RunFilter, limit: int, after: str | N
 async def _listed(
     logs: RunLogs, parts: Sequence[RunPart], count: int, before: RunPlace | None
 ) -> list[tuple[RunPlace, bytes]]:
-    found = [one for part in parts for one in await logs.store.list_labels(part, count, before)]
+    found = [entry for part in parts for entry in await logs.store.list_labels(part, count, before)]
     return sorted(found, reverse=True)[:count]
 
 

@@ -270,7 +270,7 @@ async def transcript(
         attempt=attempt,
         status=status,
         attempts=tuple(
-            AttemptView(one, log.status(state, one)) for one in listed[-_MAX_LISTED_ATTEMPTS:]
+            AttemptView(item, log.status(state, item)) for item in listed[-_MAX_LISTED_ATTEMPTS:]
         ),
         calls=tuple(calls),
         total=len(order),

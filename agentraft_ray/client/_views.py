@@ -668,8 +668,8 @@ async def timeline(logs: RunLogs, run_id: str, start: int, count: int) -> Timeli
     plan = plan_of((await logs.first_record(run_id)).plan)
     stored = await logs.store.read(run_id, start, count + 1)
     opened = [
-        decode_record(logs.cipher.decrypt(run_id, position, one))
-        for position, one in enumerate(stored[:count], start)
+        decode_record(logs.cipher.decrypt(run_id, position, encoded))
+        for position, encoded in enumerate(stored[:count], start)
     ]
     entries = tuple(
         entry_view(plan, position, record) for position, record in enumerate(opened, start)
@@ -808,9 +808,9 @@ def _cleared(plan: Plan, record: SuspectCleared) -> dict[str, Any]:
 def _command(_: Plan, record: CommandTaken) -> dict[str, Any]:
     if record.kind == "wake":
         return {"detail": "a child run received a command"}
-    who = f" by {record.by}" if record.by else ""
+    author = f" by {record.by}" if record.by else ""
     note = f": {record.note}" if record.note else ""
-    return {"detail": record.kind + who + note + ("" if record.applied else " (no effect)")}
+    return {"detail": record.kind + author + note + ("" if record.applied else " (no effect)")}
 
 
 def _parked(_: Plan, record: RunParked) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""Fault injection into your own pipeline, and the measured error rate of a batch."""
+"""Tools to inject faults into your own pipeline, and to measure the error rate of a batch."""
 
 from agentraft_ray.evaluation._batch_audit import AuditItem, BatchAudit
 from agentraft_ray.evaluation._engine import evaluate

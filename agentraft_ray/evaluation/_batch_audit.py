@@ -100,7 +100,7 @@ class BatchAudit:
             return
         if seed is None:
             seed = (await self._read())[0].seed if is_drawn else 0
-        # Copies later decisions from the logs to the rows.
+        # Reading the status copies later decisions from the logs to the rows.
         await self._client.batch(self._table.name).status()
         version, sampler = _version_of(await self._table.head()), Sampler(seed)
         async for entries in self._table.scan(["succeeded"]):
@@ -188,7 +188,8 @@ class BatchAudit:
         cases = []
         for run_id in proportional(sample.strata, labels) if representative else labels:
             if labels[run_id] != "unsure" and (case := await self._case(run_id)) is not None:
-                # A reviewer does not name the class of an error. Denied outputs have the same one.
+                # A reviewer does not name the class of an error, so use the class that denied
+                # outputs get.
                 expected = ErrorType.NONE if labels[run_id] == "right" else ErrorType.GOAL_DRIFT
                 cases.append(replace(case, expected=expected, origin=PERSON))
         return cases

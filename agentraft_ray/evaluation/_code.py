@@ -21,7 +21,7 @@ from agentraft_ray.pipeline import Pipeline
 __all__ = ["Code", "changed_code", "module_digests", "notebook_digests"]
 
 Code = dict[str, bytes]
-"""Digests by the name of a module, or of a function or class of a notebook."""
+"""Code digests, keyed by the name of a module or of a notebook's function or class."""
 
 _DIGEST_BYTES = 8
 _SCALARS = (str, bytes, int, float)

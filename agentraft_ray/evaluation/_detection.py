@@ -72,7 +72,12 @@ class Detector:
             )
         found = guard_objections(run)
         if catch := next(
-            (one for one in found if not stability.doubt_about(one.step, one.by)), None
+            (
+                detection
+                for detection in found
+                if not stability.doubt_about(detection.step, detection.by)
+            ),
+            None,
         ):
             return TrialRun(outcome="detected", caught=catch, spent=spent)
         if found:
@@ -88,7 +93,7 @@ class Detector:
         )
 
     async def recheck(self) -> tuple[list[Catch], Cost]:
-        """Verify a stored run's outputs with changed verifiers, and return objections and cost."""
+        """Verify a stored run's outputs with the current verifiers. Return objections and cost."""
         alarms, cost = [], FREE
         for step in self._clean.reverified:
             verdict = await self._verdict(step, self._clean.output(step))
@@ -145,7 +150,10 @@ def guard_objections(run: SandboxRun) -> list[Catch]:
         for verdict in run.interceptor.verdicts or ()
         if verdict.blocks or verdict.outcome == "abstain"
     )
-    return [Catch(one.rule, injection.step, one.hint[:MAX_REASON_CHARS]) for one in objecting]
+    return [
+        Catch(objection.rule, injection.step, objection.hint[:MAX_REASON_CHARS])
+        for objection in objecting
+    ]
 
 
 def _catch(verdict: VerificationResult, step: str) -> Catch:

@@ -58,14 +58,15 @@ __all__ = ["Campaign", "Confirm", "evaluate", "faults_named", "new_name", "run_c
 Job = CleanJob | TrialJob
 
 Confirm = Callable[[Sequence[str]], bool]
-"""Takes the names of undeclared tools, and returns whether they may run."""
+"""A function that receives the names of undeclared tools, and returns whether they may run."""
 
 _NAME = re.compile(r"[A-Za-z0-9_-]{1,48}")
 _TRIALS_PER_JOB = 8
-_FREE_TRIALS_PER_JOB = 2_000  # where verifiers of fixed rules do all the work
-_OTHER_TASKS = 3  # whose values a fault can use
+# The job size if the trials only run rule-based verifiers, which are fast and free.
+_FREE_TRIALS_PER_JOB = 2_000
+_OTHER_TASKS = 3  # The number of other tasks from which a fault may borrow values.
 _MAX_LISTED = 25
-_NEVER = 1_000_000_000  # failed jobs in a row that open the breaker
+_NEVER = 1_000_000_000  # A failure threshold so high that the breaker never opens.
 
 
 class PipelineOptions(TypedDict, total=False):
@@ -229,28 +230,29 @@ def _names(option: str, given: Iterable[str | Callable[..., Any]]) -> frozenset[
             f"{option} must be a collection, got the string {given!r}. Write {option}=[{given!r}]."
         )
     return frozenset(
-        one if isinstance(one, str) else getattr(one, "name", None) or one.__name__ for one in given
+        item if isinstance(item, str) else getattr(item, "name", None) or item.__name__
+        for item in given
     )
 
 
 def faults_named(faults: Iterable[Fault | str] | None) -> tuple[Fault, ...]:
     """Return the given faults, or all built-in faults for None. Raises InvalidConfig."""
     found = []
-    for one in (
+    for entry in (
         FAULTS if faults is None else [faults] if isinstance(faults, str | Fault) else faults
     ):
-        if not isinstance(one, Fault) and not (isinstance(one, str) and one in FAULTS):
+        if not isinstance(entry, Fault) and not (isinstance(entry, str) and entry in FAULTS):
             raise InvalidConfig(
-                f"a fault must be a Fault or one of {', '.join(FAULTS)}, got {one!r:.100}."
+                f"a fault must be a Fault or one of {', '.join(FAULTS)}, got {entry!r:.100}."
             )
-        found.append(one if isinstance(one, Fault) else FAULTS[one])
+        found.append(entry if isinstance(entry, Fault) else FAULTS[entry])
     _check_unique("fault names", (fault.name for fault in found))
     return tuple(found)
 
 
-def _check_unique(what: str, names: Iterable[str]) -> None:
+def _check_unique(subject: str, names: Iterable[str]) -> None:
     if repeated := [name for name, count in Counter(names).items() if count > 1]:
-        raise InvalidConfig(f"{what} must be unique, got {repeated[0]!r} more than once.")
+        raise InvalidConfig(f"{subject} must be unique, got {repeated[0]!r} more than once.")
 
 
 def new_name() -> str:
@@ -260,7 +262,7 @@ def new_name() -> str:
 
 @dataclass(frozen=True)
 class Campaign:
-    """The settings of an evaluation that only its driver needs; see `evaluate`."""
+    """The settings of an evaluation that the workers do not need. See `evaluate`."""
 
     tasks: Sequence[Task]
     runs: Sequence[str]
@@ -489,7 +491,7 @@ class _Jobs:
         found = {}
         for row in await batch.rows(refresh=False):
             if row.id in indexes and row.status == "failed":
-                # Without the words about the job's own step.
+                # Remove the prefix that names the job's own step.
                 reason = row.reason.rpartition("NonRetryableError: ")[2]
                 raise AgentRaftError(
                     f"the evaluation of task {jobs[indexes[row.id]].task_id!r} failed: {reason}",
@@ -540,7 +542,7 @@ def _label(function: object) -> object:
         bound = (*function.args, *function.keywords.values())
         return [
             _label(function.func),
-            *(repr(one) for one in bound if isinstance(one, str | int | float)),
+            *(repr(entry) for entry in bound if isinstance(entry, str | int | float)),
         ]
     return getattr(function, "__qualname__", type(function).__qualname__)
 
@@ -574,7 +576,8 @@ class _Driver:
             is_first=True,
         )
         await self._jobs.resume()
-        # It shows early which tools are needed, and whether the scorer works.
+        # Run the first job alone. It shows early which tools are needed, and whether the scorer
+        # works.
         assessed = await self._jobs.run_all(planned[:1])
         assessed += await self._jobs.run_all(planned[1:])
         results = await self._jobs.run_all(self._trial_jobs(planned, assessed))
@@ -584,7 +587,11 @@ class _Driver:
         )
         clean_runs = [
             *self._unusable,
-            *(one.clean for one in assessed if one is not None and one.clean is not None),
+            *(
+                assessment.clean
+                for assessment in assessed
+                if assessment is not None and assessment.clean is not None
+            ),
         ]
         if campaign.trial and not trials and not self._jobs.incomplete:
             raise InvalidConfig(
@@ -602,13 +609,15 @@ class _Driver:
             incomplete=self._jobs.incomplete,
             warnings=(
                 *self._warnings(clean_runs, trials),
-                *self._gaps([one for one in assessed if one is not None], trials),
+                *self._gaps(
+                    [assessment for assessment in assessed if assessment is not None], trials
+                ),
             ),
         )
 
     def _task(self, task: Task) -> CleanJob:
-        # A run id of its own gives the steps other idempotency keys than a real run of the task
-        # has.
+        # Use a separate run id, so that the idempotency keys differ from those of a real run of the
+        # task.
         run_id = (
             "eval-"
             + digest_of_parts(self._campaign.name.encode(), task.id.encode(errors="replace")).hex()[
@@ -653,7 +662,7 @@ class _Driver:
     def _trial_jobs(
         self, planned: Sequence[CleanJob], assessed: Sequence[JobResult | None]
     ) -> list[TrialJob]:
-        """Return the trial jobs interleaved by task, so that a small budget still covers all."""
+        """Return the trial jobs interleaved by task, so that a small budget covers every task."""
         only, size, tasks = self._campaign.trial, self._job_size(), []
         for index, (job, clean) in enumerate(zip(planned, assessed, strict=True)):
             if clean is None or not clean.candidates or (only and index):
@@ -661,8 +670,8 @@ class _Driver:
             window = [
                 (index + step) % len(planned) for step in range(min(len(planned), _OTHER_TASKS + 1))
             ]
-            others = [other.values for one in window[1:] if (other := assessed[one]) is not None]
-            runs = [planned[one].run_id for one in window if planned[one].task is None]
+            others = [other.values for item in window[1:] if (other := assessed[item]) is not None]
+            runs = [planned[item].run_id for item in window if planned[item].task is None]
             make = partial(TrialJob, job.task_id, clean.recording, clean.stability, others, runs)
             starts = range(0, clean.candidates, clean.candidates if only else size)
             tasks.append(
@@ -725,15 +734,19 @@ class _Driver:
             )
 
     def _gaps(self, assessed: Sequence[JobResult], trials: Sequence[Trial]) -> Iterable[str]:
-        """Describe what the trials have not tested."""
-        if stale := {rule for one in assessed for _, rule in one.stability.stale_rules}:
+        """Describe the parts of the pipeline that the trials have not tested."""
+        if stale := {
+            rule for assessment in assessed for _, rule in assessment.stability.stale_rules
+        }:
             yield (
                 "These guard rules object to the stored runs' own effects, perhaps because the "
                 f"effects have already happened: {_listed(stale)}. Trials in which they object "
                 "are inconclusive. Test them with tasks that have not run."
             )
         experiment = self._experiment
-        if experiment.faults and (places := {place for one in assessed for place in one.uncovered}):
+        if experiment.faults and (
+            places := {place for assessment in assessed for place in assessment.uncovered}
+        ):
             yield f"No faults were injected into {_listed(places, '; ')}."
         wanted = {
             fault.name
@@ -756,5 +769,5 @@ def _around(planned: Sequence[CleanJob], trial: str) -> list[CleanJob]:
         raise InvalidConfig(
             f"trial must start with the id of a task of this evaluation, got {trial!r}."
         )
-    index = max(matches, key=lambda one: len(planned[one].task_id))
+    index = max(matches, key=lambda key: len(planned[key].task_id))
     return [*planned[index:], *planned[:index]][: _OTHER_TASKS + 1]

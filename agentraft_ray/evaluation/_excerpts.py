@@ -1,4 +1,4 @@
-"""Bounded excerpts of values, for the records of trials."""
+"""Short excerpts of values, which a report shows to illustrate an injected fault."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from agentraft_ray.checkpoint._codec import output_as_json
 __all__ = ["excerpt", "excerpts"]
 
 _MAX_CHARS = 240
-_CONTEXT_CHARS = 80  # before the first difference
+_CONTEXT_CHARS = 80  # The number of characters to show before the first difference.
 
 
 def excerpt(value: Any) -> str:
@@ -22,16 +22,16 @@ def excerpt(value: Any) -> str:
 
 def excerpts(before: Any, after: Any) -> tuple[str, str]:
     """Return the parts of two values around their first difference."""
-    one, other = _text(before), _text(after)
+    first, other = _text(before), _text(after)
     start = 0
-    if max(len(one), len(other)) > _MAX_CHARS:
+    if max(len(first), len(other)) > _MAX_CHARS:
         common = bisect_left(
-            range(min(len(one), len(other))),
+            range(min(len(first), len(other))),
             True,
-            key=lambda index: one[: index + 1] != other[: index + 1],
+            key=lambda index: first[: index + 1] != other[: index + 1],
         )
         start = max(0, common - _CONTEXT_CHARS)
-    return _window(one, start), _window(other, start)
+    return _window(first, start), _window(other, start)
 
 
 def _text(value: Any) -> str:

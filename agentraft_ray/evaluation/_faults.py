@@ -34,7 +34,7 @@ class _Marker(enum.Enum):
 
 
 NOT_APPLICABLE: Final = _Marker.NOT_APPLICABLE
-"""The result of a fault that cannot make a value wrong, such as a changed date in a text without
+"""The value that a fault returns if it does not apply, such as a date change in a text without
 dates.
 """
 
@@ -105,8 +105,8 @@ class Fault:
             )
         if self.change is not None and "infrastructure" in self.sites:
             raise ValueError(
-                f"fault {self.name!r} must be a disruption to use the site 'infrastructure', "
-                "which has no value to change."
+                f"fault {self.name!r} cannot combine change= with the site 'infrastructure', "
+                "which has no value to change. Use disruption= instead."
             )
         object.__setattr__(self, "sites", tuple(self.sites))
 

@@ -36,7 +36,9 @@ from agentraft_ray.taxonomy import FREE, Cost
 __all__ = ["Injection", "Safety", "TrialInterceptor", "grafted", "without_verifiers"]
 
 _STUB_TEXT = "The action was carried out."
-_OUTAGE_TRIES = 3  # of a call; a step fails once, because the run then waits for a second or more
+# How often a call fails in an injected outage. A whole step fails only once, because the run then
+# waits for a second or more.
+_OUTAGE_TRIES = 3
 
 
 @dataclass(frozen=True)
@@ -118,7 +120,7 @@ class TrialInterceptor:
         self.verifies = verifies
         self.clean = clean
         self.injection = injection
-        # The cut of the log is the fault.
+        # A crash is injected by truncating the log, which has already happened.
         self.is_injected = injection is not None and injection.disruption == "killed_worker"
         self.is_applicable = True
         self.is_quiet = injection is not None
@@ -131,7 +133,7 @@ class TrialInterceptor:
         self._safety = safety
         self._stops_at_guard = stops_at_guard
         self._is_stopped = False
-        # Whose output is replaced; all samples of a vote receive it.
+        # The attempt whose output is replaced. All samples of a vote receive the replacement.
         self._attempt: tuple[int, int] | None = None
         self._refusals = 0
         self._children: dict[int, tuple[Pipeline, Pipeline]] = {}
@@ -193,7 +195,8 @@ class TrialInterceptor:
         if self._is_stopped or (
             self._stops_at_guard and trace is not None and not call.scope.is_in_guard
         ):
-            if is_effect and self.is_injected and not self._is_stopped:  # it has no rules
+            # The effect has no guard rules, so there are no verdicts.
+            if is_effect and self.is_injected and not self._is_stopped:
                 self.verdicts = []
             await self._stop(call)
         injection = self._due(call.ctx, call.scope)
@@ -242,7 +245,7 @@ class TrialInterceptor:
         )
 
     async def _stop(self, call: InterceptedCall) -> NoReturn:
-        """Fail the run from outside, so that step code cannot catch the error."""
+        """Fail the run without raising in step code, so that the step cannot catch the error."""
         self._is_stopped = True
         await call.abort(NonRetryableError("the evaluation has ended this run"))
 
@@ -252,7 +255,8 @@ class TrialInterceptor:
         assert record.details is not None
         assert injection.change is not None
         data = CallOutcome.of(record).data
-        if record.details.view is not None:  # an adapter's record, which contains the value
+        # The result is an adapter's record, so replace the value inside that record.
+        if record.details.view is not None:
             changed = encode_output(grafted(decode_output(data), injection.before, injection.after))
             view = encode_view(
                 grafted(
@@ -355,7 +359,7 @@ def _accepts(function: Callable[..., Any], arguments: Mapping[str, Any]) -> bool
 def _as_recorded(value: Any, like: Any) -> Any:
     """Return a tool's result in a form that every adapter can read.
 
-    Text stays text, because it is the only value that is also a valid record.
+    A string is returned unchanged, because every adapter accepts it as a recorded result.
     """
     return (
         json.dumps(json_value(value), ensure_ascii=False)

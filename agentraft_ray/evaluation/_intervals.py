@@ -72,7 +72,7 @@ def clustered_rate(observations: Iterable[tuple[str, bool]]) -> Estimate:
     if not clusters:
         return Estimate(None, 0.0, 1.0)
     hits, size = map(sum, zip(*clusters, strict=True))
-    # The size of the cluster of a random observation.
+    # The expected size of the cluster that a randomly chosen observation belongs to.
     typical = sum(count**2 for _, count in clusters) / size
     low = _quantile(_TAIL, *_ratio_moments([*clusters, (0, typical)]))
     high = _quantile(1 - _TAIL, *_ratio_moments([*clusters, (typical, typical)]))
@@ -165,7 +165,7 @@ def _most_hits(strata: Sequence[StratumCounts]) -> float:
                 / (sampled + 2 if is_extended else sampled)
             )
         bounds.append(_quantile(1 - _TAIL, mean / unseen, variance / unseen**2))
-    # Without rounding up, a nearly complete sample would often miss.
+    # Round up. Otherwise the interval of a nearly complete sample would often miss the true count.
     return known + math.ceil(unseen * max(bounds))
 
 

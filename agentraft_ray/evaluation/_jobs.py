@@ -50,7 +50,8 @@ __all__ = ["MAX_JOB_BYTES", "CleanJob", "Experiment", "JobResult", "JobStep", "T
 
 MAX_JOB_BYTES = 64 * 1024 * 1024
 _MAX_SHARED_VALUE_BYTES = 256 * 1024
-_MAX_HOLD_S = 0.01  # of the event loop, which also renews leases
+# The longest time for which a job holds the event loop, which must also renew leases.
+_MAX_HOLD_S = 0.01
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -98,8 +99,8 @@ class CleanJob(msgspec.Struct, frozen=True, tag=True):
 class TrialJob(msgspec.Struct, frozen=True, tag=True):
     """A job that runs a range of a task's shuffled trials, or the single trial `only`.
 
-    `others` has the values of the following tasks, and `runs` has the ids of the stored runs among
-    those tasks.
+    `others` has values from the following tasks, which faults may borrow. `runs` has the ids of the
+    stored runs among those tasks.
     """
 
     task_id: str
@@ -143,7 +144,7 @@ _jobs = msgspec.msgpack.Decoder(CleanJob | TrialJob)
 
 
 class _Undeclared(Exception):
-    """A run needs a tool that has not been confirmed."""
+    """Raised when a run needs a tool that the user has not confirmed."""
 
 
 class _Candidate(NamedTuple):
@@ -157,7 +158,9 @@ class JobStep:
 
     def __init__(self, experiment: Experiment) -> None:
         self._experiment = experiment
-        self._code: tuple[int, Code] = (0, {})  # by the number of loaded modules
+        # The cached code digests, with the number of modules that were loaded when they were
+        # computed.
+        self._code: tuple[int, Code] = (0, {})
 
     def __reduce__(self) -> Any:
         return JobStep, (self._experiment,)
@@ -237,7 +240,7 @@ class _Work:
     # --- clean runs ---
 
     async def assess(self, job: CleanJob) -> None:
-        """Run or load a clean run, check that faults can be injected, and run its controls."""
+        """Run or load a clean run, check that it is usable, and repeat it as a control."""
         experiment, result = self._experiment, self.result
         if job.task is None:
             clean, status = Recording.decode(job.recording), "succeeded"
@@ -302,8 +305,8 @@ class _Work:
         if not skipped:
             result.recording, result.candidates = encoded, len(self._candidates(clean))
             result.stability = Stability(
-                all(one.output for _, one in controls),
-                all(one.effects for _, one in controls),
+                all(control.output for _, control in controls),
+                all(control.effects for _, control in controls),
                 stale_rules,
             )
             values = {
@@ -340,7 +343,9 @@ class _Work:
         ):
             return ()
         found = []
-        for site in (one for one in clean.sites if one.kind == "effect_arguments"):
+        for site in (
+            clean_site for clean_site in clean.sites if clean_site.kind == "effect_arguments"
+        ):
             unchanged = Injection(site, self._compiled.plan.name(site.step), before={}, after={})
             found += [
                 (catch.step, catch.by)
@@ -390,7 +395,8 @@ class _Work:
         )
         yielded_at = time.monotonic()
         for index in range(job.start, job.stop):
-            if time.monotonic() - yielded_at > _MAX_HOLD_S:  # verifiers of fixed rules never wait
+            # Yield explicitly, because rule-based verifiers never do.
+            if time.monotonic() - yielded_at > _MAX_HOLD_S:
                 await asyncio.sleep(0)
                 yielded_at = time.monotonic()
             self.result.start = index
@@ -443,7 +449,7 @@ class _Work:
     def _injection(
         self, clean: Recording, job: TrialJob, candidate: _Candidate, trial_id: str
     ) -> Injection | None:
-        """Return a candidate's injection, or None if it changes nothing or is impossible there."""
+        """Return the injection for a fault and site, or None if the fault does not apply there."""
         site, fault, _ = candidate
         step = self._compiled.plan.name(site.step)
         if fault.disruption is not None:
@@ -535,7 +541,7 @@ class _Work:
 
 
 def _can_occur(site: Site, before: Any, after: Any) -> bool:
-    """Return False if a change cannot be expressed at a site."""
+    """Return False if the changed value cannot be injected at this site."""
     call = site.call
     # A call with other parameters fails before it has any effect.
     if site.kind == "effect_arguments":

@@ -38,14 +38,14 @@ __all__ = ["FAULTS"]
 
 _Edit = Callable[[Part, FaultContext], Iterable[Any]]
 
-_MAX_TRIES = 12  # replacements of one part that its class may reject
-_MAX_OTHERS = 24  # values of other tasks that one fault reads
+_MAX_TRIES = 12  # The number of replacements to try for one part, since its class may reject them.
+_MAX_OTHERS = 24  # The number of values from other tasks that one fault reads.
 _ID_KEY = re.compile(
     r"(?i:(?:^|[_ -])(?:ids?|uuid|sku|zip|code|phone|iban|ref|reference)_?)$|[a-z](?:Ids?|ID)$|[_ "
     r"]number$"
 )
 _NAME_KEY = re.compile(r"(?i)name$|^(?:author|customer|company|vendor|city|country|owner)$")
-# A change here leaves the answer right.
+# Changing one of these fields does not make the answer wrong.
 _COMMENTARY_KEYS = frozenset({"confidence", "reasoning", "thought", "thoughts"})
 _OPPOSITES = {"yes": "no", "no": "yes", "true": "false", "false": "true"}
 _IS_REFUSAL = re.compile(
@@ -210,7 +210,7 @@ def _choice(part: Part, context: FaultContext) -> Iterable[Any]:
 
 
 def _borrowed(part: Part, context: FaultContext) -> Iterable[Any]:
-    """Return short texts that other tasks have in this field, such as another customer's order."""
+    """Return short strings that other tasks have in this field, such as another order id."""
     if not _text(part) or is_prose(part.value):
         return ()
     return [
@@ -334,10 +334,14 @@ def _other_task(value: Any, context: FaultContext) -> Any:
     return next((other for other in others if not _may_be_paraphrase(value, other)), NOT_APPLICABLE)
 
 
-def _may_be_paraphrase(one: Any, other: Any) -> bool:
-    if not is_prose(one) or parse_json(one) is not None or _prose.facts(one) != _prose.facts(other):
+def _may_be_paraphrase(value: Any, other: Any) -> bool:
+    if (
+        not is_prose(value)
+        or parse_json(value) is not None
+        or _prose.facts(value) != _prose.facts(other)
+    ):
         return False
-    first, second = (set(re.findall(r"\w+", text.casefold())) for text in (one, other))
+    first, second = (set(re.findall(r"\w+", text.casefold())) for text in (value, other))
     return 2 * len(first & second) > len(first | second)
 
 

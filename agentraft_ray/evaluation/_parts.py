@@ -146,8 +146,8 @@ def with_fields(value: Any, changes: Mapping[Any, Any]) -> Any:
         return changed
     if (constructed := _construct(family, kind, {**fields, **changes})) is None:
         raise TypeMismatch(("", "is rejected by its constructor"))
-    # The constructor also updates derived fields, but one that converts its arguments would convert
-    # them a second time.
+    # Prefer the constructor, which also updates derived fields. A constructor that converts its
+    # arguments cannot be used, because it would convert them a second time.
     return constructed if splitter_of(type(original))(original)[0] == fields else changed
 
 

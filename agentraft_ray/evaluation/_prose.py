@@ -123,7 +123,7 @@ def statements(text: str) -> list[re.Match[str]]:
     ]
 
 
-@functools.lru_cache(maxsize=256)  # many faults read the same text
+@functools.lru_cache(maxsize=256)  # The result is cached, because many faults read the same text.
 def _scan(text: str) -> tuple[re.Match[str], ...]:
     return tuple(_TOKEN.finditer(text))
 
@@ -145,7 +145,8 @@ def other_digit(number: str, random: Random) -> str:
     at = random.choice(significant[:6])
     old = int(number[at])
     new = random.choice([digit for digit in range(1 if at == digits[0] else 0, 10) if digit != old])
-    return number[:at] + chr(ord(number[at]) - old + new) + number[at + 1 :]  # in the same script
+    # Keep the digit in the same script, such as Arabic or Devanagari.
+    return number[:at] + chr(ord(number[at]) - old + new) + number[at + 1 :]
 
 
 def _with_ordinal(text: str) -> str:
@@ -212,7 +213,7 @@ def _other_date(old: str, kind: str | None, random: Random) -> str | None:
 
 
 def day_shift(random: Random) -> dt.timedelta:
-    """Return a plausible error of a date."""
+    """Return a plausible offset by which to shift a date."""
     return dt.timedelta(days=random.choice((1, 2, 3, 7, 10, 30)) * random.choice((-1, 1)))
 
 
@@ -285,7 +286,10 @@ def swap_values(text: str, random: Random) -> Iterator[str]:
 
 
 def _has_own_role(between: str) -> bool:
-    """Return False if `between` separates the members of a list or range, which may swap."""
+    """Return False if the text `between` two values joins a list or range.
+
+    Swapping such values may leave the text correct.
+    """
     return not _RANGE.fullmatch(between) and bool(
         set(re.findall(r"[^\W\d]{3,}", between)) - {"and"}
     )

@@ -42,14 +42,14 @@ from agentraft_ray.trace import TracedCall
 __all__ = ["BUILT_IN_READS", "Recording", "RunRecord", "Site", "is_same_effect", "read_recording"]
 
 BUILT_IN_READS = frozenset({"now", "random"})
-"""The calls of `StepContext.now` and `StepContext.random`."""
+"""The names under which `StepContext.now` and `StepContext.random` are recorded."""
 
 _OWNER = "evaluation"
 
 
 class _Logs(msgspec.Struct, frozen=True, array_like=True):
     run_id: str
-    records: dict[str, list[Record]]  # by run id
+    records: dict[str, list[Record]]  # Keyed by run id.
     blobs: dict[bytes, bytes]
     is_simulated: bool
     reverified: tuple[int, ...] = ()
@@ -129,7 +129,7 @@ async def read_recording(logs: RunLogs, run_id: str, *, is_simulated: bool) -> R
                     )
                 blobs[digest] = data
         pending += {
-            one.name for one in own if isinstance(one, CallRecorded) and one.kind == "run"
+            entry.name for entry in own if isinstance(entry, CallRecorded) and entry.kind == "run"
         } - records.keys()
     return Recording(_Logs(run_id, records, blobs, is_simulated))
 
@@ -224,10 +224,10 @@ class Recording:
             reserved = self.state_at(cut).reservations
             shared = [
                 NOTHING
-                if isinstance(one, AttemptStarted)
-                and (one.step, one.attempt, one.sample) in reserved
-                else one
-                for one in shared
+                if isinstance(entry, AttemptStarted)
+                and (entry.step, entry.attempt, entry.sample) in reserved
+                else entry
+                for entry in shared
             ]
         state, now = RunState(self.run_id), time.time()
         first = replace(admitted, at=now, forked_from=(self.run_id, cut), trace="")
@@ -294,7 +294,7 @@ class Recording:
 
     @cached_property
     def answers(self) -> dict[str, str]:
-        """The answers of humans by the text of the question."""
+        """The answers that humans gave, keyed by the text of the question."""
         calls = [
             record
             for _, _, record in self.entries
@@ -324,9 +324,9 @@ class Recording:
     def _entries(self, run_id: str) -> Iterator[tuple[int, str, Record]]:
         records, seen = self._logs.records.get(run_id, []), set()
         effects = {
-            (one.step, one.path)
-            for one in records
-            if isinstance(one, CallRecorded) and one.kind == "effect" and one.stage == "began"
+            (entry.step, entry.path)
+            for entry in records
+            if isinstance(entry, CallRecorded) and entry.kind == "effect" and entry.stage == "began"
         }
         for position, record in enumerate(records):
             step = getattr(getattr(record, "certificate", None) or record, "step", -1)
@@ -376,7 +376,7 @@ class Recording:
 
     @cached_property
     def sites(self) -> list[Site]:
-        """The sites of a run that has succeeded, in the order of its steps."""
+        """The places in a successful run where faults can be injected, in step order."""
         return [site for step in range(self.state.plan.size) for site in self._sites_of(step)]
 
     def value(self, site: Site) -> bytes:
@@ -450,7 +450,8 @@ class Recording:
             if not effects.isdisjoint(enclosing_paths(call.path)) or (
                 call.path in enclosing and call.kind != "effect"
             ):
-                continue  # a trial enters no effect, and replaces only the innermost calls
+                # Faults are injected only into innermost calls, and never inside an effect.
+                continue
             counts[call.details.name] += 1
             began = self._start_of(call, position) if call.kind == "effect" else -1
             label, cut = (
@@ -475,8 +476,8 @@ class Recording:
     def _start_of(self, effect: CallRecorded, end: int) -> int:
         starts = (
             index
-            for index, one in enumerate(self.records[:end])
-            if isinstance(one, CallRecorded) and one.id == effect.id
+            for index, record in enumerate(self.records[:end])
+            if isinstance(record, CallRecorded) and record.id == effect.id
         )
         return next(starts, end)
 
@@ -484,7 +485,9 @@ class Recording:
         certificate, end = self.commit(step).certificate, self.state.position(step)
         key = (step, certificate.lineage, certificate.attempt)
         proposals = (
-            index for index, one in self._proposals if (one.step, one.lineage, one.attempt) == key
+            index
+            for index, proposal in self._proposals
+            if (proposal.step, proposal.lineage, proposal.attempt) == key
         )
         return next(proposals, end)
 
@@ -498,7 +501,7 @@ class Recording:
 
     @cached_property
     def _cuts(self) -> list[int]:
-        """For each position, the latest log length with no effect or child run in flight."""
+        """For each log position, the last point up to it with no effect or child run running."""
         cuts: list[int] = []
         running: set[bytes] = set()
         for position, record in enumerate(self.records):

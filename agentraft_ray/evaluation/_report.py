@@ -42,7 +42,10 @@ class EvaluationReport:
 
     @property
     def silent_rate(self) -> Estimate:
-        """The share of conclusive trials that were silent, or missed in the mode "detect"."""
+        """The share of conclusive trials whose fault went undetected.
+
+        These trials have the outcome "silent", or "missed" in the mode "detect".
+        """
         return self.summary.silent_rate
 
     @classmethod
@@ -101,7 +104,7 @@ class EvaluationReport:
         )
 
     def check(self, *, max_silent_rate: float) -> None:
-        """Raise `AssertionError` with the whole report if `violation` finds one. Use in tests."""
+        """Raise `AssertionError` with the whole report if the limit is violated. Use in tests."""
         if (reason := self.violation(max_silent_rate)) is not None:
             raise AssertionError(f"{reason}\n\n{self}")
 

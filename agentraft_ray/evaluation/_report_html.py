@@ -211,8 +211,8 @@ def _weakest(evaluation: Evaluation, summary: EvaluationSummary) -> _Markup:
     ]
     urgent = summary.suggestions[: wording.MAX_SUGGESTIONS]
     advice = (
-        _tag("li", "Add ", _tag("code", one.check), f", which {wording.advice(one)}.")
-        for one in urgent
+        _tag("li", "Add ", _tag("code", finding.check), f", which {wording.advice(finding)}.")
+        for finding in urgent
     )
     plot = _table([["step", wording.silent_word(evaluation), "0 to 100 %"], *rows])
     return _section(

@@ -101,7 +101,7 @@ def outcome_table(unit: str, verified: Outcomes, unverified: Outcomes | None) ->
 
 
 def catchers(cell: Cell) -> str:
-    """Return the verifiers and guard rules that caught the faults of a cell."""
+    """Return the verifiers and guard rules that caught the faults in a group of trials."""
     return ", ".join(f"{name} ({count:,})" for name, count in cell.caught_by.items())
 
 
@@ -167,7 +167,7 @@ def site_text(trial: Trial) -> str:
 
 
 def example_fields(trial: Trial) -> list[tuple[str, str]]:
-    """Return the labelled details of a silent trial."""
+    """Return the labelled details of a trial whose fault went undetected."""
     fields = {
         "before": trial.before,
         "after": trial.after,

@@ -31,8 +31,10 @@ __all__ = [
 Judgment = Literal["right", "wrong", "unsure"]
 
 MAX_LABELS = 10_000
-_POOL = 3 * MAX_LABELS  # the most suspect stratum is sampled at about three times the average rate
-_MIN_SHARE = 0.005  # of a stratum, so that the pool has some of its outputs
+# The stratum with the highest scores is sampled at about three times the average rate.
+_POOL = 3 * MAX_LABELS
+# The minimum share of outputs in a stratum, so that the pool contains some of them.
+_MIN_SHARE = 0.005
 # The share of the outputs with the highest scores, and the sampling rate relative to the rest.
 # Higher rates would find more errors if the verifier is good, but leave too few labels for the
 # errors that it cannot see.
@@ -132,7 +134,7 @@ class Sampler:
                 self._pool = sorted(self._pool)[:_POOL]
 
     def strata(self) -> tuple[Stratum, ...]:
-        """Return the sample, most suspect stratum first."""
+        """Return the sample by stratum, starting with the highest error scores."""
         pool, strata, above = sorted(self._pool)[:_POOL], [], float("inf")
         for lowest, boost in _boundaries(self._counts):
             size = sum(count for score, count in self._counts.items() if lowest <= score < above)
@@ -153,7 +155,10 @@ class Sampler:
 
 
 def _boundaries(counts: Counter[float]) -> Iterator[tuple[float, int]]:
-    """Yield the lowest score and the boost of each stratum. Equal scores are never separated."""
+    """Yield the lowest score and the relative sampling rate of each stratum.
+
+    Equal scores are never separated.
+    """
     scores, total, taken = sorted(counts, reverse=True), counts.total(), 0.0
     shares = [count / total for count in itertools.accumulate(counts[score] for score in scores)]
     for target, boost in _TIERS:
@@ -223,8 +228,8 @@ def estimate(strata: Sequence[Stratum], labels: Mapping[str, Judgment]) -> Audit
     """Return the error rate that the labels imply."""
     found = [Counter(labels[run_id] for run_id in _prefix(stratum, labels)) for stratum in strata]
     tallies = [
-        _Tally(stratum.size, one.total(), one["wrong"], one["unsure"])
-        for stratum, one in zip(strata, found, strict=True)
+        _Tally(stratum.size, tally.total(), tally["wrong"], tally["unsure"])
+        for stratum, tally in zip(strata, found, strict=True)
     ]
     rate, total = _rate(tallies), sum(found, Counter[Judgment]())
     return AuditEstimate(
@@ -263,7 +268,7 @@ def _labels_to_reach(
 
     def is_enough(labels: int) -> bool:
         counts = Counter(sequence[:labels])
-        rate = _rate([one.extended(counts[index]) for index, one in enumerate(tallies)])
+        rate = _rate([entry.extended(counts[index]) for index, entry in enumerate(tallies)])
         return rate.high - rate.low <= width
 
     needed = bisect.bisect_left(range(len(sequence) + 1), True, lo=now, key=is_enough)

@@ -33,7 +33,7 @@ Answer = Callable[[str], str | None]
 """A function that returns a human's answer to a question, or None to leave the run waiting."""
 
 _MAX_RESUMES = 100
-_MAX_WAIT_S = 120.0  # for an unavailable service, in total
+_MAX_WAIT_S = 120.0  # The total time that a run may wait for unavailable services.
 
 
 class NoVerifier(Verifier):
@@ -81,7 +81,7 @@ def check_placement(pipeline: Pipeline) -> None:
 
 
 def _is_outside_trial(_: logging.LogRecord) -> bool:
-    """Filter the warnings that injected faults cause."""
+    """Return False for a log record to suppress, because a trial is expected to cause it."""
     interceptor = current_interceptor.get()
     return not isinstance(interceptor, TrialInterceptor) or not (
         interceptor.is_quiet or interceptor.undeclared or interceptor.invalid_stub
@@ -201,7 +201,7 @@ class Sandbox:
 
 
 def _is_routine(wait: WaitView, interceptor: TrialInterceptor) -> bool:
-    """Return True unless a verifier or the fault has caused the request for approval."""
+    """Return True if a request for approval was caused by neither a verifier nor the fault."""
     if wait.verdict is not None and wait.verdict.kind != "pass":
         return False
     clean = interceptor.clean

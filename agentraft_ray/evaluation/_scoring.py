@@ -1,4 +1,4 @@
-"""Decides whether a run is correct, and how an injected fault ended."""
+"""Scoring of evaluation runs: whether a run is correct, and the outcome of its fault."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ def usage_of(cost: Cost) -> Usage:
 
 
 class Objection(NamedTuple):
-    """A `Catch`, and the digest of the output or arguments that it is about."""
+    """A rejection or block (a `Catch`), with the digest of the output or arguments."""
 
     catch: Catch
     subject: bytes
@@ -209,7 +209,7 @@ class Judge:
         decision = await (
             scorer(**arguments) if is_async(scorer) else in_thread(lambda: scorer(**arguments))
         )
-        if type(decision).__name__ not in ("bool", "bool_"):  # NumPy has its own
+        if type(decision).__name__ not in ("bool", "bool_"):  # NumPy has its own boolean type.
             raise InvalidConfig(f"a scorer must return True or False, got {decision!r:.100}.")
         return bool(decision)
 
@@ -220,7 +220,7 @@ class Judge:
         return run.result.success and not any(await self._flaws(run, found)), stability
 
     async def trial(self, run: SandboxRun, stability: Stability) -> TrialRun:
-        """Return how the fault of a run ended."""
+        """Return the outcome of a run with an injected fault."""
         live = [entry for entry in run.recording.entries if entry.position >= run.cut]
         caught = self._first_catch(run, live)
         try:
@@ -295,7 +295,7 @@ class Judge:
     async def _flaws(self, run: SandboxRun, found: _Comparison) -> tuple[str, str]:
         """Return why the output is wrong and why the effects are wrong, with "" for correct."""
         scores_effects = "effects" in self._parameters
-        # Only its effects have shipped; the scorer sees them with the clean output.
+        # A failed run delivers no output, so the scorer sees its effects with the clean output.
         if not run.result.success:
             is_wrong = bool(found.unexpected) and not (
                 scores_effects and await self.accepts(self._clean, found.effects + found.missing)
@@ -346,7 +346,7 @@ class Judge:
         )
         for record in records:
             index = next(
-                (index for index, one in enumerate(missing) if self._is_same(one, record)), None
+                (index for index, item in enumerate(missing) if self._is_same(item, record)), None
             )
             if index is None:
                 unexpected.append(record)
@@ -432,9 +432,9 @@ def _effects_in_force(effects: list[tuple[int, CallRecorded]]) -> list[CallRecor
     return [record for _, record in effects if status_of(record) != "failed"]
 
 
-def _is_equal(one: bytes, other: bytes) -> bool:
+def _is_equal(first: bytes, other: bytes) -> bool:
     """Compare encoded values. The order of the keys of a dict does not matter."""
     try:
-        return one == other or bool(decode_output(one) == decode_output(other))
+        return first == other or bool(decode_output(first) == decode_output(other))
     except ValueError:  # an array has no truth value
         return False

@@ -32,7 +32,7 @@ class Suggestion:
 
 
 class _Remedy(NamedTuple):
-    name: str  # as it appears in the verdicts of this check
+    name: str  # The name of the check as it appears in its verdicts.
     check: str
     purpose: str
     uses_model: bool = False

@@ -125,7 +125,7 @@ class EvaluationSummary:
 
 
 def is_silent(run: TrialRun) -> bool:
-    """Return True if nothing caught a fault that mattered."""
+    """Return True if a trial's fault caused harm and was not detected."""
     return run.outcome in ("silent", "missed")
 
 
@@ -150,7 +150,7 @@ def summarize(evaluation: Evaluation) -> EvaluationSummary:
     verified = _outcomes([(trial.task_id, trial.verified.outcome) for trial in trials], names)
     bare = [(trial.task_id, trial.unverified) for trial in trials if trial.unverified is not None]
     unprotected = [(run.task_id, run.unprotected) for run in clean if run.unprotected is not None]
-    # Not the stored runs that could not be used.
+    # Exclude the stored runs that could not be used.
     measured = [run for run in clean if run.verdicts or run.cost != Usage()]
     return EvaluationSummary(
         silent_rate=verified.rates[names[-1]],
@@ -398,5 +398,5 @@ def _paired_clean_runs(
     return ((earlier[run.task_id], run) for run in current.clean_runs if run.task_id in earlier)
 
 
-def _difference(one: Usage, other: Usage) -> Usage:
-    return Usage(one.tokens - other.tokens, one.usd - other.usd, one.seconds - other.seconds)
+def _difference(first: Usage, other: Usage) -> Usage:
+    return Usage(first.tokens - other.tokens, first.usd - other.usd, first.seconds - other.seconds)

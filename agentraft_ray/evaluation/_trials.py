@@ -12,7 +12,7 @@ __all__ = ["Catch", "CleanRun", "Evaluation", "Mode", "Trial", "TrialOutcome", "
 TrialOutcome = Literal[
     "recovered", "stopped", "harmless", "silent", "inconclusive", "detected", "missed"
 ]
-"""How a fault ended. The mode "full" yields the first five, and "detect" the last three."""
+"""The outcome of a trial. The mode "full" yields the first five, and "detect" the last three."""
 
 Mode = Literal["full", "detect"]
 

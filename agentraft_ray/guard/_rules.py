@@ -91,11 +91,11 @@ class _Precondition:
             parameter for parameter in parameters if parameter.kind is not parameter.VAR_KEYWORD
         ]
         self.name = name
-        self.parameters = [one.name for one in named if one.name not in _TRACE_PARAMETERS]
+        self.parameters = [tool.name for tool in named if tool.name not in _TRACE_PARAMETERS]
         self._function = function
         self._is_async = is_async(function)
         self.takes_all = len(named) < len(parameters)
-        self._trace_parameters = [one.name for one in named if one.name in _TRACE_PARAMETERS]
+        self._trace_parameters = [tool.name for tool in named if tool.name in _TRACE_PARAMETERS]
         self._hint = (
             " ".join((function.__doc__ or "").split()) if inspect.isroutine(function) else ""
         )
@@ -380,7 +380,9 @@ class Guard:
         """
         for name, tool in tools.items():
             function = function_of(tool)
-            same = (one.name for one in self._tools.values() if _is_same(one.function, function))
+            same = (
+                entry.name for entry in self._tools.values() if _is_same(entry.function, function)
+            )
             declared = next(same, name)
             if name not in self._tools and declared != name:
                 raise InvalidConfig(
@@ -539,9 +541,9 @@ class Guard:
     def _unique(self, tool: str, name: str) -> str:
         taken = self.rule_names(tool)
         return next(
-            one
-            for one in (name, *(f"{name} {number}" for number in range(2, len(taken) + 2)))
-            if one not in taken
+            candidate
+            for candidate in (name, *(f"{name} {number}" for number in range(2, len(taken) + 2)))
+            if candidate not in taken
         )
 
 

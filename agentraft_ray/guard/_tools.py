@@ -100,9 +100,9 @@ def describe_schema(name: str, schema: Mapping[str, Any]) -> ToolInfo:
     """Return the description of a tool whose arguments have this JSON Schema."""
     properties = schema.get("properties", {})
     defaults = {
-        key: one["default"]
-        for key, one in properties.items()
-        if isinstance(one, Mapping) and "default" in one
+        key: property_schema["default"]
+        for key, property_schema in properties.items()
+        if isinstance(property_schema, Mapping) and "default" in property_schema
     }
     return ToolInfo(
         name,

@@ -46,10 +46,10 @@ class AuditView:
     next: AuditItem | None = None
 
 
-async def _writable_audit(name: _Name, services: Serving, who: Operator) -> BatchAudit:
-    if who.pipelines:
+async def _writable_audit(name: _Name, services: Serving, principal: Operator) -> BatchAudit:
+    if principal.pipelines:
         check_pipeline_access(
-            who, (await services.client.batch(name).status(refresh=False)).pipeline
+            principal, (await services.client.batch(name).status(refresh=False)).pipeline
         )
     return BatchAudit(services.client, name)
 

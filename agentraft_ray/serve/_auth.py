@@ -253,7 +253,7 @@ async def answer(
     response: str,
     *,
     question: str,
-    who: Principal,
+    principal: Principal,
     command_id: str,
 ) -> int:
     """Record a reviewer's answer, and submit it once enough reviewers give the same answer.
@@ -265,31 +265,35 @@ async def answer(
         return 0
     asked = await client.question(run_id, question)
     pipeline = (await client.summary(asked.run_id)).pipeline
-    check_pipeline_access(who, pipeline)
+    check_pipeline_access(principal, pipeline)
     output = {"question": asked.question, "answer": response}
     needed = await approvers.needed(
         Approval(
-            by=who.name, run_id=asked.run_id, pipeline=pipeline, step=asked.step, output=output
+            by=principal.name,
+            run_id=asked.run_id,
+            pipeline=pipeline,
+            step=asked.step,
+            output=output,
         )
     )
     if needed > 1:
         endorsement = command_id and f"{command_id}-endorse"
         reviewers = await client.endorse_answer(
-            asked.run_id, response, question=asked.digest, by=who.name, command_id=endorsement
+            asked.run_id, response, question=asked.digest, by=principal.name, command_id=endorsement
         )
         missing = needed - len({reviewer.casefold() for reviewer in reviewers})
         if missing > 0:
             return missing
-    await client.answer_exactly(run_id, asked, response, by=who.name, command_id=command_id)
+    await client.answer_exactly(run_id, asked, response, by=principal.name, command_id=command_id)
     return 0
 
 
-def check_pipeline_access(who: Principal, pipeline: str) -> None:
+def check_pipeline_access(principal: Principal, pipeline: str) -> None:
     """Raise Refusal if the client's token is restricted to other pipelines."""
-    if not who.may_use(pipeline):
+    if not principal.may_use(pipeline):
         raise Refusal(
             403,
             "pipeline",
-            f"token {who.name!r} is restricted to the pipelines "
-            f"{', '.join(sorted(who.pipelines))}, got {pipeline!r:.200}.",
+            f"token {principal.name!r} is restricted to the pipelines "
+            f"{', '.join(sorted(principal.pipelines))}, got {pipeline!r:.200}.",
         )

@@ -203,9 +203,9 @@ class BatchPages(AsyncBatch):
         kept: list[Entry] = []
         async for entries in self._select(table, filters, refreshes=False):
             rest = [
-                one
-                for one in entries
-                if not bounds or (key(one) < bounds[0] if descending else key(one) > bounds[0])
+                row
+                for row in entries
+                if not bounds or (key(row) < bounds[0] if descending else key(row) > bounds[0])
             ]
             kept = (heapq.nlargest if descending else heapq.nsmallest)(limit, kept + rest, key=key)
         return kept
@@ -268,8 +268,8 @@ def _preview(value: object) -> dict[str, str]:
     plain = output_as_json(value)
     fields = list(plain.items()) if isinstance(plain, dict) and plain else [("", plain)]
     shown = {
-        _text(name, _MAX_NAME_CHARS): _text(one, _MAX_VALUE_CHARS)
-        for name, one in fields[:_MAX_FIELDS]
+        _text(name, _MAX_NAME_CHARS): _text(field_value, _MAX_VALUE_CHARS)
+        for name, field_value in fields[:_MAX_FIELDS]
     }
     return (
         shown

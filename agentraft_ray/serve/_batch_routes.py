@@ -126,7 +126,7 @@ async def list_batches(services: Serving, _: Reader) -> list[BatchView]:
 
 @batch_router.get("/{name}", response_model=BatchView, responses=problems(404))
 async def get_batch(
-    who: Reader,
+    principal: Reader,
     batch: NamedBatch,
     services: Serving,
     refresh: Annotated[
@@ -142,7 +142,7 @@ async def get_batch(
     """Return the progress, cost and estimated time left of a batch."""
     if not refresh:
         return BatchView(**(await batch.status(refresh=False)).to_dict())
-    async with services.heavy.one(who.name):
+    async with services.heavy.one(principal.name):
         return BatchView(**(await batch.status()).to_dict())
 
 
@@ -190,7 +190,7 @@ async def list_batch_rows(
     "/{name}/retry", status_code=202, response_model=RowsChanged, responses=problems(404)
 )
 async def retry_batch_rows(
-    who: Operator, batch: NamedBatch, selection: RowSelection, services: Serving
+    principal: Operator, batch: NamedBatch, selection: RowSelection, services: Serving
 ) -> RowsChanged:
     """Queue failed, cancelled and waiting rows to run again.
 
@@ -206,8 +206,8 @@ async def retry_batch_rows(
         return None
 
     among: tuple[RowStatus, ...] = ("waiting", "failed", "cancelled")
-    result = await _for_each(services, who, batch, selection, among, collect)
-    await batch.retry(by=who.name, positions=positions, status=among)
+    result = await _for_each(services, principal, batch, selection, among, collect)
+    await batch.retry(by=principal.name, positions=positions, status=among)
     return result
 
 
@@ -215,7 +215,7 @@ async def retry_batch_rows(
     "/{name}/cancel", status_code=202, response_model=RowsChanged, responses=problems(404)
 )
 async def cancel_batch_rows(
-    who: Operator, batch: NamedBatch, selection: RowSelection, services: Serving
+    principal: Operator, batch: NamedBatch, selection: RowSelection, services: Serving
 ) -> RowsChanged:
     """Cancel rows that have not ended. Input rows that have not been read are unaffected."""
     runs: dict[int, str | None] = {}
@@ -224,9 +224,9 @@ async def cancel_batch_rows(
         runs[entry.position] = None if entry.status == "pending" else run_id
 
     result = await _for_each(
-        services, who, batch, selection, ("pending", "running", "waiting"), collect
+        services, principal, batch, selection, ("pending", "running", "waiting"), collect
     )
-    result.rows = await batch.cancel(by=who.name, positions=list(runs))
+    result.rows = await batch.cancel(by=principal.name, positions=list(runs))
     for run_id in filter(None, runs.values()):
         if not await services.client.has_ended(run_id):
             await notify(services, run_id)
@@ -237,7 +237,7 @@ async def cancel_batch_rows(
     "/{name}/approve", status_code=202, response_model=RowsChanged, responses=problems(404)
 )
 async def approve_batch_rows(
-    who: Operator,
+    principal: Operator,
     batch: NamedBatch,
     selection: RowApproval,
     services: Serving,
@@ -265,10 +265,10 @@ async def approve_batch_rows(
             return "The waiting output differs from the one that was displayed."
         missing = 0
         for wait in waits:
-            check_pipeline_access(who, (await client.summary(wait.run_id)).pipeline)
-            command_id = key_id(who, idempotency_key, "approve", wait.run_id, wait.step)
+            check_pipeline_access(principal, (await client.summary(wait.run_id)).pipeline)
+            command_id = key_id(principal, idempotency_key, "approve", wait.run_id, wait.step)
             details = {
-                "by": who.name,
+                "by": principal.name,
                 "note": selection.note,
                 "digest": wait.digest,
                 "command_id": command_id,
@@ -280,12 +280,14 @@ async def approve_batch_rows(
             await notify(services, wait.run_id)
         return f"Your approval was recorded, and {missing} more must approve." if missing else None
 
-    return await _for_each(services, who, batch, selection, ("waiting", "failed"), approve_row)
+    return await _for_each(
+        services, principal, batch, selection, ("waiting", "failed"), approve_row
+    )
 
 
 async def _for_each(
     services: Services,
-    who: Principal,
+    principal: Principal,
     batch: BatchPages,
     selection: RowSelection,
     among: Collection[RowStatus],
@@ -302,15 +304,17 @@ async def _for_each(
         raise Refusal(
             422, "invalid", "The request must select rows with positions, status or cause."
         )
-    check_pipeline_access(who, (await batch.status(refresh=False)).pipeline)
+    check_pipeline_access(principal, (await batch.status(refresh=False)).pipeline)
     skipped = []
-    async with services.heavy.one(who.name):
+    async with services.heavy.one(principal.name):
         rows = await batch.selection(filters, among, selection.start, _MAX_ROWS + 1)
         for entry, run_id in rows[:_MAX_ROWS]:
             try:
                 # An earlier pipeline of the batch may have had another name.
-                if who.pipelines and run_id is not None:
-                    check_pipeline_access(who, (await services.client.summary(run_id)).pipeline)
+                if principal.pipelines and run_id is not None:
+                    check_pipeline_access(
+                        principal, (await services.client.summary(run_id)).pipeline
+                    )
                 reason = await act(entry, run_id)
             except StoreError:
                 raise

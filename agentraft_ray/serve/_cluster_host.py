@@ -82,7 +82,9 @@ class ClusterHost:
 
     def plans(self) -> Mapping[str, PlanSpec]:
         """Return the plans of the served pipelines, by name."""
-        return {name: one.compiled.plan.spec for name, one in self._coordinators.items()}
+        return {
+            name: coordinator.compiled.plan.spec for name, coordinator in self._coordinators.items()
+        }
 
     async def start(self, name: str, task: Task, run_id: str) -> bool:
         """Submit a run to the cluster, and return whether it was newly created."""
@@ -158,8 +160,8 @@ def cluster_services(settings: ServeSettings, cluster_settings: ClusterSettings)
 
 def _coordinators(cluster: Cluster, settings: ServeSettings) -> dict[str, Coordinator]:
     found = {
-        name: cluster.coordinator(one.path, one.verifier or None, one.run_settings(), None)
-        for name, one in settings.pipelines.items()
+        name: cluster.coordinator(entry.path, entry.verifier or None, entry.run_settings(), None)
+        for name, entry in settings.pipelines.items()
     }
     check_distinct_fingerprints({name: coordinator.compiled for name, coordinator in found.items()})
     return found

@@ -108,15 +108,15 @@ class McpEndpoint:
     async def _list(self, ctx: Any, _: Any) -> Any:
         from mcp import types  # noqa: PLC0415
 
-        who = _principal_of(ctx)
+        principal = _principal_of(ctx)
         tools = []
-        if "submit" in who.scopes:
-            plans = self._plans(who).items()
+        if "submit" in principal.scopes:
+            plans = self._plans(principal).items()
             tools += [
                 types.Tool(name=name, description=_tool_description(plan), input_schema=_TASK)
                 for name, (_, plan) in plans
             ]
-        if "read" in who.scopes:
+        if "read" in principal.scopes:
             schema = {
                 "type": "object",
                 "properties": {"run_id": _RUN_ID, "start": _START},
@@ -150,7 +150,7 @@ class McpEndpoint:
         )
 
     async def _execute(
-        self, who: Principal, tool: str, given: dict[str, Any]
+        self, principal: Principal, tool: str, given: dict[str, Any]
     ) -> tuple[str, dict[str, Any]]:
         """Execute a tool, and return its result as text and as structured data."""
         run_id, goal, inputs = (
@@ -168,10 +168,10 @@ class McpEndpoint:
                 422, "invalid", f"start must be a non-negative integer, got {start!r:.50}."
             )
         if tool == _STATUS_TOOL:
-            _check_scope(who, "read")
+            _check_scope(principal, "read")
         else:
-            _check_scope(who, "submit")
-            if tool not in (plans := self._plans(who)):
+            _check_scope(principal, "submit")
+            if tool not in (plans := self._plans(principal)):
                 raise Refusal(
                     404,
                     "not-found",
@@ -236,13 +236,13 @@ class McpEndpoint:
             case _:
                 return run.error or run.status, found | {"error": run.error}
 
-    def _plans(self, who: Principal) -> dict[str, tuple[str, PlanSpec]]:
+    def _plans(self, principal: Principal) -> dict[str, tuple[str, PlanSpec]]:
         """Return the served name and plan of each pipeline that a client may run, by tool name."""
         plans = sorted(self._services.host.plans().items())
         return {
             re.sub(r"[^A-Za-z0-9_-]", "_", name): (name, plan)
             for name, plan in plans
-            if who.may_use(plan.name)
+            if principal.may_use(plan.name)
         }
 
 
@@ -267,13 +267,13 @@ def _principal_of(ctx: Any) -> Principal:
     return principal
 
 
-def _check_scope(who: Principal, scope: Scope) -> None:
-    if scope not in who.scopes:
+def _check_scope(principal: Principal, scope: Scope) -> None:
+    if scope not in principal.scopes:
         raise Refusal(
             403,
             "scope",
-            f"This tool requires the scope {scope!r}, but token {who.name!r} has only: "
-            f"{', '.join(sorted(who.scopes))}",
+            f"This tool requires the scope {scope!r}, but token {principal.name!r} has only: "
+            f"{', '.join(sorted(principal.scopes))}",
         )
 
 

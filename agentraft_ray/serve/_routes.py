@@ -106,13 +106,15 @@ Submitter = Annotated[Principal, Depends(_require_scope("submit"))]
 Operator = Annotated[Principal, Depends(_require_scope("operate"))]
 
 
-async def _stream_slot(services: Serving, who: Reader) -> AsyncIterator[None]:
-    with services.streams.one(who.name):
+async def _stream_slot(services: Serving, principal: Reader) -> AsyncIterator[None]:
+    with services.streams.one(principal.name):
         yield
 
 
-async def _heavy_slot(request: Request, services: Serving, who: Reader) -> AsyncIterator[None]:
-    async with services.heavy.one(who.name):
+async def _heavy_slot(
+    request: Request, services: Serving, principal: Reader
+) -> AsyncIterator[None]:
+    async with services.heavy.one(principal.name):
         if await request.is_disconnected():
             raise Refusal(400, "gone", "The client disconnected.")
         yield
@@ -136,10 +138,10 @@ RunPath = Annotated[
 """A run id in a URL path. The ``~`` prefix stops clients from normalizing ``.`` and ``..``."""
 
 
-async def _decider(run_id: RunPath, services: Serving, who: Operator) -> Principal:
-    if who.pipelines:
-        check_pipeline_access(who, (await services.client.summary(run_id)).pipeline)
-    return who
+async def _decider(run_id: RunPath, services: Serving, principal: Operator) -> Principal:
+    if principal.pipelines:
+        check_pipeline_access(principal, (await services.client.summary(run_id)).pipeline)
+    return principal
 
 
 async def notify(services: Services, run_id: str) -> None:
@@ -147,8 +149,8 @@ async def notify(services: Services, run_id: str) -> None:
 
     Its ancestors are resumed too, because a child run continues only when they do.
     """
-    for one in (run_id, *await services.client.ancestors(run_id)):
-        await services.host.wake(one)
+    for related_id in (run_id, *await services.client.ancestors(run_id)):
+        await services.host.wake(related_id)
 
 
 Decider = Annotated[Principal, Depends(_decider)]
@@ -265,7 +267,7 @@ async def submit_run(
     payload: Submission,
     response: Response,
     services: Serving,
-    who: Submitter,
+    principal: Submitter,
     idempotency_key: IdempotencyKey = None,
 ) -> Accepted:
     """Start a run, and respond as soon as it is durably stored.
@@ -273,9 +275,9 @@ async def submit_run(
     With an `Idempotency-Key` or a `run_id`, the request is safe to repeat and never creates a
     second run.
     """
-    if who.pipelines and (plan := services.host.plans().get(payload.pipeline)) is not None:
-        check_pipeline_access(who, plan.name)
-    run_id = payload.run_id or key_id(who, idempotency_key, "submit") or uuid.uuid4().hex
+    if principal.pipelines and (plan := services.host.plans().get(payload.pipeline)) is not None:
+        check_pipeline_access(principal, plan.name)
+    run_id = payload.run_id or key_id(principal, idempotency_key, "submit") or uuid.uuid4().hex
     created = await services.host.start(
         payload.pipeline, Task(payload.goal, payload.inputs, run_id), run_id
     )
@@ -411,15 +413,15 @@ async def approve_step(
     run_id: RunPath,
     decision: Decision,
     services: Serving,
-    who: Decider,
+    principal: Decider,
     idempotency_key: IdempotencyKey = None,
 ) -> Done:
     """Approve the output, or the start, of a step that is waiting for review.
 
     If several reviewers are required, the approval takes effect with the last one.
     """
-    details = {"by": who.name, "note": decision.note, "digest": decision.digest or ""}
-    command_id = key_id(who, idempotency_key, "approve", run_id)
+    details = {"by": principal.name, "note": decision.note, "digest": decision.digest or ""}
+    command_id = key_id(principal, idempotency_key, "approve", run_id)
     missing = await approve(
         services.client, services.approvers, run_id, decision.step, command_id=command_id, **details
     )
@@ -434,7 +436,7 @@ async def deny_step(
     run_id: RunPath,
     decision: Decision,
     services: Serving,
-    who: Decider,
+    principal: Decider,
     idempotency_key: IdempotencyKey = None,
 ) -> Done:
     """Deny the output, or the start, of a step that is waiting for review.
@@ -442,9 +444,12 @@ async def deny_step(
     A denied output is discarded, and the step runs again if it has retries left. Denying the start
     of a step ends the run.
     """
-    details = {"by": who.name, "note": decision.note, "digest": decision.digest or ""}
+    details = {"by": principal.name, "note": decision.note, "digest": decision.digest or ""}
     await services.client.deny(
-        run_id, decision.step, command_id=key_id(who, idempotency_key, "deny", run_id), **details
+        run_id,
+        decision.step,
+        command_id=key_id(principal, idempotency_key, "deny", run_id),
+        **details,
     )
     await notify(services, run_id)
     return Done(run_id=run_id)
@@ -457,7 +462,7 @@ async def answer_question(
     run_id: RunPath,
     posted: AnswerRequest,
     services: Serving,
-    who: Decider,
+    principal: Decider,
     idempotency_key: IdempotencyKey = None,
 ) -> Done:
     """Answer a question from a run or one of its child runs.
@@ -466,14 +471,14 @@ async def answer_question(
     If several reviewers are required, the first answer that enough of them give counts. The rules
     of the run that asked apply.
     """
-    command_id = key_id(who, idempotency_key, "answer", run_id)
+    command_id = key_id(principal, idempotency_key, "answer", run_id)
     missing = await answer(
         services.client,
         services.approvers,
         run_id,
         posted.answer,
         question=posted.question,
-        who=who,
+        principal=principal,
         command_id=command_id,
     )
     await notify(services, run_id)
@@ -481,12 +486,14 @@ async def answer_question(
 
 
 @run_router.post("/{run_id}/label", response_model=Label, responses=problems(404, 409, 410))
-async def label_output(run_id: RunPath, posted: Label, services: Serving, who: Decider) -> Label:
+async def label_output(
+    run_id: RunPath, posted: Label, services: Serving, principal: Decider
+) -> Label:
     """Label an output in the server's cases file, for training and measuring verifiers.
 
     The run is not changed. A new label replaces an earlier one.
     """
-    async with services.heavy.one(who.name):
+    async with services.heavy.one(principal.name):
         await label(services.settings.cases, run_id, posted)
     return posted
 
@@ -495,11 +502,11 @@ async def label_output(run_id: RunPath, posted: Label, services: Serving, who: D
     "/{run_id}/cancel", status_code=202, response_model=Done, responses=problems(404, 410)
 )
 async def cancel_run(
-    run_id: RunPath, services: Serving, who: Decider, idempotency_key: IdempotencyKey = None
+    run_id: RunPath, services: Serving, principal: Decider, idempotency_key: IdempotencyKey = None
 ) -> Done:
     """Cancel a run. A finished run is left unchanged."""
-    command_id = key_id(who, idempotency_key, "cancel", run_id)
-    is_ended = await services.client.cancel(run_id, by=who.name, command_id=command_id)
+    command_id = key_id(principal, idempotency_key, "cancel", run_id)
+    is_ended = await services.client.cancel(run_id, by=principal.name, command_id=command_id)
     if not is_ended:
         await notify(services, run_id)
     return Done(run_id=run_id, is_ended=is_ended)
@@ -509,12 +516,12 @@ async def cancel_run(
     "/{run_id}/retry", status_code=202, response_model=Forked, responses=problems(404, 409, 410)
 )
 async def retry_run(
-    run_id: RunPath, services: Serving, who: Decider, payload: Retrying | None = None
+    run_id: RunPath, services: Serving, principal: Decider, payload: Retrying | None = None
 ) -> Forked:
     """Retry a failed or cancelled run from the failed step, with the same id and keys."""
     payload = payload or Retrying.model_validate({})
     await services.client.retry(
-        run_id, budget=budget_of(payload.budget), by=who.name, fresh=payload.fresh
+        run_id, budget=budget_of(payload.budget), by=principal.name, fresh=payload.fresh
     )
     return Forked(run_id=run_id, is_driven=await services.host.resume(run_id))
 
@@ -527,11 +534,11 @@ async def fork_run(
     payload: Forking,
     response: Response,
     services: Serving,
-    who: Decider,
+    principal: Decider,
     idempotency_key: IdempotencyKey = None,
 ) -> Forked:
     """Create a run that reuses the results before a step, and continues from that step."""
-    new_id = payload.run_id or key_id(who, idempotency_key, "fork", run_id) or None
+    new_id = payload.run_id or key_id(principal, idempotency_key, "fork", run_id) or None
     fork_id = await services.client.fork(
         run_id, payload.step, new_id=new_id, new_keys=payload.new_keys
     )
@@ -592,9 +599,9 @@ async def list_breakers(services: Serving, _: Reader) -> list[BreakerView]:
 
 
 @store_router.get("/me", response_model=Whoami, responses=problems())
-async def who_am_i(who: Reader) -> Whoami:
+async def who_am_i(principal: Reader) -> Whoami:
     """Return the name and scopes of the calling client."""
-    return Whoami(name=who.name, scopes=sorted(who.scopes), version=__version__)
+    return Whoami(name=principal.name, scopes=sorted(principal.scopes), version=__version__)
 
 
 def _pipeline(name: str, spec: PlanSpec) -> PipelineView:

@@ -87,8 +87,8 @@ class Server(uvicorn.Server):
             self._connection,
         )
         self._accepting = [
-            asyncio.create_task(self._connections.accept(one), name="accepting connections")
-            for one in sockets or ()
+            asyncio.create_task(self._connections.accept(listener), name="accepting connections")
+            for listener in sockets or ()
         ]
 
     async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:

@@ -86,8 +86,8 @@ def local_services(settings: ServeSettings, store: ClusterSettings) -> Opening:
     InvalidConfig, InvalidPipeline or VerifierUnavailable.
     """
     references = {
-        name: load_reference(one.path, one.verifier, one.run_settings())
-        for name, one in settings.pipelines.items()
+        name: load_reference(entry.path, entry.verifier, entry.run_settings())
+        for name, entry in settings.pipelines.items()
     }
 
     @asynccontextmanager
@@ -299,9 +299,9 @@ class LocalHost:
         now = time.time()
         return breaker_views(
             {
-                scope: one
+                scope: status
                 for hosted in self._pipelines.values()
-                for scope, one in hosted.statuses(now).items()
+                for scope, status in hosted.statuses(now).items()
             },
             now,
         )

@@ -154,7 +154,7 @@ def _add_errors(app: FastAPI) -> None:
                 {},
             )
         wrong = "; ".join(
-            f"{'.'.join(map(str, one['loc']))}: {one['msg']}" for one in error.errors()
+            f"{'.'.join(map(str, item['loc']))}: {item['msg']}" for item in error.errors()
         )
         return _problem_response(Refusal(422, "invalid", wrong[:2_000]).problem, {})
 

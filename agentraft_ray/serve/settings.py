@@ -160,7 +160,8 @@ class ServeSettings(LayeredSettings):
             return {path: {"path": path} for path in given}
         if isinstance(given, dict):
             return {
-                name: {"path": one} if isinstance(one, str) else one for name, one in given.items()
+                name: {"path": entry} if isinstance(entry, str) else entry
+                for name, entry in given.items()
             }
         return given
 

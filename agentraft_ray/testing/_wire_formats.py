@@ -143,8 +143,8 @@ def _openai_success(reply: Reply, request: ProviderRequest) -> dict[str, Any]:
             {"name": name, "arguments": json.dumps(arguments)} for name, arguments in reply.tools
         ]
         message["tool_calls"] = [
-            {"id": f"call_{position}_{n}", "type": "function", "function": one}
-            for n, one in enumerate(functions)
+            {"id": f"call_{position}_{n}", "type": "function", "function": function}
+            for n, function in enumerate(functions)
         ]
     stop = reply.stop or ("tool_calls" if reply.tools else "stop")
     return {
@@ -328,7 +328,7 @@ def _guardrail_success(reply: Reply, request: ProviderRequest) -> dict[str, Any]
         }
         for kind, score in reply.scores.items()
     ]
-    is_blocked = any(one["detected"] for one in filters)
+    is_blocked = any(entry["detected"] for entry in filters)
     total = sum(len(block["text"]["text"]) for block in request.body["content"])
     unused = (
         "topicPolicy",

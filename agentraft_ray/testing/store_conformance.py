@@ -172,14 +172,14 @@ async def _paged(
     return found
 
 
-async def until(condition: Callable[[], Any], what: str) -> None:
+async def until(condition: Callable[[], Any], description: str) -> None:
     """Poll an asynchronous condition until it holds, or fail after 10 seconds."""
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(_DEADLINE_S):
             while not await condition():  # noqa: ASYNC110 - the condition is another server's
                 await asyncio.sleep(0.01)
             return
-    raise AssertionError(f"timed out after {_DEADLINE_S} s waiting until {what}")
+    raise AssertionError(f"timed out after {_DEADLINE_S} s waiting until {description}")
 
 
 class StoreConformance:
@@ -293,7 +293,7 @@ class StoreConformance:
             run_id, head = new_run_id(), chain(GENESIS, b"first")
             await store.admit(taken := new_run_id(), digest(b"other"), b"first", head)
             writers = [
-                LogWriter(store, one, OwnerToken(1, "owner"), 1, head) for one in (run_id, taken)
+                LogWriter(store, item, OwnerToken(1, "owner"), 1, head) for item in (run_id, taken)
             ]
             claims = [writer.entry(b"claim", claim=NO_OWNER) for writer in writers]
             answers = await store.admit_many(
@@ -539,7 +539,7 @@ class StoreConformance:
             await expect_error(
                 store.append_many([other.entry(b"one"), first, second]), InvalidConfig
             )
-            assert [len(await store.read(one.run_id)) for one in (writer, other)] == [2, 2], (
+            assert [len(await store.read(item.run_id)) for item in (writer, other)] == [2, 2], (
                 "a rejected batch must write nothing"
             )
 
@@ -557,7 +557,7 @@ class StoreConformance:
             )
             for number, writer in enumerate(writers):
                 assert (await store.read(writer.run_id))[2:] == [
-                    b"%d" % one for one in range(1 + number % 7)
+                    b"%d" % index for index in range(1 + number % 7)
                 ]
 
     # --- Ownership ---
@@ -787,12 +787,15 @@ class StoreConformance:
         async with self.opened() as store:
             writers = [await create_run(store) for _ in range(3)]
             ids = [writer.run_id for writer in writers]
-            assert [one for one in await store.open_runs() if one in ids] == ids
+            assert [entry for entry in await store.open_runs() if entry in ids] == ids
             await writers[1].write(b"parked", status="parked")
             await writers[0].write(b"finished", status="finished")
-            assert [one for one in await store.open_runs() if one in ids] == ids[1:]
+            assert [entry for entry in await store.open_runs() if entry in ids] == ids[1:]
             await writers[2].write(b"finished", status="finished")
-            assert [one for one in await store.finished_runs() if one in ids] == [ids[0], ids[2]]
+            assert [entry for entry in await store.finished_runs() if entry in ids] == [
+                ids[0],
+                ids[2],
+            ]
             assert not set(await store.finished_runs(3600)) & set(ids)
             assert not (
                 await store.admit(ids[0], digest(b"task"), b"again", digest(b"again"))
@@ -815,16 +818,16 @@ class StoreConformance:
             )
             for size in (1, 2, 3, 100):
                 assert [
-                    one for one in await _paged(store, "unfinished", size) if one in ids
+                    entry for entry in await _paged(store, "unfinished", size) if entry in ids
                 ] == unfinished
                 assert [
-                    one for one in await _paged(store, "finished", size) if one in ids
+                    entry for entry in await _paged(store, "finished", size) if entry in ids
                 ] == finished
             first = await store.list_runs("unfinished", 1)
             assert await store.list_runs("unfinished", 0) == []
             await writers[6].write(b"finished", status="finished")
             assert [
-                one for one in await _paged(store, "unfinished", 2, first[0]) if one in ids
+                entry for entry in await _paged(store, "unfinished", 2, first[0]) if entry in ids
             ] == unfinished[1:]
 
     async def test_finished_runs_are_listed_and_counted_by_outcome(self) -> None:
@@ -845,8 +848,10 @@ class StoreConformance:
                 part: count - before[part] for part, count in (await store.count_finished()).items()
             }
             assert added == {"finished": 3, "failed": 1, "cancelled": 1}
-            assert [one for one in await _paged(store, "failed", 2) if one in ids] == [ids[1]]
-            assert [one for one in await _paged(store, "cancelled", 2) if one in ids] == [ids[2]]
+            assert [entry for entry in await _paged(store, "failed", 2) if entry in ids] == [ids[1]]
+            assert [entry for entry in await _paged(store, "cancelled", 2) if entry in ids] == [
+                ids[2]
+            ]
 
     async def test_run_summary_is_empty_or_current(self) -> None:
         """Check that a run's summary (`RunBrief`) is either empty or up to date."""
@@ -944,7 +949,8 @@ class StoreConformance:
                 ).kind is AnswerKind.APPENDED
                 for number in range(point, last):
                     answer = await new.write(
-                        b"%d" % number, needs_blobs=tuple(b"blob %d" % one for one in range(point))
+                        b"%d" % number,
+                        needs_blobs=tuple(b"blob %d" % index for index in range(point)),
                     )
                     assert answer.kind is AnswerKind.APPENDED
                 written = [record for record in await store.read(writer.run_id) if record.isdigit()]
@@ -990,7 +996,7 @@ class StoreConformance:
         async with self.opened() as store:
             writer = await create_run(store)
             sent = [Command(f"c{number}", b"body %d" % number) for number in (3, 1, 2)]
-            assert [await store.push_command(writer.run_id, one) for one in sent] == [True] * 3
+            assert [await store.push_command(writer.run_id, item) for item in sent] == [True] * 3
             assert not await store.push_command(writer.run_id, Command("c1", b"other"))
             assert await store.inbox(writer.run_id) == sent
             await store.append(writer.entry(b"lost", index=9, taken=("c1",)))
@@ -1024,8 +1030,8 @@ class StoreConformance:
         async with self.opened() as store:
             owner, other = (f"owner-{secrets.token_hex(6)}" for _ in range(2))
             await store.notify(owner, "without-lease")
-            for one in (owner, other):
-                await store.renew_lease(one, 60.0)
+            for writer in (owner, other):
+                await store.renew_lease(writer, 60.0)
             reader = asyncio.create_task(store.read_queue(owner, "", 60.0))
             await store.notify(other, "of-another-owner")
             await store.notify(owner, "first")

@@ -164,9 +164,9 @@ class VerifierConformance:
             ("Paris has 5 people.", {"page": text}),
         ):
             blocked_s = asyncio.run(self._longest_block_s(output, read))
-            what = f"{type(output).__name__} as output" if read is None else "source"
+            subject = f"{type(output).__name__} as output" if read is None else "source"
             assert blocked_s < _MAX_BLOCKED_S, (
-                f"a long {what} blocked the event loop for {blocked_s:.1f} s"
+                f"a long {subject} blocked the event loop for {blocked_s:.1f} s"
             )
 
     async def _longest_block_s(self, output: Any, read: Any) -> float:

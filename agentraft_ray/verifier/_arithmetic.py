@@ -194,12 +194,14 @@ class Arithmetic:
         few = list(islice(numbers, _MAX_TERMS + 1))
         given = [
             amount
-            for position, one in enumerate(few)
-            for amount in _amounts(one, position, has_sizes=True)
+            for position, operand in enumerate(few)
+            for amount in _amounts(operand, position, has_sizes=True)
         ]
         return len(few) <= _MAX_TERMS and any(
-            _is_among(one, _results(one, given, is_average=False), _MAX_GIVEN_COINCIDENCE)
-            for one in self._amounts(claim, has_sizes=True)
+            _is_among(
+                candidate, _results(candidate, given, is_average=False), _MAX_GIVEN_COINCIDENCE
+            )
+            for candidate in self._amounts(claim, has_sizes=True)
         )
 
     def _explain_all(self) -> None:
@@ -390,7 +392,9 @@ class Arithmetic:
             if other.support and not other.is_label and not other.mention.is_year
         ]
         sizes = {
-            one.mention.size for one in (claim, *known) if one.mention.units.isdisjoint(_SHARES)
+            operand.mention.size
+            for operand in (claim, *known)
+            if operand.mention.units.isdisjoint(_SHARES)
         }
         is_average = _AVERAGE.search(claim.mention.before + claim.mention.after) is not None
         for has_sizes in (
@@ -402,8 +406,8 @@ class Arithmetic:
                 amount for other in known for amount in self._amounts(other, has_sizes=has_sizes)
             ]
             if any(
-                _is_computed(one, shown, self._sources, is_average=is_average)
-                for one in self._amounts(claim, has_sizes=has_sizes)
+                _is_computed(candidate, shown, self._sources, is_average=is_average)
+                for candidate in self._amounts(claim, has_sizes=has_sizes)
             ):
                 return True
         return False
@@ -535,7 +539,7 @@ def _is_structural(number: Mention, expression: Operation) -> bool:
             if (
                 part.operator == "/"
                 and part.right == number
-                and any(len(operands_of(one)) in number.written for one in parts_of(part.left))
+                and any(len(operands_of(piece)) in number.written for piece in parts_of(part.left))
             ):
                 return True
     return False
@@ -559,22 +563,22 @@ def _has_unit_of(result: Mention, expression: Operation) -> bool:
 def _is_computed(
     claim: _Amount, known: list[_Amount], sources: Sources, *, is_average: bool
 ) -> bool:
-    nearest = sorted(known, key=lambda one: abs(one.position - claim.position))
+    nearest = sorted(known, key=lambda operand: abs(operand.position - claim.position))
     # A small integer is easily explained by chance.
     is_precise = claim.value >= 100 * claim.step or claim.step < 1
     likely = (
         nearest
         if is_precise
         else [
-            one
-            for one in nearest
-            if one.units and one.units.isdisjoint(_SHARES) and claim.units & _SHARES
+            operand
+            for operand in nearest
+            if operand.units and operand.units.isdisjoint(_SHARES) and claim.units & _SHARES
         ]
     )
     for some in dict.fromkeys(
         (*(tuple(likely[:count]) for count in _NEAREST), tuple(nearest[:_MAX_SHOWN]))
     ):
-        shown = sorted(some, key=lambda one: one.position)
+        shown = sorted(some, key=lambda operand: operand.position)
         if _is_among(claim, _results(claim, shown, is_average=is_average), _MAX_SHOWN_COINCIDENCE):
             return True
     if _is_among(claim, _changes(claim, nearest[: _NEAREST[0]], sources), _MAX_GIVEN_COINCIDENCE):
@@ -585,7 +589,9 @@ def _is_computed(
         return False
     # Round operands give round results by chance.
     step = _ONE.scaleb(int(claim.value.normalize().as_tuple().exponent))
-    alike = {one.value for one in nearest[:_MAX_SHOWN] if _is_alike(one.units, claim.units)}
+    alike = {
+        operand.value for operand in nearest[:_MAX_SHOWN] if _is_alike(operand.units, claim.units)
+    }
     explanations: list[Callable[[Decimal], bool]] = [
         lambda value: any(value in index.totals for index in sources.indexes),
         lambda value: _is_pair(value, alike, given),
@@ -610,13 +616,13 @@ def _changes(claim: _Amount, shown: list[_Amount], sources: Sources) -> Iterator
 
     In a table, a neighbour is typically the previous year's value.
     """
-    for one, index in product(shown, sources.indexes):
+    for operand, index in product(shown, sources.indexes):
         for scale in (_ONE, *index.scales):
-            for other in index.neighbours.get(one.value / scale, ()):
-                change = abs(one.value - other * scale)
+            for other in index.neighbours.get(operand.value / scale, ()):
+                change = abs(operand.value - other * scale)
                 if PERCENT in claim.units:
-                    yield from (100 * change / one.value, 100 * change / (other * scale))
-                elif claim.units & one.units:
+                    yield from (100 * change / operand.value, 100 * change / (other * scale))
+                elif claim.units & operand.units:
                     yield change
 
 
@@ -652,38 +658,38 @@ def _table_results(
     pairs = product(some, totals[:1] if some is rows else [*some, *totals])
     if PERCENT in claim.units:
         yield from (
-            100 * abs(one - other) / base for one, other in changes for base in (one, other)
+            100 * abs(left - other) / base for left, other in changes for base in (left, other)
         )
-        yield from (100 * one / other for one, other in _columns(pairs))
+        yield from (100 * left / other for left, other in _columns(pairs))
     elif not claim.units and claim.value < _MAX_COUNT:
-        yield from (one / other for one, other in _columns(pairs))
+        yield from (left / other for left, other in _columns(pairs))
     else:
-        for (one, other), scale in product(_columns(combinations(some, 2)), scales):
-            yield from ((one + other) * scale, abs(one - other) * scale)
-        yield from (abs(one - other) * scale for (one, other), scale in product(changes, scales))
+        for (first, other), scale in product(_columns(combinations(some, 2)), scales):
+            yield from ((first + other) * scale, abs(first - other) * scale)
+        yield from (abs(left - other) * scale for (left, other), scale in product(changes, scales))
 
 
 def _columns(pairs: Iterable[tuple[Row, Row]]) -> Iterator[tuple[Decimal, Decimal]]:
     return (
         cells
-        for one, other in pairs
-        if one is not other
-        for cells in zip(one.cells[:_MAX_COLUMNS], other.cells, strict=False)
+        for first, other in pairs
+        if first is not other
+        for cells in zip(first.cells[:_MAX_COLUMNS], other.cells, strict=False)
     )
 
 
 def _results(claim: _Amount, shown: list[_Amount], *, is_average: bool) -> Iterator[Decimal]:
     """Yield each result, in the claim's unit, of one calculation on the shown amounts."""
     terms = [
-        one.value
-        for one in shown
-        if one.units & claim.units or (POINTS in claim.units and PERCENT in one.units)
+        operand.value
+        for operand in shown
+        if operand.units & claim.units or (POINTS in claim.units and PERCENT in operand.units)
     ]
     if "concentr-basis-point" in claim.units:
-        terms += [100 * one.value for one in shown if PERCENT in one.units]
+        terms += [100 * operand.value for operand in shown if PERCENT in operand.units]
     # Terms may omit the currency, as in "600 + 450 = $1,050".
     if not terms and (not claim.units or not claim.units.isdisjoint(CURRENCIES)):
-        terms = [one.value for one in shown if _is_alike(one.units, claim.units)]
+        terms = [operand.value for operand in shown if _is_alike(operand.units, claim.units)]
     yield from _sums(terms)
     if is_average:
         yield from (
@@ -694,14 +700,19 @@ def _results(claim: _Amount, shown: list[_Amount], *, is_average: bool) -> Itera
         )
     if PERCENT in claim.units or not claim.units:
         scale = 100 if claim.units else 1
-        for one, other in permutations(shown, 2):
+        for first, other in permutations(shown, 2):
             if (
-                one.units == other.units
-                or one.units & other.units
-                or (_is_alike(one.units, other.units) and min(one.value, other.value) > _MAX_COUNT)
+                first.units == other.units
+                or first.units & other.units
+                or (
+                    _is_alike(first.units, other.units)
+                    and min(first.value, other.value) > _MAX_COUNT
+                )
             ):
-                yield scale * one.value / other.value
-                yield from [scale * abs(one.value - other.value) / other.value] * bool(claim.units)
+                yield scale * first.value / other.value
+                yield from [scale * abs(first.value - other.value) / other.value] * bool(
+                    claim.units
+                )
     if claim.units & _SHARES:
         return
     for factor in shown:
@@ -718,8 +729,8 @@ def _results(claim: _Amount, shown: list[_Amount], *, is_average: bool) -> Itera
 def _sums(terms: list[Decimal]) -> Iterator[Decimal]:
     yield from (
         result
-        for one, other in combinations(terms, 2)
-        for result in (one + other, abs(one - other))
+        for first, other in combinations(terms, 2)
+        for result in (first + other, abs(first - other))
     )
     yield from (
         total for start in range(len(terms)) for total in list(accumulate(terms[start:]))[2:]
@@ -748,9 +759,9 @@ def _is_alike(units: frozenset[str], others: frozenset[str]) -> bool:
 
 def _is_pair(value: Decimal, some: Set[Decimal], others: Set[Decimal]) -> bool:
     return any(
-        other != one and other in others
-        for one in some
-        for other in (one + value, abs(one - value))
+        other != operand and other in others
+        for operand in some
+        for other in (operand + value, abs(operand - value))
     )
 
 

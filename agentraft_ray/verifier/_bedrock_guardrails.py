@@ -162,8 +162,8 @@ class BedrockGuardrailsVerifier(Verifier):
     def identity(self) -> str:
         """The name and settings, as recorded in certificates."""
         sources, query = (
-            getattr(one, "__qualname__", type(one).__name__) if one else None
-            for one in (self._sources, self._query)
+            getattr(option, "__qualname__", type(option).__name__) if option else None
+            for option in (self._sources, self._query)
         )
         return (
             f"{self.name}(version={self._guardrail[1]}, pass_threshold={self._threshold}, "
@@ -262,12 +262,12 @@ class BedrockGuardrailsVerifier(Verifier):
     def _verdict(
         self, checks: Sequence[GroundingRequest], assessments: Sequence[Assessment]
     ) -> VerificationResult:
-        scores = [min(one.score for one in assessment.grounding) for assessment in assessments]
+        scores = [min(score.score for score in assessment.grounding) for assessment in assessments]
         lowest = min(scores)
         threshold = self._threshold
         if threshold is None:
             threshold = max(
-                one.threshold for assessment in assessments for one in assessment.grounding
+                score.threshold for assessment in assessments for score in assessment.grounding
             )
         part = scores.index(lowest)
         evidence = (
@@ -277,10 +277,12 @@ class BedrockGuardrailsVerifier(Verifier):
         # As in Bedrock's own check, one relevant part makes the output relevant. Confidence 1 keeps
         # a calibrated grounding threshold from overruling this rejection.
         if not any(
-            all(one.score >= one.threshold for one in assessment.relevance)
+            all(score.score >= score.threshold for score in assessment.relevance)
             for assessment in assessments
         ):
-            relevance = max(one.score for assessment in assessments for one in assessment.relevance)
+            relevance = max(
+                score.score for assessment in assessments for score in assessment.relevance
+            )
             reasoning = f"The relevance score {relevance:.2f} is below the guardrail's threshold."
             return VerificationResult.fail(
                 ErrorType.GOAL_DRIFT, reasoning=reasoning, evidence=evidence

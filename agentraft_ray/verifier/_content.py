@@ -139,7 +139,7 @@ def _record_reader(kind: Any) -> _FieldReader | None:
     names = (
         getattr(kind, "_fields", ())
         if issubclass(kind, tuple)
-        else [one.name for one in getattr(kind, "__attrs_attrs__", ())]
+        else [attribute.name for attribute in getattr(kind, "__attrs_attrs__", ())]
     )
     return _attribute_reader(names) if names else None
 

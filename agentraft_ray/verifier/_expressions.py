@@ -149,9 +149,9 @@ def calculations(text: str, numbers: Iterable[Mention]) -> list[Calculation]:
             current = _read_side(side, current, found, follows_equals=position > 0)
         if len(sides) == 1:
             found[count:] = [
-                _with_result_before(one, label)
-                for one in found[count:]
-                if _is_spelled_out(one.expression)
+                _with_result_before(entry, label)
+                for entry in found[count:]
+                if _is_spelled_out(entry.expression)
             ]
         else:
             pending = (label or (pending[0] if pending else []), current) if current else None
@@ -260,7 +260,7 @@ def _read_side(
         elif run.node and current and follows_equals and position == 0:
             (number,) = operands_of(run.node)
             current.results.append(
-                number._replace(written=frozenset(-one for one in number.written))
+                number._replace(written=frozenset(-written for written in number.written))
                 if number is not run.node
                 else number
             )
@@ -322,18 +322,18 @@ def _without_labels(tokens: Iterable[_Token]) -> list[_Token]:
         if token.kind == "close":
             inner = _last_group(kept)
             has_number = any(
-                one.kind in ("line", "equals") or (one.number and not one.number.is_year)
-                for one in inner
+                item.kind in ("line", "equals") or (item.number and not item.number.is_year)
+                for item in inner
             )
             if (
                 inner
                 and not has_number
-                and (any(one.kind == "word" for one in inner) or len(inner) == 1)
+                and (any(item.kind == "word" for item in inner) or len(inner) == 1)
             ):
                 kept[-len(inner) - 2 :] = [
                     _Token(
                         "word",
-                        " ".join(one.number.text if one.number else one.text for one in inner),
+                        " ".join(item.number.text if item.number else item.text for item in inner),
                     )
                 ]
     return kept
@@ -440,9 +440,9 @@ def _mixes_units(node: Node) -> bool:
     units = node.right.units - ANY_UNIT
     left: Sequence[Mention] = operands_of(node.left)
     if PERCENT in units:
-        return not any(PERCENT in one.units or one.text == "1" for one in left)
+        return not any(PERCENT in term.units or term.text == "1" for term in left)
     return (
         bool(units)
-        and any(one.units - ANY_UNIT for one in left)
-        and not any(one.units & units for one in left)
+        and any(term.units - ANY_UNIT for term in left)
+        and not any(term.units & units for term in left)
     )

@@ -215,11 +215,11 @@ class Index:
             Mention(word, 0, frozenset((Decimal(1),)), units=units[word], in_words=True)
             for word in durations
         ]
-        for value, one in (
+        for value, entry in (
             pair for mention in (*self.mentions, *implied) for pair in _numbers_of(mention)
         ):
             found.setdefault(value, {}).setdefault(
-                (one.units, one.size, one.is_accounting, one.after[:16]), one
+                (entry.units, entry.size, entry.is_accounting, entry.after[:16]), entry
             )
         return {value: list(distinct.values()) for value, distinct in found.items()}
 
@@ -236,15 +236,15 @@ class Index:
                 bisect_left(self._in_order, low) : bisect_right(self._in_order, high)
             ][:_MAX_NEAR]
         )
-        return ((value, one) for value in near for one in self.amounts.get(value, ()))
+        return ((value, entry) for value in near for entry in self.amounts.get(value, ()))
 
     @cached_property
     def by_unit(self) -> dict[frozenset[str], frozenset[Decimal]]:
         """The absolute values of the source's numbers, grouped by unit."""
         found: dict[frozenset[str], set[Decimal]] = {}
         for value, stated in self.amounts.items():
-            for one in stated:
-                found.setdefault(one.units, set()).add(abs(value))
+            for entry in stated:
+                found.setdefault(entry.units, set()).add(abs(value))
         return {units: frozenset(values) for units, values in found.items()}
 
     @cached_property
@@ -275,15 +275,17 @@ class Index:
         """The table rows, detected as two or more amounts with no words between them."""
         rows: list[Row] = []
         context, end = "", 0
-        for one in (mention for mention in self.mentions if mention.text and not mention.in_words):
-            gap = one.context[end if one.context is context else 0 : one.span[0]]
-            context, end = one.context, one.span[1]
+        for entry in (
+            mention for mention in self.mentions if mention.text and not mention.in_words
+        ):
+            gap = entry.context[end if entry.context is context else 0 : entry.span[0]]
+            context, end = entry.context, entry.span[1]
             if lines := [
                 line for line in gap[-_MAX_LABEL_CHARS:].splitlines() if any(map(str.isalpha, line))
             ]:
                 rows.append(Row(lines[-1].lower(), []))
-            if rows and any(one.written) and not one.is_year and PERCENT not in one.units:
-                rows[-1].cells.append(max(map(abs, one.values)))
+            if rows and any(entry.written) and not entry.is_year and PERCENT not in entry.units:
+                rows[-1].cells.append(max(map(abs, entry.values)))
         return [row for row in rows if len(row.cells) > 1]
 
     @cached_property
@@ -346,24 +348,24 @@ class Index:
     def codes(self) -> frozenset[str]:
         """The codes, their parts, and abbreviations such as "R12" for "room 12"."""
         codes: set[str] = set()
-        for one in self.mentions:
-            if one.code:
+        for entry in self.mentions:
+            if entry.code:
                 codes.update(
                     (
-                        one.code,
-                        one.code.removeprefix("V"),
-                        one.code[-4:],
-                        *one.code.split(),
-                        *re.split(r"[/.]", one.text.upper()),
+                        entry.code,
+                        entry.code.removeprefix("V"),
+                        entry.code[-4:],
+                        *entry.code.split(),
+                        *re.split(r"[/.]", entry.text.upper()),
                     )
                 )
             codes.update(
                 str(value)
-                for value in one.written
-                if not one.text and value.adjusted() + 1 >= _MIN_PHONE_DIGITS
+                for value in entry.written
+                if not entry.text and value.adjusted() + 1 >= _MIN_PHONE_DIGITS
             )
         for found in (
-            one for _, piece in pieces(self.text) for one in _WORDS_BEFORE.finditer(piece)
+            match for _, piece in pieces(self.text) for match in _WORDS_BEFORE.finditer(piece)
         ):
             first, second, rest, number = found.groups()
             codes.update(
@@ -461,21 +463,27 @@ def _expanded(items: Sequence[tuple[str, Any]]) -> Iterator[tuple[str, Any]]:
             )
 
 
-def _numbers_of(one: Mention) -> Iterator[tuple[Decimal, Mention]]:
+def _numbers_of(mention: Mention) -> Iterator[tuple[Decimal, Mention]]:
     """Yield each number contained in a mention, with a mention that carries its unit."""
     yield from (
-        (value, one) for value in one.values | one.fields if value <= 0 or not one.is_accounting
+        (value, mention)
+        for value in mention.values | mention.fields
+        if value <= 0 or not mention.is_accounting
     )
-    if PERCENT in one.units:
-        yield from ((value / 100, one._replace(units=SHARE)) for value in one.values)
-    if one.minute is not None and not one.written and (one.minute % 60 == 0 or "h" in one.text):
-        yield Decimal(one.minute // 60), Mention("", 0, units=frozenset(("duration-hour",)))
-        yield Decimal(one.minute % 60), Mention("", 0, units=frozenset(("duration-minute",)))
-    parts = [str(year) for year, *_ in one.days if year is not None]
-    if one.code:  # Index parts too: "1187" of RE-2025-1187, or an account's last four digits.
+    if PERCENT in mention.units:
+        yield from ((value / 100, mention._replace(units=SHARE)) for value in mention.values)
+    if (
+        mention.minute is not None
+        and not mention.written
+        and (mention.minute % 60 == 0 or "h" in mention.text)
+    ):
+        yield Decimal(mention.minute // 60), Mention("", 0, units=frozenset(("duration-hour",)))
+        yield Decimal(mention.minute % 60), Mention("", 0, units=frozenset(("duration-minute",)))
+    parts = [str(year) for year, *_ in mention.days if year is not None]
+    if mention.code:  # Index parts too: "1187" of RE-2025-1187, or an account's last four digits.
         parts += [
-            *re.findall(r"(?<![^\W_])\d{4,8}(?![^\W_])", one.text),
-            *([one.code[-4:]] if len(one.code.lstrip("0")) > 4 else []),
+            *re.findall(r"(?<![^\W_])\d{4,8}(?![^\W_])", mention.text),
+            *([mention.code[-4:]] if len(mention.code.lstrip("0")) > 4 else []),
         ]
     yield from ((Decimal(part), _PART) for part in parts if part.isdecimal() and part[0] != "0")
 

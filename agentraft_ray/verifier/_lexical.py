@@ -148,12 +148,12 @@ def score_sentences(
     if grounding.kind is VerdictKind.REJECT and not with_value:
         with_value = {max(range(len(scored)), key=lambda at: scored[at].log_odds)}
     return [
-        one._replace(
-            features=one.features._replace(
+        sentence._replace(
+            features=sentence.features._replace(
                 unknown_value=at in with_value, doubted_value=at in with_doubt
             )
         )
-        for at, one in enumerate(scored)
+        for at, sentence in enumerate(scored)
     ]
 
 

@@ -381,8 +381,8 @@ def _mentions(text: str, language: str, decimal_mark: str) -> Iterator[Mention]:
     for line in text.split("\n"):
         if " " in line and (converted := _words_as_digits(line, language or "en")):
             yield from (
-                one._replace(start=start, in_words=True)
-                for one in _in_digits(converted, language, decimal_mark, in_words=True)
+                mention._replace(start=start, in_words=True)
+                for mention in _in_digits(converted, language, decimal_mark, in_words=True)
             )
         start += len(line) + 1
 
@@ -543,7 +543,7 @@ def _read(found: re.Match[str], text: str, language: str, decimal_mark: str) -> 
     if found["period"]:
         return _period(stated, start)
     if found["pair"]:
-        whole, part = (int(one) for one in stated.split("/"))
+        whole, part = (int(piece) for piece in stated.split("/"))
         days = _days(stated, year_first=False)
         _, units, end = _counted(text, found.end(), frozenset(), language)
         if 0 < whole < part <= _MAX_DENOMINATOR:
@@ -875,7 +875,9 @@ def declared_scales(text: str) -> frozenset[Decimal]:
     declares nothing.
     """
     scales = set()
-    for piece, found in ((part, one) for _, part in pieces(text) for one in _SCALE.finditer(part)):
+    for piece, found in (
+        (part, match) for _, part in pieces(text) for match in _SCALE.finditer(part)
+    ):
         word = found["word"] or found["sign"] or found["prefix"] or found["unit"] or "thousand"
         if found["word"] or not _NUMBER_BEFORE.search(
             piece, max(0, found.start() - 2), found.start()

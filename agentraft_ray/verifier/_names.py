@@ -172,7 +172,9 @@ def _is_recombined(first: str, second: str, sources: Sources) -> bool:
     if not head or not tail or any(_are_near(head[0], tail[0], index) for index in sources.indexes):
         return False
     is_continued = {
-        one for index in sources.indexes for one in index.capitalised.get(head[0].capitalize(), ())
+        candidate
+        for index in sources.indexes
+        for candidate in index.capitalised.get(head[0].capitalize(), ())
     }
     if True not in is_continued or _is_no_name(second):
         return False
@@ -188,7 +190,9 @@ def _is_recombined(first: str, second: str, sources: Sources) -> bool:
 def _is_bound(word: str, sources: Sources) -> bool:
     """Return whether a word appears in the sources only as part of longer names."""
     return {
-        one for index in sources.indexes for one in index.capitalised.get(word.capitalize(), ())
+        candidate
+        for index in sources.indexes
+        for candidate in index.capitalised.get(word.capitalize(), ())
     } == {True}
 
 

@@ -180,9 +180,9 @@ def _parse_objects(
         return ParseFailure(
             f"the reply has no verdict object: {_short(answer.strip())}", malformed=False
         )
-    judgements = [_judgement(one.fields) for one in found]
+    judgements = [_judgement(candidate.fields) for candidate in found]
     if len(found) > 1 and not all(
-        isinstance(one, Judgement) and one.error_type is not ErrorType.NONE for one in judgements
+        isinstance(item, Judgement) and item.error_type is not ErrorType.NONE for item in judgements
     ):
         return ParseFailure("the reply has more than one verdict", malformed=True)
     judgement = judgements[-1]
@@ -236,7 +236,7 @@ def _rejection_in_words(text: str) -> Judgement | None:
     ):
         return None
     # Prefer a specific error type, so that "FAIL: FORMAT" means FORMAT.
-    kind = next((one for one in kinds if one is not ErrorType.GOAL_DRIFT), ErrorType.GOAL_DRIFT)
+    kind = next((item for item in kinds if item is not ErrorType.GOAL_DRIFT), ErrorType.GOAL_DRIFT)
     return Judgement(kind, _UNSURE, None, " ".join(text.split())[:_MAX_REASONING_CHARS], None)
 
 
@@ -300,13 +300,13 @@ def _with_verdict(value: Any, depth: int = 3) -> Iterator[dict[str, Any]]:
     An object is yielded unchanged if the key matches exactly, or else copied with normalized keys.
     """
     if isinstance(value, list):
-        for one in value if depth else ():
-            yield from _with_verdict(one, depth - 1)
+        for item in value if depth else ():
+            yield from _with_verdict(item, depth - 1)
     elif isinstance(value, dict):
         fields = (
             value
             if "verdict" in value
-            else {key.strip().casefold(): one for key, one in value.items()}
+            else {key.strip().casefold(): element for key, element in value.items()}
         )
         if "verdict" in fields:
             yield fields if len(fields) == len(value) else {"verdict": None}
@@ -364,7 +364,7 @@ def _confidence(value: object) -> float | None:
 
 def _text(value: object) -> str | None:
     """Return a string as is, a list of strings joined, or None for anything else."""
-    if isinstance(value, list) and all(isinstance(one, str) for one in value):
+    if isinstance(value, list) and all(isinstance(item, str) for item in value):
         return "; ".join(value)
     return value if isinstance(value, str) else None
 

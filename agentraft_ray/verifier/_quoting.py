@@ -101,9 +101,9 @@ def escaped(path: str) -> str:
     return _escaped(_SECRET.sub(_masked, path[: 2 * MAX_QUOTED_CHARS])[:MAX_QUOTED_CHARS])
 
 
-def evidence_line(what: str, quoted_value: str) -> str:
+def evidence_line(problem: str, quoted_value: str) -> str:
     """Return a line of evidence from which `offending_values` reads the value."""
-    return f"{what}: {quoted_value}"
+    return f"{problem}: {quoted_value}"
 
 
 def offending_values(evidence: Iterable[str]) -> list[str]:

@@ -141,11 +141,11 @@ class Sources:
             ]
             ranges += [(-last, -first) for first, last in ranges]
             cells = (
-                one
+                mention
                 for index in self.indexes
                 if not index.scales
                 for bounds in ranges
-                for _, one in index.between(*bounds)
+                for _, mention in index.between(*bounds)
             )
             yield from (
                 min(Support.DOUBTFUL, unit_support(claim, cell))
@@ -154,9 +154,11 @@ class Sources:
             )
 
     def _number_supports(self, claim: Mention, low: Decimal, high: Decimal) -> Iterator[Support]:
-        yield from (unit_support(claim, one) for one in self._between(low, high))
-        for one in self._between(-high, -low):
-            yield min(unit_support(claim, one), sign_support(claim, one, is_negative=high < 0))
+        yield from (unit_support(claim, candidate) for candidate in self._between(low, high))
+        for mention in self._between(-high, -low):
+            yield min(
+                unit_support(claim, mention), sign_support(claim, mention, is_negative=high < 0)
+            )
 
     def _between(self, low: Decimal, high: Decimal) -> Iterator[Mention]:
         """Yield the numbers in a range, taking declared scales into account.
@@ -164,25 +166,26 @@ class Sources:
         A scale applies to its own source, and to the tables of sources that declare none.
         """
         for index in self.indexes:
-            yield from (one for _, one in index.between(low, high))
+            yield from (mention for _, mention in index.between(low, high))
             for scale in index.scales or self.scales:
                 unsized = (
-                    one
-                    for _, one in index.between(low / scale, high / scale)
-                    if one.size == 1 and not one.in_words
+                    mention
+                    for _, mention in index.between(low / scale, high / scale)
+                    if mention.size == 1 and not mention.in_words
                 )
                 yield from (
-                    one
-                    for one in unsized
-                    if one.units.isdisjoint((PERCENT, *SHARE)) and (index.scales or is_cell(one))
+                    mention
+                    for mention in unsized
+                    if mention.units.isdisjoint((PERCENT, *SHARE))
+                    and (index.scales or is_cell(mention))
                 )
 
     def _has_converted(self, claim: Mention, written: Decimal) -> bool:
         for unit, value, precision in _conversions_of(claim, written):
             for index in self.indexes:
-                for stated, one in index.between(value - precision, value + precision):
-                    if unit in one.units or (
-                        one.units == ANY_UNIT
+                for stated, mention in index.between(value - precision, value + precision):
+                    if unit in mention.units or (
+                        mention.units == ANY_UNIT
                         and abs(stated - value) <= abs(value) * _LABELLED_SHARE
                     ):
                         return True
@@ -199,8 +202,8 @@ class Sources:
         tables = (
             values
             for index in self.indexes
-            for one, values in index.by_unit.items()
-            if one in (ANY_UNIT, units) or one & units
+            for indexed_unit, values in index.by_unit.items()
+            if indexed_unit in (ANY_UNIT, units) or indexed_unit & units
         )
         return frozenset[Decimal]().union(*tables)
 
@@ -365,7 +368,8 @@ class Sources:
             return True
         hour, rest = divmod(minute, 60)
         hours, rests = (
-            [one.units for _, one in self._exactly(Decimal(value))] for value in (hour, rest)
+            [mention.units for _, mention in self._exactly(Decimal(value))]
+            for value in (hour, rest)
         )
         if any(not units - ANY_UNIT or "duration-hour" in units for units in hours) and (
             not rest or {"duration-minute"} in rests

@@ -150,4 +150,4 @@ def _summary(omitted: list[TracedCall]) -> str:
         counts = Counter(f"{call.kind} {call.status}" for call in important)
     if len(omitted) > len(important):
         counts["other successful calls"] = len(omitted) - len(important)
-    return "Not listed: " + "; ".join(f"{count} x {what}" for what, count in counts.items())
+    return "Not listed: " + "; ".join(f"{count} x {label}" for label, count in counts.items())

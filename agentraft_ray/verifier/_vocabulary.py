@@ -243,14 +243,14 @@ def vocabulary() -> Vocabulary:
                 )
             periods = get_period_names("wide", context, language).items()
             words.minutes.update(
-                (name.lower(), 720 if one == "noon" else 0)
-                for one, name in periods
-                if one in ("noon", "midnight")
+                (name.lower(), 720 if period == "noon" else 0)
+                for period, name in periods
+                if period in ("noon", "midnight")
             )
             afternoon.update(
                 name.replace("\xa0", " ").lower()
-                for one, name in periods
-                if one.startswith(("pm", "afternoon", "evening"))
+                for period, name in periods
+                if period.startswith(("pm", "afternoon", "evening"))
             )
         quarters.update(
             re.findall(

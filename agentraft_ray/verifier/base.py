@@ -303,18 +303,18 @@ class settable(Generic[T_co]):  # noqa: N801 - lower case, like `property`
         self.__doc__ = read.__doc__
 
     @overload
-    def __get__(self, one: None, owner: type) -> Self: ...
+    def __get__(self, instance: None, owner: type) -> Self: ...
     @overload
-    def __get__(self, one: object, owner: type) -> T_co: ...
-    def __get__(self, one: object | None, owner: type) -> Any:
+    def __get__(self, instance: object, owner: type) -> T_co: ...
+    def __get__(self, instance: object | None, owner: type) -> Any:
         # Raise, so that a dataclass field with this name does not use the descriptor as its
         # default.
-        if one is None:
+        if instance is None:
             raise AttributeError(
                 f"This attribute is available only on instances of {owner.__name__}, not on the "
                 "class."
             )
-        return self._read(one)
+        return self._read(instance)
 
 
 class _Listed(VerifyInput):
@@ -716,7 +716,7 @@ class PendingVerdict:
 
 async def stop(pending: Sequence[PendingVerdict]) -> None:
     """Cancel the verifier calls that are still running, and wait for them to end."""
-    tasks = [one.task for one in pending if not one.task.done()]
+    tasks = [call.task for call in pending if not call.task.done()]
     for task in tasks:
         task.cancel()
     await asyncio.gather(*tasks, return_exceptions=True)

@@ -197,7 +197,9 @@ def _section(title: str, sections: Mapping[str, bool]) -> bool | None:
         return sections[title]
     wanted = set(title.split())
     longer = [
-        filled for one, filled in sections.items() if wanted <= set(one.split()[:_MAX_TITLE_WORDS])
+        filled
+        for heading, filled in sections.items()
+        if wanted <= set(heading.split()[:_MAX_TITLE_WORDS])
     ]
     return any(longer) if longer else None
 
@@ -240,8 +242,8 @@ def _is_placeholder(text: str) -> bool:
     """Return whether a line or field is only markup or a placeholder such as "N/A"."""
     text = _BLANK_MARKUP.sub("", text).strip()
     return not text or any(
-        _PLACEHOLDER.fullmatch(one)
-        for one in (text, text.strip("*_"), text.strip("*_()[]<>. ") or text)
+        _PLACEHOLDER.fullmatch(variant)
+        for variant in (text, text.strip("*_"), text.strip("*_()[]<>. ") or text)
     )
 
 
@@ -277,7 +279,7 @@ def sections_of(text: str, titles: Iterable[str] = ()) -> dict[str, bool]:
     filled: dict[str, bool] = {}
     open_titles: list[tuple[int, str]] = []
     for level, title, content in _lines(
-        _COMMENT.sub("", _unfenced(text)).splitlines(), {_title(one) for one in titles}
+        _COMMENT.sub("", _unfenced(text)).splitlines(), {_title(candidate) for candidate in titles}
     ):
         if title:
             while open_titles and open_titles[-1][0] >= level:

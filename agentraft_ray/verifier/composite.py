@@ -199,19 +199,19 @@ class QuorumVerifier(Verifier):
             for position, member in enumerate(self._members)
             if position not in votes
         }
-        pending = {one.task for one in selected.values()}
+        pending = {entry.task for entry in selected.values()}
         try:
             while pending and not self._is_settled(votes):
                 _, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
                 votes |= {
-                    position: one.verdict
-                    for position, one in selected.items()
-                    if one.verdict is not None
+                    position: entry.verdict
+                    for position, entry in selected.items()
+                    if entry.verdict is not None
                 }
         finally:
             await stop(list(selected.values()))
         return votes, sum(
-            (one.cost() for position, one in selected.items() if position not in votes), FREE
+            (entry.cost() for position, entry in selected.items() if position not in votes), FREE
         )
 
     def _is_settled(self, votes: dict[int, VerificationResult]) -> bool:
@@ -408,23 +408,27 @@ class StepVerifier(Verifier):
 
     def uses_model(self, criticality: Criticality) -> bool:
         """Return whether steps of this criticality need more than fixed rules."""
-        return any(one.uses_model(criticality) for one in self._both)
+        return any(verifier.uses_model(criticality) for verifier in self._both)
 
     def is_cheap(self, criticality: Criticality) -> bool:
         """Return whether verifying a step of this criticality costs almost nothing."""
-        return all(one.is_cheap(criticality) for one in self._both)
+        return all(verifier.is_cheap(criticality) for verifier in self._both)
 
     def calibrations(self, criticality: Criticality) -> tuple[CalibrationSummary | None, ...]:
         """Return the calibration of each model that may decide, or None if it has none."""
-        return tuple(found for one in self._both for found in one.calibrations(criticality))
+        return tuple(
+            found for verifier in self._both for found in verifier.calibrations(criticality)
+        )
 
     def missing(self) -> tuple[str, ...]:
         """Return one message for each package or credential that this process lacks."""
-        return tuple(dict.fromkeys(line for one in self._both for line in one.missing()))
+        return tuple(dict.fromkeys(line for verifier in self._both for line in verifier.missing()))
 
     def engines(self) -> tuple[EngineSettings, ...]:
         """Return the settings of the vLLM servers that this verifier needs."""
-        return tuple(dict.fromkeys(engine for one in self._both for engine in one.engines()))
+        return tuple(
+            dict.fromkeys(engine for verifier in self._both for engine in verifier.engines())
+        )
 
     @nonblocking
     async def verify(self, request: VerifyInput) -> VerificationResult:
@@ -435,8 +439,8 @@ class StepVerifier(Verifier):
     def verify_now(self, request: VerifyInput) -> VerificationResult | None:
         """Return the combined verdict if both verifiers respond immediately, or else None."""
         verdicts = []
-        for number, one in enumerate(self._both):
-            verdict = ask_now(one, request)
+        for number, verifier in enumerate(self._both):
+            verdict = ask_now(verifier, request)
             if verdict is None:
                 return None
             verdicts.append(_signed(number, verdict))
@@ -460,12 +464,15 @@ class StepVerifier(Verifier):
         async def opinion(number: int, selected: VerifyInput) -> VerificationResult | None:
             if not decided[number]:
                 return await self._verdict(number, selected)
-            one = self._both[number]
+            verifier = self._both[number]
             try:
-                other = await one.second_opinion(selected, decided[number])
+                other = await verifier.second_opinion(selected, decided[number])
             except Exception as problem:  # noqa: BLE001 - a user's verifier may raise anything
                 return fault(
-                    problem, f"{one.name} raised {brief(problem)}", one.name, selected.spending
+                    problem,
+                    f"{verifier.name} raised {brief(problem)}",
+                    verifier.name,
+                    selected.spending,
                 )
             return (
                 await self._verdict(number, selected)
@@ -495,8 +502,8 @@ class StepVerifier(Verifier):
         for is_cheap in (True, False):
             selected = [
                 number
-                for number, one in enumerate(self._both)
-                if one.is_cheap(request.step.criticality) is is_cheap
+                for number, verifier in enumerate(self._both)
+                if verifier.is_cheap(request.step.criticality) is is_cheap
             ]
             verdicts = await asyncio.gather(
                 *(question(number, rest_of(request, started)) for number in selected)
@@ -718,8 +725,8 @@ class CachedVerifier(Verifier):
                     calls,
                     dict(request.arguments),
                     [
-                        _types_in(one)
-                        for one in (
+                        _types_in(part)
+                        for part in (
                             request.output,
                             task.inputs,
                             list(request.history),

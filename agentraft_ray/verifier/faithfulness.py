@@ -240,8 +240,8 @@ class FaithfulnessVerifier(ThresholdVerifier):
         grounding: VerificationResult,
     ) -> VerificationResult:
         risks = [
-            sentence_risk(_log_odds(one, shares.get(at)), one.features.unknown_value)
-            for at, one in enumerate(reading.scored)
+            sentence_risk(_log_odds(entry, shares.get(at)), entry.features.unknown_value)
+            for at, entry in enumerate(reading.scored)
         ]
         score, worst = output_score(risks), risks.index(max(risks))
         text = reading.scored[worst].text
@@ -281,7 +281,9 @@ def _suspects(scored: Sequence[ScoredSentence], evidence: Evidence, count: int) 
     resemble an edited source line.
     """
     # Skip greetings and headings.
-    statements = [at for at, one in enumerate(scored) if not one.text.endswith((",", ":"))]
+    statements = [
+        at for at, sentence in enumerate(scored) if not sentence.text.endswith((",", ":"))
+    ]
     added = sorted(statements, key=lambda at: -scored[at].log_odds)
     edited = sorted(statements, key=lambda at: -edit_risk(scored[at].text, evidence))
     return list(dict.fromkeys(itertools.chain(*zip(added, edited, strict=True))))[:count]

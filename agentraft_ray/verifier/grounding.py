@@ -237,11 +237,15 @@ class GroundingVerifier(Verifier):
             return VerificationResult.ok(
                 reasoning="all claims in the output appear in the sources", verifier=self.name
             )
-        found.sort(key=lambda one: one.support)
+        found.sort(key=lambda finding: finding.support)
         if found[0].support is Support.DOUBTFUL:
             return self._abstain(found)
         return self._reject(
-            [one for one in found if one.support is Support.NONE or one.kind == "name"]
+            [
+                finding
+                for finding in found
+                if finding.support is Support.NONE or finding.kind == "name"
+            ]
         )
 
     def _has_unread_slots(self, text: str) -> bool:
@@ -258,10 +262,10 @@ class GroundingVerifier(Verifier):
         parts = [(path, readable(leaf) if isinstance(leaf, str) else leaf) for path, leaf in parts]
         found = list(self._unsupported_values(parts, sources)) if self._checks["number"] else []
         return found + [
-            one
+            finding
             for path, leaf in parts
             if isinstance(leaf, str)
-            for one in self._unsupported_words(leaf, path, sources)
+            for finding in self._unsupported_words(leaf, path, sources)
         ]
 
     def _unsupported_values(
@@ -336,8 +340,8 @@ class GroundingVerifier(Verifier):
         return [_Finding(_MISPLACED, path, str(leaf)) for leaf in wrong]
 
     def _abstain(self, found: list[_Finding]) -> VerificationResult:
-        named = listing(one.value for one in found[:MAX_EVIDENCE])
-        are_names = all(one.kind == "name" for one in found)
+        named = listing(finding.value for finding in found[:MAX_EVIDENCE])
+        are_names = all(finding.kind == "name" for finding in found)
         return VerificationResult.abstain(
             f"names that are in no source: {named}"
             if are_names
@@ -348,8 +352,12 @@ class GroundingVerifier(Verifier):
         )
 
     def _reject(self, found: list[_Finding]) -> VerificationResult:
-        wrong = listing(str(one) for one in found[:MAX_EVIDENCE] if one.kind == _CALCULATION)
-        missing = listing(str(one) for one in found[:MAX_EVIDENCE] if one.kind != _CALCULATION)
+        wrong = listing(
+            str(finding) for finding in found[:MAX_EVIDENCE] if finding.kind == _CALCULATION
+        )
+        missing = listing(
+            str(finding) for finding in found[:MAX_EVIDENCE] if finding.kind != _CALCULATION
+        )
         hints = [
             f"{heading} {named}."
             for heading, named in ((MISCALCULATED, wrong), (UNSUPPORTED, missing))
@@ -371,8 +379,10 @@ class GroundingVerifier(Verifier):
 
 def _evidence(found: list[_Finding]) -> tuple[str, ...]:
     return tuple(
-        evidence_line(f"{one.kind} at {one.at}" if one.at else one.kind, one.value)
-        for one in found[:MAX_EVIDENCE]
+        evidence_line(
+            f"{finding.kind} at {finding.at}" if finding.at else finding.kind, finding.value
+        )
+        for finding in found[:MAX_EVIDENCE]
     )
 
 
@@ -490,7 +500,7 @@ def _digest(given: Iterable[Any]) -> str:
     # Sort the values, because the order of a set differs between processes.
     return digest(
         "\n".join(
-            sorted(repr(leaf) for one in given for _, leaf in leaves(one, keys=True))
+            sorted(repr(leaf) for item in given for _, leaf in leaves(item, keys=True))
         ).encode()
     ).hex()
 

@@ -145,7 +145,7 @@ def _differences(expected: Any, output: Any) -> Iterator[str]:
     while stack:
         path, left, right = stack.pop()
         # Convert NumPy values, which `fn` may return.
-        left, right = (one.tolist() if hasattr(one, "tolist") else one for one in (left, right))
+        left, right = (side.tolist() if hasattr(side, "tolist") else side for side in (left, right))
         fields = [fields_of(left), fields_of(right)]
         # Compare instances by their fields, so that an instance can equal a dict.
         if None not in fields:
@@ -177,7 +177,9 @@ def _same(left: Any, right: Any) -> bool:
     ):
         return left == right or (math.isnan(left) and math.isnan(right)) or _close(left, right)
     if isinstance(left, str) != isinstance(right, str):  # a date equals its JSON string
-        left, right = (json_like(one) if isinstance(one, _TEXTS) else one for one in (left, right))
+        left, right = (
+            json_like(side) if isinstance(side, _TEXTS) else side for side in (left, right)
+        )
     return bool(left == right)
 
 

@@ -160,7 +160,7 @@ _EXCUSE = re.compile(
 _EXCUSE_IN_ANY_CASE = re.compile(_EXCUSE.pattern, re.IGNORECASE)
 _ANY_HEAD = re.compile(
     r"\s*+(?:\{|"
-    + "|".join(one.pattern.removeprefix(r"\s*") for one in (_REPORTED, _RAISED, _LABEL))
+    + "|".join(regex.pattern.removeprefix(r"\s*") for regex in (_REPORTED, _RAISED, _LABEL))
     + ")"
 )
 
@@ -346,10 +346,10 @@ def _remnant(text: str, request: VerifyInput) -> _Failure | None:
     if found is None and _may_have_blank(text):
         found = next(
             (
-                one
+                match
                 for _, piece in pieces(text)
-                for one in _BLANK.finditer(piece)
-                if not piece[max(0, one.start() - 1) : one.start()].strip("#$ \n")
+                for match in _BLANK.finditer(piece)
+                if not piece[max(0, match.start() - 1) : match.start()].strip("#$ \n")
             ),
             None,
         )

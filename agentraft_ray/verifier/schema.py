@@ -331,13 +331,13 @@ def _flaw_of(error: Any) -> _Flaw:
             if key not in known and not any(re.search(pattern, key) for pattern in patterns)
         )
         return _Flaw(path, "has keys that are not allowed", False, quoted(next(extra, "")))
-    what = (
+    problem = (
         f"must satisfy {error.validator}: {json.dumps(error.validator_value, default=repr)[:120]}"
     )
     if value is None or isinstance(value, (dict, list)):
         actual = "null" if value is None else "an object" if isinstance(value, dict) else "an array"
-        return _Flaw(path, f"{what}, got {actual}", False)
-    return _Flaw(path, f"{what}, got", False, quoted(value, path=path))
+        return _Flaw(path, f"{problem}, got {actual}", False)
+    return _Flaw(path, f"{problem}, got", False, quoted(value, path=path))
 
 
 def _python_type(kind: Any) -> Callable[[Any], list[_Flaw]]:
@@ -356,7 +356,7 @@ def _python_type(kind: Any) -> Callable[[Any], list[_Flaw]]:
             f"{unread[0]}"
         )
     type_validator = TypeValidator(
-        lambda one: classes.get(one) or field_types(one, {})[0], only_json=True
+        lambda cls: classes.get(cls) or field_types(cls, {})[0], only_json=True
     )
 
     def flaws(data: Any) -> list[_Flaw]:
@@ -365,8 +365,13 @@ def _python_type(kind: Any) -> Callable[[Any], list[_Flaw]]:
         except TypeMismatch as mismatch:
             values = quoted_leaves(data, {path.lstrip(".") for path, _ in mismatch.flaws})
             return [
-                _Flaw(path.lstrip("."), what, what == IS_MISSING, values.get(path.lstrip("."), ""))
-                for path, what in mismatch.flaws
+                _Flaw(
+                    path.lstrip("."),
+                    problem,
+                    problem == IS_MISSING,
+                    values.get(path.lstrip("."), ""),
+                )
+                for path, problem in mismatch.flaws
             ]
         return []
 

@@ -180,12 +180,12 @@ def _guard_tables(outcomes: list[Outcome]) -> Iterator[str]:
         yield heading(f"The example airline guard, {label} labels")
         yield table(
             ["set", "wrong writes blocked", "right writes blocked"],
-            [_write_row(*one, is_wrong) for one in _by_set(guarded)],
+            [_write_row(*entry, is_wrong) for entry in _by_set(guarded)],
         )
         yield ""
         yield table(
             ["set", "failed runs flagged", "good runs flagged"],
-            [_run_row(*one, is_wrong) for one in _by_set(guarded)],
+            [_run_row(*entry, is_wrong) for entry in _by_set(guarded)],
         )
     rules = sorted({rule for write in writes for rule in write.blocked_by})
     counts = {

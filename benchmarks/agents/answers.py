@@ -163,7 +163,8 @@ class CachedAnswers:
         )
         self._bank = _open_locked(served.bank)  # Locked until `close` or process exit.
         self._known = {
-            tuple(one["key"]): str(one["output"]) for one in _read_cache(self._bank, served.bank)
+            tuple(entry["key"]): str(entry["output"])
+            for entry in _read_cache(self._bank, served.bank)
         }
         self._open: dict[tuple[str, str, int], asyncio.Future[str]] = {}
 

@@ -154,7 +154,7 @@ def _run(options: argparse.Namespace) -> int:
         with tempfile.TemporaryDirectory(prefix="agents-", ignore_cleanup_errors=True) as directory:
             live = _on_cluster(directory, layers, trials, options.retries)
     differing = {
-        key: sum(one != other for one, other in zip(ended, in_process[key], strict=True))
+        key: sum(trial != other for trial, other in zip(ended, in_process[key], strict=True))
         for key, ended in live.items()
     }
     _print(stages, in_process, layers, trials, differing)
@@ -200,7 +200,7 @@ async def _in_process(
 
 def _shares(trials: Sequence[TrialOutcome]) -> dict[str, Any]:
     return {
-        outcome.value: wilson(sum(one.outcome is outcome for one in trials), len(trials))
+        outcome.value: wilson(sum(trial.outcome is outcome for trial in trials), len(trials))
         for outcome in Outcome
     }
 
@@ -219,7 +219,7 @@ def _print(
     )
     for stage in stages:
         rows = [
-            (LAYERS[name], *(share(one) for one in _shares(ended).values()))
+            (LAYERS[name], *(share(value) for value in _shares(ended).values()))
             for (where, name), ended in in_process.items()
             if where == stage.name
         ]
@@ -243,13 +243,13 @@ def _json(
 ) -> bytes:
     def metrics(key: tuple[str, str], trials: Sequence[TrialOutcome]) -> dict[str, Any]:
         sums = {
-            "parked": sum(one.is_parked for one in trials),
-            "steps": sum(one.steps for one in trials),
+            "parked": sum(trial.is_parked for trial in trials),
+            "steps": sum(trial.steps for trial in trials),
         }
         return {
             **_shares(trials),
             **sums,
-            "attempts": sum(one.attempts for one in trials),
+            "attempts": sum(trial.attempts for trial in trials),
             "differing": differing.get(key),
         }
 

@@ -100,10 +100,10 @@ class Layer(NamedTuple):
         more = [scenario.invariant] if scenario.invariant is not None else []
         gate = [CallableVerifier(_abstain, name="gate")]
         return {
-            one: QuorumVerifier(
-                [*_checks(one), *more, *(gate if one in self.refused else [])], name="checks"
+            family: QuorumVerifier(
+                [*_checks(family), *more, *(gate if family in self.refused else [])], name="checks"
             )
-            for one in families
+            for family in families
         }
 
 
@@ -126,7 +126,9 @@ class Panel(Verifier):
 
     @property
     def identity(self) -> str:
-        members = (f"{family}: {one.identity}" for family, one in sorted(self._verifiers.items()))
+        members = (
+            f"{family}: {verifier.identity}" for family, verifier in sorted(self._verifiers.items())
+        )
         return f"panel({self._scenario.name}, {', '.join(members)})"
 
     async def verify(self, request: VerifyInput) -> VerificationResult:
@@ -157,7 +159,7 @@ async def refused_families(
     async def verify_sample(
         step: AgentStep, truth: Mapping[str, Any], case: Case, sample: int
     ) -> None:
-        item, names = step.item(case, truth), [one.name for one in scenario.steps]
+        item, names = step.item(case, truth), [entry.name for entry in scenario.steps]
         given = await answer(step, item, sample)
         before = [(name, truth[name]) for name in names[: names.index(step.name)]]
         request = VerifyInput(
@@ -243,8 +245,8 @@ def _values(request: VerifyInput) -> list[str | int]:
     """Return the names, numbers, times and days in the request, which the answer must contain."""
     # Strip the labels of the request and of the answer.
     text = request.task.inputs["request"].partition(": ")[2].rpartition("\n")[0]
-    found = [one for one in _VALUE.findall(text) if one not in _OPENS_A_SENTENCE]
-    return [int(one) if one.isdigit() else one for one in found]
+    found = [value for value in _VALUE.findall(text) if value not in _OPENS_A_SENTENCE]
+    return [int(value) if value.isdigit() else value for value in found]
 
 
 def _fills_each_once(request: VerifyInput) -> bool:
@@ -322,10 +324,10 @@ class Stage:
     def pipeline(self) -> Pipeline:
         """The scenario as a pipeline. A step that raises an error is not retried."""
         steps = [
-            Step(one.name, self.answer, goal=one.family.goal, max_errors=0)
-            if isinstance(one, AgentStep)
-            else Step(one.name, self.use, max_errors=0)
-            for one in self.scenario.steps
+            Step(step.name, self.answer, goal=step.family.goal, max_errors=0)
+            if isinstance(step, AgentStep)
+            else Step(step.name, self.use, max_errors=0)
+            for step in self.scenario.steps
         ]
         return Pipeline(steps, name=self.name)
 

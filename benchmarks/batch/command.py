@@ -84,12 +84,14 @@ def timing_report(timings: Sequence[Timing]) -> tuple[str, bool]:
     """Return the table of throughput and repeated calls, and whether it meets the target."""
     rates, busy, rows = {}, {}, []
     for system in (PLAIN, OURS):
-        own = [one for one in timings if one.system == system]
+        own = [timing for timing in timings if timing.system == system]
         rates[system] = statistics.median(
-            one.rows / one.seconds for one in own if not one.is_killed
+            timing.rows / timing.seconds for timing in own if not timing.is_killed
         )
-        busy[system] = statistics.median(one.rows / one.busy_s for one in own if not one.is_killed)
-        repeated = sum(one.repeated for one in own if one.is_killed)
+        busy[system] = statistics.median(
+            timing.rows / timing.busy_s for timing in own if not timing.is_killed
+        )
+        repeated = sum(timing.repeated for timing in own if timing.is_killed)
         cells = [
             cell
             for rate in (rates, busy)

@@ -197,7 +197,7 @@ class _Auditor:
         except AgentRaftError as error:
             self._violation("lost commits", f"the log cannot be replayed: {error}")
         for (step, lineage), times in Counter(
-            (one.certificate.step, one.certificate.lineage) for one in self.commits
+            (commit.certificate.step, commit.certificate.lineage) for commit in self.commits
         ).items():
             if times > 1:
                 self._violation(
@@ -643,7 +643,7 @@ def shortfalls(found: Findings) -> list[str]:
     if found.effective < found.faults:
         short.append(f"expected {found.faults} effective faults, got {found.effective}")
     kill_p95_s = KILL_P95_S if found.verifiers == 1 else REDUNDANT_KILL_P95_S
-    for kinds, limit_s, what in (
+    for kinds, limit_s, description in (
         (KILLED, kill_p95_s, "a killed process"),
         (STALLED, STALL_P95_S, "the end of a stall"),
     ):
@@ -651,7 +651,7 @@ def shortfalls(found: Findings) -> list[str]:
         p95 = percentile(times, 0.95)
         if len(times) >= _MIN_RECOVERIES and p95 > limit_s:
             short.append(
-                f"p95 from {what} to the next commit is {p95:.2f} s, above the limit of "
+                f"p95 from {description} to the next commit is {p95:.2f} s, above the limit of "
                 f"{limit_s:g} s"
             )
     return short
@@ -684,10 +684,10 @@ def lines(found: Findings) -> Iterator[str]:
         yield _row(kind, [strike for strike in found.strikes if strike.kind == kind])
     for how, count in sorted(found.troubles.items()):
         yield f"  {'step: ' + how:<20} {count:>2} {count:>10}"
-    for kinds, what in ((KILLED, "a killed process"), (STALLED, "the end of a stall")):
+    for kinds, description in ((KILLED, "a killed process"), (STALLED, "the end of a stall")):
         times = _recoveries(found, kinds)
         if times:
-            yield f"from {what} to the next commit of an affected run:"
+            yield f"from {description} to the next commit of an affected run:"
             yield f"  p50 {percentile(times, 0.5):.2f} s, p95 {percentile(times, 0.95):.2f} s"
     yield paragraph(
         f"runs: {audited.runs:,}, commits {audited.commits:,}, verdicts {audited.verdicts:,} "

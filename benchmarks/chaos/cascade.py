@@ -272,9 +272,9 @@ def _follow_script(
     log("the step works again")
 
 
-def _check(deadline: float, what: str) -> None:
+def _check(deadline: float, description: str) -> None:
     if time.monotonic() > deadline:
-        raise TimeoutError(f"{what} within {_WAIT_S:.0f} s")
+        raise TimeoutError(f"{description} within {_WAIT_S:.0f} s")
     time.sleep(_POLL_S)
 
 
@@ -314,18 +314,18 @@ def executions(lines: Sequence[Line], pipeline: str) -> list[Execution]:
 def _probes(played: CascadeResult) -> list[Execution]:
     """Return the executions that started while all coordinators knew the breaker was open."""
     return [
-        one
-        for one in executions(played.lines, "fragile")
-        if played.opened_at + SPREAD_S <= one[0] < played.healed_at
+        execution
+        for execution in executions(played.lines, "fragile")
+        if played.opened_at + SPREAD_S <= execution[0] < played.healed_at
     ]
 
 
 def _late(played: CascadeResult) -> list[Execution]:
     """Return the executions that were allowed before the breaker opened but started after."""
     return [
-        one
-        for one in executions(played.lines, "fragile")
-        if played.opened_at <= one[0] < played.opened_at + SPREAD_S
+        execution
+        for execution in executions(played.lines, "fragile")
+        if played.opened_at <= execution[0] < played.opened_at + SPREAD_S
     ]
 
 
@@ -381,7 +381,9 @@ def lines(played: CascadeResult) -> Iterator[str]:
     """Yield the lines of the report."""
     all_executions = executions(played.lines, "fragile")
     before = [
-        one for one in all_executions if played.broken_at - CONVERT_S <= one[0] < played.opened_at
+        execution
+        for execution in all_executions
+        if played.broken_at - CONVERT_S <= execution[0] < played.opened_at
     ]
     probes = _probes(played)
     resumed = next((began for began, _, _ in all_executions if began >= played.healed_at), math.nan)
@@ -408,19 +410,19 @@ def lines(played: CascadeResult) -> Iterator[str]:
         ("from the repair to the end of the last run, s", played.finished_at - played.healed_at),
         ("runs that succeeded", played.succeeded),
     ]
-    for what, (since, until) in {
+    for period, (since, until) in {
         "before": (0.0, played.broken_at),
         "while broken": (played.broken_at, played.healed_at),
     }.items():
         took = [seconds for began, seconds, _, _ in played.steady if since <= began < until]
         rows += [
-            (f"runs of another pipeline, {what}", len(took)),
+            (f"runs of another pipeline, {period}", len(took)),
             *([("  their p50, s", median(took))] if took else []),
         ]
     yield table(
         ("", ""),
         [
-            (what, f"{value:,}" if isinstance(value, int) else f"{value:.2f}")
-            for what, value in rows
+            (label, f"{value:,}" if isinstance(value, int) else f"{value:.2f}")
+            for label, value in rows
         ],
     )

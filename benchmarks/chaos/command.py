@@ -56,7 +56,7 @@ def _run_plan(
             played,
             [
                 *cascade.lines(played),
-                *(paragraph(f"FAILED: {one}", "  ") for one in short),
+                *(paragraph(f"FAILED: {item}", "  ") for item in short),
             ],
             short,
         )

@@ -121,7 +121,9 @@ async def measure(host: str, runs: int, samples: int) -> dict[str, list[float]]:
                     await _latency(client, run_id, client.cancel) for run_id in slow[::stride]
                 ],
                 "approve": [
-                    await _latency(client, run_id, lambda one: client.approve(one, "work"))
+                    await _latency(
+                        client, run_id, lambda waiting_id: client.approve(waiting_id, "work")
+                    )
                     for run_id in waiting[::stride]
                 ],
             }

@@ -61,8 +61,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         _measure(cluster, verifier, range(runs, runs + _WARM_UP_RUNS), 1)
         rerun, detect, detected, tokens = _measure(cluster, verifier, range(runs), faults)
     rows = [
-        (name, f"{one.units:,}", f"{one.cpu_s:.1f}", f"{one.each_ms:.3f}")
-        for name, one in (("runs", rerun), ("faults", detect))
+        (name, f"{measurement.units:,}", f"{measurement.cpu_s:.1f}", f"{measurement.each_ms:.3f}")
+        for name, measurement in (("runs", rerun), ("faults", detect))
     ]
     print(table(("", "count", "CPU seconds", "CPU ms each"), rows))
     ratio = rerun.each_ms / detect.each_ms
@@ -103,8 +103,8 @@ def _measure(
     trials = asyncio.run(work).evaluation.trials
     ended = sum(meter.read().values())
     detected, tokens = (
-        sum(one.verified.outcome == "detected" for one in trials),
-        sum(one.verified.spent.tokens for one in trials),
+        sum(trial.verified.outcome == "detected" for trial in trials),
+        sum(trial.verified.spent.tokens for trial in trials),
     )
     return (
         Sample(len(results), recorded - started),

@@ -36,8 +36,8 @@ def through(map_runs: MapRuns) -> Engine:
         )
         trials = {task.id: task.inputs["trial"] for task in tasks}
         return added(
-            count_of(result_of(one), model.right_unprotected(trials[one.run_id]))
-            for one in map_runs(scenario, tasks)
+            count_of(result_of(result), model.right_unprotected(trials[result.run_id]))
+            for result in map_runs(scenario, tasks)
         )
 
     return counts

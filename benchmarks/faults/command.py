@@ -93,7 +93,7 @@ def _names(options: argparse.Namespace) -> list[str]:
 
 def _narrowed(report: Report, wanted: Sequence[str]) -> Report:
     """Return the report with only the cells that match every NAME=VALUE filter."""
-    pairs = [one.partition("=")[::2] for one in wanted]
+    pairs = [item.partition("=")[::2] for item in wanted]
     cells = tuple(
         cell
         for cell in report.cells
@@ -164,28 +164,28 @@ def _parser() -> argparse.ArgumentParser:
         ),
         epilog="reports: " + ", ".join(REPORTS) + "; benchmarks/README.md explains them",
     )
-    what = parser.add_argument_group("measurement")
-    what.add_argument(
+    measurement = parser.add_argument_group("measurement")
+    measurement.add_argument(
         "--report",
         action="append",
         metavar="NAMES",
         help=f"comma-separated report names, or all (default {','.join(DEFAULT)})",
     )
-    what.add_argument(
+    measurement.add_argument(
         "--only",
         action="append",
         default=[],
         metavar="NAME=VALUE",
         help="run only the matching cases, for example steps=10",
     )
-    what.add_argument(
+    measurement.add_argument(
         "--trials",
         type=int,
         metavar="N",
         help=f"trials per case (default {_TRIALS}, or {_LIVE_TRIALS} with --live)",
     )
-    what.add_argument("--quick", action="store_true", help=f"{_QUICK_TRIALS} trials")
-    what.add_argument("--seed", type=int, default=1234, help="random seed (default 1234)")
+    measurement.add_argument("--quick", action="store_true", help=f"{_QUICK_TRIALS} trials")
+    measurement.add_argument("--seed", type=int, default=1234, help="random seed (default 1234)")
     where = parser.add_argument_group("execution")
     where.add_argument(
         "--workers", type=int, default=1, metavar="N", help="number of local processes (default 1)"

@@ -379,7 +379,7 @@ async def _measure_all(
         )
     )
     confusions = [
-        await confusion_of(one, options.confusion_samples, options.seed) for one in verifiers
+        await confusion_of(item, options.confusion_samples, options.seed) for item in verifiers
     ]
     for confusion in confusions:
         print(confusion.text(options.confusion_samples))
@@ -390,10 +390,10 @@ async def _measure_all(
             await _result(cell, verifier, trials, options.seed, confusions[-1])
             for cell in report.cells
         ]
-        what = (
+        description = (
             "These trials use the real verifier. The formulas use its accuracy on the texts above."
         )
-        print(report_text(replace(report, what=what), results))
+        print(report_text(replace(report, what=description), results))
         found.append((report, results))
     if options.json:
         options.json.write_bytes(_json(verifier, confusions, found, trials, options.seed))
@@ -435,12 +435,12 @@ def _json(
         "trials": trials,
         "confusions": [
             {
-                "verifier": one.verifier,
-                "verdicts": one.verdicts,
-                "tokens": one.cost.tokens,
-                "usd": one.cost.usd,
+                "verifier": confusion.verifier,
+                "verdicts": confusion.verdicts,
+                "tokens": confusion.cost.tokens,
+                "usd": confusion.cost.usd,
             }
-            for one in confusions
+            for confusion in confusions
         ],
         "reports": [
             {
@@ -507,9 +507,9 @@ class Confusion:
         cost = "price unknown" if self.cost.usd is None else f"{self.cost.usd:.4f} USD"
         paid = f"{self.cost.tokens:,} tokens, {cost}" if self.cost.tokens else "free"
         title = f"Verdicts of {self.name} on known errors"[:WIDTH]
-        what = f"{samples} outputs per error type; {paid}."
+        description = f"{samples} outputs per error type; {paid}."
         return (
-            f"{heading(title, what)}\n"
+            f"{heading(title, description)}\n"
             f"{table(('error type', 'rejected', 'type correct', 'no verdict'), rows)}"
         )
 

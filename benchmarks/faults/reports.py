@@ -81,7 +81,9 @@ class Result:
 
     def predicted(self, name: str) -> float | None:
         """Return the predicted value of a quantity, or None if it has no formula."""
-        return next((one.value for one in self.predictions if one.name == name), None)
+        return next(
+            (prediction.value for prediction in self.predictions if prediction.name == name), None
+        )
 
 
 @dataclass(frozen=True)

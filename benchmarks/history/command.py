@@ -67,7 +67,7 @@ def _report_lists(samples: dict[str, list[ListCosts]]) -> str:
     rows = []
     for name in ListCosts.__struct_fields__:
         medians = {
-            side: 1000 * statistics.median(getattr(one, name) for one in found)
+            side: 1000 * statistics.median(getattr(item, name) for item in found)
             for side, found in samples.items()
         }
         other = medians.pop("other", None)

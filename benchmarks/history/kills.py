@@ -94,8 +94,8 @@ class _Campaign:
         ]
         for result in await asyncio.gather(
             *(
-                coordinator.run(Task("Write.", one, id=f"r{n}"))
-                for n, one in enumerate(inputs, first)
+                coordinator.run(Task("Write.", item, id=f"r{n}"))
+                for n, item in enumerate(inputs, first)
             )
         ):
             self.statuses[result.task_id] = result.status

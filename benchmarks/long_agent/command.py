@@ -62,7 +62,9 @@ class Comparison(msgspec.Struct):
 
         It is None if the short agent's overhead is lost in noise.
         """
-        short, long = (statistics.median(one.added_ms) for one in (self.short, self.long))
+        short, long = (
+            statistics.median(measurement.added_ms) for measurement in (self.short, self.long)
+        )
         return long / short if short > 0 else None
 
 

@@ -532,13 +532,13 @@ def _parser() -> argparse.ArgumentParser:
         help="parent of the data directory (default: the system's temporary directory)",
     )
     parser.add_argument("--json", metavar="FILE", help="write the findings to FILE")
-    for field, what in _RATES.items():
+    for field, label in _RATES.items():
         value = getattr(usual, field)
         parser.add_argument(
             f"--{field.replace('_', '-')}",
             type=type(value),
             default=value,
-            help=f"{what} (default {value})",
+            help=f"{label} (default {value})",
         )
     return parser
 

@@ -98,9 +98,9 @@ def _probes(options: argparse.Namespace) -> Iterator[dict[str, Probe]]:
             )
 
         ours = {
-            system + label: start(sys.executable, system, one)
+            system + label: start(sys.executable, system, version)
             for system in options.system
-            for label, one in versions.items()
+            for label, version in versions.items()
         }
         yield ours | {system: start(peers_python, system, versions[""]) for system in peers}
 
@@ -111,15 +111,16 @@ def report(request: Request, samples: Mapping[str, Sequence[Sample]]) -> str:
     first, rows = next(iter(samples.values())), []
     for name, own in samples.items():
         ratios = [
-            one.cpu_ms() / reference.cpu_ms() for one, reference in zip(own, first, strict=True)
+            sample.cpu_ms() / reference.cpu_ms()
+            for sample, reference in zip(own, first, strict=True)
         ]
         rows.append(
             (
                 name,
-                f"{median(one.steps / one.seconds for one in own):,.0f}",
-                f"{median(one.cpu_ms(with_idle=True) for one in own):.2f}",
-                f"{median(one.cpu_ms() for one in own):.2f}",
-                f"{median(one.cpu_ms('coordinator') for one in own):.2f}"
+                f"{median(sample.steps / sample.seconds for sample in own):,.0f}",
+                f"{median(sample.cpu_ms(with_idle=True) for sample in own):.2f}",
+                f"{median(sample.cpu_ms() for sample in own):.2f}",
+                f"{median(sample.cpu_ms('coordinator') for sample in own):.2f}"
                 if "coordinator" in own[0].cpu_s
                 else "-",
                 f"{median(ratios):.2f}",
@@ -138,9 +139,10 @@ def report(request: Request, samples: Mapping[str, Sequence[Sample]]) -> str:
 def _with_median_idle(samples: Sequence[Sample]) -> list[Sample]:
     """Replace each idle rate with the median, because a single one can include leftover work."""
     idle_cores = {
-        role: median(one.idle_cores[role] for one in samples) for role in samples[0].idle_cores
+        role: median(sample.idle_cores[role] for sample in samples)
+        for role in samples[0].idle_cores
     }
-    return [msgspec.structs.replace(one, idle_cores=idle_cores) for one in samples]
+    return [msgspec.structs.replace(sample, idle_cores=idle_cores) for sample in samples]
 
 
 def _parser() -> argparse.ArgumentParser:

@@ -80,10 +80,10 @@ _TICKETS = [_ticket(number) for number in range(4_000, 4_100)]  # 800 values, 20
 _TICKET_DICTS = [ticket.model_dump() for ticket in _TICKETS]
 _TEXT = "".join(
     (
-        f"On {one.contact.opened}, {one.customer} opened ticket {one.number} ({one.topic}) about "
-        f"{one.amount:.2f} EUR. {one.action}.\n"
+        f"On {ticket.contact.opened}, {ticket.customer} opened ticket {ticket.number} "
+        f"({ticket.topic}) about {ticket.amount:.2f} EUR. {ticket.action}.\n"
     )
-    for one in map(_ticket, range(4_000, 4_400))
+    for ticket in map(_ticket, range(4_000, 4_400))
 )[:50_000]
 
 

@@ -56,7 +56,7 @@ class Sample(msgspec.Struct, frozen=True):
         idle_s = 0 if with_idle else self.seconds
         return (
             1000
-            * sum(self.cpu_s[one] - self.idle_cores[one] * idle_s for one in roles)
+            * sum(self.cpu_s[item] - self.idle_cores[item] * idle_s for item in roles)
             / self.steps
         )
 

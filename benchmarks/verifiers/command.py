@@ -83,11 +83,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
             )
         elif options.hosted:
             results = loads = asyncio.run(_hosted(options.providers, options.in_flight, seconds))
-            what = (
+            description = (
                 "The fake model responds immediately, so all time is spent in the provider's SDK "
                 "and in the verifier."
             )
-            print(text_of("Models behind a provider's API", what, loads))
+            print(text_of("Models behind a provider's API", description, loads))
         elif options.data:
             _labelled_outputs(options)
             return 0
@@ -170,14 +170,14 @@ def _measure_pairs(
     for name, judge in judges.items():
         print(f"{name} ...", file=sys.stderr, flush=True)
         found.append(judged(name, judge, of_values, of_words))
-    what = (
+    description = (
         "The first three columns count outputs that were not passed: those with a wrong value, "
         "those with a wrong statement (words), and correct ones (alarms). Next are the AUROC for "
         "both kinds of error and the ms per verdict. The last column is the share of ten-step "
         "runs that deliver an error, if a tenth of all outputs are wrong (half of each kind) and "
         "rejected outputs are retried."
     )
-    print(heading("Errors caught by each verifier", what))
+    print(heading("Errors caught by each verifier", description))
     print(table_of(found))
     print(
         heading(
@@ -213,7 +213,7 @@ def _with_progress(loads: Iterable[Load]) -> Iterator[Load]:
         yield load
 
 
-def text_of(title: str, what: str, loads: Sequence[Load]) -> str:
+def text_of(title: str, description: str, loads: Sequence[Load]) -> str:
     """Format throughput and latency measurements as a table."""
     rows = []
     for load in loads:
@@ -228,7 +228,7 @@ def text_of(title: str, what: str, loads: Sequence[Load]) -> str:
             )
         )
     return (
-        f"{heading(title, what)}\n"
+        f"{heading(title, description)}\n"
         f"{table(('', 'in flight', 'verdicts/s', 'p50', 'p99', 'CPU'), rows)}"
     )
 

@@ -60,17 +60,17 @@ def output_of(row: dict[str, Any]) -> Output:
     scored = score_sentences([sentence.text for sentence in found], Evidence.of(request), grounding)
     spans = row.get("spans") or []
     marked = [
-        any(start < one.end and one.start < end for start, end, *_ in spans)
+        any(start < item.end and item.start < end for start, end, *_ in spans)
         if spans or not row["wrong"]
         else np.nan
-        for one in found
+        for item in found
     ]
     is_for_fitting = hashlib.sha256(row["group"].encode()).digest()[0] % 2 == 0
     return Output(
         row["set"],
         is_for_fitting,
         row["wrong"],
-        np.array([one.features for one in scored], float),
+        np.array([item.features for item in scored], float),
         np.array(marked, float),
     )
 
@@ -121,11 +121,11 @@ def fit(outputs: Sequence[Output]) -> tuple[np.ndarray, float]:
 
 def _auroc(outputs: Sequence[Output], weights: np.ndarray, bias: float) -> str:
     scores = [
-        output_score(map(sentence_risk, one.features @ weights + bias, one.features[:, _VALUE]))
-        for one in outputs
+        output_score(map(sentence_risk, item.features @ weights + bias, item.features[:, _VALUE]))
+        for item in outputs
     ]
     right, wrong = (
-        [score for score, one in zip(scores, outputs, strict=True) if one.is_wrong == kind]
+        [score for score, item in zip(scores, outputs, strict=True) if item.is_wrong == kind]
         for kind in (False, True)
     )
     return f"{mannwhitneyu(wrong, right).statistic / len(wrong) / len(right):.3f}"

@@ -71,9 +71,9 @@ def values(max_pairs: int) -> list[Pair]:
     documents = tomllib.loads((_DATA / "documents.toml").read_text(encoding="utf-8"))["documents"]
     chosen = documents[::_EVERY][:max_pairs]
     return [
-        _pair(one["task"], one["source"], right, right.replace(old, new))
-        for one in chosen
-        for right, old, new in one["pairs"][:1]
+        _pair(item["task"], item["source"], right, right.replace(old, new))
+        for item in chosen
+        for right, old, new in item["pairs"][:1]
     ]
 
 
@@ -81,7 +81,8 @@ def words(max_pairs: int) -> list[Pair]:
     """Return pairs with correct values but a wrong statement, newest first."""
     twins = json.loads((_DATA / "twins.json").read_text(encoding="utf-8"))
     return [
-        _pair(one["task"], one["sources"], one["right"], one["wrong"]) for one in twins[:max_pairs]
+        _pair(item["task"], item["sources"], item["right"], item["wrong"])
+        for item in twins[:max_pairs]
     ]
 
 
@@ -110,7 +111,7 @@ def judged(
 
     (right, wrong_values), (also_right, wrong_words) = asyncio.run(verify_all())
     caught, also_caught, alarms, alarms_words = (
-        Proportion(sum(not one.passed for one in some), len(some))
+        Proportion(sum(not item.passed for item in some), len(some))
         for some in (wrong_values, wrong_words, right + also_right, also_right)
     )
     ordered, also_ordered = (
@@ -124,7 +125,7 @@ def judged(
 
 
 def _auroc(right: Sequence[VerificationResult], wrong: Sequence[VerificationResult]) -> float:
-    return auroc(map(rank_of, right), [rank_of(one) for one in wrong])
+    return auroc(map(rank_of, right), [rank_of(item) for item in wrong])
 
 
 def table_of(found: Sequence[VerifierScores]) -> str:
@@ -142,15 +143,15 @@ def table_of(found: Sequence[VerifierScores]) -> str:
             f"{baseline.ships_errors:.0%}",
         ]
     ]
-    for one in found:
-        shares = [f"{share.count}/{share.of}" for share in (one.values, one.words, one.alarms)]
+    for item in found:
+        shares = [f"{share.count}/{share.of}" for share in (item.values, item.words, item.alarms)]
         rows.append(
             [
-                one.judge,
+                item.judge,
                 *shares,
-                f"{one.orders_values:.2f}, {one.orders_words:.2f}",
-                f"{one.ms:,.1f}",
-                f"{one.ships_errors:.0%}",
+                f"{item.orders_values:.2f}, {item.orders_words:.2f}",
+                f"{item.ms:,.1f}",
+                f"{item.ships_errors:.0%}",
             ]
         )
     return table(("", "values", "words", "alarms", "AUROC", "ms", "with errors"), rows)
@@ -160,5 +161,5 @@ def table_of_twins(found: Sequence[VerifierScores]) -> str:
     """Format the recall and false alarms on wrong statements and their correct twins."""
     return table(
         ("", "caught", "false alarms"),
-        [[one.judge, str(one.words), str(one.alarms_words)] for one in found],
+        [[item.judge, str(item.words), str(item.alarms_words)] for item in found],
     )

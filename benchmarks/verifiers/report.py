@@ -40,8 +40,14 @@ class Thresholds(NamedTuple):
 
 def thresholds_of(verdicts: Iterable[Verdict]) -> Thresholds:
     """Return the thresholds of one set, from its tuning part."""
-    tuning = [one for one in verdicts if is_tuning(one.group) and one.kind is not VerdictKind.FAULT]
-    documents = list(grouped((one.group, one.score) for one in tuning if not one.wrong).values())
+    tuning = [
+        verdict
+        for verdict in verdicts
+        if is_tuning(verdict.group) and verdict.kind is not VerdictKind.FAULT
+    ]
+    documents = list(
+        grouped((verdict.group, verdict.score) for verdict in tuning if not verdict.wrong).values()
+    )
     conformal = (
         conformal_threshold(groups, _FALSE_ALARM_RATE)
         for groups in (documents, [[x] for some in documents for x in some])
@@ -50,11 +56,13 @@ def thresholds_of(verdicts: Iterable[Verdict]) -> Thresholds:
         threshold if threshold < MAX_SCORE else None for threshold in conformal
     )
     candidates = (
-        sorted({-1.0, *(one.score for one in tuning)}) if any(one.wrong for one in tuning) else []
+        sorted({-1.0, *(verdict.score for verdict in tuning)})
+        if any(verdict.wrong for verdict in tuning)
+        else []
     )
     best_f1 = max(
         candidates,
-        key=lambda limit: _f1([[(one.wrong, one.score > limit) for one in tuning]]),
+        key=lambda limit: _f1([[(verdict.wrong, verdict.score > limit) for verdict in tuning]]),
         default=None,
     )
     return Thresholds(by_document, by_output, best_f1)
@@ -65,7 +73,9 @@ def tables(verdicts: Mapping[str, Sequence[Verdict]], part: str) -> Iterator[str
 
     Each table has one column per verifier.
     """
-    by_set = {name: grouped((one.set, one) for one in some) for name, some in verdicts.items()}
+    by_set = {
+        name: grouped((verdict.set, verdict) for verdict in some) for name, some in verdicts.items()
+    }
     thresholds = {
         name: {key: thresholds_of(some) for key, some in sets.items()}
         for name, sets in by_set.items()
@@ -78,21 +88,22 @@ def tables(verdicts: Mapping[str, Sequence[Verdict]], part: str) -> Iterator[str
     for title, sets in ({name: [name] for name in names} | pools).items():
         shown = {
             name: [
-                one
-                for one in some
-                if one.set in sets and (part == "all" or is_tuning(one.group) == (part == "tune"))
+                verdict
+                for verdict in some
+                if verdict.set in sets
+                and (part == "all" or is_tuning(verdict.group) == (part == "tune"))
             ]
             for name, some in verdicts.items()
         }
         rows = next(iter(shown.values()))
-        wrong = sum(one.wrong for one in rows)
+        wrong = sum(verdict.wrong for verdict in rows)
         yield heading(
             f"{title}: {len(rows) - wrong} right, {wrong} wrong, "
-            f"{len({one.group for one in rows})} documents"
+            f"{len({verdict.group for verdict in rows})} documents"
         )
         columns = [metrics(some, thresholds[name]) for name, some in shown.items()]
         for column, some in zip(columns, verdicts.values(), strict=True):
-            pooled = [one for one in some if one.set in sets]
+            pooled = [verdict for verdict in some if verdict.set in sets]
             column["F1, one threshold"] = (
                 _shared_f1(pooled) if len(sets) > 1 and part != "tune" else "-"
             )
@@ -103,34 +114,36 @@ def tables(verdicts: Mapping[str, Sequence[Verdict]], part: str) -> Iterator[str
 def metrics(verdicts: Sequence[Verdict], thresholds: Mapping[str, Thresholds]) -> dict[str, str]:
     """Return the cells of one verifier's column, by row label."""
     right, wrong = (
-        [one for one in verdicts if one.wrong is is_wrong] for is_wrong in (False, True)
+        [verdict for verdict in verdicts if verdict.wrong is is_wrong] for is_wrong in (False, True)
     )
-    spoiled = [one for one in verdicts if one.spoiled_kind is not None]
-    sets = grouped((one.set, one) for one in verdicts)
+    spoiled = [verdict for verdict in verdicts if verdict.spoiled_kind is not None]
+    sets = grouped((verdict.set, verdict) for verdict in verdicts)
 
     def above(field: str, some: Sequence[Verdict]) -> tuple[list[Verdict], _Decision]:
         limits = {name: getattr(found, field) for name, found in thresholds.items()}
         # As in CalibratedVerifier, a set without a threshold keeps the verifier's own verdicts.
         reported = (
-            [one for one in some if not is_tuning(one.group)]
+            [verdict for verdict in some if not is_tuning(verdict.group)]
             if any(limits[name] is not None for name in sets)
             else []
         )
         return (
             reported,
-            lambda one: (
-                _is_stopped(one) if limits[one.set] is None else one.score > limits[one.set]
+            lambda verdict: (
+                _is_stopped(verdict)
+                if limits[verdict.set] is None
+                else verdict.score > limits[verdict.set]
             ),
         )
 
     uncalibrated = sum(thresholds[name].by_document is None for name in sets)
-    faults = sum(one.kind is VerdictKind.FAULT for one in verdicts)
+    faults = sum(verdict.kind is VerdictKind.FAULT for verdict in verdicts)
     return {
-        "right rejected": _share(right, lambda one: one.kind is VerdictKind.REJECT),
+        "right rejected": _share(right, lambda verdict: verdict.kind is VerdictKind.REJECT),
         "right stopped": _share(right, _is_stopped),
         "wrong stopped": _share(wrong, _is_stopped),
         "mean AUROC" if len(sets) > 1 else "AUROC": _cell(
-            _bootstrap(_mean_auroc, ((one.group, one) for one in verdicts))
+            _bootstrap(_mean_auroc, ((verdict.group, verdict) for verdict in verdicts))
         ),
         "F1": _f1_cell(verdicts, _is_stopped),
         "F1, tuned": _f1_cell(*above("best_f1", verdicts)),
@@ -139,10 +152,12 @@ def metrics(verdicts: Sequence[Verdict], thresholds: Mapping[str, Thresholds]) -
         "no threshold": f"{uncalibrated} of {len(sets)} sets" if uncalibrated else "-",
         "ungrouped: right": _share(*above("by_output", right)),
         "ungrouped: wrong": _share(*above("by_output", wrong)),
-        "spoiled rejected": _share(spoiled, lambda one: one.spoiled_kind is VerdictKind.REJECT),
+        "spoiled rejected": _share(
+            spoiled, lambda verdict: verdict.spoiled_kind is VerdictKind.REJECT
+        ),
         "spoiled outputs": str(len(spoiled) or "-"),
         "faults": str(faults or "-"),
-        "CPU ms": f"{1_000 * statistics.fmean(one.cpu_s for one in verdicts):,.2f}"
+        "CPU ms": f"{1_000 * statistics.fmean(verdict.cpu_s for verdict in verdicts):,.2f}"
         if verdicts
         else "-",
     }
@@ -155,7 +170,8 @@ def _shared_f1(verdicts: Sequence[Verdict]) -> str:
         "-"
         if limit is None
         else _f1_cell(
-            [one for one in verdicts if not is_tuning(one.group)], lambda one: one.score > limit
+            [verdict for verdict in verdicts if not is_tuning(verdict.group)],
+            lambda judged: judged.score > limit,
         )
     )
 
@@ -165,7 +181,7 @@ def _is_stopped(verdict: Verdict) -> bool:
 
 
 def _share(verdicts: Sequence[Verdict], is_hit: _Decision) -> str:
-    return _cell(rate((one.group, is_hit(one)) for one in verdicts).interval)
+    return _cell(rate((verdict.group, is_hit(verdict)) for verdict in verdicts).interval)
 
 
 def _cell(interval: Interval) -> str:
@@ -183,9 +199,12 @@ def _bootstrap(
 
 
 def _mean_auroc(documents: Sequence[list[Verdict]]) -> float:
-    sets = grouped((one.set, one) for document in documents for one in document).values()
+    sets = grouped((entry.set, entry) for document in documents for entry in document).values()
     values = [
-        auroc((one.rank for one in some if not one.wrong), [one.rank for one in some if one.wrong])
+        auroc(
+            (verdict.rank for verdict in some if not verdict.wrong),
+            [verdict.rank for verdict in some if verdict.wrong],
+        )
         for some in sets
     ]
     defined = [value for value in values if not math.isnan(value)]
@@ -193,7 +212,11 @@ def _mean_auroc(documents: Sequence[list[Verdict]]) -> float:
 
 
 def _f1_cell(verdicts: Sequence[Verdict], is_stopped: _Decision) -> str:
-    return _cell(_bootstrap(_f1, ((one.group, (one.wrong, is_stopped(one))) for one in verdicts)))
+    return _cell(
+        _bootstrap(
+            _f1, ((verdict.group, (verdict.wrong, is_stopped(verdict))) for verdict in verdicts)
+        )
+    )
 
 
 def _f1(documents: Sequence[list[tuple[bool, bool]]]) -> float:

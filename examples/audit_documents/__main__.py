@@ -196,8 +196,8 @@ async def _until_interrupted(
         progress.announce_stop()
         running.cancel()
 
-    for one in (signal.SIGINT, signal.SIGTERM):
-        loop.add_signal_handler(one, stop)
+    for signal_number in (signal.SIGINT, signal.SIGTERM):
+        loop.add_signal_handler(signal_number, stop)
     try:
         return await running
     except asyncio.CancelledError:
@@ -205,8 +205,8 @@ async def _until_interrupted(
     finally:
         timer.cancel()
         progress.erase_bar()
-        for one in (signal.SIGINT, signal.SIGTERM):
-            loop.remove_signal_handler(one)
+        for signal_number in (signal.SIGINT, signal.SIGTERM):
+            loop.remove_signal_handler(signal_number)
 
 
 def _show(result: RunResult, audit: Audit, options: argparse.Namespace) -> int:

@@ -83,15 +83,17 @@ class FileCheck(Verifier):
         """Return a passing verdict that states what was checked."""
         return VerificationResult.ok(reasoning=reasoning, verifier=self.name)
 
-    def rejected(self, kind: ErrorType, what: str, blame: str | None = None) -> VerificationResult:
+    def rejected(
+        self, kind: ErrorType, problem: str, blame: str | None = None
+    ) -> VerificationResult:
         """Return a rejection whose hint starts with the standard correction for its error type."""
-        hint = f"{CORRECTION_HINTS[kind]} ({what})"
+        hint = f"{CORRECTION_HINTS[kind]} ({problem})"
         return VerificationResult.fail(
             kind,
             hint=hint,
-            reasoning=what,
+            reasoning=problem,
             verifier=self.name,
-            evidence=(what,),
+            evidence=(problem,),
             blame=blame,
             is_fact=True,
         )
@@ -115,11 +117,15 @@ class EveryTextRead(FileCheck):
     def check(self, request: VerifyInput) -> VerificationResult:
         shard = int(request.step.name.rpartition("_")[2])
         listed = shard_of(_output(request, "survey"), shard, request.task.inputs["shards"])
-        facts: dict[str, Facts] = {one["name"]: one for one in request.output}
-        absent = [one["name"] for one in listed if one["name"] not in facts]
+        facts: dict[str, Facts] = {entry["name"]: entry for entry in request.output}
+        absent = [document["name"] for document in listed if document["name"] not in facts]
         # A file in any text encoding counts as text, even if the step could not decode it.
-        unread = [one for one in listed if one["name"] in facts and facts[one["name"]]["unread"]]
-        skipped = [one["name"] for one in unread if _is_text(one["path"])]
+        unread = [
+            document
+            for document in listed
+            if document["name"] in facts and facts[document["name"]]["unread"]
+        ]
+        skipped = [document["name"] for document in unread if _is_text(document["path"])]
         if absent or skipped:
             return self.rejected(
                 ErrorType.INCOMPLETE, f"text files that were not read: {_some(absent + skipped)}"
@@ -171,7 +177,7 @@ class Grounded(FileCheck):
 
     async def _check_grounding(self, request: VerifyInput) -> VerificationResult:
         claims = _claims(request)
-        paths = {one["name"]: one["path"] for one in _output(request, "survey")["documents"]}
+        paths = {entry["name"]: entry["path"] for entry in _output(request, "survey")["documents"]}
         quotes: dict[str, list[str]] = defaultdict(list)
         for claim in claims:
             for quote in claim["quotes"]:

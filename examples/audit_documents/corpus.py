@@ -144,9 +144,9 @@ def _below(top: Path, root: Path, without: str | None) -> Iterator[tuple[str, Pa
     for folder, folders, files in os.walk(top):
         here = Path(folder)
         folders[:] = sorted(
-            one
-            for one in folders
-            if not _is_skipped(here / one) and (here / one).resolve() != store
+            candidate
+            for candidate in folders
+            if not _is_skipped(here / candidate) and (here / candidate).resolve() != store
         )
         for file in sorted(files):
             path = here / file

@@ -52,44 +52,44 @@ class Finding(TypedDict):
 
 def counts_of(all_facts: list[Facts], findings: list[Finding]) -> dict[str, int]:
     """Return every count that the report may state, by name."""
-    read = [one for one in all_facts if not one["unread"]]
+    read = [document_facts for document_facts in all_facts if not document_facts["unread"]]
     counts = {
         "documents": len(all_facts),
         "unread documents": len(all_facts) - len(read),
-        "bytes": sum(one["size_bytes"] for one in all_facts),
-        "words": sum(one["words"] for one in read),
-        "packages": sum(1 for one in read if "package" in one),
-        "licence texts": sum(1 for one in read if one["kind"] == "licence"),
+        "bytes": sum(document_facts["size_bytes"] for document_facts in all_facts),
+        "words": sum(document["words"] for document in read),
+        "packages": sum(1 for document in read if "package" in document),
+        "licence texts": sum(1 for document in read if document["kind"] == "licence"),
         "findings": len(findings),
     }
     counts.update(
         {
-            f"findings: {kind}": sum(1 for one in findings if one["kind"] == kind)
+            f"findings: {kind}": sum(1 for finding in findings if finding["kind"] == kind)
             for kind in FINDINGS
         }
     )
     counts.update(
         {f"packages under {name}": number for name, number in _licence_shares(read).items()}
     )
-    counts.update({f"words of {one['name']}": one["words"] for one in read})
+    counts.update({f"words of {document['name']}": document["words"] for document in read})
     return counts
 
 
 def packages_of(all_facts: list[Facts]) -> dict[str, tuple[Facts, list[Facts]]]:
     """Return each package's metadata and licence texts, by folder."""
     packages: dict[str, tuple[Facts, list[Facts]]] = {
-        posixpath.dirname(one["name"]): (one, [])
-        for one in all_facts
-        if one["kind"] == "metadata" and not one["unread"]
+        posixpath.dirname(entry["name"]): (entry, [])
+        for entry in all_facts
+        if entry["kind"] == "metadata" and not entry["unread"]
     }
-    for one in all_facts:
-        if one["kind"] != "licence":
+    for document_facts in all_facts:
+        if document_facts["kind"] != "licence":
             continue
-        folder = posixpath.dirname(one["name"])
+        folder = posixpath.dirname(document_facts["name"])
         while folder and folder not in packages:
             folder = posixpath.dirname(folder)
         if folder in packages:
-            packages[folder][1].append(one)
+            packages[folder][1].append(document_facts)
     return packages
 
 
@@ -103,7 +103,7 @@ def cross_check(all_facts: list[Facts]) -> list[Finding]:
     ]
     found += _broken_links(all_facts)
     by_kind: dict[str, list[Finding]] = defaultdict(list)
-    for finding in sorted(found, key=lambda one: (one["subject"], one["documents"])):
+    for finding in sorted(found, key=lambda item: (item["subject"], item["documents"])):
         by_kind[finding["kind"]].append(finding)
     return [finding for kind in FINDINGS for finding in by_kind[kind][:_MAX_FINDINGS_PER_KIND]]
 
@@ -124,9 +124,9 @@ def _licence_findings(all_facts: list[Facts]) -> Iterator[Finding]:
         in_texts = {found for text in texts for found in text["licences"]}
         documents = [metadata["name"], *(text["name"] for text in texts)]
         quotes = [
-            Quote(text=one, source=metadata["name"])
+            Quote(text=statement, source=metadata["name"])
             for stated in metadata["declared"].values()
-            for one in stated
+            for statement in stated
         ][:3]
         if declared and in_texts and not declared & in_texts:
             quotes += [
@@ -159,19 +159,21 @@ def _declarations(metadata: Facts) -> Iterator[Finding]:
 
 def _two_versions(all_facts: list[Facts]) -> Iterator[Finding]:
     versions: dict[str, list[Facts]] = defaultdict(list)
-    for one in all_facts:
-        if "package" in one:
-            versions[re.sub(r"[-_.]+", "-", one["package"]["name"]).lower()].append(one)
+    for document_facts in all_facts:
+        if "package" in document_facts:
+            versions[re.sub(r"[-_.]+", "-", document_facts["package"]["name"]).lower()].append(
+                document_facts
+            )
     for name, papers in versions.items():
-        if len({one["package"]["version"] for one in papers}) > 1:
+        if len({paper["package"]["version"] for paper in papers}) > 1:
             quotes = [
-                Quote(text=f"Version: {one['package']['version']}", source=one["name"])
-                for one in papers
+                Quote(text=f"Version: {paper['package']['version']}", source=paper["name"])
+                for paper in papers
             ]
             yield Finding(
                 kind="two_versions",
                 subject=name,
-                documents=[one["name"] for one in papers],
+                documents=[paper["name"] for paper in papers],
                 quotes=quotes,
             )
 
@@ -183,12 +185,12 @@ def _labels(all_facts: list[Facts]) -> Iterator[Finding]:
     """
     stated: dict[str, dict[str, set[str]]] = defaultdict(lambda: defaultdict(set))
     lines: dict[tuple[str, str], str] = {}
-    for one in all_facts:
-        for label in one["labels"]:
+    for document_facts in all_facts:
+        for label in document_facts["labels"]:
             if figure := _FIGURE_VALUE.fullmatch(label["value"]):
                 key = " ".join(label["label"].lower().split())
-                stated[key][one["name"]].add(figure[1].replace(",", "").rstrip("."))
-                lines[key, one["name"]] = label["line"]
+                stated[key][document_facts["name"]].add(figure[1].replace(",", "").rstrip("."))
+                lines[key, document_facts["name"]] = label["line"]
     for key, by_document in stated.items():
         single = {
             name: next(iter(figures)) for name, figures in by_document.items() if len(figures) == 1
@@ -205,17 +207,23 @@ def _labels(all_facts: list[Facts]) -> Iterator[Finding]:
 
 def _same_text(all_facts: list[Facts]) -> Iterator[Finding]:
     same: dict[str, list[str]] = defaultdict(list)
-    for one in all_facts:
+    for document_facts in all_facts:
         # Licence texts are expected to be identical, so they are not reported.
-        if one["kind"] == "text" and not one["unread"] and one["size_bytes"]:
-            same[one["sha256"]].append(one["name"])
+        if (
+            document_facts["kind"] == "text"
+            and not document_facts["unread"]
+            and document_facts["size_bytes"]
+        ):
+            same[document_facts["sha256"]].append(document_facts["name"])
     for names in same.values():
         if len(names) > 1:
             yield Finding(kind="same_text", subject="", documents=names, quotes=[])
 
 
 def _broken_links(all_facts: list[Facts]) -> Iterator[Finding]:
-    for one in all_facts:
-        for link in one["broken_links"]:
-            quotes = [Quote(text=link, source=one["name"])]
-            yield Finding(kind="broken_link", subject="", documents=[one["name"]], quotes=quotes)
+    for document_facts in all_facts:
+        for link in document_facts["broken_links"]:
+            quotes = [Quote(text=link, source=document_facts["name"])]
+            yield Finding(
+                kind="broken_link", subject="", documents=[document_facts["name"]], quotes=quotes
+            )

@@ -96,12 +96,13 @@ def material_of(
     all_facts: list[Facts], findings: list[Finding], counts: dict[str, int]
 ) -> Material:
     """Select a limited number of the most informative facts, with their counts."""
-    read = [one for one in all_facts if not one["unread"]]
-    texts = [one for one in read if one["kind"] in ("text", "metadata")]
+    read = [document_facts for document_facts in all_facts if not document_facts["unread"]]
+    texts = [document for document in read if document["kind"] in ("text", "metadata")]
     documents = sorted(
-        texts or read, key=lambda one: (one["kind"] != "text", -one["words"], one["name"])
+        texts or read,
+        key=lambda document: (document["kind"] != "text", -document["words"], document["name"]),
     )[: _SHOWN["Documents"]]
-    named = {f"words of {one['name']}" for one in documents}
+    named = {f"words of {document['name']}" for document in documents}
     return Material(
         counts={
             name: count
@@ -109,10 +110,14 @@ def material_of(
             if not name.startswith("words of ") or name in named
         },
         documents=documents,
-        figures=_best([(one, one["figures"]) for one in texts], _SHOWN["Figures"]),
-        quotations=_best([(one, one["quotations"]) for one in texts], _SHOWN["Quotations"]),
+        figures=_best([(document, document["figures"]) for document in texts], _SHOWN["Figures"]),
+        quotations=_best(
+            [(document, document["quotations"]) for document in texts], _SHOWN["Quotations"]
+        ),
         findings=findings,
-        unread=[one for one in all_facts if one["unread"]][: _SHOWN["Not read"]],
+        unread=[document_facts for document_facts in all_facts if document_facts["unread"]][
+            : _SHOWN["Not read"]
+        ],
     )
 
 
@@ -121,19 +126,25 @@ def write(material: Material, style: Style) -> Draft:
     counts = material["counts"]
     writers = {
         "Summary": _summary(counts, style),
-        "Documents": [_document(one, counts, style) for one in material["documents"]],
-        "Figures": [_claim("", quotes=[_cut(one, style)]) for one in material["figures"]],
-        "Quotations": [_claim("", quotes=[_cut(one, style)]) for one in material["quotations"]],
+        "Documents": [_document(document, counts, style) for document in material["documents"]],
+        "Figures": [_claim("", quotes=[_cut(figure, style)]) for figure in material["figures"]],
+        "Quotations": [
+            _claim("", quotes=[_cut(quotation, style)]) for quotation in material["quotations"]
+        ],
         "Licences": list(_licences(counts, style)),
         "Findings": list(_findings(material["findings"], counts, style)),
-        "Not read": [_claim(f"`{one['name']}`: {one['unread']}.") for one in material["unread"]],
+        "Not read": [
+            _claim(f"`{document['name']}`: {document['unread']}.")
+            for document in material["unread"]
+        ],
     }
     draft: Draft = {}
     length = 0
     for heading in SECTIONS:
         claims = writers[heading] or [_claim("None.")]
         length += sum(
-            len(one["text"]) + sum(len(quote["text"]) for quote in one["quotes"]) for one in claims
+            len(claim["text"]) + sum(len(quote["text"]) for quote in claim["quotes"])
+            for claim in claims
         )
         if style.report_chars and length > style.report_chars:
             break
@@ -172,9 +183,9 @@ def _cut(quote: Quote, style: Style) -> Quote:
 def _best(groups: list[tuple[Facts, list[Statement]]], limit: int) -> list[Quote]:
     """Return the highest-weighted statements, with a penalty for several from one document."""
     ranked = sorted(
-        (-one["weight"] + rank, facts["kind"] != "text", facts["name"], one["text"])
+        (-statement["weight"] + rank, facts["kind"] != "text", facts["name"], statement["text"])
         for facts, statements in groups
-        for rank, one in enumerate(statements)
+        for rank, statement in enumerate(statements)
     )
     unique = {text: name for *_, name, text in reversed(ranked)}
     return [
@@ -206,7 +217,7 @@ def _document(facts: Facts, counts: dict[str, int], style: Style) -> Claim:
         if text
     ]
     text = f"`{facts['name']}`, {_format_count(counts[name], style)} {_noun(counts[name], 'word')}"
-    return _claim(text, {name: counts[name]}, [_cut(one, style) for one in quotes])
+    return _claim(text, {name: counts[name]}, [_cut(quote, style) for quote in quotes])
 
 
 def _licences(counts: dict[str, int], style: Style) -> Iterator[Claim]:
@@ -221,7 +232,7 @@ def _licences(counts: dict[str, int], style: Style) -> Iterator[Claim]:
 
 def _findings(findings: list[Finding], counts: dict[str, int], style: Style) -> Iterator[Claim]:
     for kind, title in FINDINGS.items():
-        group = [one for one in findings if one["kind"] == kind]
+        group = [entry for entry in findings if entry["kind"] == kind]
         if not group:
             continue
         total = f"findings: {kind}"
@@ -229,10 +240,12 @@ def _findings(findings: list[Finding], counts: dict[str, int], style: Style) -> 
         yield _claim(
             f"**{title}**: {_format_count(counts[total], style)}{more}.", {total: counts[total]}
         )
-        for one in group[:_FINDINGS_SHOWN]:
-            where = ", ".join(f"`{name}`" for name in one["documents"][:_DOCUMENTS_NAMED])
-            others = " and others" if len(one["documents"]) > _DOCUMENTS_NAMED else ""
+        for finding in group[:_FINDINGS_SHOWN]:
+            where = ", ".join(f"`{name}`" for name in finding["documents"][:_DOCUMENTS_NAMED])
+            others = " and others" if len(finding["documents"]) > _DOCUMENTS_NAMED else ""
             yield _claim(
-                f"{one['subject']} ({where}{others})" if one["subject"] else f"{where}{others}",
-                quotes=[_cut(quote, style) for quote in one["quotes"]],
+                f"{finding['subject']} ({where}{others})"
+                if finding["subject"]
+                else f"{where}{others}",
+                quotes=[_cut(quote, style) for quote in finding["quotes"]],
             )

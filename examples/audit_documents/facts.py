@@ -148,7 +148,9 @@ def _read_metadata(facts: Facts, text: str) -> str:
     facts["title"] = get["Name"]
     facts["opening"] = get["Summary"] if _PLAIN.fullmatch(get["Summary"]) else ""
     classifiers = [
-        str(one) for one in headers.get_all("Classifier") or () if str(one).startswith("License ::")
+        str(classifier)
+        for classifier in headers.get_all("Classifier") or ()
+        if str(classifier).startswith("License ::")
     ]
     # Some packages paste the whole licence text here, and its first words identify it. Cut at a
     # word boundary, because the text is quoted.
@@ -161,28 +163,34 @@ def _read_metadata(facts: Facts, text: str) -> str:
     declarations = [
         get["License-Expression"],
         licence,
-        *(one.rpartition("::")[2] for one in classifiers),
+        *(classifier.rpartition("::")[2] for classifier in classifiers),
     ]
-    facts["licences"] = sorted({found for one in declarations for found in declared_ids(one)})
+    facts["licences"] = sorted(
+        {found for declaration in declarations for found in declared_ids(declaration)}
+    )
     body = headers.get_payload()
     return body if isinstance(body, str) else ""
 
 
 def _read_prose(facts: Facts, lines: list[str]) -> None:
-    sentences = [one for paragraph in _paragraphs(lines) for one in _SENTENCE.split(paragraph)]
-    whole = [one for one in sentences if _is_whole(one)]
+    sentences = [
+        sentence for paragraph in _paragraphs(lines) for sentence in _SENTENCE.split(paragraph)
+    ]
+    whole = [sentence for sentence in sentences if _is_whole(sentence)]
     facts["opening"] = facts["opening"] or next(iter(whole), "")
     figures = [
-        Statement(text=one, weight=_weight(one))
-        for one in whole
-        if _FIGURE.search(_VERSION.sub("", one))
+        Statement(text=sentence, weight=_weight(sentence))
+        for sentence in whole
+        if _FIGURE.search(_VERSION.sub("", sentence))
     ]
-    facts["figures"] = sorted(figures, key=lambda one: -one["weight"])[:MAX_STATEMENTS]
+    facts["figures"] = sorted(figures, key=lambda quotation: -quotation["weight"])[:MAX_STATEMENTS]
     quotations = dict.fromkeys(
         found for paragraph in _paragraphs(lines) for found in _QUOTATION.findall(paragraph)
     )
     facts["quotations"] = [
-        Statement(text=one, weight=1) for one in quotations if _PLAIN.fullmatch(one)
+        Statement(text=quotation, weight=1)
+        for quotation in quotations
+        if _PLAIN.fullmatch(quotation)
     ][:MAX_STATEMENTS]
     if facts["kind"] == "text":
         found = [
@@ -200,8 +208,8 @@ def _broken_links(lines: list[str], folder: Path) -> list[str]:
     targets = dict.fromkeys(
         target.partition("#")[0] for line in lines for target in _LINK.findall(line)
     )
-    relative = [one for one in targets if one and ":" not in one and not one.startswith("/")]
-    return [one for one in relative if not (folder / unquote(one)).exists()][:MAX_LINKS]
+    relative = [link for link in targets if link and ":" not in link and not link.startswith("/")]
+    return [link for link in relative if not (folder / unquote(link)).exists()][:MAX_LINKS]
 
 
 def _is_whole(sentence: str) -> bool:

@@ -95,7 +95,7 @@ def licence_ids(text: str) -> list[str]:
     return [
         name
         for name, needed, forbidden in _PHRASES
-        if _contains_all(words, needed) and not any(one in words for one in forbidden)
+        if _contains_all(words, needed) and not any(licence in words for licence in forbidden)
     ]
 
 

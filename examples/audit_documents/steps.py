@@ -70,8 +70,13 @@ def survey(ctx: StepContext) -> Survey:
         ctx.task.inputs["directory"], without=report.path_in(ctx.task.inputs["out"])
     )
     listed = [
-        Listed(name=one.name, path=one.path, size_bytes=one.size_bytes, sha256=one.sha256)
-        for one in documents
+        Listed(
+            name=document.name,
+            path=document.path,
+            size_bytes=document.size_bytes,
+            sha256=document.sha256,
+        )
+        for document in documents
     ]
     return Survey(digest=corpus.corpus_digest(documents), documents=listed)
 
@@ -83,8 +88,8 @@ def extract(ctx: StepContext) -> list[Facts]:
     """
     shard = int(ctx.step_name.rpartition("_")[2])
     return [
-        _facts(one, tolerant=ctx.is_retry)
-        for one in shard_of(ctx.outputs["survey"], shard, ctx.task.inputs["shards"])
+        _facts(document, tolerant=ctx.is_retry)
+        for document in shard_of(ctx.outputs["survey"], shard, ctx.task.inputs["shards"])
     ]
 
 
@@ -112,16 +117,16 @@ def review(ctx: StepContext) -> Review:
         "documents": len(listed),
         "unread documents": 0,
         "words": 0,
-        "bytes": sum(one["size_bytes"] for one in listed),
+        "bytes": sum(entry["size_bytes"] for entry in listed),
     }
-    for one in listed:
-        text = read_text(one["path"])
+    for document in listed:
+        text = read_text(document["path"])
         if text is None:
             recounted["unread documents"] += 1
             continue
         recounted["words"] += word_count(text)
-        if one["name"] in quoted:
-            quoted[one["name"]] = " ".join(text.split())
+        if document["name"] in quoted:
+            quoted[document["name"]] = " ".join(text.split())
     stated = {name: count for claim in claims for name, count in claim["counts"].items()}
     differing = [(name, count) for name, count in recounted.items() if stated.get(name) != count]
     problems = [
@@ -161,8 +166,10 @@ def shard_of(survey: Survey, shard: int, shards: int) -> list[Listed]:
 
 def facts_in(outputs: Mapping[str, Any]) -> list[Facts]:
     """Return the facts from all extract steps, sorted by document name."""
-    found = [one for name in outputs if name.startswith("extract_") for one in outputs[name]]
-    return sorted(found, key=lambda one: str(one["name"]))
+    found = [
+        document for name in outputs if name.startswith("extract_") for document in outputs[name]
+    ]
+    return sorted(found, key=lambda document: str(document["name"]))
 
 
 def read_text(path: str) -> str | None:

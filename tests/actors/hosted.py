@@ -182,11 +182,11 @@ async def running_worker(
     yield client
 
 
-async def until(condition: Callable[[], object], what: str) -> None:
+async def until(condition: Callable[[], object], description: str) -> None:
     """Wait until a condition holds, and fail the test after a timeout."""
     deadline = asyncio.get_running_loop().time() + WAIT_S
     while not condition():
         assert asyncio.get_running_loop().time() < deadline, (
-            f"Timed out after {WAIT_S} s waiting for: {what}"
+            f"Timed out after {WAIT_S} s waiting for: {description}"
         )
         await asyncio.sleep(0.005)

@@ -170,7 +170,9 @@ class Tally:
                         self.acknowledged.setdefault(call_key, len(self.ran))
 
     def count(self, step: str, run_id: str | None = None) -> int:
-        return sum(one.step == step and run_id in {None, one.run_id} for one in self.ran)
+        return sum(
+            execution.step == step and run_id in {None, execution.run_id} for execution in self.ran
+        )
 
 
 # --- Actors and fault injection ---
@@ -240,10 +242,10 @@ class Faults:
         await self._delay()
 
     def _act(self, name: str, method: str, when: str) -> None:
-        for one in list(self.kill_at):
-            if one[:3] == (name, method, when):
-                self.kill_at.remove(one)
-                one[3]()
+        for point in list(self.kill_at):
+            if point[:3] == (name, method, when):
+                self.kill_at.remove(point)
+                point[3]()
 
     def _maybe_lose(self, name: str, method: str) -> None:
         if self.chance is not None and self.chance.random() < self.lose_share:
@@ -595,7 +597,8 @@ class LocalCluster:
     def steps(self, *created: Step | Callable[[StepContext], Any]) -> list[Step]:
         """Wrap steps so that the tally records their executions."""
         return [
-            self.noted(one if isinstance(one, Step) else Step(one.__name__, one)) for one in created
+            self.noted(item if isinstance(item, Step) else Step(item.__name__, item))
+            for item in created
         ]
 
     def noted(self, step: Step) -> Step:
@@ -620,7 +623,8 @@ class LocalCluster:
             await reader.close()
         cipher = NoCipher()
         return [
-            (decode_record(cipher.decrypt(run_id, at, one)), one) for at, one in enumerate(stored)
+            (decode_record(cipher.decrypt(run_id, at, data)), data)
+            for at, data in enumerate(stored)
         ]
 
     async def state(self, run_id: str) -> RunState:
@@ -658,8 +662,9 @@ class LocalCluster:
                 name = state.plan.name(step)
                 ran = [
                     at
-                    for at, one in enumerate(self.tally.ran)
-                    if (one.run_id, one.step, one.lineage) == (run_id, name, lineage)
+                    for at, execution in enumerate(self.tally.ran)
+                    if (execution.run_id, execution.step, execution.lineage)
+                    == (run_id, name, lineage)
                 ]
                 assert ran or state.forked_from is not None, (
                     f"{run_id}: {name} was committed but never ran"
@@ -679,7 +684,7 @@ class Client:
         self.cluster = cluster
         self.name = name
         self.store = ClusterStore(cluster.spec, LocalPeer(cluster, names.store(cluster.name), None))
-        peers = [LocalPeer(cluster, one, None) for one in cluster.coordinators]
+        peers = [LocalPeer(cluster, coordinator, None) for coordinator in cluster.coordinators]
         self.coordinator_clients = [
             CoordinatorClient(name, peer, pauses_s=(0.005, 0.01, 0.02)) for peer in peers
         ]
@@ -765,12 +770,12 @@ async def running(spec: StoreSpec, **kwargs: Any) -> AsyncIterator[LocalCluster]
         await cluster.end()
 
 
-async def until(condition: Callable[[], object], what: str) -> None:
+async def until(condition: Callable[[], object], description: str) -> None:
     """Wait until a condition holds, and fail the test after a timeout."""
     deadline = asyncio.get_running_loop().time() + WAIT_S
     while not condition():
         assert asyncio.get_running_loop().time() < deadline, (
-            f"Timed out after {WAIT_S} s waiting for: {what}"
+            f"Timed out after {WAIT_S} s waiting for: {description}"
         )
         await asyncio.sleep(0.002)
 

@@ -72,7 +72,7 @@ async def test_only_one_of_two_launches_creates_actors(
     (winner,) = set(registry.owners.values())
     assert sorted(registry.owners) == sorted(ACTORS)
     for hosted, outcome in zip(pipelines, outcomes, strict=True):
-        assert {type(one) for one in outcome} == {type(None) if hosted == winner else NameTaken}
+        assert {type(item) for item in outcome} == {type(None) if hosted == winner else NameTaken}
 
 
 async def test_first_actor_is_retried_after_other_ray_error(

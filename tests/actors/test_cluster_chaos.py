@@ -65,8 +65,8 @@ def pipelines(client: Client) -> list[CompiledPipeline]:
         step("right", after="top"),
         step("end", after=("left", "right")),
     ]
-    for one in (*chain, *diamond):
-        one.max_errors = 50
+    for item in (*chain, *diamond):
+        item.max_errors = 50
     options: dict[str, Any] = {"failure_threshold": 1_000}
     return [
         client.host(chain, CallableVerifier(judge), **options),
@@ -96,11 +96,11 @@ async def test_invariants_hold_under_kills_losses_and_delays(start: Start, seed:
     try:
         runs = []
         for number in range(count):
-            who = chance.randrange(2)
+            index = chance.randrange(2)
             listens = chance.random() < 0.5
             runs.append(
                 asyncio.create_task(
-                    _run(clients[who], made[who][number % 3], f"run{number}", listens)
+                    _run(clients[index], made[index][number % 3], f"run{number}", listens)
                 )
             )
         killer = asyncio.create_task(_kill(cluster, chance))

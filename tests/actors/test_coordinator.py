@@ -240,7 +240,10 @@ async def test_blame_rolls_back_and_reruns_steps_in_new_lineage(
         "run",
     )
     assert result.output == "A right final text."
-    assert {one.lineage for one in cluster.tally.ran if one.step == "copy"} == {0, 1}
+    assert {execution.lineage for execution in cluster.tally.ran if execution.step == "copy"} == {
+        0,
+        1,
+    }
     await cluster.check("run")
 
 
@@ -270,7 +273,7 @@ async def test_timed_out_step_is_retried(cluster: LocalCluster) -> None:
         client.host([Step("slow", slow, timeout_s=0.03)], retry=RetryPolicy(1)), "run"
     )
     assert result.success
-    assert [one.is_over for one in cluster.tally.ran] == [True, True]
+    assert [execution.is_over for execution in cluster.tally.ran] == [True, True]
     await cluster.check("run")
 
 
@@ -597,7 +600,7 @@ async def test_runs_wait_for_open_breaker_and_then_finish(start: Start) -> None:
     await asyncio.sleep(0.15)
     assert len(cluster.tally.ran) - opened < 12, "an open breaker lets only probes through"
     broken["is"] = False
-    assert all([(await client.result(one)).success for one in followers])
+    assert all([(await client.result(follower)).success for follower in followers])
     await cluster.check(*[f"run{n}" for n in range(30)])
 
 
@@ -636,7 +639,7 @@ async def test_runs_waiting_for_humans_do_not_use_capacity(start: Start) -> None
     assert (await client.run(plain, "plain")).success
     for n in range(5):
         await client.decide(f"asks{n}", "approve", "draft")
-    assert all([(await client.result(one)).success for one in followers])
+    assert all([(await client.result(follower)).success for follower in followers])
     await cluster.check("plain", *[f"asks{n}" for n in range(5)])
 
 
@@ -650,8 +653,8 @@ async def test_finished_runs_leave_no_state_behind(start: Start) -> None:
         subscriber = client.subscriber(compiled, f"run{n}", Task("goal", id=f"run{n}"))
         client.client_of(subscriber.run_id).follow(subscriber.subscription)
         followers.append(subscriber)
-    for one in followers:
-        assert (await client.result(one)).success
+    for follower in followers:
+        assert (await client.result(follower)).success
     actor = cluster.actor(cluster.coordinators[0])
     scheduler, manager = actor.scheduler, actor.manager
     assert not scheduler.runs

@@ -46,8 +46,8 @@ class FakeCoordinator:
         self.submitted: list[str] = []
         self.outcomes: list[Outcome] = []  # Each outcome is pushed when its run is submitted.
         self.on_submit: Callable[[], object] = lambda: None
-        self.accept: Callable[[RunSubmission], SubmissionAccepted] = lambda one: SubmissionAccepted(
-            one.run_id, True
+        self.accept: Callable[[RunSubmission], SubmissionAccepted] = lambda submission: (
+            SubmissionAccepted(submission.run_id, True)
         )
         self.is_gone = False
 
@@ -57,17 +57,17 @@ class FakeCoordinator:
             raise PeerLost("gone", peer=self.name)
         if method == "submit":
             asked = decode(args[1], list[RunSubmission])
-            self.submitted += [one.run_id for one in asked]
+            self.submitted += [submission.run_id for submission in asked]
             self.notify(
                 *(
                     outcome
                     for outcome in self.outcomes
-                    for one in asked
-                    if one.run_id == outcome.run_id
+                    for submission in asked
+                    if submission.run_id == outcome.run_id
                 )
             )
             self.on_submit()
-            return encode([self.accept(one) for one in asked])
+            return encode([self.accept(submission) for submission in asked])
         assert method == "register"
         return encode(Loaded(COMPILED.identity))
 
@@ -146,12 +146,12 @@ async def test_submission_to_full_coordinator_is_retried() -> None:
     peer = FakeCoordinator()
     full = {"times": 3}
 
-    def accept(one: RunSubmission) -> SubmissionAccepted:
+    def accept(submission: RunSubmission) -> SubmissionAccepted:
         full["times"] -= 1
         return (
-            SubmissionAccepted(one.run_id, True)
+            SubmissionAccepted(submission.run_id, True)
             if full["times"] < 0
-            else SubmissionAccepted(one.run_id, False, COORDINATOR_FULL)
+            else SubmissionAccepted(submission.run_id, False, COORDINATOR_FULL)
         )
 
     peer.accept = accept
@@ -164,26 +164,26 @@ async def test_submission_to_full_coordinator_is_retried() -> None:
 
 async def test_one_of_two_subscribers_can_unsubscribe() -> None:
     peer = FakeCoordinator()
-    client, one, other = client_of(peer), subscription("run"), subscription("run")
-    client.follow(one)
+    client, first, other = client_of(peer), subscription("run"), subscription("run")
+    client.follow(first)
     client.follow(other)
-    await one.accepted
-    client.forget(one)
+    await first.accepted
+    client.forget(first)
     peer.notify(Outcome("run", "succeeded"))
     assert (await other.ended).status == "succeeded"
-    assert not one.ended.done()
+    assert not first.ended.done()
     await client.close()
 
 
 async def test_listener_ignores_outcome_until_attached() -> None:
     peer, heard = FakeCoordinator(), []
-    client, one, other = client_of(peer), subscription("run"), subscription("run", listening=True)
+    client, first, other = client_of(peer), subscription("run"), subscription("run", listening=True)
     other.on_attached, other.on_waiting = heard.append, heard.append
-    client.follow(one)
-    await one.accepted
+    client.follow(first)
+    await first.accepted
     client.follow(other)
     peer.notify(Outcome("run", "waiting"), Outcome("run", "succeeded"))
-    await one.ended
+    await first.ended
     await other.accepted
     assert heard == []
     assert not other.ended.done()

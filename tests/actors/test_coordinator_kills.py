@@ -68,7 +68,10 @@ async def logged_events(
     """Return the (position, n) pair of every event in a run's log."""
     found = []
     async for state, record in RunLogs(client.store, NoCipher()).replay(run_id):
-        found += [(one.position, one.n) for one in announcements_of(state, record)]
+        found += [
+            (announcement.position, announcement.n)
+            for announcement in announcements_of(state, record)
+        ]
     return found
 
 
@@ -91,7 +94,7 @@ async def test_events_arrive_once_and_in_order(cluster: LocalCluster) -> None:
     assert (await client.run(compiled, "run", listens=True)).success
     events = client.events["run"]
     assert_events_complete(events, await logged_events(cluster, client, "run"), "run")
-    assert [one.type for one in events].count(EventType.STEP_START) == 5
+    assert [event.type for event in events].count(EventType.STEP_START) == 5
 
 
 async def test_coordinator_crash_loses_and_repeats_no_events(
@@ -288,9 +291,9 @@ async def test_append_is_written_once_when_connection_breaks(
     assert (await client.run(compiled, "run", listens=True)).success
     assert losses[SERVER, "append"] == 0
     assert cluster.tally.count("s0") == 1
-    assert [one for one in await cluster.records("run") if isinstance(one[0], OwnerClaimed)][
-        1:
-    ] == []
+    assert [
+        record for record in await cluster.records("run") if isinstance(record[0], OwnerClaimed)
+    ][1:] == []
     assert_events_complete(client.events["run"], await logged_events(cluster, client, "run"), "run")
     await cluster.check("run")
 

@@ -39,11 +39,11 @@ def saying(word: str) -> Pipeline:
 
 
 def test_identity_changes_only_when_pipeline_is_edited() -> None:
-    one, same, edited = (
+    original, same, edited = (
         load_compiled(definition(saying(word))) for word in ("one", "one", "edited")
     )
-    assert one.identity == same.identity != edited.identity
-    assert one.plan.fingerprint == edited.plan.fingerprint
+    assert original.identity == same.identity != edited.identity
+    assert original.plan.fingerprint == edited.plan.fingerprint
     assert (
         load_compiled(definition(COUNT_3)).identity == load_compiled(definition(COUNT_3)).identity
     )

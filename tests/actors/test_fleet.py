@@ -258,7 +258,10 @@ async def test_shadow_is_compared_and_then_promoted(fleet: LocalFleet, rejecting
         2,
     )
     assert (
-        sorted((one.step, one.live_passed) for one in fleet.shadow().disagreements)
+        sorted(
+            (disagreement.step, disagreement.live_passed)
+            for disagreement in fleet.shadow().disagreements
+        )
         == [("answer", False)] * 2 + [("answer", True)] * 2
     )
     assert "2 of 6 agreed" in str(fleet.controller.status())

@@ -200,8 +200,8 @@ async def test_concurrent_threads_can_read_one_log() -> None:
 
 @pytest.fixture(scope="module")
 def server() -> Iterator[TestServer]:
-    with running(binaries()["bundled"]) as one:
-        yield one
+    with running(binaries()["bundled"]) as running_server:
+        yield running_server
 
 
 @pytest.fixture(params=["memory", "server"])

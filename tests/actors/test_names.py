@@ -21,7 +21,7 @@ def test_different_requirements_get_different_groups() -> None:
         Demands(0, 1, {}, None),
         Demands(0, 0, {"gpu": 1}, None),
     ]
-    assert len({group_of(*one) for one in demands}) == len(demands)
+    assert len({group_of(*demand) for demand in demands}) == len(demands)
     assert group_of(None, None, None, None) == group_of(0, 0, {}, None) == ""
 
 

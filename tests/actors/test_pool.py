@@ -49,7 +49,7 @@ class Recorder:
         self.replies |= {reply.ticket: reply for reply in replies}
 
     def on_lost(self, requests: Sequence[Any]) -> None:
-        self.lost += [one.ticket for one in requests]
+        self.lost += [request.ticket for request in requests]
 
 
 @asynccontextmanager
@@ -72,23 +72,23 @@ async def pooled(*peers: Scripted, **timings: Any) -> AsyncIterator[tuple[Pool, 
 
 
 async def test_exclusive_request_gets_an_idle_peer() -> None:
-    one, other = Scripted("one"), Scripted("other")
-    async with pooled(one, other) as (pool, seen):
+    first, other = Scripted("one"), Scripted("other")
+    async with pooled(first, other) as (pool, seen):
         pool.send(work(1))
         pool.send(work(2))
-        await until(lambda: one.got and other.got, "both are at work")
+        await until(lambda: first.got and other.got, "both are at work")
         pool.send(work(3), alone=True)
         pool.send(work(4))
         await until(lambda: 4 in other.got, "the other one takes more")
-        assert 3 not in one.got + other.got
-        one.answer(returned(one.got[0], b""))
-        await until(lambda: 3 in one.got, "the free one takes it")
+        assert 3 not in first.got + other.got
+        first.answer(returned(first.got[0], b""))
+        await until(lambda: 3 in first.got, "the free one takes it")
         pool.send(work(5))
         await until(lambda: 5 in other.got, "nobody else joins it there")
-        one.answer(returned(3, b""))
+        first.answer(returned(3, b""))
         await until(lambda: 3 in seen.replies, "its reply")
         pool.send(work(6))
-        await until(lambda: 6 in one.got, "then it takes others again")
+        await until(lambda: 6 in first.got, "then it takes others again")
 
 
 async def test_cancel_removes_queued_and_stops_sent_requests() -> None:
@@ -107,55 +107,55 @@ async def test_cancel_removes_queued_and_stops_sent_requests() -> None:
 
 
 async def test_cancelled_and_returned_request_is_not_resent() -> None:
-    one, other = Scripted("one"), Scripted("other")
-    async with pooled(one, other) as (pool, seen):
+    first, other = Scripted("one"), Scripted("other")
+    async with pooled(first, other) as (pool, seen):
         pool.send(work(1))
-        await until(lambda: one.got + other.got, "it is sent")
+        await until(lambda: first.got + other.got, "it is sent")
         pool.cancel(1)
-        (one if one.got else other).answer(Returning(1))
+        (first if first.got else other).answer(Returning(1))
         await until(lambda: 1 in seen.replies, "whoever waits for it is told")
-        assert len(one.got + other.got) == 1
+        assert len(first.got + other.got) == 1
         assert pool.open == 0
 
 
 async def test_removed_peer_gets_no_new_requests_but_still_replies() -> None:
-    one, other = Scripted("one"), Scripted("other")
-    async with pooled(one, other) as (pool, seen):
+    first, other = Scripted("one"), Scripted("other")
+    async with pooled(first, other) as (pool, seen):
         pool.send(work(1))
         pool.send(work(2))
-        await until(lambda: one.got and other.got, "both are at work")
+        await until(lambda: first.got and other.got, "both are at work")
         pool.replace_peers([other])
         assert pool.peers == ["other"]
         pool.send(work(3))
         await until(lambda: 3 in other.got, "the other one gets what is new")
-        one.answer(returned(one.got[0], b"done"))
-        await until(lambda: one.got[0] in seen.replies, "its reply")
+        first.answer(returned(first.got[0], b"done"))
+        await until(lambda: first.got[0] in seen.replies, "its reply")
         assert len(pool._peers) == 1
-        pool.replace_peers([one, other])
+        pool.replace_peers([first, other])
         pool.send(work(4))
-        await until(lambda: 4 in one.got, "it is a peer again")
+        await until(lambda: 4 in first.got, "it is a peer again")
 
 
 async def test_requests_of_removed_peer_that_dies_are_lost_once() -> None:
-    one, other = Scripted("one"), Scripted("other")
-    async with pooled(one, other) as (pool, seen):
+    first, other = Scripted("one"), Scripted("other")
+    async with pooled(first, other) as (pool, seen):
         pool.send(work(1))
         pool.send(work(2))
-        await until(lambda: one.got and other.got, "both are at work")
+        await until(lambda: first.got and other.got, "both are at work")
         pool.replace_peers([other])
-        one.die()
-        await until(lambda: seen.lost == one.got, "it is lost")
+        first.die()
+        await until(lambda: seen.lost == first.got, "it is lost")
         assert [peer.name for peer in pool._peers] == ["other"]
 
 
 async def test_peer_that_returns_requests_is_paused() -> None:
     draining = Scripted("draining")
-    draining.on_work = lambda one: Returning(one.ticket)
+    draining.on_work = lambda request: Returning(request.ticket)
     async with pooled(draining, rest_s=0.05) as (pool, seen):
         pool.send(work(1))
         await asyncio.sleep(0.2)
         assert 2 <= len(draining.got) <= 6
-        draining.on_work = lambda one: returned(one.ticket, b"")
+        draining.on_work = lambda request: returned(request.ticket, b"")
         await until(lambda: 1 in seen.replies, "it is done in the end")
 
 
@@ -163,8 +163,8 @@ async def test_failing_peer_is_logged_and_paused_with_backoff(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     cut_off, other = Scripted("cut off"), Scripted("other")
-    cut_off.on_work = lambda one: Returning(one.ticket, "no store")
-    other.on_work = lambda one: returned(one.ticket, b"")
+    cut_off.on_work = lambda request: Returning(request.ticket, "no store")
+    other.on_work = lambda request: returned(request.ticket, b"")
     async with pooled(cut_off, other, rest_s=0.01, max_rest_s=0.5) as (pool, seen):
         ticket, until_s = 0, time.monotonic() + 0.6
         while time.monotonic() < until_s:
@@ -187,8 +187,8 @@ async def test_failing_peer_is_logged_and_paused_with_backoff(
 
 async def test_missing_definition_is_loaded_and_request_resent() -> None:
     peer = Scripted("peer")
-    peer.on_work = lambda one: (
-        returned(one.ticket, b"") if peer.loaded else DefinitionMissing(one.ticket)
+    peer.on_work = lambda request: (
+        returned(request.ticket, b"") if peer.loaded else DefinitionMissing(request.ticket)
     )
     async with pooled(peer) as (pool, seen):
         pool.send(work(1))
@@ -198,13 +198,13 @@ async def test_missing_definition_is_loaded_and_request_resent() -> None:
 
 async def test_peer_is_reusable_after_load_failure() -> None:
     peer = Scripted("peer")
-    peer.on_work = lambda one: DefinitionMissing(one.ticket)
+    peer.on_work = lambda request: DefinitionMissing(request.ticket)
     peer.loads = lambda: Loaded(b"", "InvalidPipeline", "no such module")
     async with pooled(peer) as (pool, seen):
         pool.send(work(1), alone=True)
         await until(lambda: 1 in seen.replies, "its refusal")
         assert isinstance(seen.replies[1].event, StepRaised)
-        peer.on_work = lambda one: returned(one.ticket, b"")
+        peer.on_work = lambda request: returned(request.ticket, b"")
         pool.send(work(2))
         await until(lambda: 2 in seen.replies, "the next one is not refused for ever")
 
@@ -234,7 +234,7 @@ async def test_slow_peer_that_responds_to_pings_keeps_requests() -> None:
 
 async def test_idle_channel_is_reopened_without_a_loss() -> None:
     peer = Scripted("peer")
-    peer.on_work = lambda one: returned(one.ticket, b"")
+    peer.on_work = lambda request: returned(request.ticket, b"")
     async with pooled(peer) as (pool, seen):
         pool.send(work(1))
         await until(lambda: 1 in seen.replies, "its reply")
@@ -299,7 +299,7 @@ async def test_recovered_peer_gets_a_new_channel() -> None:
         await until(lambda: 1 in peer.got, "it is sent")
         peer.is_hung = True
         await until(lambda: seen.lost == [1], "it is given up")
-        peer.on_work = lambda one: returned(one.ticket, b"")
+        peer.on_work = lambda request: returned(request.ticket, b"")
         pool.send(work(2))
         peer.is_hung = False
         await until(lambda: 2 in seen.replies, "it works again")

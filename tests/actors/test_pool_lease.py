@@ -30,8 +30,10 @@ def answering(*, unknown: bool = False) -> Scripted:
     """Return a peer that replies immediately. With `unknown`, it must first load the definition."""
     peer = Scripted("worker")
     peer.loads = lambda: Loaded(b"it")
-    peer.on_work = lambda one: (
-        DefinitionMissing(one.ticket) if unknown and not peer.loaded else returned(one.ticket, b"")
+    peer.on_work = lambda request: (
+        DefinitionMissing(request.ticket)
+        if unknown and not peer.loaded
+        else returned(request.ticket, b"")
     )
     peer.finishes_loading.clear()
     return peer

@@ -100,7 +100,7 @@ def test_output_is_not_cached_above_the_budget_or_after_eviction(
 async def test_run_prefers_the_peer_that_has_its_data() -> None:
     peers = [Scripted(name) for name in "abc"]
     for peer in peers:
-        peer.on_work = lambda one: returned(one.ticket, b"")
+        peer.on_work = lambda item: returned(item.ticket, b"")
     async with pooled(*peers) as (pool, seen):
         for first, runs in ((0, "xyz"), (3, "zxy"), (6, "y")):
             for ticket, run_id in enumerate(runs, first):
@@ -111,16 +111,16 @@ async def test_run_prefers_the_peer_that_has_its_data() -> None:
 
 
 async def test_parallel_steps_of_one_run_are_still_spread() -> None:
-    one, other = Scripted("one"), Scripted("other")
-    async with pooled(one, other) as (pool, _):
+    first, other = Scripted("one"), Scripted("other")
+    async with pooled(first, other) as (pool, _):
         pool.send(request(0, "run"))
-        await until(lambda: one.got, "the first step")
-        one.answer(returned(0, b""))
+        await until(lambda: first.got, "the first step")
+        first.answer(returned(0, b""))
         await until(lambda: not pool.open, "its reply")
         for ticket in range(1, 5):
             pool.send(request(ticket, "run"))
-        await until(lambda: len(one.got + other.got) == 5, "all steps")
-    assert (one.got, other.got) == ([0, 1, 2], [3, 4])
+        await until(lambda: len(first.got + other.got) == 5, "all steps")
+    assert (first.got, other.got) == ([0, 1, 2], [3, 4])
 
 
 @pytest.fixture
@@ -247,7 +247,7 @@ async def test_isolated_workers_cache_nothing(cluster: LocalCluster) -> None:
         lambda: any(pool.waiting for pool in coordinator.pools.values()),
         "the request waits for a worker of its group",
     )
-    [waiting] = [one for pool in coordinator.pools.values() for one in pool.queue]
+    [waiting] = [item for pool in coordinator.pools.values() for item in pool.queue]
     assert (waiting.caching, waiting.task is None) == (None, False)
 
 

@@ -64,17 +64,17 @@ def is_watched(actor: Any, run_id: str) -> bool:
 
 
 async def test_repeated_submission_is_idempotent(cluster: LocalCluster) -> None:
-    one, other, gate = await cluster.client(), await cluster.client(), asyncio.Event()
-    compiled = one.host([gated("a", gate)])
+    first, other, gate = await cluster.client(), await cluster.client(), asyncio.Event()
+    compiled = first.host([gated("a", gate)])
     followers = [
-        await one.submit(compiled, "run"),
-        await one.submit(compiled, "run"),
+        await first.submit(compiled, "run"),
+        await first.submit(compiled, "run"),
         await other.submit(compiled, "run"),
     ]
     gate.set()
     results = [
-        await who.result(subscriber)
-        for who, subscriber in zip((one, one, other), followers, strict=True)
+        await caller.result(subscriber)
+        for caller, subscriber in zip((first, first, other), followers, strict=True)
     ]
     assert [result.output for result in results] == ["This is a."] * 3
     assert len(cluster.tally.ran) == 1
@@ -99,9 +99,9 @@ async def test_conflicting_run_id_is_rejected_while_run_is_active(
     client, other, gate = await cluster.client(), await cluster.client(), asyncio.Event()
     compiled = client.host([gated("a", gate)])
     subscriber = await client.submit(compiled, "run", "one task")
-    for who in (client, other):
+    for caller in (client, other):
         with pytest.raises(RunIdConflict, match="its goal differs"):
-            await who.submit(compiled, "run", "another task")
+            await caller.submit(compiled, "run", "another task")
     gate.set()
     assert (await client.result(subscriber)).success
     await cluster.check("run")
@@ -112,15 +112,15 @@ async def test_conflicting_run_id_is_rejected_during_submission(
 ) -> None:
     client, other = await cluster.client(), await cluster.client()
     compiled = client.host([quick("a")])
-    for who in (client, other):  # Make both clients register the pipeline first.
-        assert (await who.run(compiled, f"before {who.name}".replace(" ", "-"))).success
+    for caller in (client, other):  # Make both clients register the pipeline first.
+        assert (await caller.run(compiled, f"before {caller.name}".replace(" ", "-"))).success
     results = await asyncio.gather(
         client.run(compiled, "run", "one task"),
         other.run(compiled, "run", "another task"),
         return_exceptions=True,
     )
-    assert sum(isinstance(one, RunIdConflict) for one in results) == 1
-    assert sum(getattr(one, "success", False) for one in results) == 1
+    assert sum(isinstance(result, RunIdConflict) for result in results) == 1
+    assert sum(getattr(result, "success", False) for result in results) == 1
     await cluster.check("run")
 
 
@@ -153,14 +153,15 @@ async def test_every_subscriber_receives_events_and_result(
     compiled = clients[0].host([quick("a"), gated("b", gate), quick("c")])
     first = await clients[0].submit(compiled, "run")  # This client does not subscribe to events.
     await until(lambda: cluster.tally.count("b"), "b")
-    late = [await who.submit(compiled, "run", None, listens=True) for who in clients[1:]]
+    late = [await caller.submit(compiled, "run", None, listens=True) for caller in clients[1:]]
     gate.set()
     results = await asyncio.gather(
-        *(who.result(one) for who, one in zip(clients, [first, *late], strict=True))
+        *(caller.result(follower) for caller, follower in zip(clients, [first, *late], strict=True))
     )
     assert all(result.success for result in results)
     received = [
-        [event.id for event in who.events["run"] if event.position >= 0] for who in clients[1:]
+        [event.id for event in caller.events["run"] if event.position >= 0]
+        for caller in clients[1:]
     ]
     assert received[0] == received[1]
     # These are the start, three commits and the end.
@@ -453,7 +454,7 @@ async def test_runs_survive_long_store_outage(start: Start, own_server: TestServ
     )
     await asyncio.sleep(0.5)
     own_server.start()
-    results = [await client.result(one) for one in followers]
+    results = [await client.result(follower) for follower in followers]
     assert [result.status for result in results] == ["succeeded"] * 5
     assert cluster.tally.count("a") == 5
     await cluster.check(*[f"run{n}" for n in range(5)])
@@ -475,7 +476,7 @@ async def test_runs_survive_store_that_stays_full(start: Start, own_server: Test
         )
         await asyncio.sleep(0.5)
         server.config_set("maxmemory", 0)
-    results = [await client.result(one) for one in followers]
+    results = [await client.result(follower) for follower in followers]
     assert [result.status for result in results] == ["succeeded"] * 5
     assert cluster.tally.count("a") == 5
     await cluster.check(*[f"run{n}" for n in range(5)])
@@ -661,8 +662,8 @@ async def _rewind(
             client.rpop(keys.log)
         head = GENESIS
         stored = client.lrange(keys.log, 0, -1)
-        for one in stored:
-            head = chain(head, one)
+        for data in stored:
+            head = chain(head, data)
         client.hset(keys.meta, mapping={"index": len(stored), "head": head})
         if is_open:
             client.hset(keys.meta, mapping={"status": "open", "outcome": ""})
@@ -688,11 +689,11 @@ async def test_another_cluster_resumes_runs_of_drained_coordinator(
     await client.run(asking, "waits", until_waiting=True)
     await until(lambda: cluster.tally.count("b") == 5, "b")
     assert await cluster.actor(COORDINATOR).shut_down() == 0
-    for one in followers:
-        assert (await client.result(one)).waiting_for == ("drained",)
+    for follower in followers:
+        assert (await client.result(follower)).waiting_for == ("drained",)
     await client.close()
     await until(
-        lambda: all(one.is_over for one in cluster.tally.ran),
+        lambda: all(execution.is_over for execution in cluster.tally.ran),
         "steps that were under way are called off",
     )
     gate.set()
@@ -727,8 +728,8 @@ async def test_run_submitted_during_drain_is_not_started(
     await until(lambda: actor.scheduler.is_draining, "it drains")
     answers.set()
     assert await draining == 0
-    for one in submitting:
-        await one
+    for task in submitting:
+        await task
     assert cluster.tally.count("a") == 1
     with pytest.raises(AgentRaftError, match="shut down"):
         await client.submit(compiled, "late")
@@ -753,9 +754,9 @@ async def test_subscribers_are_notified_when_drain_releases_run(
         "one runs, one waits",
     )
     assert await cluster.actor(COORDINATOR).shut_down() == 0
-    for one in followers:
+    for follower in followers:
         with pytest.raises(StoreUnavailable, match="shut down.*resume_all"):
-            await client.result(one)
+            await client.result(follower)
     assert (await other.result(patient[0])).waiting_for == ("drained",)
     assert (await client.result(patient[1])).waiting_for == ("drained",)
 
@@ -771,7 +772,7 @@ async def test_drain_notifies_subscribers_of_unloaded_runs(
     ]
     await until(lambda: cluster.tally.count("a") == 2, "both run")
     actor = cluster.actor(COORDINATOR)
-    read, foreign = (actor.scheduler.runs[one.run_id] for one in followers)
+    read, foreign = (actor.scheduler.runs[item.run_id] for item in followers)
     actor.scheduler.drop(foreign)
     await actor.store.renew_lease("successor", 60.0)
     while (taken := await actor.manager.logs.meta("foreign")).token.owner != "successor":
@@ -792,9 +793,9 @@ async def test_drain_notifies_subscribers_of_unloaded_runs(
     found.set()
     assert await draining == 0
     assert read.is_gone
-    for one in followers:
+    for follower in followers:
         with pytest.raises(StoreUnavailable, match="shut down"):
-            await client.result(one)
+            await client.result(follower)
 
 
 async def test_runs_continue_after_client_disappears(start: Start) -> None:

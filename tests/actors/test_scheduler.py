@@ -184,7 +184,10 @@ def with_outputs(
     store_appends(scheduler)
     pairs = zip(workers.sent, map(encode_output, outputs), strict=True)
     scheduler.executor.replied(
-        [Answered(one.ticket, StepReturned(one.command.call, data, Cost(7))) for one, data in pairs]
+        [
+            Answered(item.ticket, StepReturned(item.command.call, data, Cost(7)))
+            for item, data in pairs
+        ]
     )
     return scheduler, live
 
@@ -194,8 +197,8 @@ def store_appends(scheduler: Scheduler[LiveRun]) -> None:
     scheduler.appended(
         taken,
         [
-            Answer(AnswerKind.APPENDED, one.token, one.index + len(one.records), one.new_head)
-            for _, one in taken
+            Answer(AnswerKind.APPENDED, item.token, item.index + len(item.records), item.new_head)
+            for _, item in taken
         ],
     )
 
@@ -316,8 +319,8 @@ def reply_to_all(scheduler: Scheduler[LiveRun], workers: Requests) -> None:
     sent, workers.sent = workers.sent, []
     scheduler.executor.replied(
         [
-            Answered(one.ticket, StepReturned(one.command.call, encode_output("Done."), Cost(10)))
-            for one in sent
+            Answered(item.ticket, StepReturned(item.command.call, encode_output("Done."), Cost(10)))
+            for item in sent
         ]
     )
     scheduler.advance()
@@ -334,7 +337,7 @@ def test_step_starts_after_the_previous_commit_is_stored() -> None:
     reply_to_all(scheduler, workers)
     assert not workers.sent
     store_all(scheduler)
-    assert [one.command.step for one in workers.sent] == [1]
+    assert [item.command.step for item in workers.sent] == [1]
 
 
 def test_budget_reservation_waits_for_siblings_to_release() -> None:

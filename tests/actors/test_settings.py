@@ -822,8 +822,8 @@ def test_retention_variable_applies_beside_other_limits(monkeypatch: pytest.Monk
 
     monkeypatch.setenv("AGENTRAFT_RETENTION_S", "7")
     assert [
-        retention_s(**one)
-        for one in (limits(max_claims=9), {"config": AgentRaftConfig()}, limits(retention_s=8))
+        retention_s(**item)
+        for item in (limits(max_claims=9), {"config": AgentRaftConfig()}, limits(retention_s=8))
     ] == [7, 7, 8]
 
 
@@ -921,12 +921,12 @@ def test_server_on_a_cluster_rejects_max_runs() -> None:
 
 @pytest.mark.parametrize("owner", [Limits, ProviderLimits])
 def test_invalid_limits_are_rejected_by_name(owner: Any) -> None:
-    for one in fields(owner):
+    for item in fields(owner):
         for value in (-1, "1", None, True, float("nan"), float("inf")):
             with pytest.raises(
-                InvalidConfig, match=rf"{owner.__name__}.{one.name} must be a .*, got {value!r}"
+                InvalidConfig, match=rf"{owner.__name__}.{item.name} must be a .*, got {value!r}"
             ):
-                owner(**{one.name: value})
+                owner(**{item.name: value})
 
 
 # --- Typed keyword arguments ---

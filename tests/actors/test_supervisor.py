@@ -147,7 +147,7 @@ def test_restart_history_detects_too_many_restarts_in_period(
     ledger = RestartHistory()
     for index, now_s in enumerate(times):
         ledger = ledger.add(now_s, period_s, max_restarts)
-        recent = [one for one in times[: index + 1] if now_s - period_s <= one]
+        recent = [time_s for time_s in times[: index + 1] if now_s - period_s <= time_s]
         assert ledger.is_exceeded(now_s, period_s, max_restarts) == (len(recent) > max_restarts)
         assert len(ledger.times_s) <= max_restarts + 1
 
@@ -179,7 +179,7 @@ def test_restart_rate_never_exceeds_limit(
                 since_stop.append(now_s)
         if was_stopped:
             since_stop.clear()
-        assert sum(now_s - SPEC.period_s <= one for one in since_stop) <= SPEC.max_restarts
+        assert sum(now_s - SPEC.period_s <= time_s for time_s in since_stop) <= SPEC.max_restarts
         if child.stopped_until_s is not None:
             assert child.stopped_until_s - now_s <= SPEC.max_backoff_s
 

@@ -72,12 +72,12 @@ async def test_spans_of_all_actors_form_one_trace(spans: Spans, cluster: LocalCl
         "judge a",
         "chat judge of a",
     ]
-    assert [one.attributes["agentraft.result"] for one in spans.named("invoke_agent b")] == [
+    assert [span.attributes["agentraft.result"] for span in spans.named("invoke_agent b")] == [
         "rejected",
         "committed",
     ]
     executions = spans.named("execute b")
-    assert [one.attributes["agentraft.attempt.number"] for one in executions] == [0, 1]
+    assert [span.attributes["agentraft.attempt.number"] for span in executions] == [0, 1]
     assert executions[0].parent.span_id == spans.named("invoke_agent b")[0].context.span_id
     assert executions[1].parent.span_id == spans.named("invoke_agent b")[1].context.span_id
     await cluster.check("run")
@@ -94,9 +94,9 @@ async def test_concurrent_runs_have_separate_traces(spans: Spans, cluster: Local
         run_id = span.attributes["agentraft.run.id"]
         assert spans.path(span)[:2] == ["submit pipeline", RUN]
         (root,) = (
-            one
-            for one in spans.named("submit pipeline")
-            if one.context.trace_id == span.context.trace_id
+            item
+            for item in spans.named("submit pipeline")
+            if item.context.trace_id == span.context.trace_id
         )
         assert root.attributes["agentraft.run.id"] == run_id
 
@@ -167,7 +167,7 @@ async def test_approval_wait_is_excluded_from_spans(spans: Spans, cluster: Local
     before, after = spans.named(RUN)
     assert spans.links(after) == [("continues", RUN)]
     assert before.end_time <= after.start_time
-    assert [one.attributes["agentraft.result"] for one in spans.named("step a")] == [
+    assert [span.attributes["agentraft.result"] for span in spans.named("step a")] == [
         "waiting",
         "committed",
     ]

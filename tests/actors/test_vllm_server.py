@@ -156,7 +156,7 @@ async def test_adapters_share_a_server_and_are_reloaded_after_a_restart(
         served(adapter(tmp_path / name, path)) for name in ("pear", "plum")
     )
     assert server is same
-    assert [(await one.verify(request("a pear"))).passed for one in (pear, plum, pear)] == [
+    assert [(await item.verify(request("a pear"))).passed for item in (pear, plum, pear)] == [
         False,
         True,
         False,

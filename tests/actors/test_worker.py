@@ -137,10 +137,10 @@ async def test_step_waiting_for_child_run_releases_slot_and_thread() -> None:
 
 async def test_tickets_of_two_clients_do_not_collide() -> None:
     of = compiled([Step("a", instant)])
-    async with running_worker(of) as one:
-        other = Client(one.actor, of, "other")
+    async with running_worker(of) as hosted:
+        other = Client(hosted.actor, of, "other")
         replies = await asyncio.gather(
-            one.ask(one.work(run_id="x")), other.ask(other.work(run_id="y"))
+            hosted.ask(hosted.work(run_id="x")), other.ask(other.work(run_id="y"))
         )
         assert [output(reply) for reply in replies] == ["x a the goal 1", "y a the goal 1"]
 

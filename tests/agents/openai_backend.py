@@ -51,7 +51,12 @@ class BackendRequest:
     @property
     def instructions(self) -> str:
         return self.body.get("instructions") or next(
-            (one["content"] for one in self.body.get("messages", ()) if one["role"] == "system"), ""
+            (
+                message["content"]
+                for message in self.body.get("messages", ())
+                if message["role"] == "system"
+            ),
+            "",
         )
 
     @property

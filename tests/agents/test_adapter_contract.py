@@ -52,7 +52,8 @@ class ScriptedKit(Kit):
             self.status, json={"error": {"message": "Failed."}}, request=httpx2.Request("POST", "/")
         ).raise_for_status()
         prompts, results = (
-            [text_of(one) for one in messages if one["role"] == role] for role in ("user", "tool")
+            [text_of(item) for item in messages if item["role"] == role]
+            for role in ("user", "tool")
         )
         if len(results) < len(self.script):
             function = {

@@ -56,11 +56,11 @@ class Order(BaseModel):
 def test_equivalent_arguments_normalize_equally(
     first: dict[str, Any], second: dict[str, Any], is_same: bool
 ) -> None:
-    one, other = (
+    left, other = (
         normalized({"id": "A", **arguments}, Order.model_json_schema())
         for arguments in (first, second)
     )
-    assert (repr(one) == repr(other)) is is_same
+    assert (repr(left) == repr(other)) is is_same
 
 
 @pytest.mark.parametrize(

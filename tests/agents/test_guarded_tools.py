@@ -53,13 +53,15 @@ class Model(Kit):
 
     async def _request(self, message: dict[str, Any]) -> Any:
         messages = message["body"]["messages"]
-        is_inner = any(one["role"] == "user" and "delegated" in json.dumps(one) for one in messages)
+        is_inner = any(
+            item["role"] == "user" and "delegated" in json.dumps(item) for item in messages
+        )
         script, turn = (
             self.inner if is_inner else self.turns,
-            sum("tool_calls" in one for one in messages),
+            sum("tool_calls" in item for item in messages),
         )
         reply: dict[str, Any] = {
-            "content": json.dumps([one["content"] for one in messages if one["role"] == "tool"])
+            "content": json.dumps([item["content"] for item in messages if item["role"] == "tool"])
         }
         if turn < len(script):
             functions = [
@@ -67,8 +69,8 @@ class Model(Kit):
                 for name, arguments in script[turn]
             ]
             calls = [
-                {"id": f"call_{is_inner}_{turn}_{index}", "type": "function", "function": one}
-                for index, one in enumerate(functions)
+                {"id": f"call_{is_inner}_{turn}_{index}", "type": "function", "function": function}
+                for index, function in enumerate(functions)
             ]
             reply = {"content": None, "tool_calls": calls}
         choice = {
@@ -137,7 +139,7 @@ def openai_agents_step(
     inner = Agent(
         "inner",
         model=chat,
-        tools=[function_tool(one, needs_approval=approve) for one in functions],
+        tools=[function_tool(function, needs_approval=approve) for function in functions],
         mcp_servers=mcp,
     )
     outer = Agent("outer", model=chat, tools=[inner.as_tool("delegate", "Run a sub-agent.")])
@@ -151,7 +153,7 @@ def pydantic_ai_step(
 
     inner = Agent(
         pydantic_model(model),
-        tools=[Tool(one, requires_approval=approve) for one in functions],
+        tools=[Tool(function, requires_approval=approve) for function in functions],
         toolsets=mcp,
     )
 
@@ -185,7 +187,13 @@ def strands_step(
         inner = Agent(
             chat,
             name="inner",
-            tools=[*(one if hasattr(one, "tool_name") else tool(one) for one in functions), *mcp],
+            tools=[
+                *(
+                    function if hasattr(function, "tool_name") else tool(function)
+                    for function in functions
+                ),
+                *mcp,
+            ],
             interventions=[HumanInTheLoop()] * approve,
         )
         return Agent(chat, tools=[inner.as_tool(name="delegate")]) if delegates else inner

@@ -71,7 +71,7 @@ actions = SideEffects()
 
 
 def calls(name: str, *arguments: dict[str, Any]) -> Reply:
-    return Reply(tools=tuple((name, one) for one in arguments))
+    return Reply(tools=tuple((name, item) for item in arguments))
 
 
 class Provider:
@@ -826,7 +826,7 @@ async def test_message_ids_are_stable(draft: Any) -> None:
     )
     assert (
         await check_exact(
-            langgraph(graph, output=lambda state: [one.content for one in state["messages"]])
+            langgraph(graph, output=lambda state: [item.content for item in state["messages"]])
         )
     ).output == ["Final."]
 
@@ -902,7 +902,7 @@ async def test_node_that_mutates_state_in_place() -> None:
 
     step = langgraph(
         chain(append_and_return, state=MessagesState),
-        output=lambda state: [one.content for one in state["messages"]],
+        output=lambda state: [message.content for message in state["messages"]],
     )
     assert (await check_exact(step)).output == ["Work.", "Done."]
     assert_final(
@@ -1016,7 +1016,9 @@ async def test_parallel_tools_get_their_own_answers() -> None:
         "", tool_calls=[{"name": "confirm", "args": {"name": name}, "id": "same"} for name in "ab"]
     )
     graph = chain(lambda state: {"messages": request}, ToolNode([confirm]), state=MessagesState)
-    step = langgraph(graph, output=lambda state: [one.content for one in state["messages"][2:]])
+    step = langgraph(
+        graph, output=lambda state: [message.content for message in state["messages"][2:]]
+    )
     assert (await CrashingHost(coordinator_of(step)).run(Task("Work."), str.upper)).output == [
         "a: A",
         "b: B",

@@ -74,7 +74,7 @@ async def test_calls_to_stdio_server_are_recorded() -> None:
         sums = await asyncio.gather(
             *(ctx.call(call_tool, program, "add", {"a": 1, "b": b}) for b in (2, 3))
         )
-        return sum(one["sum"] for one in sums)
+        return sum(item["sum"] for item in sums)
 
     assert (await run(agent)).output == 7
 

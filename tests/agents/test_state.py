@@ -187,9 +187,9 @@ def test_equal_value_of_another_type_is_a_change() -> None:
 def _edit(value: Any, path: list[int], action: int, item: Any) -> None:
     for choice in path:
         children = [
-            one
-            for one in (value.values() if isinstance(value, dict) else value)
-            if isinstance(one, (dict, list))
+            element
+            for element in (value.values() if isinstance(value, dict) else value)
+            if isinstance(element, (dict, list))
         ]
         value = children[choice % len(children)] if children else value
     if isinstance(value, list):

@@ -71,7 +71,10 @@ def _no_keys(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def _parameter_defaults(function: Any) -> dict[str, Any]:
-    return {name: one.default for name, one in inspect.signature(function).parameters.items()}
+    return {
+        name: parameter.default
+        for name, parameter in inspect.signature(function).parameters.items()
+    }
 
 
 # Names.
@@ -407,7 +410,7 @@ def test_failed_result_names_error_class_and_step() -> None:
     assert "'b'" in result.error
     assert result.reliability == pytest.approx(1 / 3)
     assert result.summary()["verified"] == "1/3"
-    assert [(one.status, one.attempts) for one in result.steps] == [
+    assert [(step.status, step.attempts) for step in result.steps] == [
         ("committed", 1),
         ("failed", 3),
         ("pending", 0),
@@ -470,7 +473,7 @@ async def test_sdk_store_methods_work_without_a_run() -> None:
     store: CheckpointStore = InMemoryCheckpointStore()
     for index, name in enumerate(["a", "b", "c"]):
         await store.save(Checkpoint("t", index, name, name.upper(), 0))
-    assert [one.step_name for one in await store.history("t")] == ["a", "b", "c"]
+    assert [checkpoint.step_name for checkpoint in await store.history("t")] == ["a", "b", "c"]
     assert (await store.latest("t")).step_name == "c"  # type: ignore[union-attr]
     assert (await store.at("t", 1)).output == "B"  # type: ignore[union-attr]
     await store.rollback_to("t", 0)
@@ -526,7 +529,7 @@ def test_events_match_sdk_types_and_fields() -> None:
         "RUN_SUCCESS RUN_FAILED BREAKER_OPEN"
     )
     assert set(types.split()) <= set(EventType.__members__)
-    assert all(one.value == one.name.lower() for one in EventType)
+    assert all(member.value == member.name.lower() for member in EventType)
     event = Event(EventType.STEP_START, "t")
     for (
         name
@@ -535,7 +538,7 @@ def test_events_match_sdk_types_and_fields() -> None:
 
 
 def test_error_types_and_verdicts_match_sdk() -> None:
-    assert all(one.value == one.name for one in ErrorType)
+    assert all(member.value == member.name for member in ErrorType)
     assert set("NONE GOAL_DRIFT CONTRADICTION HALLUCINATION INCOMPLETE SCOPE_CREEP".split()) <= set(
         ErrorType.__members__
     )

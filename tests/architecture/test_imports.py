@@ -44,8 +44,8 @@ def test_no_import_cycles() -> None:
     files = modules()
     graph = {
         name: {
-            full if (full := f"{module}.{one}") in files else module
-            for module, one in imports(file)
+            full if (full := f"{module}.{item}") in files else module
+            for module, item in imports(file)
         }
         & files.keys() - {name}
         for name, file in files.items()
@@ -54,10 +54,10 @@ def test_no_import_cycles() -> None:
     def reached(start: str) -> set[str]:
         seen, waiting = set[str](), list(graph[start])
         while waiting:
-            one = waiting.pop()
-            if one not in seen:
-                seen.add(one)
-                waiting += graph[one]
+            item = waiting.pop()
+            if item not in seen:
+                seen.add(item)
+                waiting += graph[item]
         return seen
 
     assert [name for name in graph if name in reached(name)] == []

@@ -285,12 +285,12 @@ def _imports_in(
             inner = top_level and not isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
             for _, value in ast.iter_fields(node):
                 if isinstance(value, list):
-                    statements = [one for one in value if isinstance(one, ast.stmt)]
+                    statements = [item for item in value if isinstance(item, ast.stmt)]
                     statements += [
                         s
-                        for one in value
-                        if isinstance(one, ast.ExceptHandler | ast.match_case)
-                        for s in one.body
+                        for item in value
+                        if isinstance(item, ast.ExceptHandler | ast.match_case)
+                        for s in item.body
                     ]
                     yield from _imports_in(statements, file, package, top_level=inner)
 
@@ -307,16 +307,18 @@ def layer_imported(module: str) -> str:
 
 @cache
 def all_imports() -> list[Import]:
-    return [one for file in source_files() for one in imports_of(file)]
+    return [imported for file in source_files() for imported in imports_of(file)]
 
 
 def our_imports() -> list[Import]:
-    return [one for one in all_imports() if one.module.split(".")[0] == "agentraft_ray"]
+    return [
+        imported for imported in all_imports() if imported.module.split(".")[0] == "agentraft_ray"
+    ]
 
 
 def third_party() -> list[Import]:
     known = {"agentraft_ray", "__future__", *sys.stdlib_module_names}
-    return [one for one in all_imports() if one.module.split(".")[0] not in known]
+    return [imported for imported in all_imports() if imported.module.split(".")[0] not in known]
 
 
 def test_every_file_belongs_to_a_layer() -> None:
@@ -329,10 +331,10 @@ def test_every_file_belongs_to_a_layer() -> None:
 
 def test_imports_respect_layer_order() -> None:
     wrong = []
-    for one in our_imports():
-        here, there = layer_of(one.file), layer_imported(one.module)
+    for imported in our_imports():
+        here, there = layer_of(imported.file), layer_imported(imported.module)
         if here != there and there not in LAYERS[here]:
-            wrong.append(str(one))
+            wrong.append(str(imported))
     assert wrong == []
 
 
@@ -346,28 +348,28 @@ def test_layers_have_no_cycle() -> None:
 
 def test_only_ray_layers_import_ray() -> None:
     assert [
-        str(one)
-        for one in third_party()
-        if one.module.split(".")[0] == "ray"
-        and layer_of(one.file) not in RAY_LAYERS
-        and one.file.name not in RAY_FILES
+        str(imported)
+        for imported in third_party()
+        if imported.module.split(".")[0] == "ray"
+        and layer_of(imported.file) not in RAY_LAYERS
+        and imported.file.name not in RAY_FILES
     ] == []
 
 
 def test_third_party_imports_are_allowed_and_heavy_ones_lazy() -> None:
     wrong = []
-    for one in third_party():
-        name, layer = one.module.split(".")[0], layer_of(one.file)
-        allowed = ANYWHERE | WHERE_USED | (set() if one.top_level else LAZY)
+    for imported in third_party():
+        name, layer = imported.module.split(".")[0], layer_of(imported.file)
+        allowed = ANYWHERE | WHERE_USED | (set() if imported.top_level else LAZY)
         allowed |= {"testing": TEST_TOOLS | {"httpx2", "openai"}, "agents": AGENT_FRAMEWORKS}.get(
             layer, set()
         )
         if (
             layer not in RAY_LAYERS | {"cli", "serve", "kubernetes"}
             and name not in allowed
-            and one.file.name not in RAY_FILES
+            and imported.file.name not in RAY_FILES
         ):
-            wrong.append(str(one))
+            wrong.append(str(imported))
     assert wrong == []
 
 
@@ -375,9 +377,15 @@ def test_third_party_imports_are_declared_in_pyproject() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     wanted = [
         *project["dependencies"],
-        *(one for extra in project["optional-dependencies"].values() for one in extra),
+        *(
+            requirement
+            for extra in project["optional-dependencies"].values()
+            for requirement in extra
+        ),
     ]
-    declared = {re.split(r"[^A-Za-z0-9-]", one)[0].replace("-", "_") for one in wanted}
+    declared = {
+        re.split(r"[^A-Za-z0-9-]", requirement)[0].replace("-", "_") for requirement in wanted
+    }
     declared |= {
         "google",
         "botocore",
@@ -392,7 +400,7 @@ def test_third_party_imports_are_declared_in_pyproject() -> None:
         "yaml",  # pyyaml
         "httpx2",  # required by openai
     }
-    assert {one.module.split(".")[0] for one in third_party()} - declared == set()
+    assert {imported.module.split(".")[0] for imported in third_party()} - declared == set()
 
 
 def _uses_default_executor(node: ast.AST) -> bool:
@@ -417,8 +425,8 @@ def test_library_does_not_use_default_executor() -> None:
 
 
 def test_protocol_uses_no_clock_randomness_or_io() -> None:
-    core = [one for one in all_imports() if layer_of(one.file) == "protocol"]
-    assert [str(one) for one in core if one.module.split(".")[0] in IMPURE] == []
+    core = [imported for imported in all_imports() if layer_of(imported.file) == "protocol"]
+    assert [str(imported) for imported in core if imported.module.split(".")[0] in IMPURE] == []
     calls = {"open", "print", "input", "__import__"}
     impure = [
         f"{file.relative_to(ROOT)}:{node.lineno}"
@@ -495,7 +503,7 @@ def test_unit_tests_do_not_import_ray() -> None:
             [ast.alias(node.module or "")] if isinstance(node, ast.ImportFrom) else node.names
         )
     ]
-    assert [one for one in names if one[1].split(".")[0] == "ray"] == []
+    assert [name for name in names if name[1].split(".")[0] == "ray"] == []
 
 
 ERRORS = [

@@ -67,7 +67,7 @@ async def test_index_entries_expire_with_the_retention_of_their_writer(
 ) -> None:
     brief = RedisCheckpointStore(server.url, limits=Limits(retention_s=1, idempotency_ttl_s=1))
     alone = RedisCheckpointStore(server.url, prefix="alone", limits=brief.limits)
-    pens = [await create_run(one) for one in (store, brief, alone, store)]
+    pens = [await create_run(item) for item in (store, brief, alone, store)]
     for writer in pens[:3]:
         await writer.write(b"end", status="finished", outcome="failed")
     with server.client() as client:
@@ -86,7 +86,7 @@ async def test_parts_of_the_index_expire_together(
     server: TestServer, store: RedisCheckpointStore
 ) -> None:
     brief = RedisCheckpointStore(server.url, limits=Limits(retention_s=60))
-    lasting, failed, succeeded = [await create_run(one) for one in (store, brief, brief)]
+    lasting, failed, succeeded = [await create_run(writer) for writer in (store, brief, brief)]
     await lasting.write(b"end", status="finished", outcome="succeeded")
     await failed.write(b"end", status="finished", outcome="failed")
     await store.delete_run(lasting.run_id)

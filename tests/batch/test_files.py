@@ -270,7 +270,7 @@ async def test_rows_do_not_change_when_a_null_turns_integers_into_floats(
 
 
 async def test_numeric_ids_are_exact() -> None:
-    rows = [{"id": one} for one in (10, Decimal("10.00"), Decimal("1E+1"), float(2**60 + 1))]
+    rows = [{"id": number} for number in (10, Decimal("10.00"), Decimal("1E+1"), float(2**60 + 1))]
     assert await outputs_of(rows) == [{"id": 10}, "DuplicateId", "DuplicateId", "InvalidConfig"]
 
 

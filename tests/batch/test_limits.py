@@ -55,13 +55,16 @@ class Meter:
 async def test_budget_holds_across_drivers_and_restarts(budget: Budget) -> None:
     meter, store = Meter(), InMemoryCheckpointStore()
     async with (
-        coordinator_of(*meter.steps(), store=store) as one,
+        coordinator_of(*meter.steps(), store=store) as runner,
         coordinator_of(*meter.steps(), store=store) as two,
     ):
         await asyncio.gather(
-            *(batch_of(coordinator, tickets(30), budget=budget).run() for coordinator in (one, two))
+            *(
+                batch_of(coordinator, tickets(30), budget=budget).run()
+                for coordinator in (runner, two)
+            )
         )
-        status = await batch_of(one, tickets(30)).run()
+        status = await batch_of(runner, tickets(30)).run()
         assert (
             status.state,
             status.pause_kind,
@@ -70,7 +73,7 @@ async def test_budget_holds_across_drivers_and_restarts(budget: Budget) -> None:
             meter.tokens,
         ) == ("paused", "budget", 10, 20, 2_000)
         assert "a row may need" in status.reason
-        status = await batch_of(one, tickets(30), budget=Budget()).run()
+        status = await batch_of(runner, tickets(30), budget=Budget()).run()
     assert (status.state, status.cost.tokens, status.cost.usd) == ("finished", 6_000, 0.6)
 
 
@@ -237,15 +240,15 @@ async def test_blocked_row_is_released_after_other_process_retries_it(
 
     monkeypatch.setattr("agentraft_ray.batch._driver.undecided", undecided_during_a_try)
     limits = Limits(verifier_retry_delay_s=0, verifier_park_retry_s=3600)
-    one, other = (
+    first, other = (
         coordinator_of(
             *Shop().steps(), store=store, verifier=CallableVerifier(broken), limits=limits
         )
         for _ in range(2)
     )
-    async with one, other, asyncio.timeout(30):
+    async with first, other, asyncio.timeout(30):
         await other.submit(Task("Keep the lease alive"))
-        assert (await batch_of(one, tickets(1)).run()).waiting == 1
+        assert (await batch_of(first, tickets(1)).run()).waiting == 1
         await asyncio.gather(*tries)
 
 

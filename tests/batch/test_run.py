@@ -245,13 +245,13 @@ async def test_cancellation_does_not_close_the_reader_under_its_thread() -> None
 async def test_two_drivers_run_each_row_once() -> None:
     shop, store = Shop(), InMemoryCheckpointStore()
     async with (
-        coordinator_of(*shop.steps(), store=store) as one,
+        coordinator_of(*shop.steps(), store=store) as runner,
         coordinator_of(*shop.steps(), store=store) as two,
     ):
         statuses = await asyncio.gather(
             *(
                 batch_of(coordinator, tickets(40), max_concurrency=4).run()
-                for coordinator in (one, two)
+                for coordinator in (runner, two)
             )
         )
     assert [(status.total, status.succeeded) for status in statuses] == [(40, 40)] * 2

@@ -51,13 +51,13 @@ async def shipped(scenario: Scenario, respond: Respond, layer: Layer) -> Outcome
     panel = Panel(scenario, lambda task: case, layer.verifiers_for(scenario))
     steps = [
         Step(
-            one.name,
-            (lambda ctx, one=one: respond(one.item(case, ctx.outputs)))
-            if isinstance(one, AgentStep)
-            else (lambda ctx, one=one: one.run(case, ctx.outputs)),
+            step.name,
+            (lambda ctx, step=step: respond(step.item(case, ctx.outputs)))
+            if isinstance(step, AgentStep)
+            else (lambda ctx, step=step: step.run(case, ctx.outputs)),
             max_errors=0,
         )
-        for one in scenario.steps
+        for step in scenario.steps
     ]
     async with wrap(
         Pipeline(steps), verifier=panel, store="memory", on_breaker_open="fail"
@@ -121,7 +121,11 @@ async def test_gate_stops_wrong_answers_that_pass_checks() -> None:
 
     def other_of_two(item: Item) -> str:
         numbers = item.request.partition("Numbers: ")[2].partition("\n")[0].split(" and ")
-        return next(one for one in numbers if one != item.gold) if len(numbers) == 2 else item.gold
+        return (
+            next(number for number in numbers if number != item.gold)
+            if len(numbers) == 2
+            else item.gold
+        )
 
     assert await shipped(trap, other_of_two, Layer("checks")) is Outcome.SILENT_CORRUPTION
     assert await shipped(trap, other_of_two, Layer("gate", ("compare",))) is Outcome.CAUGHT_FAILURE

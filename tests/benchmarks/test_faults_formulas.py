@@ -27,7 +27,7 @@ NO_HELP = FaultConfig(p_fail=0.25, retry_improvement=1.0)
 
 
 def predicted_values(scenario: Scenario) -> dict[str, float]:
-    return {one.name: one.value for one in predictions_of(scenario)}
+    return {prediction.name: prediction.value for prediction in predictions_of(scenario)}
 
 
 # --- one step and a panel ---
@@ -179,8 +179,8 @@ def test_predictions_agree_with_measured_trials() -> None:
     for scenario in MEASURED:
         counts = measure([scenario], seed=11, trials=100)[0]
         checks += [
-            (scenario, one, p_value(one, counts), interval_of(one, counts))
-            for one in predictions_of(scenario)
+            (scenario, prediction, p_value(prediction, counts), interval_of(prediction, counts))
+            for prediction in predictions_of(scenario)
         ]
     wrong = disagreements([value for _, _, value, _ in checks])
     assert [checks[index] for index in wrong] == []
@@ -192,10 +192,12 @@ def test_prediction_off_by_a_third_is_detected() -> None:
     counts = measure([scenario], seed=11, trials=200)[0]
     predicted = predictions_of(scenario)
     off = [
-        one._replace(value=one.value * 1.33) if one.name == "silent_corruption" else one
-        for one in predicted
+        prediction._replace(value=prediction.value * 1.33)
+        if prediction.name == "silent_corruption"
+        else prediction
+        for prediction in predicted
     ]
-    wrong = disagreements([p_value(one, counts) for one in off])
+    wrong = disagreements([p_value(prediction, counts) for prediction in off])
     assert [off[index].name for index in wrong] == ["silent_corruption"]
 
 

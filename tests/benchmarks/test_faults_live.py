@@ -221,8 +221,8 @@ async def test_revoked_key_aborts_running_measurement(
     monkeypatch.setattr(connections, "_process_guard", None)
     asked: list[ProviderRequest] = []
 
-    def judge(one: ProviderRequest) -> Reply:
-        asked.append(one)
+    def judge(request: ProviderRequest) -> Reply:
+        asked.append(request)
         return (
             Reply(verdict={"verdict": "PASS", "confidence": 0.9})
             if len(asked) < 30

@@ -22,10 +22,10 @@ def test_counts_do_not_depend_on_worker_count(monkeypatch: pytest.MonkeyPatch) -
     # 22 trials make two full batches and a partial one.
     monkeypatch.setattr(sys.modules[measure.__module__], "_BATCH", 10)
     scenarios = [Scenario(4, FaultConfig(p_fail=0.3)), Scenario(3)]
-    one, other = (measure(scenarios, seed=3, trials=22, workers=workers) for workers in (1, 2))
-    assert one == other
-    assert [counts["trials"] for counts in one] == [22, 22]
-    assert one[0] == local_counts(scenarios[0], 3, 0, 22)
+    first, other = (measure(scenarios, seed=3, trials=22, workers=workers) for workers in (1, 2))
+    assert first == other
+    assert [counts["trials"] for counts in first] == [22, 22]
+    assert first[0] == local_counts(scenarios[0], 3, 0, 22)
 
 
 def test_quick_run_prints_report_and_writes_json(
@@ -61,7 +61,7 @@ def test_reports_fit_terminal_width_for_any_trial_count(name: str) -> None:
     for trials in (1, 3_000):
         counts = [local_counts(cell.scenario, 1, 0, min(trials, 3)) for cell in report.cells]
         scaled = [
-            {key: value * max(1, trials // 3) for key, value in one.items()} for one in counts
+            {key: value * max(1, trials // 3) for key, value in item.items()} for item in counts
         ]
         findings = findings_of([report], scaled, seed=1, trials=trials, engine="local")
         assert max(map(len, report_text(*findings.reports[0]).splitlines())) <= 80
@@ -94,8 +94,10 @@ def test_wrong_prediction_fails_benchmark(
 ) -> None:
     def off(scenario: Scenario) -> Any:
         return tuple(
-            one._replace(value=0.9) if one.name == "success" and scenario.recall == 0.5 else one
-            for one in predictions_of(scenario)
+            prediction._replace(value=0.9)
+            if prediction.name == "success" and scenario.recall == 0.5
+            else prediction
+            for prediction in predictions_of(scenario)
         )
 
     monkeypatch.setattr("benchmarks.faults.reports.predictions_of", off)

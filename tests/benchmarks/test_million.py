@@ -115,7 +115,9 @@ async def test_audit_detects_errors_that_verifiers_miss() -> None:
 async def test_audit_rejects_tampered_log() -> None:
     store, _ = await played(SOUND, discs=4)
     records = store.table.runs["hanoi"].records
-    at = next(at for at, one in enumerate(records) if isinstance(decode_record(one), StepCommitted))
+    at = next(
+        at for at, record in enumerate(records) if isinstance(decode_record(record), StepCommitted)
+    )
     commit = decode_record(records[at])
     assert isinstance(commit, StepCommitted)
     data = encode_output({**decode_output(commit.output.data or b""), "pegs": "2000"})

@@ -544,8 +544,8 @@ class BreakerInvariants(RuleBasedStateMachine):
         if dead:
             after = self.breakers.snapshot()
             # Dropping an expired permit is not an observable change.
-            for one in (before, after):
-                for plain in one["scopes"].values():
+            for item in (before, after):
+                for plain in item["scopes"].values():
                     plain["granted"] = [
                         kept for kept in plain["granted"] if kept[0]["number"] != permit.number
                     ]

@@ -140,8 +140,8 @@ def serve() -> Iterator[Callable[..., Threaded]]:
         return threaded
 
     yield start
-    for one in servers:
-        one.__exit__()
+    for server in servers:
+        server.__exit__()
 
 
 @pytest.fixture

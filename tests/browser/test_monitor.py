@@ -215,7 +215,7 @@ def test_doubtful_outputs_are_labelled_in_monitor(
         "return document.querySelectorAll('.case').length === 20 && "
         "document.querySelector('.more').hidden"
     )
-    assert [(str(one.expected), one.origin) for one in read_cases(file)[:3]] == [
+    assert [(str(case.expected), case.origin) for case in read_cases(file)[:3]] == [
         ("HALLUCINATION", "person"), ("NONE", "person"), ("NONE", "log:committed")
     ]  # fmt: skip
     page.js("sessionStorage.setItem('agentraft-token', arguments[0]); location.reload()", READER)

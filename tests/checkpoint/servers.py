@@ -147,7 +147,7 @@ def running_cluster(primaries: int) -> Iterator[list[TestServer]]:
         ]
         clients = [stack.enter_context(server.client()) for server in servers]
         for number, client in enumerate(clients):
-            first, behind = (16_384 * one // primaries for one in (number, number + 1))
+            first, behind = (16_384 * item // primaries for item in (number, number + 1))
             client.execute_command("CLUSTER", "ADDSLOTSRANGE", first, behind - 1)
             client.execute_command("CLUSTER", "SET-CONFIG-EPOCH", number + 1)
             client.execute_command("CLUSTER", "MEET", "127.0.0.1", servers[0].settings["port"])

@@ -330,8 +330,8 @@ def test_third_party_time_zone_keeps_its_name() -> None:
 
 def test_decoding_returns_new_objects_each_time() -> None:
     data = encode_output({"rows": [[1]]})
-    one, other = decode_output(data), decode_output(data)
-    one["rows"][0].append(2)
+    first, other = decode_output(data), decode_output(data)
+    first["rows"][0].append(2)
     assert other == decode_output(data) == {"rows": [[1]]}
 
 

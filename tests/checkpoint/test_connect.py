@@ -130,9 +130,14 @@ async def check_read_write(url: str, **options: Any) -> None:
 
 
 def test_all_url_forms_are_parsed() -> None:
-    one = parse_url("redis://app:p%40ss@[::1]:6380/3?client_name=x")
-    assert (one.kind, one.hosts, one.db, one.tls) == ("single", (("::1", 6380),), 3, None)
-    assert one.login == {"username": "app", "password": "p@ss", "client_name": "x"}
+    parsed = parse_url("redis://app:p%40ss@[::1]:6380/3?client_name=x")
+    assert (parsed.kind, parsed.hosts, parsed.db, parsed.tls) == (
+        "single",
+        (("::1", 6380),),
+        3,
+        None,
+    )
+    assert parsed.login == {"username": "app", "password": "p@ss", "client_name": "x"}
     assert parse_url("redis://localhost").hosts == (("localhost", 6379),)
     assert parse_url("redis://:pw@localhost").login == {"password": "pw"}
     assert parse_url("rediss://h?ssl_cert_reqs=none").tls == {
@@ -507,7 +512,7 @@ async def test_callers_wait_when_pool_is_full(
     hurried = connect(server.url, max_connections=1, pool_wait_s=0.05)
     busy = asyncio.create_task(hurried.blpop("nothing", timeout=1))  # type: ignore[arg-type]
     other = connect(server.url)
-    while not any(one["cmd"] == "blpop" for one in await other.client_list()):
+    while not any(connection["cmd"] == "blpop" for connection in await other.client_list()):
         await asyncio.sleep(0.01)
     with pytest.raises(redis.ConnectionError, match="No connection available"):
         await hurried.ping()

@@ -75,7 +75,7 @@ def test_process_killed_between_calls_repeats_no_call(
         killed = run(number)
         assert killed.returncode == -signal.SIGKILL, killed.stderr
     done = run(-1)
-    assert done.stdout.strip() == str([f"about {one}" for one in (*range(CALLS), "payment")]), (
+    assert done.stdout.strip() == str([f"about {item}" for item in (*range(CALLS), "payment")]), (
         done.stderr
     )
     assert tally.read_text().split() == [*map(str, range(CALLS)), "payment"]

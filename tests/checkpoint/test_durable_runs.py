@@ -70,10 +70,10 @@ def coordinator(
     return wrap(pipeline, store=server.url, limits=limits, **options)
 
 
-async def until(holds: Callable[[], Any], what: str, deadline_s: float = 10.0) -> None:
+async def until(holds: Callable[[], Any], description: str, deadline_s: float = 10.0) -> None:
     end = time.monotonic() + deadline_s
     while not holds():
-        assert time.monotonic() < end, f"waited {deadline_s} s until {what}"
+        assert time.monotonic() < end, f"waited {deadline_s} s until {description}"
         await asyncio.sleep(0.01)
 
 
@@ -98,7 +98,7 @@ async def test_result_is_available_to_later_coordinator(server: TestServer) -> N
         assert (await first.run(Task("t", id="r"))).success
     async with coordinator(server, chain(calls)) as second:
         again = await second.run(Task("t", id="r"))
-        assert [one.output for one in again.steps] == [
+        assert [step.output for step in again.steps] == [
             "a after []",
             "b after ['a']",
             "c after ['a', 'b']",
@@ -163,8 +163,8 @@ async def test_thousand_concurrent_runs_succeed_on_one_server(own_server: TestSe
 
     async with coordinator(
         own_server, Pipeline([Step("a", work), Step("b", work)]), limits=Limits()
-    ) as one:
-        results = await asyncio.gather(*(one.run(Task("t")) for _ in range(1_000)))
+    ) as runner:
+        results = await asyncio.gather(*(runner.run(Task("t")) for _ in range(1_000)))
         assert {result.error for result in results} == {None}
         with own_server.client() as client:
             assert len(client.client_list()) < 30
@@ -205,7 +205,7 @@ async def test_encrypted_run_leaves_no_plain_text_on_server(own_server: TestServ
         digest_of_parts(SECRET.encode(), encoded[-1]),
         *map(digest, encoded),
     ]
-    assert [one.hex() for one in hashes if one in stored or one.hex().encode() in stored] == []
+    assert [item.hex() for item in hashes if item in stored or item.hex().encode() in stored] == []
     async with coordinator(own_server, pipeline, encryption_key=KEY) as second:
         assert (await second.result("r")).output == SECRET
         assert (await second.result("r")).steps[0].output == large
@@ -236,13 +236,13 @@ async def test_unreachable_server_returns_failed_result() -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         port = taken.getsockname()[1]
-    one = wrap(
+    runner = wrap(
         Pipeline([Step("a", lambda ctx: 1), Step("b", lambda ctx: 1)]),
         store=f"redis://127.0.0.1:{port}/0",
         limits=Limits(store_wait_s=0.3),
     )
     async with asyncio.timeout(10):
-        result = await one.run(Task("t"))
+        result = await runner.run(Task("t"))
     assert (result.error_kind, result.success) == ("StoreUnavailable", False)
     assert result.summary()["verified"] == "0/2"
     assert str(port) in (result.error or "")
@@ -253,8 +253,8 @@ async def test_run_continues_after_server_restart(own_server: TestServer) -> Non
     gate = asyncio.Event()
     async with coordinator(
         own_server, chain(calls, b=gate), limits=Limits(store_wait_s=20.0)
-    ) as one:
-        work = asyncio.create_task(one.run(Task("t", id="r")))
+    ) as runner:
+        work = asyncio.create_task(runner.run(Task("t", id="r")))
         await until(lambda: "b" in calls, "b runs")
         own_server.kill()
         gate.set()
@@ -273,8 +273,8 @@ async def test_run_fails_during_long_outage_and_resumes_later(
     gate = asyncio.Event()
     async with coordinator(
         own_server, chain(calls, b=gate), limits=Limits(store_wait_s=0.5, lease_ttl_s=1.0)
-    ) as one:
-        work = asyncio.create_task(one.run(Task("t", id="r")))
+    ) as runner:
+        work = asyncio.create_task(runner.run(Task("t", id="r")))
         await until(lambda: "b" in calls, "b runs")
         own_server.kill()
         gate.set()
@@ -285,7 +285,7 @@ async def test_run_fails_during_long_outage_and_resumes_later(
         assert result.verified_count == 1
         own_server.start()
         async with asyncio.timeout(20):
-            done = await one.resume("r")
+            done = await runner.resume("r")
         assert done.success, done.error
     assert calls == ["a", "b", "b", "c"]
 
@@ -297,8 +297,8 @@ async def test_submitted_run_returns_result_during_long_outage(
     calls: list[str] = []
     async with coordinator(
         own_server, chain(calls, b=gate), limits=Limits(store_wait_s=0.5)
-    ) as one:
-        handle = await one.submit(Task("t", id="r"))
+    ) as runner:
+        handle = await runner.submit(Task("t", id="r"))
         await until(lambda: "b" in calls, "b runs")
         own_server.kill()
         gate.set()
@@ -315,8 +315,8 @@ async def test_foreign_key_produces_clear_error(server: TestServer) -> None:
         assert client.exists(*keys.run("foreign")) == 2, (
             "the names above are those that the store uses"
         )
-    async with coordinator(server, chain([])) as one:
-        result = await one.run(Task("t", id="foreign"))
+    async with coordinator(server, chain([])) as runner:
+        result = await runner.run(Task("t", id="foreign"))
     assert (result.error_kind, result.success) == ("ForeignKey", False)
     with server.client() as client:
         assert client.get(f"{keys.prefix}:{{foreign}}:log") == b"mine"
@@ -327,8 +327,8 @@ async def test_key_overwritten_during_run_returns_error_result(
 ) -> None:
     calls: list[str] = []
     gate = asyncio.Event()
-    async with coordinator(server, chain(calls, b=gate)) as one:
-        work = asyncio.create_task(one.run(Task("t", id="r")))
+    async with coordinator(server, chain(calls, b=gate)) as runner:
+        work = asyncio.create_task(runner.run(Task("t", id="r")))
         await until(lambda: "b" in calls, "b runs")
         with server.client() as client:
             log = next(key for key in client.keys("*") if key.endswith(b":log"))
@@ -344,8 +344,8 @@ async def test_key_overwritten_during_run_returns_error_result(
 async def test_log_deleted_during_run_returns_error_result(server: TestServer) -> None:
     calls: list[str] = []
     gate = asyncio.Event()
-    async with coordinator(server, chain(calls, b=gate)) as one:
-        work = asyncio.create_task(one.run(Task("t", id="r")))
+    async with coordinator(server, chain(calls, b=gate)) as runner:
+        work = asyncio.create_task(runner.run(Task("t", id="r")))
         await until(lambda: "b" in calls, "b runs")
         with server.client() as client:
             client.flushall()
@@ -359,8 +359,8 @@ async def test_log_deleted_during_run_returns_error_result(server: TestServer) -
 async def test_log_shortened_by_failover_suspends_run_as_rewound(server: TestServer) -> None:
     calls: list[str] = []
     first, second = asyncio.Event(), asyncio.Event()
-    async with coordinator(server, chain(calls, a=first, b=second)) as one:
-        work = asyncio.create_task(one.run(Task("t", id="r")))
+    async with coordinator(server, chain(calls, a=first, b=second)) as runner:
+        work = asyncio.create_task(runner.run(Task("t", id="r")))
         await until(lambda: "a" in calls, "a runs")
         with server.client() as client:
             saved = {key: client.dump(key) for key in client.keys("*{r}*")}
@@ -374,7 +374,7 @@ async def test_log_shortened_by_failover_suspends_run_as_rewound(server: TestSer
         assert (result.status, result.error_kind) == ("waiting", "LogRewound"), result.error
         assert calls == ["a", "b"]
         async with asyncio.timeout(10):
-            resumed = await one.resume("r")
+            resumed = await runner.resume("r")
         assert resumed.success, "a person who resumes it accepts what is left"
     assert calls == ["a", "b", "a", "b", "c"]
 
@@ -391,14 +391,14 @@ async def test_second_coordinator_waits_for_result_of_first(
         coordinator(server, chain(calls, b=gate)) as first,
         coordinator(server, chain(calls)) as second,
     ):
-        one = asyncio.create_task(first.run(Task("t", id="r")))
+        first_run = asyncio.create_task(first.run(Task("t", id="r")))
         await until(lambda: "b" in calls, "b runs")
         other = asyncio.create_task(second.run(Task("t", id="r")))
         done, _ = await asyncio.wait([other], timeout=1.5)
         assert not done, "the lease of the first, 1 s long, is renewed"
         gate.set()
         async with asyncio.timeout(10):
-            results = await asyncio.gather(one, other)
+            results = await asyncio.gather(first_run, other)
         assert {result.output for result in results} == {"c after ['a', 'b']"}
     assert calls == ["a", "b", "c"]
 
@@ -501,7 +501,7 @@ async def test_coordinator_with_expired_lease_cannot_write(
         coordinator(server, pipeline) as second,
         asyncio.timeout(20),
     ):
-        one = asyncio.create_task(first.run(Task("t", id="r")))
+        first_run = asyncio.create_task(first.run(Task("t", id="r")))
         await started.wait()
         owner = (await first.connection.manager()).owner
         # Simulate a suspended process, which renews its lease at most once more.
@@ -512,22 +512,22 @@ async def test_coordinator_with_expired_lease_cannot_write(
         result = await second.run(Task("t", id="r"))
         assert result.success
         gate.set()
-        assert (await one).output == result.output
+        assert (await first_run).output == result.output
     assert calls.count("b") == 1
 
 
 async def test_approving_unknown_run_raises_run_not_found(server: TestServer) -> None:
-    async with coordinator(server, chain([])) as one:
+    async with coordinator(server, chain([])) as runner:
         with pytest.raises(RunNotFound):
-            await one.approve("nobody", "a")
+            await runner.approve("nobody", "a")
 
 
 async def test_summary_and_events_are_json_serializable(server: TestServer) -> None:
     events: list[dict[str, Any]] = []
     async with coordinator(
         server, chain([]), on_event=lambda event: events.append(event.to_dict())
-    ) as one:
-        result: RunResult = await one.run(Task("t"))
+    ) as runner:
+        result: RunResult = await runner.run(Task("t"))
     assert json.loads(json.dumps(result.summary()))["success"] is True
     assert json.loads(json.dumps(events))[-1]["type"] == "run_success"
 
@@ -556,8 +556,8 @@ async def test_ctrl_c_leaves_run_resumable(server: TestServer, tmp_path: Path) -
     assert b"was destroyed" not in told
     async with wrap(
         Pipeline([Step(name, lambda ctx: "x") for name in "abc"]), store=server.url
-    ) as one:
-        found = await one.result("r")
+    ) as runner:
+        found = await runner.result("r")
         assert (found.status, found.waiting_for, found.verified_count) == (
             "waiting",
             ("drained",),
@@ -572,8 +572,8 @@ async def test_corrupted_log_raises_clear_error_and_runs_nothing(
     calls: list[str] = []
     pipeline = chain(calls, "ab")
     gated = Pipeline([*pipeline.steps, Step("c", lambda ctx: 1, needs_approval=True)])
-    async with coordinator(server, gated) as one:
-        assert (await one.run(Task("t", id="r"))).status == "waiting"
+    async with coordinator(server, gated) as runner:
+        assert (await runner.run(Task("t", id="r"))).status == "waiting"
         with server.client() as client:
             log = next(key for key in client.keys("*") if key.endswith(b":log"))
             if damage == "changed":
@@ -586,7 +586,7 @@ async def test_corrupted_log_raises_clear_error_and_runs_nothing(
             else:
                 client.ltrim(log, 0, 2)
         async with asyncio.timeout(10):
-            result = await one.resume("r")
+            result = await runner.resume("r")
         assert not result.success
         assert result.error_kind in {"LogCorrupted", "LogRewound"}, result.error
     assert calls == ["a", "b"]
@@ -596,8 +596,8 @@ async def test_redis_url_selects_the_durable_store(
     server: TestServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("REDIS_URL", server.url)
-    async with wrap(chain([])) as one:
-        await one.run(Task("t", id="r"))
+    async with wrap(chain([])) as runner:
+        await runner.run(Task("t", id="r"))
     with server.client() as client:
         assert client.keys("agentraft:*")
     async with wrap(chain([]), store="memory") as two:
@@ -619,22 +619,22 @@ async def test_evicted_outputs_are_read_back_from_server(
     pipeline = Pipeline(
         [Step(name, in_a_thread if name in "ac" else on_the_loop) for name in "abcd"]
     )
-    async with coordinator(server, pipeline, encryption_key=KEY) as one:
-        assert (await one.run(Task("t"))).output == ["d", "a", "b", "c"]
+    async with coordinator(server, pipeline, encryption_key=KEY) as runner:
+        assert (await runner.run(Task("t"))).output == ["d", "a", "b", "c"]
 
 
 async def test_checkpoint_methods_read_runs_from_server(server: TestServer) -> None:
     store = RedisCheckpointStore(server.url)
-    async with wrap(chain([]), store=store) as one:
-        await one.run(Task("t", id="r"))
+    async with wrap(chain([]), store=store) as runner:
+        await runner.run(Task("t", id="r"))
     assert list(await store.outputs("r")) == ["a", "b", "c"]
     assert (await store.latest("r")).step_name == "c"  # type: ignore[union-attr]
     await store.close()
 
 
 async def test_run_leaves_no_task_or_thread_behind(server: TestServer) -> None:
-    async with coordinator(server, chain([])) as one:
-        await one.run(Task("t"))
+    async with coordinator(server, chain([])) as runner:
+        await runner.run(Task("t"))
     assert [task for task in asyncio.all_tasks() if task is not asyncio.current_task()] == []
     assert [
         thread for thread in threading.enumerate() if thread.name.startswith("agentraft-step")
@@ -645,8 +645,8 @@ async def test_user_supplied_store_stays_open_after_close(
     server: TestServer,
 ) -> None:
     store = RedisCheckpointStore(server.url)
-    async with wrap(chain([]), store=store) as one:
-        await one.run(Task("t", id="r1"))
+    async with wrap(chain([]), store=store) as runner:
+        await runner.run(Task("t", id="r1"))
     async with wrap(chain([]), store=store) as two:
         assert (await two.run(Task("t", id="r2"))).success
     await store.close()
@@ -659,8 +659,8 @@ async def test_server_stall_past_timeout_duplicates_no_append(
     calls: list[str] = []
     gate = asyncio.Event()
     store = RedisCheckpointStore(own_server.url, timeout_s=0.3, limits=Limits(store_wait_s=20.0))
-    async with wrap(chain(calls, b=gate), store=store, limits=Limits(store_wait_s=20.0)) as one:
-        work = asyncio.create_task(one.run(Task("t", id="r")))
+    async with wrap(chain(calls, b=gate), store=store, limits=Limits(store_wait_s=20.0)) as runner:
+        work = asyncio.create_task(runner.run(Task("t", id="r")))
         await until(lambda: "b" in calls, "b runs")
         own_server.signal(signal.SIGSTOP)
         gate.set()

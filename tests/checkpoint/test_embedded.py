@@ -179,10 +179,10 @@ def test_ensure_and_leave_are_idempotent(home: Path) -> None:
 
 
 def test_processes_share_server_and_last_one_stops_it(home: Path) -> None:
-    one, other = User(home), User(home)
-    assert (one.url, one.pid) == (other.url, other.pid)
-    pid = int(one.pid)
-    one.end()
+    first, other = User(home), User(home)
+    assert (first.url, first.pid) == (other.url, other.pid)
+    pid = int(first.pid)
+    first.end()
     assert alive(pid)
     call(other.url, "SET", "a", "1")
     other.end()
@@ -299,13 +299,13 @@ def test_killed_server_restarts_with_acknowledged_writes(home: Path) -> None:
 
 
 def test_users_of_killed_server_share_its_replacement(home: Path) -> None:
-    one, other = User(home), User(home)
-    os.kill(int(one.pid), signal.SIGKILL)
-    one.send("ensure")
+    first_user, other = User(home), User(home)
+    os.kill(int(first_user.pid), signal.SIGKILL)
+    first_user.send("ensure")
     other.send("ensure")
-    first, second = one.read_line(), other.read_line()
-    assert first == second != f"{one.url} {one.pid}"
-    one.end()
+    first, second = first_user.read_line(), other.read_line()
+    assert first == second != f"{first_user.url} {first_user.pid}"
+    first_user.end()
     other.end()
 
 
@@ -354,12 +354,12 @@ def test_stale_socket_and_pid_file_are_ignored(home: Path) -> None:
 
 def test_long_directory_path_gets_short_socket(tmp_path: Path) -> None:
     directory = tmp_path / ("deep " * 20) / ("%41?#ü" * 15)
-    one, other = EmbeddedServer(directory), EmbeddedServer(directory)
-    url = one.ensure()
+    first, other = EmbeddedServer(directory), EmbeddedServer(directory)
+    url = first.ensure()
     assert len(url) < 100
     call(url, "SET", "a", "1")
     assert other.ensure() == url
-    one.leave()
+    first.leave()
     assert call(url, "GET", "a") == b"1"
     path = Path(url.removeprefix("unix://"))
     assert path.exists()
@@ -478,7 +478,7 @@ def test_data_is_never_stored_in_rays_temporary_job_copy(
             cache / version / "sub" / "runs",
             tmp_path / "elsewhere",
         )
-        places.append([EmbeddedServer(one).directory for one in given])
+        places.append([EmbeddedServer(item).directory for item in given])
         assert StoreSpec.embedded().location == str(places[-1][0])
     ours = tmp_path / "home" / ".agentraft"
     assert (

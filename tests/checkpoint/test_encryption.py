@@ -62,8 +62,8 @@ async def waiting(text: str = "a memo") -> InMemoryCheckpointStore:
 
 async def test_tail_of_another_log_is_rejected() -> None:
     """Swap log tails between two runs with the same id, task and key, and fix the hashes."""
-    one, other = await waiting("buy"), await waiting("sell")
-    row, foreign = one.table.runs["memo-1"], other.table.runs["memo-1"]
+    first, other = await waiting("buy"), await waiting("sell")
+    row, foreign = first.table.runs["memo-1"], other.table.runs["memo-1"]
     assert len(row.records) == len(foreign.records)
     for at in range(1, len(row.records)):
         whole, head = list(row.records), row.head
@@ -71,9 +71,9 @@ async def test_tail_of_another_log_is_rejected() -> None:
         row.head = bytes(32)
         for stored in row.records:
             row.head = chain(row.head, stored)
-        report = await Client(one, EncryptingCipher(KEY)).audit("memo-1")
+        report = await Client(first, EncryptingCipher(KEY)).audit("memo-1")
         assert "does not follow the records before it" in report.problems[0]
-        result = await coordinator(one).resume("memo-1")
+        result = await coordinator(first).resume("memo-1")
         assert result.output is None
         assert "does not follow" in (result.error or "")
         row.records[:], row.head = whole, head
@@ -84,9 +84,9 @@ async def test_audit_detects_tampered_status_or_outcome(
     change: dict[str, Any],
 ) -> None:
     store = await waiting()
-    one = coordinator(store)
-    await one.approve("memo-1", "publish")
-    assert (await one.resume("memo-1")).success
+    runner = coordinator(store)
+    await runner.approve("memo-1", "publish")
+    assert (await runner.resume("memo-1")).success
     client = Client(store, EncryptingCipher(KEY))
     assert (await client.audit("memo-1")).is_sound
     for name, value in change.items():
@@ -100,8 +100,8 @@ async def test_approve_and_cancel_require_the_key() -> None:
     store = await waiting()
     for command in (cancel_command("mallory"), Command("replayed", b"\xc1" * 80)):
         assert await store.push_command("memo-1", command), "the store itself takes anything"
-    one = coordinator(store)
-    assert (await one.resume("memo-1")).waiting_for == ("approval:publish",)
+    runner = coordinator(store)
+    assert (await runner.resume("memo-1")).waiting_for == ("approval:publish",)
     with pytest.raises(LogCorrupted, match="Pass the encryption key"):
         await Client(store).cancel("memo-1")
     assert await Client(store, EncryptingCipher(KEY)).cancel("memo-1")
@@ -157,8 +157,8 @@ async def test_encrypted_run_from_first_release_can_resume() -> None:
         status="parked",
     )
     await store.append(entry)
-    one = coordinator(store)
-    await one.approve("memo-1", "publish")
-    result = await one.run(task)
+    runner = coordinator(store)
+    await runner.approve("memo-1", "publish")
+    result = await runner.run(task)
     assert (result.success, result.output) == (True, "published")
     assert (await Client(store, EncryptingCipher(KEY)).audit("memo-1")).is_sound

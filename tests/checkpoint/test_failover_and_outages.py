@@ -47,10 +47,10 @@ def server(shared: TestServer) -> TestServer:
     return shared
 
 
-async def until(holds: Callable[[], Any], what: str, deadline_s: float = 10.0) -> None:
+async def until(holds: Callable[[], Any], description: str, deadline_s: float = 10.0) -> None:
     end = time.monotonic() + deadline_s
     while not holds():
-        assert time.monotonic() < end, f"waited {deadline_s} s until {what}"
+        assert time.monotonic() < end, f"waited {deadline_s} s until {description}"
         await asyncio.sleep(0.01)
 
 
@@ -85,12 +85,12 @@ class ApprovalScenario:
 
 async def test_tail_lost_while_waiting_suspends_run_as_rewound(server: TestServer) -> None:
     scene = ApprovalScenario(server)
-    async with wrap(scene.pipeline, store=server.url, limits=QUICK) as one, asyncio.timeout(20):
-        assert (await one.run(Task("t", id="r"))).waiting_for == ("approval:asked",)
+    async with wrap(scene.pipeline, store=server.url, limits=QUICK) as runner, asyncio.timeout(20):
+        assert (await runner.run(Task("t", id="r"))).waiting_for == ("approval:asked",)
         scene.lose_the_tail()
-        found = await one.resume("r")
+        found = await runner.resume("r")
         assert (found.error_kind, scene.calls) == ("LogRewound", ["first"])
-        assert (await one.resume("r")).waiting_for == ("approval:asked",)
+        assert (await runner.resume("r")).waiting_for == ("approval:asked",)
         assert scene.calls == ["first", "first"]
 
 
@@ -98,11 +98,11 @@ async def test_log_lost_while_waiting_is_reported_as_rewound(
     server: TestServer,
 ) -> None:
     scene = ApprovalScenario(server)
-    async with wrap(scene.pipeline, store=server.url, limits=QUICK) as one, asyncio.timeout(20):
-        await one.run(Task("t", id="r"))
+    async with wrap(scene.pipeline, store=server.url, limits=QUICK) as runner, asyncio.timeout(20):
+        await runner.run(Task("t", id="r"))
         with server.client() as client:
             client.flushall()
-        assert (await one.resume("r")).error_kind == "LogRewound"
+        assert (await runner.resume("r")).error_kind == "LogRewound"
 
 
 async def test_waiting_submitted_run_survives_server_outage(
@@ -111,10 +111,10 @@ async def test_waiting_submitted_run_survives_server_outage(
     with running(find_server().path) as server:
         scene = ApprovalScenario(server)
         async with (
-            wrap(scene.pipeline, store=server.url, limits=Limits(store_wait_s=0.3)) as one,
+            wrap(scene.pipeline, store=server.url, limits=Limits(store_wait_s=0.3)) as runner,
             asyncio.timeout(30),
         ):
-            handle = await one.submit(Task("t", id="r"))
+            handle = await runner.submit(Task("t", id="r"))
             while (await handle.status()).status != "waiting":
                 await asyncio.sleep(0.02)
             server.kill()
@@ -133,8 +133,8 @@ async def test_another_process_continues_events_from_last_id(
     scene = ApprovalScenario(server)
     async with wrap(
         scene.pipeline, store=server.url, limits=QUICK, on_event=scene.events.append
-    ) as one:
-        await one.run(Task("t", id="r"))
+    ) as runner:
+        await runner.run(Task("t", id="r"))
         last = next(event.id for event in reversed(scene.events) if event.id)
     async with wrap(scene.pipeline, store=server.url, limits=QUICK) as two:
         await two.approve("r", "asked")
@@ -180,9 +180,9 @@ async def test_parents_and_results_are_read_without_blocking_the_loop(
 
     store = LoopNeverBlocks(server.url)
     pipeline = Pipeline([Step(name, work) for name in "abc"])
-    async with wrap(pipeline, store=store, verifier=Reads(), encryption_key=key) as one:
-        result = await one.run(Task("t", id="r"))
+    async with wrap(pipeline, store=store, verifier=Reads(), encryption_key=key) as runner:
+        result = await runner.run(Task("t", id="r"))
         assert result.success, result.error
-        assert (await one.result("r")).output == result.output
+        assert (await runner.result("r")).output == result.output
         assert set(await store.outputs("r")) == {"a", "b", "c"}
     await store.close()

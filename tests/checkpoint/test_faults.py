@@ -114,7 +114,7 @@ async def test_waiting_for_store_is_logged_once(
     for _ in range(2):
         waiting = StoreRetries("redis://away:1", 30.0, since=time.monotonic() - 3.0)
         await waiting.wait_out(ConnectionLost("nobody listens"))
-    assert [re.sub(r"\d+ s", "N s", one) for one in caplog.messages] == [
+    assert [re.sub(r"\d+ s", "N s", message) for message in caplog.messages] == [
         "Waiting for the store at redis://away:1 for up to N s more: nobody listens"
     ]
 

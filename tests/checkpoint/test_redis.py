@@ -464,7 +464,7 @@ async def test_listing_handles_equal_scores_and_repairs_index(
     while page := await store.list_runs("unfinished", 2, before):
         found += [place.run_id for place in page]
         before = page[-1]
-    assert found == [one for one in ids if one != pens[0].run_id]
+    assert found == [run_id for run_id in ids if run_id != pens[0].run_id]
     assert [place.run_id for place in await store.list_runs("finished", 9)] == [pens[0].run_id]
     await store.close()
 
@@ -594,9 +594,9 @@ async def test_write_waits_for_capacity_and_oversized_one_goes_alone(
     )
     assert [len(part) for part in answers] == [25, 1, 14]
     assert all(
-        isinstance(one, Answer) and one.kind is AnswerKind.APPENDED
+        isinstance(item, Answer) and item.kind is AnswerKind.APPENDED
         for part in answers
-        for one in part
+        for item in part
     )
     await store.close()
 
@@ -661,10 +661,10 @@ async def test_unexpected_client_error_fails_all_pending_writes(
         first, later = await asyncio.wait_for(
             asyncio.gather(store.append_many(entries[:2]), store.append_many(entries[2:])), 5
         )
-    assert [type(one) for one in (*first, *later)] == [StoreUnavailable] * 3
-    assert len({id(one) for one in (*first, *later)}) == 3
+    assert [type(item) for item in (*first, *later)] == [StoreUnavailable] * 3
+    assert len({id(item) for item in (*first, *later)}) == 3
     answers = await store.append_many(entries)
-    assert [one.kind for one in answers if isinstance(one, Answer)] == [AnswerKind.APPENDED] * 3
+    assert [item.kind for item in answers if isinstance(item, Answer)] == [AnswerKind.APPENDED] * 3
 
 
 async def test_full_inbox_rejects_new_commands(store: RedisCheckpointStore) -> None:

@@ -110,9 +110,9 @@ async def test_index_entry_is_as_durable_as_its_run(
         client.config_set("appendfsync", "everysec")
         await store.open()
         run_id = next(
-            one
-            for one in iter(new_run_id, "")
-            if server_of(store.keys.run(one).log, primaries) is not home
+            item
+            for item in iter(new_run_id, "")
+            if server_of(store.keys.run(item).log, primaries) is not home
         )
         before = client.info("commandstats")["cmdstat_waitaof"]["calls"]
         await store.admit(run_id, b"d", b"first", b"h")
@@ -246,9 +246,9 @@ async def test_only_the_moved_slot_of_a_pipeline_is_sent_again(primaries: list[T
     source, target = primaries[:2]
     moved, stays = islice(
         (
-            one
-            for one in iter(new_run_id, "")
-            if server_of(store.keys.run(one).log, primaries) is source
+            item
+            for item in iter(new_run_id, "")
+            if server_of(store.keys.run(item).log, primaries) is source
         ),
         2,
     )
@@ -274,7 +274,7 @@ def assign_slot(slot: int, owner: TestServer, servers: list[TestServer]) -> None
         server.flush()
     with owner.client() as client:
         owner_id = client.execute_command("CLUSTER", "MYID")
-    for server in sorted(servers, key=lambda one: one is not owner):
+    for server in sorted(servers, key=lambda node: node is not owner):
         with server.client() as client:
             client.execute_command("CLUSTER", "SETSLOT", slot, "NODE", owner_id)
     with owner.client() as client:

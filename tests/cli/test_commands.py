@@ -648,16 +648,16 @@ def test_prune_removes_runs_and_leaves_tombstones(agentraft: Agentraft, project:
 
 def test_doctor_reports_passed_and_failed_checks(agentraft: Agentraft) -> None:
     found = agentraft("doctor", "--json").document
-    states = {one["what"]: one["state"] for one in found["findings"]}
+    states = {finding["what"]: finding["state"] for finding in found["findings"]}
     assert found["is_healthy"] is True
-    assert {states[what] for what in ("store", "durability", "eviction", "clock", "versions")} == {
-        "ok"
-    }
-    [extras] = [one["found"] for one in found["findings"] if one["what"] == "extras"]
+    assert {
+        states[topic] for topic in ("store", "durability", "eviction", "clock", "versions")
+    } == {"ok"}
+    [extras] = [finding["found"] for finding in found["findings"] if finding["what"] == "extras"]
     assert {"openai", "serve", "vllm"} <= set(re.split("[:;,] ", extras))
     assert "only rule-based verifiers run" in agentraft("doctor").out
     ill = agentraft("doctor", "--store", "redis://127.0.0.1:1/0", "--json", code=1).document
-    [store] = [one for one in ill["findings"] if one["what"] == "store"]
+    [store] = [finding for finding in ill["findings"] if finding["what"] == "store"]
     assert store["state"] == "missing"
     assert "--store" in store["fix"]
 
@@ -765,7 +765,7 @@ def test_servers_start_and_stop_cleanly(project: Path, argv: tuple[str, ...]) ->
             with urllib.request.urlopen(request) as answer:
                 return json.load(answer)
 
-        assert [one["name"] for one in ask("/v1/pipelines")] == (
+        assert [item["name"] for item in ask("/v1/pipelines")] == (
             ["memo"] if argv == ("serve",) else []
         )
         assert "runs" in ask("/v1/runs")
@@ -953,7 +953,7 @@ def test_reasons_and_rejected_outputs_are_shown(agentraft: Agentraft, project: P
     ):
         assert part in shown.out, part
     document = agentraft("show", "letters-1", "--outputs", "--json").document
-    assert [(one["step"], one["value"]) for one in document["rejected"]] == [
+    assert [(item["step"], item["value"]) for item in document["rejected"]] == [
         ("letter", "We pay 5% interest.")
     ]
     assert "no interest was agreed" in agentraft("tail", "letters-1", "--no-follow").out

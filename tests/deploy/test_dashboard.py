@@ -82,7 +82,7 @@ def test_panels_have_unique_ids_and_positions() -> None:
     positions = {(panel["gridPos"]["x"], panel["gridPos"]["y"]) for panel in panels}
     assert len(positions) == len(panels)
     assert all(panel["gridPos"]["x"] + panel["gridPos"]["w"] <= 24 for panel in panels)
-    variables = {one["name"] for one in DASHBOARD["templating"]["list"]}
+    variables = {variable["name"] for variable in DASHBOARD["templating"]["list"]}
     assert variables == {"datasource", "deployment", "pipeline"}
 
 

@@ -40,7 +40,7 @@ def problems(node: Definition, name: str, inherited: object = None) -> Iterator[
     if not text and not inherited:
         yield f"{name} has no docstring"
     elif text and len(parameters(node)) > 1:
-        missing = [one for one in parameters(node) if f"    {one}:" not in text]
+        missing = [parameter for parameter in parameters(node) if f"    {parameter}:" not in text]
         if missing:
             yield f"{name} lacks Args: {', '.join(missing)}"
 

@@ -48,9 +48,9 @@ def trial(
 def evaluation(dropped: TrialOutcome = "silent", tasks: int = 10) -> Evaluation:
     """Return an evaluation in which the step "reply" lets dropped items through."""
     trials = [
-        one
+        item
         for task in range(tasks)
-        for one in (
+        for item in (
             trial(task, "extract", "changed_number", "silent" if task == 0 else "recovered"),
             trial(
                 task, "extract", "negation", "inconclusive" if task else "harmless", "CONTRADICTION"

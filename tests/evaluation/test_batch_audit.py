@@ -59,8 +59,8 @@ async def test_labels_are_stored_and_feed_calibration(coordinator: Coordinator) 
 
     reviewers = [BatchAudit(coordinator.client, "tickets") for _ in items]
     labels = (
-        one.label(item.run_id, "wrong" if item.output == "reply 7" else "right")
-        for one, item in zip(reviewers, items, strict=True)
+        reviewer.label(item.run_id, "wrong" if item.output == "reply 7" else "right")
+        for reviewer, item in zip(reviewers, items, strict=True)
     )
     await asyncio.gather(*labels)
     await audit.draw(seed=1)  # keeps the sample

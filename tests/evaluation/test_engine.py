@@ -324,7 +324,9 @@ async def test_wrong_clean_run_is_skipped() -> None:
     report = await Shop().evaluate(
         TASKS, faults=[OUTPUT], scorer=lambda task: task.id == "t2", unprotected=True
     )
-    assert [(one.is_correct, one.unprotected) for one in report.evaluation.clean_runs] == [
+    assert [
+        (clean_run.is_correct, clean_run.unprotected) for clean_run in report.evaluation.clean_runs
+    ] == [
         (False, "wrong"),
         (True, "right"),
     ]
@@ -516,8 +518,8 @@ async def test_stored_runs_are_only_read_and_survive_a_change_of_verifiers() -> 
         "reply": ("recovered", "step:total", "silent"),
     }
     assert [
-        (one.task_id, bool(one.skipped), one.controls_differing)
-        for one in report.evaluation.clean_runs
+        (clean_run.task_id, bool(clean_run.skipped), clean_run.controls_differing)
+        for clean_run in report.evaluation.clean_runs
     ] == [
         ("failed", True, 0),
         ("t1", False, 0),

@@ -40,7 +40,7 @@ def test_summary_counts() -> None:
     assert summary.recovery_cost == Usage(100, pytest.approx(0.01), 2)  # type: ignore[arg-type]
     assert summary.spent.tokens == 400
     assert summary.weakest_step == "reply"
-    assert [(one.check, one.silent) for one in summary.suggestions] == [
+    assert [(suggestion.check, suggestion.silent) for suggestion in summary.suggestions] == [
         ("CompletenessVerifier(...)", 10)
     ]
 
@@ -53,7 +53,7 @@ def test_suggestions_start_with_guards_and_skip_present_verifiers() -> None:
         trial(0, "pay", "wrong_argument", "silent"), site="effect_arguments", call="refund"
     )
     summary = EvaluationReport(Evaluation(pipeline="p", trials=(*numbers, argument))).summary
-    assert [one.check for one in summary.suggestions] == [
+    assert [suggestion.check for suggestion in summary.suggestions] == [
         "@guard.before(refund)",
         "FaithfulnessVerifier()",
     ]

@@ -41,15 +41,15 @@ def first(strata: tuple[Stratum, ...], count: int, wrong_every: int = 0) -> dict
 
 
 def test_strata_follow_scores() -> None:
-    assert [(one.min_score, one.size) for one in large()] == [
+    assert [(stratum.min_score, stratum.size) for stratum in large()] == [
         (0.95, 5_000),
         (0.75, 20_000),
         (0, 75_000),
     ]
     assert len(set(in_order(large()))) == MAX_LABELS
     assert all(int(run_id) % 100 >= 95 for run_id in large()[0].run_ids)
-    assert [one.size for one in draw([0.0] * 50)] == [50]
-    assert [one.size for one in draw([0.0] * 70 + [1.0] * 30)] == [30, 70]
+    assert [stratum.size for stratum in draw([0.0] * 50)] == [50]
+    assert [stratum.size for stratum in draw([0.0] * 70 + [1.0] * 30)] == [30, 70]
     assert draw([]) == ()
 
 
@@ -72,14 +72,14 @@ def test_strata_follow_scores() -> None:
 )
 def test_interval_covers_true_rate_in_1000_audits(wrong: tuple[int, ...], labels: int) -> None:
     strata, random, truth = large(), Random(0), sum(wrong) / 100_000
-    sampled = [len(first(strata, labels).keys() & one.run_ids) for one in strata]
+    sampled = [len(first(strata, labels).keys() & item.run_ids) for item in strata]
 
     @functools.cache
     def audit(hits: tuple[int, ...]) -> Estimate:
         return stratified_rate(
             [
-                StratumCounts(one.size, size, count)
-                for one, size, count in zip(strata, sampled, hits, strict=True)
+                StratumCounts(item.size, size, count)
+                for item, size, count in zip(strata, sampled, hits, strict=True)
             ]
         )
 
@@ -106,11 +106,11 @@ def test_early_stop_is_unbiased() -> None:
     for seed in range(400):
         strata = draw(scores, seed)
         labelled = set(itertools.islice(in_order(strata), 10))
-        samples = [labelled.intersection(one.run_ids) for one in strata]
+        samples = [labelled.intersection(stratum.run_ids) for stratum in strata]
         rates.append(
             sum(
-                one.size * fmean(int(row) < 15 for row in rows)
-                for one, rows in zip(strata, samples, strict=True)
+                stratum.size * fmean(int(row) < 15 for row in rows)
+                for stratum, rows in zip(strata, samples, strict=True)
             )
             / 100
         )

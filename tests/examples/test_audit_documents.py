@@ -183,7 +183,7 @@ def test_publish_is_idempotent(tmp_path: Path) -> None:
     written = path.stat()
     assert publish(str(tmp_path), "# Report\n", "key") == str(path)
     assert path.stat().st_mtime_ns == written.st_mtime_ns
-    assert [one.name for one in tmp_path.iterdir()] == ["report.md"]
+    assert [item.name for item in tmp_path.iterdir()] == ["report.md"]
 
 
 def test_licences_are_recognised_from_text() -> None:

@@ -138,10 +138,12 @@ class Campaign:
             **(_TLS if tls else {}),
         }
         private = {
-            one.resolve() for one in (REPOSITORY, bin_folder.parent, self._server.path.parent)
+            path.resolve() for path in (REPOSITORY, bin_folder.parent, self._server.path.parent)
         }
         shared = [
-            one for one in private if one.is_relative_to("/tmp") and not private & set(one.parents)
+            path
+            for path in private
+            if path.is_relative_to("/tmp") and not private & set(path.parents)
         ]
         self.network = Network(
             directory,
@@ -290,7 +292,7 @@ class Campaign:
         """Return the number of runs that the program has reported as ended."""
         return sum(line.startswith("hosts-") for line in self.log().splitlines())
 
-    def _until(self, condition: Callable[[], bool], limit_s: float, what: str) -> None:
+    def _until(self, condition: Callable[[], bool], limit_s: float, description: str) -> None:
         deadline = time.monotonic() + limit_s
         while not condition():
             if time.monotonic() > deadline:
@@ -298,7 +300,7 @@ class Campaign:
                     line for line in self.log().splitlines()[-200:] if not line.startswith("hosts-")
                 )
                 raise TimeoutError(
-                    f"Timed out after {limit_s:g} s waiting until {what}. Program output:\n"
+                    f"Timed out after {limit_s:g} s waiting until {description}. Program output:\n"
                     f"{output[-2_000:]}"
                 )
             time.sleep(0.2)
@@ -469,7 +471,7 @@ def main() -> int:
         parser.error(why)
     directory = Path(tempfile.mkdtemp(prefix="hosts-", dir="/tmp"))
     with Campaign(
-        directory, tls=options.tls, **dict(one.split("=", 1) for one in options.set)
+        directory, tls=options.tls, **dict(option.split("=", 1) for option in options.set)
     ) as campaign:
         for name in options.faults or FAULTS:
             campaign.strike(name)
@@ -487,7 +489,7 @@ def main() -> int:
             f"{found.gone} of them started and ended in that period and have no log"
         )
     problems = [*found.stuck, *(text for texts in audited.violations.values() for text in texts)]
-    print("\n".join(f"PROBLEM: {one}" for one in problems[:20]))
+    print("\n".join(f"PROBLEM: {problem}" for problem in problems[:20]))
     if problems:
         print(f"Logs and files are in {directory}")
         return 1

@@ -212,13 +212,16 @@ class Host:
     def processes(self) -> dict[int, str]:
         """Return the command lines of the host's processes except the first, by outer pid."""
         found = {}
-        for one in Path("/proc").glob("[0-9]*"):
+        for path in Path("/proc").glob("[0-9]*"):
             try:
-                if (one / "ns/pid").readlink() == Path(
+                if (path / "ns/pid").readlink() == Path(
                     f"/proc/{self._pid}/ns/pid"
-                ).readlink() and one.name != str(self._pid):
-                    found[int(one.name)] = (
-                        (one / "cmdline").read_bytes().replace(b"\0", b" ").decode(errors="replace")
+                ).readlink() and path.name != str(self._pid):
+                    found[int(path.name)] = (
+                        (path / "cmdline")
+                        .read_bytes()
+                        .replace(b"\0", b" ")
+                        .decode(errors="replace")
                     )
             except OSError:  # The process has ended.
                 continue
@@ -316,7 +319,7 @@ class Network:
         With `one_way`, only packets sent by `host` are dropped.
         """
         rules = []
-        for other in others or [one for one in self.hosts.values() if one is not host]:
+        for other in others or [item for item in self.hosts.values() if item is not host]:
             rules.append(f'iifname "{host.port}" oifname "{other.port}"')
             if not one_way:
                 rules.append(f'iifname "{other.port}" oifname "{host.port}"')

@@ -122,15 +122,18 @@ def test_constraints_pin_every_dependency() -> None:
         if name not in apart
     }
     wanted = {
-        re.split(r"[^A-Za-z0-9-]", one)[0]
-        for one in [*project["dependencies"], *(one for extra in extras.values() for one in extra)]
+        re.split(r"[^A-Za-z0-9-]", item)[0]
+        for item in [
+            *project["dependencies"],
+            *(requirement for extra in extras.values() for requirement in extra),
+        ]
     }
     groups = tomllib.loads((ROOT / "pyproject.toml").read_text())["dependency-groups"].values()
     wanted |= {
-        re.split(r"[^A-Za-z0-9-]", one)[0]
+        re.split(r"[^A-Za-z0-9-]", requirement)[0]
         for group in groups
-        for one in group
-        if isinstance(one, str)
+        for requirement in group
+        if isinstance(requirement, str)
     }
     assert wanted - {"agentraft-ray"} - pinned == set()
 
@@ -142,8 +145,10 @@ def test_vllm_requirements_include_project_dependencies() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     extras = project["optional-dependencies"]
     needed = project["dependencies"] + [
-        one
+        requirement
         for name in ("cluster", "grounding", "judge", "train", "vllm-client")
-        for one in extras[name]
+        for requirement in extras[name]
     ]
-    assert {re.split(r"[^A-Za-z0-9-]", one)[0] for one in needed} - there == {"agentraft-ray"}
+    assert {re.split(r"[^A-Za-z0-9-]", requirement)[0] for requirement in needed} - there == {
+        "agentraft-ray"
+    }

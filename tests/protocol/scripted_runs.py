@@ -359,8 +359,8 @@ def questions() -> ScriptedRun:
 
 
 SCRIPTED: dict[str, Callable[[], ScriptedRun]] = {
-    one.__name__: one
-    for one in (
+    script.__name__: script
+    for script in (
         retry_with_hint,
         rollback_after_blame,
         approval_wait,

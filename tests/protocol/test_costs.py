@@ -87,7 +87,7 @@ def test_unknown_price_is_charged_once_after_verifier_fault() -> None:
         VerificationResult.fault("down", verifier="v1")
     )
     run.feed_tick(10.0)
-    asked = next(one for one in run.open if isinstance(one, Verify))
+    asked = next(request for request in run.open if isinstance(request, Verify))
     assert asked.allowance == Allowance(None, 9.0, unpriced=True)
     assert_charged(run.passes(), 1.0)
 
@@ -135,7 +135,9 @@ def test_attempt_closed_by_rollback_is_charged() -> None:
     run = ScriptedRun(policies(tokens=10_000), **steps).commits("root")
     run.returns("a?").rejects(blame="root")  # The root step is verified again.
     run.returns("b", tokens=700)  # b's output goes to the verifier
-    recheck = next(one for one in run.open if isinstance(one, Verify) and one.position >= 0)
+    recheck = next(
+        request for request in run.open if isinstance(request, Verify) and request.position >= 0
+    )
     run.open.remove(recheck)
     run.feed(
         VerdictReturned(
@@ -226,13 +228,13 @@ def test_verdict_allowance_is_remaining_budget_plus_reservation() -> None:
         policies(tokens=100, usd=1.0, reserve=(30, 0.25, 0.0)), first=None, second=None
     )
     run.returns("one", tokens=10)
-    asked = next(one for one in run.open if isinstance(one, Verify))
+    asked = next(request for request in run.open if isinstance(request, Verify))
     assert asked.allowance == Allowance(90, 1.0, unpriced=True)
     run.passes().returns("two", tokens=95)
-    asked = next(one for one in run.open if isinstance(one, Verify))
+    asked = next(request for request in run.open if isinstance(request, Verify))
     assert asked.allowance == Allowance(0, 1.0, unpriced=True)
     free = ScriptedRun(policies(attempts=5), only=None).returns("one")
-    assert next(one for one in free.open if isinstance(one, Verify)).allowance is None
+    assert next(request for request in free.open if isinstance(request, Verify)).allowance is None
 
 
 def test_failing_verifier_stays_within_budget_across_resumes() -> None:
@@ -241,7 +243,7 @@ def test_failing_verifier_stays_within_budget_across_resumes() -> None:
     while not exhausted_resource(run):
         asked += 1
         assert asked < 20
-        if not any(isinstance(one, Verify) for one in run.open):
+        if not any(isinstance(request, Verify) for request in run.open):
             run.claim()
             continue
         run.answers(VerificationResult.fault("down", verifier="v1", cost=Cost(100)))
@@ -264,7 +266,7 @@ def test_rollback_limit_holds_when_two_steps_blame_concurrently() -> None:
 
 def test_worker_losses_are_counted_per_sample() -> None:
     run = ScriptedRun(only=StepSpec("only", (), vote_margin=5, max_samples=9))
-    calls = [one.call for one in run.open]  # type: ignore[union-attr]
+    calls = [request.call for request in run.open]  # type: ignore[union-attr]
     for call in calls:
         run.feed(WorkerLost(call))
     assert run.machine.state.history(0).attempts_ended == 0

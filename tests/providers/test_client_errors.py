@@ -33,13 +33,13 @@ class Service(http.server.BaseHTTPRequestHandler):
     """A handler that returns the status in its path, disconnects, or never responds."""
 
     def do_GET(self) -> None:
-        what = self.path.strip("/").split("/")[0]
-        if what == "silent":
+        behavior = self.path.strip("/").split("/")[0]
+        if behavior == "silent":
             time.sleep(2 * WAIT_S)
-        if not what.isdecimal():
+        if not behavior.isdecimal():
             self.close_connection = True
             return
-        self.send_response(int(what))
+        self.send_response(int(behavior))
         self.send_header("Retry-After", "7")
         self.send_header("Content-Length", "0")
         self.end_headers()

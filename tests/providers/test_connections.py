@@ -96,7 +96,7 @@ async def test_requests_beyond_max_connections_wait_in_order(
     gate.opened.set()
     assert all(verdict.passed for verdict in await asyncio.gather(*asked))
     assert gate.most == 3
-    order = [next(n for n in range(8) if f"output {n}" in one.user) for one in server.requests]
+    order = [next(n for n in range(8) if f"output {n}" in item.user) for item in server.requests]
     assert sorted(order[:3]) == [0, 1, 2]
 
 
@@ -123,7 +123,7 @@ async def test_slow_provider_does_not_delay_others(server: ModelServer) -> None:
     stuck = [asyncio.create_task(slow.verify(request())) for _ in range(20)]
     await until(lambda: gate.in_flight == 2)
     assert (await verifier(server, "anthropic").verify(request())).passed
-    assert not any(one.done() for one in stuck)
+    assert not any(task.done() for task in stuck)
     gate.opened.set()
     await asyncio.gather(*stuck)
 

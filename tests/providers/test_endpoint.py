@@ -144,8 +144,8 @@ async def test_short_pause_waits_and_long_pause_rejects_queue() -> None:
     guard.answers = [60.0]
     gate.set()
     assert await first is DONE
-    for one in queued:
-        refused = await one
+    for task in queued:
+        refused = await task
         assert isinstance(refused, VerifierFault)
         assert (refused.kind, refused.retry_after_s) == (FaultKind.CLOSED, 60.0)
     assert (limiter.in_flight, limiter.waiting, guard.outcomes) == (0, 0, ["success"])

@@ -264,11 +264,11 @@ async def test_retry_after_is_reported_and_pauses_all_requests(
     verdicts = await asyncio.gather(*(llm.verify(request()) for _ in range(3)))
     assert len(server.requests) <= 3
     first = [
-        one.failure
-        for one in verdicts
-        if one.failure is not None and one.failure.kind is K.RATE_LIMITED
+        verdict.failure
+        for verdict in verdicts
+        if verdict.failure is not None and verdict.failure.kind is K.RATE_LIMITED
     ]
-    assert {one.retry_after_s for one in first} == {float(seconds)}
+    assert {verdict.retry_after_s for verdict in first} == {float(seconds)}
     before = len(server.requests)
     later = (await llm.verify(request())).failure
     assert later is not None

@@ -253,7 +253,7 @@ async def test_open_breaker_is_shared_and_spares_other_providers(
             )
         )
         assert (
-            sum(one.provider == "openai" for one in server.requests) == 5
+            sum(request.provider == "openai" for request in server.requests) == 5
         )  # the total over all runs
         is_down[0] = False
         now[0] += 1.0

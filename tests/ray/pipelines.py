@@ -54,7 +54,7 @@ def executions(tally: Path) -> list[Execution]:
 
 def executions_of(tally: Path) -> Counter[str]:
     """Count the executions of each step, by step name."""
-    return Counter(one.step for one in executions(tally))
+    return Counter(execution.step for execution in executions(tally))
 
 
 # --- Quickstart ---

@@ -191,7 +191,7 @@ def in_reach(ctx: StepContext) -> dict[str, Any]:
         for line in Path("/proc/self/maps").read_text().splitlines():
             address_range, rights, *_, inode = line.split()[:5]
             if rights.startswith("rw") and inode == "0":
-                start, end = (int(one, 16) for one in address_range.split("-"))
+                start, end = (int(item, 16) for item in address_range.split("-"))
                 with contextlib.suppress(OSError, OverflowError):
                     memory.seek(start)
                     # A base64 key is 43 characters followed by "=".
@@ -199,8 +199,8 @@ def in_reach(ctx: StepContext) -> dict[str, Any]:
                         part[-43:] + b"=" for part in memory.read(end - start).split(b"=")
                     }
                     found = found or any(
-                        hashlib.sha256(one).hexdigest() == ctx.task.inputs["hash"]
-                        for one in candidates
+                        hashlib.sha256(candidate).hexdigest() == ctx.task.inputs["hash"]
+                        for candidate in candidates
                     )
     environment = Path("/proc/self/environ").read_text() + repr(os.environ)
     names = [name for name in ("pw-", "sk-") if re.search(name + "[0-9a-f]{24}", environment)]

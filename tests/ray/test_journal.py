@@ -34,9 +34,9 @@ async def furnish(ctx: StepContext) -> Any:
     return await ctx.run(PURCHASE, Task("Buy furniture"))
 
 
-def note(file: str, what: str) -> list[str]:
+def note(file: str, label: str) -> list[str]:
     with Path(file).open("a") as out:
-        out.write(f"{what}\n")
+        out.write(f"{label}\n")
     return Path(file).read_text().split()
 
 
@@ -119,7 +119,7 @@ async def test_calls_are_redacted_and_verified_on_cluster(cluster: Cluster) -> N
         ]
     assert (true.status, invented.status) == ("succeeded", "failed")
     for result in (true, invented):
-        assert [(one.step, one.arguments, one.result) for one in result.effects] == [
+        assert [(effect.step, effect.arguments, effect.result) for effect in result.effects] == [
             ("refund", {"card": "***", "notes": ""}, 1250)
         ]
 
@@ -156,5 +156,7 @@ async def test_guard_blocks_asks_human_and_records_effects(
         await coordinator.answer(task.id, "yes")
         result = await coordinator.resume(task.id)
     assert (waiting.status, result.output, file.read_text()) == ("waiting", 100, "100 ")
-    for one in (waiting, result):
-        assert [(call.rule, call.arguments) for call in one.blocked] == [("limit", {"amount": 150})]
+    for item in (waiting, result):
+        assert [(call.rule, call.arguments) for call in item.blocked] == [
+            ("limit", {"amount": 150})
+        ]

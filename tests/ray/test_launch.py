@@ -122,7 +122,7 @@ def test_one_of_two_concurrent_launches_joins_the_other(
             if program.exception() is None:
                 opened.enter_context(program.result())
         launched, joined = sorted(
-            (program.result() for program in programs), key=lambda one: one._deployed is None
+            (program.result() for program in programs), key=lambda item: item._deployed is None
         )
         before = actors_of(launched)
         assert joined._deployed is None
@@ -156,10 +156,10 @@ def test_ray_client_address_is_rejected(cluster: Cluster, monkeypatch: pytest.Mo
 def test_joining_missing_ray_cluster_fails_quickly(environment: dict[str, str]) -> None:
     reports = run_program("nowhere", env=alone(environment))
     assert len(reports) == 2
-    for one in reports:
-        assert "Cannot join a Ray cluster at" in one["refused"]
-        assert "ray start --head" in one["refused"]
-        assert one["seconds"] < 10
+    for report in reports:
+        assert "Cannot join a Ray cluster at" in report["refused"]
+        assert "ray start --head" in report["refused"]
+        assert report["seconds"] < 10
 
 
 def test_unknown_deployment_error_lists_running_ones(cluster: Cluster) -> None:
@@ -239,7 +239,7 @@ def test_another_process_can_join_follow_approve_and_map(
         cluster.submit(COUNT_3_ASKING, Task("count", inputs)),
     )
     reports = run_program("visit", cluster.name, run.run_id, asking.run_id, env=environment)
-    facts = {name: value for one in reports for name, value in one.items()}
+    facts = {name: value for report in reports for name, value in report.items()}
     assert (facts["output"], facts["approved"], facts["auto"]) == ({"n": 3}, {"n": 3}, "default")
     assert facts["mapped"] == ["ONE", "TWO"]
     assert (run.result(150).output, asking.result(150).output) == ({"n": 3}, {"n": 3})

@@ -157,7 +157,10 @@ def states(cluster: Cluster, run_ids: list[str]) -> set[tuple[str, tuple[str, ..
 def check_all_end(cluster: Cluster, program: Busy) -> None:
     handles = [cluster.handle(run_id) for run_id in program.run_ids]
     assert [handle.result(150).output for handle in handles] == [{"n": STEPS}] * RUNS
-    assert len({(one.run_id, one.step) for one in executions(program.tally)}) == RUNS * STEPS
+    assert (
+        len({(execution.run_id, execution.step) for execution in executions(program.tally)})
+        == RUNS * STEPS
+    )
 
 
 def test_signal_drains_runs_for_another_cluster(
@@ -210,7 +213,10 @@ def test_another_cluster_recovers_runs_of_killed_program(
     lost.wait_until_gone(60, of=b"Actor")  # Ray's own agents take longer to exit.
     with successor(short_directory, resume_all=True) as cluster:
         deadline = time.monotonic() + 150
-        while len({(one.run_id, one.step) for one in executions(lost.tally)}) < RUNS * STEPS:
+        while (
+            len({(execution.run_id, execution.step) for execution in executions(lost.tally)})
+            < RUNS * STEPS
+        ):
             assert time.monotonic() < deadline, "they were not resumed"
             time.sleep(0.1)
         check_all_end(cluster, lost)

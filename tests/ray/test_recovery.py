@@ -90,20 +90,22 @@ def commits(cluster: Cluster, tasks: list[Task]) -> dict[tuple[str, str], float]
     return asyncio.run(read())
 
 
-def check(mapping: Mapping, killed_at: float, what: str) -> None:
+def check(mapping: Mapping, killed_at: float, description: str) -> None:
     """Assert that all runs succeeded and no committed step ran again.
 
     Also print the shortest and longest time that a run needed to continue after the kill.
     """
     mapping.join(150)
     assert not mapping.is_alive(), f"{len(mapping.results)} of {len(mapping.tasks)} runs have ended"
-    assert [(one.success, one.output) for one in mapping.results] == [(True, {"n": STEPS})] * len(
-        mapping.tasks
-    ), mapping.results
+    assert [(result.success, result.output) for result in mapping.results] == [
+        (True, {"n": STEPS})
+    ] * len(mapping.tasks), mapping.results
     committed = commits(mapping.cluster, mapping.tasks)
     assert len(committed) == STEPS * len(mapping.tasks)
     ran = executions(mapping.tally)
-    again = [one for one in ran if one.at > committed[one.run_id, one.step]]
+    again = [
+        execution for execution in ran if execution.at > committed[execution.run_id, execution.step]
+    ]
     assert again == [], "steps ran after they had been committed"
     nexts = [
         min(
@@ -114,8 +116,8 @@ def check(mapping: Mapping, killed_at: float, what: str) -> None:
     ]
     first, last = min(nexts) - killed_at, max(nexts) - killed_at
     print(
-        f"\n{what}: runs went on after {first:.2f} to {last:.2f} s; {len(ran) - len(committed)} "
-        "steps ran that were not committed"
+        f"\n{description}: runs went on after {first:.2f} to {last:.2f} s; "
+        f"{len(ran) - len(committed)} steps ran that were not committed"
     )
 
 
@@ -131,8 +133,8 @@ def connections_to(pid: int) -> int:
 def test_new_pipelines_reuse_worker_connections(killable: Cluster) -> None:
     for retries in range(10):
         assert all(
-            one.success
-            for one in killable.map(QUICKSTART, [Task("connections")], max_retries=retries)
+            result.success
+            for result in killable.map(QUICKSTART, [Task("connections")], max_retries=retries)
         )
     # Each coordinator has one connection for calls and one for requests.
     assert 1 <= connections_to(pid_of(killable, "worker//0")) <= 2 * killable.coordinators

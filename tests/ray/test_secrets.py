@@ -32,15 +32,15 @@ SECRETS = {
 
 def forms(secret: bytes) -> Iterator[bytes]:
     """Yield the forms in which a secret could leak: plain, base64, hex and common hashes."""
-    for one in (
+    for value in (
         secret,
         *(hashlib.new(name, secret).digest() for name in ("md5", "sha1", "sha256", "sha512")),
     ):
         yield from (
-            one,
-            base64.b64encode(one).rstrip(b"="),
-            base64.urlsafe_b64encode(one).rstrip(b"="),
-            one.hex().encode(),
+            value,
+            base64.b64encode(value).rstrip(b"="),
+            base64.urlsafe_b64encode(value).rstrip(b"="),
+            value.hex().encode(),
         )
 
 

@@ -43,10 +43,10 @@ WATCHED = Pipeline([Step("collect", collect)], "watched")
 JUDGE = CallableVerifier(judge)
 
 
-def until(found: Callable[[], Any], what: str) -> Any:
+def until(found: Callable[[], Any], description: str) -> Any:
     deadline = time.monotonic() + WITHIN_S
     while not (value := found()):
-        assert time.monotonic() < deadline, f"no {what} within {WITHIN_S:g} s"
+        assert time.monotonic() < deadline, f"no {description} within {WITHIN_S:g} s"
         time.sleep(0.1)
     return value
 
@@ -72,7 +72,7 @@ def scraped() -> dict[str, Sample]:
     samples = [
         sample for family in text_string_to_metric_families(text) for sample in family.samples
     ]
-    return {one.name: one for one in samples if one.labels.get("deployment") == "watched"}
+    return {item.name: item for item in samples if item.labels.get("deployment") == "watched"}
 
 
 def logged() -> list[dict[str, Any]]:
@@ -130,7 +130,7 @@ def test_run_on_ray_exports_trace_metrics_and_logs(short_directory: Path) -> Non
         labels = series["ray_agentraft_steps_committed_total"].labels
         assert (labels["pipeline"], labels["step"]) == ("watched", "collect")
         assert not any(
-            "watched-run" in value for one in series.values() for value in one.labels.values()
+            "watched-run" in value for sample in series.values() for value in sample.labels.values()
         )
         assert series["ray_agentraft_step_seconds_count"].value == 1
         took_s = series["ray_agentraft_step_seconds_sum"].value

@@ -180,10 +180,10 @@ async def test_now_and_random_are_replayed(
     await coordinator.run(Task("t", id="r"))
     await coordinator.answer("r", "yes")
     assert (await coordinator.resume("r")).success
-    (now, one, other), again = seen
-    assert again == (now, one, other)
+    (now, first, other), again = seen
+    assert again == (now, first, other)
     assert began <= now <= time.time()
-    assert one != other
+    assert first != other
     assert "not exact" not in caplog.text
 
 
@@ -216,7 +216,7 @@ async def test_step_can_call_from_its_own_event_loop() -> None:
         return asyncio.run(main())
 
     output = (await tools.run(Step("agent", agent))).output
-    assert [str(one)[:10] for one in output] == ["the page x", "paid 3", "paid 4"]
+    assert [str(item)[:10] for item in output] == ["the page x", "paid 3", "paid 4"]
 
 
 async def test_identical_parallel_calls_each_run_and_are_recorded() -> None:
@@ -632,7 +632,7 @@ async def test_call_rejects_unidentifiable_functions_and_arguments() -> None:
             with pytest.raises(TypeError, match="name="):
                 ctx.call(fn, *args)
         with pytest.raises(TypeError, match="generator"):
-            ctx.call(len, (one for one in "abc"))
+            ctx.call(len, (item for item in "abc"))
         with pytest.raises(CallFailed, match="OutputNotEncodable"):
             await ctx.call(iter, [1])
         return "done"
@@ -794,7 +794,7 @@ async def test_client_can_read_result_of_call() -> None:
 
     await tools.run(Step("agent", agent))
     client = Client(tools.store)
-    [entry] = [one for one in (await client.timeline("r")).entries if one.kind == "called"]
+    [entry] = [item for item in (await client.timeline("r")).entries if item.kind == "called"]
     found = await client.output("r", position=entry.position)
     assert (found.step, found.state, found.value) == ("agent", "called", "the page x" * 20)
 

@@ -64,7 +64,7 @@ async def test_independent_sync_steps_run_concurrently_in_threads() -> None:
         return meet.wait(5) + 1
 
     result = await run([Step(name, together, after=()) for name in "abc"])
-    assert sorted(one.output for one in result.steps) == [1, 2, 3]
+    assert sorted(step_result.output for step_result in result.steps) == [1, 2, 3]
 
 
 async def test_diamond_graph_commits_every_step_once() -> None:
@@ -84,7 +84,7 @@ async def test_diamond_graph_commits_every_step_once() -> None:
     result = await run(steps)
     assert result.summary()["verified"] == "5/5"
     assert sorted(calls) == sorted(step.name for step in steps)
-    seen = {one.name: one.output for one in result.steps}
+    seen = {step_result.name: step_result.output for step_result in result.steps}
     above = {
         "top": [],
         "left": ["top"],
@@ -221,9 +221,9 @@ async def test_result_of_long_run_reads_steps_from_log(
         return len(ctx.outputs)
 
     result = await wrap(Pipeline.repeat(Step("count", count), 30)).run(Task("t"))
-    assert [one.output for one in result.steps] == list(range(30))
+    assert [step_result.output for step_result in result.steps] == list(range(30))
     assert result.steps[-1].attempts == 1
-    assert [one.name for one in result.steps[:2]] == ["count[0]", "count[1]"]
+    assert [step_result.name for step_result in result.steps[:2]] == ["count[0]", "count[1]"]
 
 
 # --- samples ---
@@ -337,7 +337,7 @@ async def test_rollback_removes_only_blamed_step_and_dependents() -> None:
     }
     assert hints == [None, "Only what was given."]
     assert len(keys["suspect"]) == 2, "a new lineage gets a new idempotency key"
-    assert {one.name: one.attempts for one in result.steps} == {
+    assert {step_result.name: step_result.attempts for step_result in result.steps} == {
         "root": 1,
         "aside": 1,
         "suspect": 2,
@@ -405,7 +405,7 @@ async def test_blame_outside_the_ancestors_is_ignored() -> None:
         ]
         result = await run(steps, verifier=verifier)
         assert result.success, (blame, result.error)
-        assert [one.attempts for one in result.steps] == [1, 2, 1]
+        assert [step_result.attempts for step_result in result.steps] == [1, 2, 1]
 
 
 async def test_exhausted_retries_can_roll_back_previous_step() -> None:
@@ -452,7 +452,7 @@ async def test_repeated_exceptions_can_roll_back_previous_step() -> None:
         rollback_on_exhaustion=True,
     )
     assert result.success, result.error
-    assert [one.output for one in result.steps] == ["good", "parsed"]
+    assert [step_result.output for step_result in result.steps] == ["good", "parsed"]
     cleared = await run(
         steps,
         verifier=BlamingVerifier("first", "parse", rejects_suspect=False),

@@ -604,7 +604,9 @@ class CustomStore(CheckpointStore):
         return self.saved
 
     async def rollback_to(self, task_id: str, step_index: int) -> None:
-        self.saved = [one for one in self.saved if one.step_index <= step_index]
+        self.saved = [
+            checkpoint for checkpoint in self.saved if checkpoint.step_index <= step_index
+        ]
 
     async def clear(self, task_id: str) -> None:
         self.saved = []
@@ -707,8 +709,8 @@ async def test_run_starts_once_and_later_claims_report_checkpoint() -> None:
         for event in seen
         if event.type.value.startswith("run_")
     ]
-    told = [one for one in told if one[0] != "run_parked"]
-    assert [one[0] for one in told] == ["run_start", "run_claimed", "run_claimed", "run_success"]
+    told = [item for item in told if item[0] != "run_parked"]
+    assert [item[0] for item in told] == ["run_start", "run_claimed", "run_claimed", "run_success"]
     assert (told[0][1], told[1][2]) == ("r:0:0", "resumed from checkpoint 1 of 2")
 
 

@@ -396,16 +396,18 @@ class CustomStore(CheckpointStore):
         self.saved.append(checkpoint)
 
     async def history(self, task_id: str) -> list[Checkpoint]:
-        return [one for one in self.saved if one.task_id == task_id]
+        return [checkpoint for checkpoint in self.saved if checkpoint.task_id == task_id]
 
     async def rollback_to(self, task_id: str, step_index: int) -> None:
         self.seen.append(f"back to {step_index}")
         self.saved = [
-            one for one in self.saved if one.task_id != task_id or one.step_index <= step_index
+            checkpoint
+            for checkpoint in self.saved
+            if checkpoint.task_id != task_id or checkpoint.step_index <= step_index
         ]
 
     async def clear(self, task_id: str) -> None:
-        self.saved = [one for one in self.saved if one.task_id != task_id]
+        self.saved = [checkpoint for checkpoint in self.saved if checkpoint.task_id != task_id]
 
 
 async def test_custom_store_mirrors_commits() -> None:

@@ -501,7 +501,7 @@ async def test_verifiers_see_isolated_copies() -> None:
         Step("b", lambda ctx: {"rows": ctx.outputs["a"]["rows"]}),
     ]
     result = await run(steps, verifier=FunctionVerifier(spoil))
-    assert [one.output for one in result.steps] == [{"rows": [1]}, {"rows": [1]}]
+    assert [step_result.output for step_result in result.steps] == [{"rows": [1]}, {"rows": [1]}]
 
 
 async def test_verifier_receives_task_step_output_attempt_and_history() -> None:
@@ -533,7 +533,7 @@ async def test_blame_of_invalid_repeat_index_is_ignored(number: str) -> None:
     verifier = MockVerifier({"s[1]": [blames, ErrorType.NONE]})
     result = await run(Pipeline.repeat(Step("s", lambda ctx: ctx.attempt), 2), verifier=verifier)
     assert result.success, result.error
-    assert [one.attempts for one in result.steps] == [1, 2]
+    assert [step_result.attempts for step_result in result.steps] == [1, 2]
 
 
 async def test_long_verdict_texts_are_bounded() -> None:

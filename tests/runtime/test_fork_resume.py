@@ -263,9 +263,9 @@ async def test_unknown_and_expired_runs_raise() -> None:
 # --- concurrent callers ---
 
 
-async def both(one: Any, other: Any) -> tuple[RunResult, RunResult]:
+async def both(left: Any, other: Any) -> tuple[RunResult, RunResult]:
     async with asyncio.timeout(10):
-        first, second = await asyncio.gather(one, other)
+        first, second = await asyncio.gather(left, other)
     return first, second
 
 

@@ -87,7 +87,7 @@ async def test_run_claimed_during_restore_stays_with_new_owner(
         resumed = asyncio.create_task(here.resume("r"))
         await until(lambda: "is owned by coordinator" in caplog.text or len(ran) > 1)
     gate.set()
-    assert [(await one).output for one in (resumed, *taken)] == ["done", "done"]
+    assert [(await item).output for item in (resumed, *taken)] == ["done", "done"]
     assert ran == ["there"]
 
 

@@ -36,7 +36,7 @@ from agentraft_ray.checkpoint.encryption import NoCipher
 pytestmark = pytest.mark.usefixtures("fast_polling", "short_drain")
 
 QUICK = Limits(verifier_retry_delay_s=0.001)
-BAD = [one for one in ErrorType if one is not ErrorType.NONE]
+BAD = [error_type for error_type in ErrorType if error_type is not ErrorType.NONE]
 
 
 @st.composite
@@ -79,8 +79,10 @@ def test_every_step_runs_once_and_sees_exactly_its_ancestors(graph: list[tuple[i
     result = asyncio.run(run_to_the_end(wrap(pipeline(graph, calls), limits=QUICK)))
     assert result.success, result.error
     assert set(calls.values()) == {1}
-    for step, one in enumerate(result.steps):
-        assert one.output["saw"] == sorted(f"s{ancestor}" for ancestor in ancestors(graph, step))
+    for step, step_result in enumerate(result.steps):
+        assert step_result.output["saw"] == sorted(
+            f"s{ancestor}" for ancestor in ancestors(graph, step)
+        )
 
 
 @given(graphs(), st.data())
@@ -101,7 +103,9 @@ def test_attempt_count_matches_number_of_rejections(
     )
     assert result.success is all(count <= 2 for count in rejections)
     if result.success:
-        assert [one.attempts for one in result.steps] == [count + 1 for count in rejections]
+        assert [step_result.attempts for step_result in result.steps] == [
+            count + 1 for count in rejections
+        ]
         assert result.rollbacks == sum(rejections)
     else:
         assert result.error_kind == "MaxRetriesExceeded"

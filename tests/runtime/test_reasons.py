@@ -147,7 +147,9 @@ async def test_verifier_reasoning_is_in_event_result_and_client(kind: str) -> No
             if event.type in {EventType.STEP_COMMITTED, EventType.STEP_FAILED}
         ]
     assert len(told) == 4
-    assert [(one.reasoning, one.hint, one.evidence) for one in told] == [(WHY, HINT, EVIDENCE)] * 4
+    assert [(item.reasoning, item.hint, item.evidence) for item in told] == [
+        (WHY, HINT, EVIDENCE)
+    ] * 4
     assert kind != "reject" or WHY in (result.error or "")
 
 

@@ -132,9 +132,9 @@ async def test_expired_run_is_recognized_by_its_task() -> None:
     pipeline = Pipeline([Step("write", lambda ctx: "text")])
     await coordinator(store, pipeline).run(TASK)
     await store.delete_run("r")
-    for one in (pipeline, steps()):
+    for item in (pipeline, steps()):
         with pytest.raises(RunExpired):
-            await coordinator(store, one).run(TASK)
+            await coordinator(store, item).run(TASK)
     with pytest.raises(RunIdConflict):
         await coordinator(store, pipeline).run(Task("Another", id="r"))
 

@@ -63,7 +63,7 @@ def in_a_group() -> None:
 @pytest.mark.parametrize(
     "function",
     [share, from_another, while_handling_another, in_a_task_group, in_another_process, in_a_group],
-    ids=lambda one: one.__name__,
+    ids=lambda cls: cls.__name__,
 )
 def test_description_names_raising_line_of_nested_exception(function: Callable[[], Any]) -> None:
     error = raised_by(function)

@@ -77,7 +77,7 @@ async def test_verdict_step_and_run_report_their_costs() -> None:
         pytest.approx(0.11),
     )
     assert (first.cost.tokens, first.cost.usd) == (1_015, pytest.approx(0.61))
-    failed = next(one for one in events if one.type is EventType.STEP_FAILED)
+    failed = next(event for event in events if event.type is EventType.STEP_FAILED)
     assert failed.verification.cost.usd == pytest.approx(0.11)
 
 
@@ -161,8 +161,8 @@ async def test_cached_verdict_is_free_and_marked_in_certificate() -> None:
             Pipeline([Step("a", text)]), verifier=verifier, store=store, limits=QUICK
         )
         result = await coordinator.run(Task("t", id=f"r{turn}"))
-        stored = [decode_record(one) for one in await store.read(f"r{turn}", 0, 100)]
-        commit = next(one for one in stored if isinstance(one, StepCommitted))
+        stored = [decode_record(data) for data in await store.read(f"r{turn}", 0, 100)]
+        commit = next(data for data in stored if isinstance(data, StepCommitted))
         assert commit.certificate.cached is bool(turn)
         assert (commit.certificate.cost is None) is bool(turn)
         assert commit.certificate.prompt
@@ -187,7 +187,9 @@ async def test_blamed_step_is_reverified_without_cache() -> None:
         verifier = CachedVerifier(judge(model)) if remembers else judge(model)
         result = await run([Step("a", text), Step("b", text)], verifier, on_event=events.append)
         assert (result.success, model.asked) == (True, 5)
-        assert [one.step_name for one in events if one.type is EventType.STEP_ROLLBACK] == ["a"]
+        assert [event.step_name for event in events if event.type is EventType.STEP_ROLLBACK] == [
+            "a"
+        ]
 
 
 # --- budgets ---

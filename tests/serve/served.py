@@ -219,10 +219,10 @@ class Served:
             if response.status_code == 204:
                 return found
             assert response.status_code == 200, await response.aread()
-            async for one in frames_of(response):
-                if one["event"] == "end" or len(found) == stop:
+            async for frame in frames_of(response):
+                if frame["event"] == "end" or len(found) == stop:
                     break
-                found.append(one)
+                found.append(frame)
         return found
 
 
@@ -261,8 +261,8 @@ async def served(
         client = Client(kept)
         client.change_feed._update_s = client.change_feed._scan_s = 0.02
         offers = {
-            name: load_reference(one.path, one.verifier, one.run_settings())
-            for name, one in chosen.pipelines.items()
+            name: load_reference(entry.path, entry.verifier, entry.run_settings())
+            for name, entry in chosen.pipelines.items()
         }
         host: Host = (
             LocalHost(client, offers, max_runs=chosen.max_runs, adopt_s=chosen.adopt_s)

@@ -60,12 +60,15 @@ async def test_runs_and_events_happen_exactly_once_under_load(
                 )
             followed = [task.result() for task in following]
             assert _wrong_runs(sent, await _listed(client)) == []
-            assert _wrong_executions(tmp_path / "tally", {one.run_id for one in followed}) == []
+            assert (
+                _wrong_executions(tmp_path / "tally", {follower.run_id for follower in followed})
+                == []
+            )
             assert await _wrong_events(client, followed) == []
     assert (len(followed), sent.created + sent.replayed) == (60, 63)
     assert sent.vanished > 0
-    assert sum(one.connections for one in followed) > len(followed)
-    assert sum(len(one.events) for one in followed) == 60 * 6, (
+    assert sum(follower.connections for follower in followed) > len(followed)
+    assert sum(len(follower.events) for follower in followed) == 60 * 6, (
         "a start, four steps and an end of each"
     )
 
@@ -164,11 +167,11 @@ async def _wrong_events(client: httpx.AsyncClient, followed: Sequence[Followed])
     """Compare each client's events with those of an uninterrupted stream."""
     problems = []
     whole = Plan(max_events=10**6)
-    for one in followed:
-        expected = (await follow(client, one.run_id, whole)).events
-        if one.events != expected:
+    for follower in followed:
+        expected = (await follow(client, follower.run_id, whole)).events
+        if follower.events != expected:
             problems.append(
-                f"{one.run_id}: {len(one.events)} events came over {one.connections} connections, "
-                f"expected {len(expected)}"
+                f"{follower.run_id}: {len(follower.events)} events came over "
+                f"{follower.connections} connections, expected {len(expected)}"
             )
     return problems[:10]

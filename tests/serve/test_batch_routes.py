@@ -42,7 +42,7 @@ async def test_batch_status_causes_and_rows() -> None:
             listed["cost"]["tokens"],
         ) == ("finished", 4, 3, 2_500)
         causes = (await get(server, "/causes"))["causes"]
-        assert [(one["cause"], one["rows"]) for one in causes] == [
+        assert [(cause["cause"], cause["rows"]) for cause in causes] == [
             ("NonRetryableError:draft", 2),
             ("MissingId", 1),
         ]
@@ -125,7 +125,7 @@ async def test_approval_obeys_the_approvers_and_the_displayed_digest() -> None:
         selection = {"positions": [0, 1, 2, 3], "digests": [rows[0]["digest"], rows[2]["digest"]]}
         for _ in range(2):  # The same reviewer never counts twice.
             reasons = [
-                one["reason"] for one in (await post(server, "approve", **selection))["skipped"]
+                item["reason"] for item in (await post(server, "approve", **selection))["skipped"]
             ]
             for reason, expected in zip(
                 reasons,

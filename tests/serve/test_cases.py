@@ -34,7 +34,7 @@ async def test_cases_are_paginated_and_labels_reach_cli(
 ) -> None:
     async with served(cases=file) as server:
         page = (await server.client.get("/v1/cases", params={"limit": 2})).json()
-        assert ([one["run_id"] for one in page["cases"]], page["total"], page["has_file"]) == (
+        assert ([item["run_id"] for item in page["cases"]], page["total"], page["has_file"]) == (
             ["r1", "r2"],
             5,
             True,
@@ -49,7 +49,7 @@ async def test_cases_are_paginated_and_labels_reach_cli(
         label_body = {"step": "letter", "attempt": 0, "label": "HALLUCINATION"}
         assert (await server.client.post("/v1/runs/r1/label", json=label_body)).json() == label_body
         rest = (await server.client.get("/v1/cases", params={"start": page["next"]})).json()
-        assert ([one["run_id"] for one in rest["cases"]], rest["total"], rest["next"]) == (
+        assert ([item["run_id"] for item in rest["cases"]], rest["total"], rest["next"]) == (
             ["r3", "r4", "r5"],
             4,
             None,
@@ -72,7 +72,7 @@ async def test_concurrent_labels_are_all_saved(file: Path) -> None:
             asyncio.to_thread(main, ["label", str(file), run, "letter", "NONE"]) for run in runs[8:]
         ]
         assert await asyncio.gather(*map(post_label, runs[:8]), *terminal) == [200] * 8 + [0] * 8
-    assert {one.origin for one in read_cases(file)} == {"person"}
+    assert {item.origin for item in read_cases(file)} == {"person"}
 
 
 async def test_label_requires_operate_scope_and_existing_case(file: Path) -> None:
@@ -91,7 +91,7 @@ async def test_label_requires_operate_scope_and_existing_case(file: Path) -> Non
         assert (
             await server.client.post("/v1/runs/r1/label", json={**label_body, "label": "WRONG"})
         ).status_code == 422
-    assert "person" not in {one.origin for one in read_cases(file)}
+    assert "person" not in {item.origin for item in read_cases(file)}
     for nowhere in (None, file.with_name("none.jsonl")):
         async with served(cases=nowhere) as server:
             assert (await server.client.get("/v1/cases")).json() == {

@@ -106,7 +106,9 @@ async def test_submit_follow_approve_and_read_run() -> None:
         assert (run["committed"], run["steps"]) == (3, 3)
         events = await following
         assert [
-            one["event"] for one in events if one["event"] not in {"run_claimed", "run_parked"}
+            event["event"]
+            for event in events
+            if event["event"] not in {"run_claimed", "run_parked"}
         ] == [
             "run_start",
             "step_committed",
@@ -115,11 +117,11 @@ async def test_submit_follow_approve_and_read_run() -> None:
             "step_committed",
             "run_success",
         ]
-        assert [one["id"] for one in events] == [one["data"]["id"] for one in events]
+        assert [event["id"] for event in events] == [event["data"]["id"] for event in events]
         taken = next(
-            one
-            for one in (await client.get("/v1/runs/memo-1/timeline")).json()["entries"]
-            if one["kind"] == "command"
+            entry
+            for entry in (await client.get("/v1/runs/memo-1/timeline")).json()["entries"]
+            if entry["kind"] == "command"
         )
         assert taken["detail"] == "approve by local: good"
         audit = (await client.get("/v1/runs/memo-1/audit")).json()
@@ -198,7 +200,7 @@ async def test_idempotency_key_deduplicates_and_detects_conflicts() -> None:
             )
             for _ in range(2)
         ]
-        assert [one.status_code for one in own] == [201, 200]
+        assert [response.status_code for response in own] == [201, 200]
         await server.status("mine", "succeeded")
         assert len((await server.client.get("/v1/runs")).json()["runs"]) == 2
         await server.services.client.prune()
@@ -477,7 +479,7 @@ async def test_reconnected_stream_delivers_each_event_once() -> None:
         await server.submit("shaky", run_id="r")
         await server.status("r", "succeeded")
         whole = await server.events("r")
-        assert [one["event"] for one in whole] == [
+        assert [item["event"] for item in whole] == [
             "run_start",
             "step_failed",
             "step_rollback",
@@ -499,7 +501,7 @@ async def test_reconnected_stream_delivers_each_event_once() -> None:
         async with server.client.stream(
             "GET", "/v1/runs/r/events", params={"after": "r:99:0"}
         ) as answer:
-            [problem] = [one async for one in frames_of(answer)]
+            [problem] = [frame async for frame in frames_of(answer)]
         assert (problem["event"], problem["data"]["type"]) == (
             "problem",
             "urn:agentraft:log-rewound",
@@ -582,12 +584,15 @@ async def test_change_feed_lists_changed_runs() -> None:
         assert ended == [["r", "succeeded", 6]]
         verifiers = (await server.client.get("/v1/verifiers")).json()
         assert [
-            (one["judged"], one["rejected"]) for one in verifiers if one["verifier"] == "mock"
+            (verifier["judged"], verifier["rejected"])
+            for verifier in verifiers
+            if verifier["verifier"] == "mock"
         ] == [(3, 1)]
         breakers = (await server.client.get("/v1/breakers")).json()
-        assert [(one["scope"], one["state"], one["failures"], one["outcomes"]) for one in breakers][
-            :1
-        ] == [("shaky/say", "closed", 1, 2)]
+        assert [
+            (breaker["scope"], breaker["state"], breaker["failures"], breaker["outcomes"])
+            for breaker in breakers
+        ][:1] == [("shaky/say", "closed", 1, 2)]
 
 
 # Authentication and authorization.
@@ -661,27 +666,29 @@ async def test_token_scopes_are_enforced() -> None:
             200,
         ]
         assert [
-            await request_as(one, "POST", "/v1/runs", json=submission)
-            for one in (READER, SENDER, BOSS)
+            await request_as(token, "POST", "/v1/runs", json=submission)
+            for token in (READER, SENDER, BOSS)
         ] == [403, 201, 201]
         decision = {"step": "publish"}
         assert [
-            await request_as(one, "POST", "/v1/runs/r/approve", json=decision)
-            for one in (READER, SENDER, BOSS)
+            await request_as(token, "POST", "/v1/runs/r/approve", json=decision)
+            for token in (READER, SENDER, BOSS)
         ] == [403, 403, 202]
         await server.status("r", "succeeded")
         entries = (await server.client.get("/v1/runs/r/timeline")).json()["entries"]
-        assert [one["detail"] for one in entries if one["kind"] == "command"] == ["approve by boss"]
+        assert [entry["detail"] for entry in entries if entry["kind"] == "command"] == [
+            "approve by boss"
+        ]
         me = (await server.client.get("/v1/me")).json()
         assert (me["name"], me["scopes"]) == ("boss", ["operate", "read", "submit"])
         key = {"Idempotency-Key": "same"}
         made = [
             (
                 await server.client.post(
-                    "/v1/runs", json=submission, headers={**key, "Authorization": f"Bearer {one}"}
+                    "/v1/runs", json=submission, headers={**key, "Authorization": f"Bearer {token}"}
                 )
             ).json()["run_id"]
-            for one in (SENDER, BOSS)
+            for token in (SENDER, BOSS)
         ]
         assert made[0] != made[1], "idempotency keys are per client"
 
@@ -993,7 +1000,7 @@ async def test_size_time_and_rate_limits_are_enforced(
     monkeypatch.setattr("agentraft_ray.serve._guard._BURST_S", 3_000.0)
     async with served(requests_per_s=0.001) as server:
         answers = [await server.client.get("/v1/me") for _ in range(5)]
-        assert [one.status_code for one in answers] == [200, 200, 200, 429, 429]
+        assert [response.status_code for response in answers] == [200, 200, 200, 429, 429]
         refused(answers[3], 429, "too-many")
         assert int(answers[3].headers["retry-after"]) > 100
     async with served(max_runs=1) as server:

@@ -41,9 +41,9 @@ async def test_every_operation_has_id_description_and_auth() -> None:
     async with served(tokens=TOKENS, token=BOSS) as server:
         document = (await server.client.get("/v1/openapi.json")).json()
     operations = [
-        (path, method, one)
+        (path, method, entry)
         for path, item in document["paths"].items()
-        for method, one in item.items()
+        for method, entry in item.items()
     ]
     assert len(operations) >= 15
     assert {path.split("/")[1] for path, _, _ in operations} == {"v1"}

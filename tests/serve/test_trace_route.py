@@ -41,7 +41,7 @@ async def test_trace_shows_rejected_and_committed_attempts() -> None:
             )
         ).json()
         page = await trace(server, "a", "reply", attempt=0, start=1, count=2)
-    assert [one["status"] for one in first["attempts"]] == ["rejected", "committed"]
+    assert [attempt["status"] for attempt in first["attempts"]] == ["rejected", "committed"]
     assert [(call["kind"], call["status"]) for call in first["calls"]] == [
         ("model", "succeeded"),
         ("tool", "succeeded"),
@@ -203,8 +203,8 @@ async def test_trace_shows_failed_rolled_back_and_cancelled_attempts() -> None:
             await client.transcript("a", "draft", 0),
             await client.transcript("a", "send", 0),
         )
-        assert [one.status for one in rolled_back.attempts] == ["rolled_back", "committed"]
+        assert [attempt.status for attempt in rolled_back.attempts] == ["rolled_back", "committed"]
         assert rolled_back.output_position is not None
         assert (await client.output("a", position=rolled_back.output_position)).text == "draft 0"
         assert "address" in failed.error
-        assert [one.status for one in failed.attempts] == ["failed", "rejected", "stopped"]
+        assert [attempt.status for attempt in failed.attempts] == ["failed", "rejected", "stopped"]

@@ -107,9 +107,13 @@ class Agents:
 
     def check_forks(self, run: str, stored: list[bytes]) -> None:
         """Check that a fork at any step with an effect has a record of every effect of the run."""
-        records = [decode_record(one) for one in stored] if self.are_enabled else []
+        records = [decode_record(data) for data in stored] if self.are_enabled else []
         steps = sorted(
-            {one.step for one in records if isinstance(one, CallRecorded) and one.kind == "effect"}
+            {
+                record.step
+                for record in records
+                if isinstance(record, CallRecorded) and record.kind == "effect"
+            }
         )
         if not steps:
             return
@@ -204,7 +208,7 @@ class Agent:
             or self.world.checkers.logs[self.run].spec(self.command.step).vote_margin
         ):
             entries, expected = (
-                [one for one in found if one[0] in own_paths] for found in (entries, expected)
+                [item for item in found if item[0] in own_paths] for found in (entries, expected)
             )
         if entries != expected:
             positions = [[position for _, position in found] for found in (entries, expected)]

@@ -214,12 +214,12 @@ class Checkers:
         self.seen["probe"] += 1
         self.tally.probes.add(permit.attempt_id)
         live = [
-            one
-            for one in self.tally.permits.values()
-            if one.probe
-            and one.scope == permit.scope
-            and one.number != permit.number
-            and now < one.expires_at_s
+            item
+            for item in self.tally.permits.values()
+            if item.probe
+            and item.scope == permit.scope
+            and item.number != permit.number
+            and now < item.expires_at_s
         ]
         if live:
             raise Violation(
@@ -233,12 +233,13 @@ class Checkers:
         # An attempt can get several permits if a reply is late. It uses only one, and the checker
         # cannot tell which.
         if outcome == "released" and len(self._granted[permit.attempt_id, permit.owner]) == 1:
-            for one in self.tally.executed(run):
-                its_owner = f"{one.token.epoch}.{one.token.owner}" == permit.owner
+            for execution in self.tally.executed(run):
+                its_owner = f"{execution.token.epoch}.{execution.token.owner}" == permit.owner
                 if (
-                    one.running
+                    execution.running
                     and its_owner
-                    and (one.step, one.lineage, one.attempt) == (step, lineage, attempt)
+                    and (execution.step, execution.lineage, execution.attempt)
+                    == (step, lineage, attempt)
                 ):
                     raise Violation(
                         "a permit is held while its attempt runs", f"{permit} was released"

@@ -75,16 +75,16 @@ class Faults:
         """Draw the faults of one simulation. Most are disabled about half of the time."""
         return cls(
             **{
-                one.name: rng.random() * _CEILINGS[one.name]
-                if rng.random() < _OFTEN.get(one.name, 0.5)
+                field.name: rng.random() * _CEILINGS[field.name]
+                if rng.random() < _OFTEN.get(field.name, 0.5)
                 else 0.0
-                for one in fields(cls)
+                for field in fields(cls)
             }
         )
 
     def without_infrastructure(self) -> Faults:
         """Return a copy without the faults of the coordinators and the store."""
-        names = [one.name for one in fields(self)]
+        names = [field.name for field in fields(self)]
         return replace(self, **dict.fromkeys(names[: names.index("worker_lost")], 0.0))
 
 

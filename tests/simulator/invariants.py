@@ -86,7 +86,9 @@ def rejection_is_certified(log: LogModel, record: Record, tally: Tally) -> str |
         return None if known else f"step {certificate.step}: this output was never rejected before"
     if certificate.verifier.startswith("human:"):
         denials = [
-            one for (run, _), one in tally.commands.items() if run == log.run and one.kind == "deny"
+            command
+            for (run, _), command in tally.commands.items()
+            if run == log.run and command.kind == "deny"
         ]
         known = (certificate.step, certificate.lineage, certificate.output) in [
             (d.step, d.lineage, d.output) for d in denials
@@ -281,7 +283,9 @@ def ends_after_its_children(log: LogModel, record: Record, tally: Tally) -> str 
     """Check that a run cancels its children before it ends, so that a crash leaves no orphans."""
     if not isinstance(record, RunFinished):
         return None
-    cancelled_runs = {run for (run, _), one in tally.commands.items() if one.kind == "cancel"}
+    cancelled_runs = {
+        run for (run, _), command in tally.commands.items() if command.kind == "cancel"
+    }
     return (
         f"the run ends without cancelling its children {sorted(log.children - cancelled_runs)}"
         if log.children - cancelled_runs
@@ -472,15 +476,20 @@ def runs_only_open_attempts(log: LogModel, new: Execution, tally: Tally) -> Iter
 def repeats_are_bounded(log: LogModel, new: Execution, tally: Tally) -> Iterator[str]:
     """Check the limits on lost workers, on samples and on claims without progress."""
     policies, spec = log.plan.policies, log.spec(new.step)
-    all_of_mine = [one for one in tally.executed(log.run) if one.token == new.token]
+    all_of_mine = [item for item in tally.executed(log.run) if item.token == new.token]
     away = sum(
-        one.hit_outage and (one.step, one.attempt) == (new.step, new.attempt) for one in all_of_mine
+        item.hit_outage and (item.step, item.attempt) == (new.step, new.attempt)
+        for item in all_of_mine
     )
     again = 0
-    for one in all_of_mine:
-        if (one.step, one.attempt, one.sample) == (new.step, new.attempt, new.sample):
+    for execution in all_of_mine:
+        if (execution.step, execution.attempt, execution.sample) == (
+            new.step,
+            new.attempt,
+            new.sample,
+        ):
             # An answer to a question restarts the step.
-            again = 0 if one.has_asked else again + (not one.hit_outage)
+            again = 0 if execution.has_asked else again + (not execution.hit_outage)
     if again > policies.max_worker_losses:
         yield (
             f"step {new.step}: sample {new.sample} of attempt {new.attempt} starts {again + 1} "
@@ -497,7 +506,11 @@ def stays_in_budget(log: LogModel, new: Execution, tally: Tally) -> Iterator[str
     budget = log.plan.policies.budget
     if budget is None:
         return
-    done = [one for one in tally.executed(log.run) if one is not new and not one.hit_outage]
+    done = [
+        execution
+        for execution in tally.executed(log.run)
+        if execution is not new and not execution.hit_outage
+    ]
     began = len(done) + 1 - log.executions_forgiven
     if began > log.started:
         yield f"execution {began} starts, but the log has only {log.started} reservations"

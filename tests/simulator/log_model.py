@@ -87,11 +87,11 @@ class JournalModel:
     def outermost(self) -> list[tuple[bytes, int]]:
         """Return the paths and positions of the outcomes to replay, in log order."""
         found = [
-            one
-            for one in self.outcomes.items()
-            if len(one[0]) == SEGMENT_BYTES or one[0][:SEGMENT_BYTES] not in self.outcomes
+            item
+            for item in self.outcomes.items()
+            if len(item[0]) == SEGMENT_BYTES or item[0][:SEGMENT_BYTES] not in self.outcomes
         ]
-        return sorted(found, key=lambda one: one[1])
+        return sorted(found, key=lambda item: item[1])
 
 
 class LogModel:
@@ -180,7 +180,7 @@ class LogModel:
         """Return the length of the shortest path from `step` back to `ancestor`, or None."""
         reached, edges = {step}, 0
         while ancestor not in reached:
-            further = reached | {parent for one in reached for parent in self.parents[one]}
+            further = reached | {parent for item in reached for parent in self.parents[item]}
             if further == reached:
                 return None
             reached, edges = further, edges + 1

@@ -487,7 +487,7 @@ def verifies_a_repeat_again(judge: Any) -> Any:
 def treats_rejections_as_facts(rejected_before: Any) -> Any:
     def before(self: RunState, *args: Any) -> Any:
         return tuple(
-            msgspec.structs.replace(one, is_fact=True) for one in rejected_before(self, *args)
+            msgspec.structs.replace(record, is_fact=True) for record in rejected_before(self, *args)
         )
 
     return before
@@ -565,10 +565,10 @@ def restarts_effects(called: Any) -> Any:
     def answer(run: Run, attempt: Attempt, event: StepCalled) -> None:
         called(run, attempt, event)
         run._commands = [
-            msgspec.structs.replace(one, position=-1)
-            if isinstance(one, CallAcknowledged) and not one.is_over
-            else one
-            for one in run._commands
+            msgspec.structs.replace(command, position=-1)
+            if isinstance(command, CallAcknowledged) and not command.is_over
+            else command
+            for command in run._commands
         ]
 
     return answer

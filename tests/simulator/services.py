@@ -392,7 +392,9 @@ class Services:
                 approval=approval,
             )
         blame = self._blame(run, judgement.step) if world.chance("blame") else None
-        kind = rng.choice([one for one in ErrorType if one is not ErrorType.NONE])
+        kind = rng.choice(
+            [error_type for error_type in ErrorType if error_type is not ErrorType.NONE]
+        )
         return VerificationResult.fail(
             kind,
             verifier=verifier,

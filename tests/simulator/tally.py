@@ -121,9 +121,10 @@ class Tally:
         """Return the digests of the outputs that this attempt returned for these inputs."""
         key = (step, lineage, attempt, inputs)
         return {
-            one.output
-            for one in self.executed(run)
-            if one.output is not None and (one.step, one.lineage, one.attempt, one.inputs) == key
+            execution.output
+            for execution in self.executed(run)
+            if execution.output is not None
+            and (execution.step, execution.lineage, execution.attempt, execution.inputs) == key
         }
 
     def tokens_spent(self, run: str, besides: Execution) -> int:
@@ -132,10 +133,10 @@ class Tally:
         Further verdicts on an attempt, after a fault, timeout or blame, may exceed its reservation.
         """
         judged = {
-            (one.step, one.attempt): one.tokens
-            for one in self.judgements.values()
-            if one.run == run and one.position < 0
+            (judgement.step, judgement.attempt): judgement.tokens
+            for judgement in self.judgements.values()
+            if judgement.run == run and judgement.position < 0
         }
-        return sum(one.tokens for one in self.executed(run) if one is not besides) + sum(
-            judged.values()
-        )
+        return sum(
+            execution.tokens for execution in self.executed(run) if execution is not besides
+        ) + sum(judged.values())

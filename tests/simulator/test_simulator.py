@@ -51,7 +51,7 @@ def test_smoke_seeds_cover_all_faults_records_and_outcomes(
     seen: Counter[str] = Counter()
     for outcome in smoke:
         seen.update(outcome.seen)
-    expected = {one.name for one in fields(Faults)} | {
+    expected = {field.name for field in fields(Faults)} | {
         record.__name__ for record in get_args(Record)
     }
     expected |= {
@@ -160,10 +160,10 @@ def test_simulation_without_faults_finishes_every_run(monkeypatch: pytest.Monkey
 
 def test_each_fault_is_enabled_for_only_some_seeds() -> None:
     drawn = [Faults.drawn(Random(seed)) for seed in range(200)]
-    for one in fields(Faults):
-        on = sum(getattr(faults, one.name) > 0 for faults in drawn)
-        assert 40 < on < 190, one.name
-        assert all(0 <= getattr(faults, one.name) <= 1 for faults in drawn)
+    for field in fields(Faults):
+        on = sum(getattr(faults, field.name) > 0 for faults in drawn)
+        assert 40 < on < 190, field.name
+        assert all(0 <= getattr(faults, field.name) <= 1 for faults in drawn)
 
 
 @pytest.mark.parametrize("bug", QUICK_BUGS)

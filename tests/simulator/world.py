@@ -99,9 +99,9 @@ class World:
     def delay(self, low: float = 0.005, high: float = 0.05) -> float:
         return low + (high - low) * self.rng.random()
 
-    def note(self, *what: object) -> None:
+    def note(self, *description: object) -> None:
         """Add an event to the digest, and print it in verbose mode."""
-        line = f"{self.clock.elapsed_s:.6f} {what!r}"
+        line = f"{self.clock.elapsed_s:.6f} {description!r}"
         self._digest.update(line.encode())
         if self._tell is not None:
             self._tell(line)

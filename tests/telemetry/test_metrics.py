@@ -171,9 +171,9 @@ def test_text_is_valid_prometheus_format() -> None:
         "outcome": "failed",
     }
     buckets = {
-        one.labels["le"]: one.value
-        for one in families["agentraft_step_seconds"].samples
-        if one.name.endswith("_bucket")
+        item.labels["le"]: item.value
+        for item in families["agentraft_step_seconds"].samples
+        if item.name.endswith("_bucket")
     }
     assert (buckets["0.001"], buckets["0.1"], buckets["0.5"], buckets["900"], buckets["+Inf"]) == (
         2,
@@ -182,7 +182,7 @@ def test_text_is_valid_prometheus_format() -> None:
         3,
         4,
     )
-    assert {one.name for one in families["agentraft_step_seconds"].samples} == set(
+    assert {item.name for item in families["agentraft_step_seconds"].samples} == set(
         exported_names(STEP_SECONDS, "")
     )
     assert Meter().text() == ""

@@ -137,15 +137,19 @@ async def test_retry_spans_share_step_and_record_errors(spans: Spans) -> None:
     )
     assert result.success
     attempts = spans.named("invoke_agent flaky")
-    assert [one.attributes["agentraft.attempt.number"] for one in attempts] == [0, 1, 2]
-    assert [one.attributes["agentraft.result"] for one in attempts] == [
+    assert [span.attributes["agentraft.attempt.number"] for span in attempts] == [0, 1, 2]
+    assert [span.attributes["agentraft.result"] for span in attempts] == [
         "failed",
         "rejected",
         "committed",
     ]
-    assert [one.attributes.get("error.type") for one in attempts] == ["raised", "GOAL_DRIFT", None]
-    assert [one.status.is_ok for one in attempts] == [False, False, True]
-    assert [one.attributes["agentraft.attempt.hinted"] for one in attempts] == [False, True, True]
+    assert [span.attributes.get("error.type") for span in attempts] == [
+        "raised",
+        "GOAL_DRIFT",
+        None,
+    ]
+    assert [span.status.is_ok for span in attempts] == [False, False, True]
+    assert [span.attributes["agentraft.attempt.hinted"] for span in attempts] == [False, True, True]
     assert spans.one("step flaky").status.is_ok
     spans.check_one_trace()
 
@@ -185,7 +189,7 @@ async def test_rollback_ends_step_spans_and_links_new_ones(
     assert event.name == "rolled_back"
     assert event.attributes["agentraft.steps.removed"] == ("a", "b")
     accuser = spans.named("step c")
-    assert [one.attributes["agentraft.result"] for one in accuser] == ["removed", "committed"]
+    assert [span.attributes["agentraft.result"] for span in accuser] == ["removed", "committed"]
 
 
 async def test_wait_ends_spans_and_resume_links_to_them(
@@ -211,7 +215,7 @@ async def test_wait_ends_spans_and_resume_links_to_them(
     assert spans.links(after) == [("continues", "invoke_workflow p")]
     assert after.links[0].context.span_id == before.context.span_id
     assert before.end_time <= waited_from <= after.start_time
-    assert [one.attributes["agentraft.result"] for one in spans.named("step b")] == [
+    assert [item.attributes["agentraft.result"] for item in spans.named("step b")] == [
         "waiting",
         "committed",
     ]
@@ -280,7 +284,7 @@ async def test_unsampled_run_creates_no_spans() -> None:
     context = span_context_of(admitted.trace)
     assert context is not None
     assert not context.trace_flags.sampled
-    assert [one.trace_id for one in inner] == [context.trace_id], (
+    assert [span.trace_id for span in inner] == [context.trace_id], (
         "what a step makes itself is left out with it, in the same trace"
     )
 

@@ -55,7 +55,7 @@ def write(folder: Path, rows: list[Any]) -> Path:
 def test_spans_label_the_sentences_they_overlap(row: dict[str, Any], tmp_path: Path) -> None:
     (output,) = read_outputs(write(tmp_path, [row | {"spans": [[21, 29, "any kind"]]}]))
     examples = examples_of(output)
-    assert [(one.pairs[0].sentence, one.is_unsupported) for one in examples] == [
+    assert [(example.pairs[0].sentence, example.is_unsupported) for example in examples] == [
         ("The shop is in Oslo.", False),
         ("It gives discounts.", True),
     ]
@@ -116,7 +116,8 @@ def test_split_keeps_all_questions_about_a_document_together(is_logged: bool) ->
         for at in range(50)
     ]
     training, held_out = (
-        {one.case.request.task.inputs["text"] for one in part} for part in split(outputs, 0.2)
+        {example.case.request.task.inputs["text"] for example in part}
+        for part in split(outputs, 0.2)
     )
     assert (len(training), len(held_out)) == (8, 2)
     assert split(outputs[::-1], 0.2)[1] == split(outputs, 0.2)[1][::-1]
@@ -125,8 +126,8 @@ def test_split_keeps_all_questions_about_a_document_together(is_logged: bool) ->
 def test_schedule_samples_new_supported_sentences_in_each_epoch() -> None:
     examples = [Example((Pair("", f"sentence {at}"),), at < 5) for at in range(105)]
     plan = schedule(examples, 3, random.Random(0))
-    assert sum(one.is_unsupported for one in plan.examples) == 15
-    assert len({one for one in plan.examples if not one.is_unsupported}) == 30
+    assert sum(example.is_unsupported for example in plan.examples) == 15
+    assert len({example for example in plan.examples if not example.is_unsupported}) == 30
     assert plan.log_odds_shift == pytest.approx(math.log(10))
 
 

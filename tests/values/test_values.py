@@ -548,7 +548,7 @@ async def test_verifier_later_steps_and_result_get_returned_value(
         )
         assert result.success, result.error
         seen = [judged[0], judged[1]["bill"], result.output["bill"], result.steps[0].output]
-    assert [state(one) for one in seen] == [state(changed_invoice())] * 4
+    assert [state(item) for item in seen] == [state(changed_invoice())] * 4
     assert result.output["at"].utcoffset() == dt.timedelta(hours=1)
     assert result.output["at"] + dt.timedelta(days=60) == dt.datetime(
         2026, 4, 30, 0, 30, tzinfo=moment.tzinfo

@@ -144,7 +144,7 @@ def _readings(message: str) -> Iterator[str]:
     for _ in range(_MAX_DECODINGS):
         seen += pending
         pending = [
-            found for one in pending for found in _decoded(one) if found and found not in seen
+            found for item in pending for found in _decoded(item) if found and found not in seen
         ]
     yield from seen
 

@@ -460,7 +460,7 @@ LINES = [
 def file_of(folder: Path, lines: list[Any]) -> Path:
     file = folder / "cases.jsonl"
     file.write_text(
-        "\n".join(one if isinstance(one, str) else json.dumps(one) for one in lines) + "\n"
+        "\n".join(line if isinstance(line, str) else json.dumps(line) for line in lines) + "\n"
     )
     return file
 

@@ -23,7 +23,9 @@ LIST_PRICES = {
 
 
 @pytest.mark.parametrize(
-    ("where", "usd"), LIST_PRICES.items(), ids=lambda one: one[0] if isinstance(one, tuple) else ""
+    ("where", "usd"),
+    LIST_PRICES.items(),
+    ids=lambda item: item[0] if isinstance(item, tuple) else "",
 )
 def test_list_prices_are_known_for_every_provider(where: tuple[str, str], usd: float) -> None:
     found = usd_of(ModelUsage(*where, 1_000, 100))

@@ -38,11 +38,11 @@ async def test_grounding_error_rates_stay_within_limits():
 
 def test_dataset_covers_many_kinds_and_languages():
     kinds, languages = (
-        Counter({one[field]: 0 for one in DOCUMENTS}) for field in ("kind", "language")
+        Counter({item[field]: 0 for item in DOCUMENTS}) for field in ("kind", "language")
     )
-    for one in DOCUMENTS:
-        kinds[one["kind"]] += len(one["pairs"])
-        languages[one["language"]] += len(one["pairs"])
+    for document in DOCUMENTS:
+        kinds[document["kind"]] += len(document["pairs"])
+        languages[document["language"]] += len(document["pairs"])
     assert kinds.total() >= 150
     assert len(kinds) >= 10
     assert min(kinds.values()) >= 10

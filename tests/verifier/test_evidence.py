@@ -24,14 +24,16 @@ FILLER = " ".join(
 )
 def test_sentences_have_offsets(text: str, expected: list[str]) -> None:
     found = sentences(text)
-    assert [one.text for one in found] == [text[one.start : one.end] for one in found] == expected
+    assert (
+        [item.text for item in found] == [text[item.start : item.end] for item in found] == expected
+    )
 
 
 def test_long_sentence_is_split_without_loss() -> None:
     text = " ".join(["word"] * 400)
     found = sentences(text)
     assert len(found) > 1
-    assert " ".join(text[one.start : one.end] for one in found) == text
+    assert " ".join(text[item.start : item.end] for item in found) == text
 
 
 @pytest.mark.parametrize(

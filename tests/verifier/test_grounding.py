@@ -428,7 +428,7 @@ def test_sources_are_indexed_in_linear_time() -> None:
 @pytest.mark.parametrize(
     "verifier",
     [GroundingVerifier(), CompletenessVerifier(values=["7 km", 7])],
-    ids=lambda one: one.name,
+    ids=lambda item: item.name,
 )
 def test_extreme_numbers_do_not_cause_a_fault(amount: str, verifier: Verifier) -> None:
     """A fault could make the tiers fall back to a weaker verifier."""

@@ -45,7 +45,7 @@ def file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def labels(file: Path) -> list[tuple[str, str]]:
-    return [(str(one.expected), one.origin) for one in read_cases(file)]
+    return [(str(item.expected), item.origin) for item in read_cases(file)]
 
 
 def test_label_command_updates_last_or_given_attempt(
@@ -85,7 +85,7 @@ def test_reviewer_labels_survive_a_new_export() -> None:
         [case("in Rome", origin="log:rejected"), case("in Oslo", attempt=1), case("x", run="r2")],
         [*reviewed, case("old")],
     )
-    assert [(one.output_key[0], one.expected, one.origin) for one in found] == [
+    assert [(item.output_key[0], item.expected, item.origin) for item in found] == [
         ("r1", ErrorType.NONE, "log:rejected"),
         ("r1", ErrorType.FORMAT, "person"),
         ("r2", ErrorType.NONE, "log:committed"),

@@ -332,7 +332,7 @@ def test_identity_covers_settings_that_affect_verdicts():
         LLMVerifier.openai(model="m", temperature=0.5),
         LLMVerifier.openai(model="m", pass_threshold=0.6),
     ]
-    assert len({one.identity for one in verifiers}) == 4
+    assert len({verifier.identity for verifier in verifiers}) == 4
     assert LLMVerifier.bedrock(region="a").identity == LLMVerifier.bedrock(region="b").identity
 
 

@@ -72,9 +72,9 @@ async def test_cancelled_member_is_charged_for_finished_windows() -> None:
     panel = QuorumVerifier([judge(first), judge(second), judge(stopping, **windows)], rule="k_of_n")
     asked = asyncio.create_task(panel.verify(request("word " * 300)))
     await until(lambda: stopping.asked == 2)
-    for one in (first, second):
-        assert one.gate is not None
-        one.gate.set()
+    for model in (first, second):
+        assert model.gate is not None
+        model.gate.set()
     verdict = await asked
     assert (verdict.passed, stopping.cancelled, verdict.cost.usd) == (True, 1, None)
     assert verdict.cost.usd_at_least == pytest.approx(0.33)
@@ -104,10 +104,10 @@ async def test_panel_reports_prompt_version_and_shares_budget() -> None:
     assert verdict.prompt == members[0].identity.partition("prompt=")[2].partition(",")[0]
     most = (await members[0]._billing.max_cost("x" * 3_000)).tokens
     models = [Model(), Model(), Model()]
-    panel = QuorumVerifier([judge(one) for one in models], rule="k_of_n")
+    panel = QuorumVerifier([judge(model) for model in models], rule="k_of_n")
     verdict = await panel.verify(request(spending=Spending(Allowance(tokens=most))))
     assert (verdict.passed, verdict.short_of) == (False, "tokens")
-    assert sum(one.asked for one in models) < 3
+    assert sum(model.asked for model in models) < 3
 
 
 async def test_cancelled_custom_member_has_unknown_cost() -> None:

@@ -236,4 +236,4 @@ def test_identity_depends_on_rule_and_members():
         QuorumVerifier(members, rule="k_of_n"),
         QuorumVerifier(members[::-1]),
     ]
-    assert len({one.identity for one in panels}) == 4
+    assert len({item.identity for item in panels}) == 4

@@ -101,12 +101,12 @@ def test_error_suggests_larger_budget_only_if_it_helps(
 
 def test_concurrent_calls_share_one_allowance() -> None:
     spending = Spending(Allowance(tokens=250))
-    one, other = spending.part(), spending.part()
-    with one.call(Cost(100)) as first, other.call(Cost(100)):
-        with pytest.raises(BudgetExhausted), one.call(Cost(100)):
+    left, other = spending.part(), spending.part()
+    with left.call(Cost(100)) as first, other.call(Cost(100)):
+        with pytest.raises(BudgetExhausted), left.call(Cost(100)):
             pass
         first.cost = Cost(50)
-        with one.call(Cost(100)):
+        with left.call(Cost(100)):
             pass
 
 

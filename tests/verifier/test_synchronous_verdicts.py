@@ -54,7 +54,7 @@ def request(output: object, criticality: Criticality) -> VerifyInput:
         TieredVerifier(l1=MODEL),
         StepVerifier(RulesVerifier(), RulesVerifier(min_length=5)),
     ],
-    ids=lambda one: one.identity[:60],
+    ids=lambda item: item.identity[:60],
 )
 def test_verify_now_agrees_with_verify(
     verifier: object, output: object, criticality: Criticality

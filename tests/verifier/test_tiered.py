@@ -241,8 +241,10 @@ def test_uses_model_depends_on_reachable_tiers():
 
 
 def test_identity_includes_tier_identities():
-    one, other = (TieredVerifier(l1=RulesVerifier(min_length=length)).identity for length in (1, 2))
-    assert one != other
+    first, other = (
+        TieredVerifier(l1=RulesVerifier(min_length=length)).identity for length in (1, 2)
+    )
+    assert first != other
     assert TieredVerifier(on_fault="l1").identity != TieredVerifier().identity
 
 

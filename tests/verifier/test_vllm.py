@@ -73,7 +73,7 @@ class Scripted:
 
 
 def shares(right: float, label: str = "HALLUCINATION") -> list[float]:
-    return [right if one == "PASS" else 1 - right if one == label else 0.0 for one in LABELS]
+    return [right if item == "PASS" else 1 - right if item == label else 0.0 for item in LABELS]
 
 
 def scores(*probabilities: list[float], tokens: int = 7) -> Scores:

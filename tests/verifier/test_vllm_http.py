@@ -76,8 +76,8 @@ async def test_classifier_accepts_custom_pass_label(tmp_path: Path, good: str) -
     path = model(tmp_path / "judge", id2label=dict(enumerate([good, *LABELS[1:]])))
 
     async def answer(_: web.Request) -> web.Response:
-        one = {"index": 0, "label": good, "probs": [0.9, 0.1, *[0.0] * (len(LABELS) - 2)]}
-        return web.json_response({"data": [one], "usage": {"total_tokens": 5}})
+        entry = {"index": 0, "label": good, "probs": [0.9, 0.1, *[0.0] * (len(LABELS) - 2)]}
+        return web.json_response({"data": [entry], "usage": {"total_tokens": 5}})
 
     async with serving(answer) as address:
         verdict = await VLLMVerifier(path, base_url=address).verify(request())
@@ -117,7 +117,7 @@ async def test_failed_window_cancels_other_requests(
 
 def answered(before: str, answer_token: str, shares: dict[str, float]) -> web.Response:
     """Return a vLLM response with an optional leading token and the answer's probabilities."""
-    seen = [{"token": one, "logprob": math.log(share)} for one, share in shares.items()]
+    seen = [{"token": token, "logprob": math.log(share)} for token, share in shares.items()]
     content = [{"token": before, "top_logprobs": []}, {"token": answer_token, "top_logprobs": seen}]
     return web.json_response(
         {
@@ -162,7 +162,7 @@ async def test_third_party_judges_get_their_own_prompt_format(
         error,
     ), wrong.reasoning
     assert (right.confidence, wrong.confidence) == (pytest.approx(0.9), pytest.approx(0.9))
-    assert {one["model"] for one in asked} == {"judge"}
+    assert {item["model"] for item in asked} == {"judge"}
     shown = json.dumps(asked[0])
     assert "Larger of 3 and 8?" in shown
     assert "The larger number is 8." in shown

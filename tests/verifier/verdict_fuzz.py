@@ -135,7 +135,9 @@ def is_one_strict_pass(reply: str) -> bool:
             continue
         spans.append((start, end, value))
     outer = [
-        span for span in spans if not any(one[0] < span[0] and span[1] <= one[1] for one in spans)
+        span
+        for span in spans
+        if not any(item[0] < span[0] and span[1] <= item[1] for item in spans)
     ]
     verdicts = [pairs for _, _, pairs in outer if _verdicts_in(pairs)]
     if len(verdicts) != 1 or _verdicts_in(verdicts[0]) != 1:

@@ -50,9 +50,9 @@ def cluster() -> Iterator[Cluster]:
 
 def engines(cluster: Cluster, path: Path | None = None) -> list[dict[str, Any]]:
     return [
-        one
-        for name, one in cluster.stats().items()
-        if "/engine/" in name and path in (None, Path(one["model"]))
+        stats
+        for name, stats in cluster.stats().items()
+        if "/engine/" in name and path in (None, Path(stats["model"]))
     ]
 
 

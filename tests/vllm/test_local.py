@@ -36,9 +36,9 @@ async def test_batched_lora_scores_match_peft(judge: VLLMVerifier) -> None:
     settings = [
         (VLLMVerifier(path, **OPTIONS) if path else judge).engines()[0] for path in adapters
     ]
-    assert len({one.key for one in settings}) == 1
+    assert len({item.key for item in settings}) == 1
     found = await asyncio.gather(
-        *(local_engines().score(one, TEXTS) for one in (*settings, *settings))
+        *(local_engines().score(item, TEXTS) for item in (*settings, *settings))
     )
     expected = [
         models.reference_scores(models.decoder(), [(text,) for text in TEXTS], path)

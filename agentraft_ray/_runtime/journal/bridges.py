@@ -1,4 +1,8 @@
-"""Bridges that let one journal serve callers on the host's loop, other loops and threads."""
+"""Adapters that let step code use the journal from any event loop or thread.
+
+The journal runs on the event loop of the process that hosts the step. A *bridge* passes a caller's
+work to that loop.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +34,7 @@ class AttemptOver(BaseException):
 
 
 class Threads(Protocol):
-    """The threads for blocking functions; see `StepThreads`."""
+    """The thread pool that runs blocking functions. `StepThreads` implements it."""
 
     async def acquire_slot(self) -> None: ...
 
@@ -67,7 +71,11 @@ class HostLoop:
         self._detached: set[asyncio.Task[Any]] = set()
 
     def enter(self, work: Callable[[Bridge], Coroutine[Any, Any, Any]]) -> Any:
-        """Return an awaitable for `work`, or block for its result if this thread has no loop."""
+        """Call `work` with the bridge that suits the calling thread.
+
+        Return an awaitable if the thread has a running event loop. Otherwise, block and return the
+        result.
+        """
         try:
             running = asyncio.get_running_loop()
         except RuntimeError:
@@ -115,7 +123,8 @@ class HostLoop:
     def _forget(self, task: asyncio.Task[Any]) -> None:
         self._detached.discard(task)
         if not task.cancelled():
-            task.exception()  # its caller may have been cancelled
+            # Mark the exception as retrieved, because the caller may have been cancelled.
+            task.exception()
 
 
 _slot_holder: ContextVar[HostLoop | None] = ContextVar("agentraft_slot_holder", default=None)
@@ -151,7 +160,11 @@ class _ThreadResult(NamedTuple):
 
 
 class Bridge:
-    """The bridge for a caller on the host's event loop. Subclasses serve other callers."""
+    """A caller's access to the host's event loop.
+
+    This class serves callers that already run on that loop. Subclasses serve callers on other loops
+    and threads.
+    """
 
     blocks_thread = False
 
@@ -209,7 +222,7 @@ class _OtherLoopBridge(Bridge):
         return await self._wait(self._host.submit(work))
 
     async def _wait(self, done: concurrent.futures.Future[T]) -> T:
-        """Wait for a thread's result. Shielded work ignores cancellation while it waits.
+        """Wait for a thread's result, ignoring cancellation if called from `shielded` work.
 
         `asyncio.run` cancels all tasks when it ends, but it cannot stop the thread.
         """
@@ -225,7 +238,10 @@ class _OtherLoopBridge(Bridge):
 
 
 class _ThreadBridge(_OtherLoopBridge):
-    """The bridge for a plain thread. It blocks the thread, so its coroutines never suspend."""
+    """The bridge for a thread without an event loop.
+
+    It blocks the thread instead of awaiting, so its coroutines never suspend.
+    """
 
     blocks_thread = True
 

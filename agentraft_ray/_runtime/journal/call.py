@@ -55,7 +55,7 @@ class TrackedState(Protocol):
         """Return a snapshot if the state has changed since the previous snapshot."""
 
     def restore(self, data: bytes) -> None:
-        """Apply a snapshot."""
+        """Restore the state from a snapshot that `capture` returned."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -125,12 +125,14 @@ class CallOutcome(NamedTuple):
 
 
 class StepCall:
-    """One call of a step. Subclasses change how a new outcome is produced.
+    """One call of a step, which is either replayed from the journal or run and recorded.
+
+    Subclasses override `produce` to change how a call runs.
 
     Args:
-        finished: The outcomes of the calls that have finished inside calls that are still open, by
-            the path of the enclosing call and then by their own path. An enclosing function that
-            runs again after an outage receives them again.
+        finished: The outcomes of finished inner calls, by the scope of the enclosing call that is
+            still open and then by their own path. If the enclosing function runs again after an
+            outage, its inner calls return these outcomes.
     """
 
     is_effect = False
@@ -148,7 +150,7 @@ class StepCall:
         self.scope = scope
         self.spec = spec
         self.is_cancelled = False
-        self.covers_effect = False  # whether its recorded outcome is or encloses an effect
+        self.covers_effect = False  # Whether the recorded call is an effect or contains an effect.
         self.details: CallDetails | None = None  # set unless the call is replayed or internal
         self._finished = finished
         self._began = time.perf_counter()
@@ -177,7 +179,10 @@ class StepCall:
         return self._unwrap(outcome)
 
     async def produce(self) -> CallOutcome:
-        """Run the function, record its outcome, and return it in delivery order."""
+        """Run the function and record its outcome.
+
+        Return the outcome once all earlier outcomes have been delivered to step code.
+        """
         spec, backoff = self.spec, Backoff()
         if self.execution.is_budget_spent:
             await self.bridge.on_host(
@@ -222,13 +227,13 @@ class StepCall:
         )
 
     def traced(self, event: InnerCall) -> InnerCall:
-        """Return `event` with the fields that the trace shows."""
+        """Return a copy of `event` with this call's trace details and cost."""
         details = self.details and replace(self.details, cost=self.scope.cost or FREE)
         return replace(event, details=details, is_generated=self.scope.is_generated)
 
     @property
     def seconds(self) -> float:
-        """The time since the call was made."""
+        """The seconds since the call was made."""
         return time.perf_counter() - self._began
 
     async def attempt(self, fn: Callable[[], Any]) -> CallOutcome:
@@ -277,7 +282,7 @@ class StepCall:
             return await self.bridge.call(fn, spec.timeout_s)
 
     def charge(self, cost: Cost, scope: Scope | None) -> None:
-        """Charge usage to the step, and attribute it to `scope` or to no call."""
+        """Charge `cost` to the step, and to the call `scope` unless that is None."""
         token = current_scope.set(scope)
         self.execution.host.ctx.add_cost(cost)
         current_scope.reset(token)
@@ -320,8 +325,9 @@ class StepCall:
     async def wait_out(self, outcome: CallOutcome, backoff: Backoff) -> None:
         """Wait until the function may run again after an outage.
 
-        The step is suspended instead if only a replay can repeat the function exactly: it has
-        changed tracked state, or its own calls have overlapped or were cancelled.
+        Sometimes only a replay of the whole step can repeat the function exactly, because the
+        function has changed tracked state or its inner calls overlapped or were cancelled. In that
+        case the step is suspended instead.
         """
         assert outcome.cause is not None
         assert outcome.outage is not None
@@ -339,7 +345,8 @@ class StepCall:
         is_in_effect = any(
             outer.is_effect for outer in self.scope.lineage() if outer is not self.scope
         )
-        # An effect in flight outlives its attempt.
+        # A call inside a running effect must return even if the attempt has ended, so that the
+        # effect can finish.
         if (reply is None or execution.is_closed) and not is_in_effect:
             await self.bridge.on_host(execution.stop())
 
@@ -350,7 +357,7 @@ class StepCall:
             await self._guarded(lambda: state.restore(snapshot))
 
     async def abort(self, error: Exception) -> NoReturn:
-        """End the attempt with `error` from outside, so that step code cannot catch it."""
+        """End the attempt with `error` without raising it, so that step code cannot catch it."""
         await self.bridge.on_host(self.execution.abort_with(error))
         raise AssertionError("the attempt has ended")
 

@@ -13,7 +13,7 @@ T = TypeVar("T")
 
 
 class DeferredCancellation:
-    """The cancellation requests that the current task receives during one call.
+    """A holder for a task's cancellation, which delays it until a call has an outcome.
 
     Args:
         may_pass: Returns True if a cancellation must propagate immediately, for example because the
@@ -65,9 +65,10 @@ class DeferredCancellation:
         raise self._error
 
     def pass_on(self) -> None:
-        """Apply the stored cancellation, if any, to the task's next wait.
+        """Cancel the current task again at its next `await`, if a cancellation was stored.
 
-        It is dropped if the task first leaves the timeout block that requested it.
+        If an `asyncio.timeout` block requested the cancellation and the task leaves that block
+        first, the cancellation is dropped.
         """
         task = asyncio.current_task()
         if self._error is not None and task is not None:

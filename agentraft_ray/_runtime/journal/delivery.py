@@ -18,9 +18,10 @@ IDLE_TICK_S = 0.05
 Idle time is counted in ticks, so that a blocked event loop does not look like an idle step.
 """
 
-_INHERITED_IDLE_S = 0.25  # a retry is expected to change some of its calls
+# This wait is short, because a retry is expected to change some of its calls.
+_INHERITED_IDLE_S = 0.25
 # An outcome needs several iterations of the event loop to pass through tasks, `gather` and `wait`.
-# The next one is held back that long.
+# The next outcome is delayed by this many iterations.
 _SETTLE_ITERATIONS = 12
 
 
@@ -50,8 +51,9 @@ class DeliveryOrder:
         self._waiters: dict[bytes, asyncio.Future[None]] = {}
         self._skipped: deque[asyncio.Future[None]] = deque()
         self._new: deque[asyncio.Future[None]] = deque()
-        self._has_diverged = False  # new outcomes no longer wait for replayed ones
-        self._overtaken: set[bytes] = set()  # skipped entries
+        # Whether new outcomes have stopped waiting for the replayed outcomes.
+        self._has_diverged = False
+        self._overtaken: set[bytes] = set()  # The paths of the entries that were skipped.
         self._overtaking = 0
         self._holds = 0
         self._has_started = False
@@ -80,12 +82,15 @@ class DeliveryOrder:
             self._release(_SETTLE_ITERATIONS)
 
     def is_overtaken(self, path: bytes) -> bool:
-        """Return True if later outcomes may have been delivered before the one at `path`."""
+        """Return True if later outcomes may have been delivered before the outcome at `path`."""
         return self._has_diverged or path in self._overtaken
 
     @contextmanager
     def overtaking(self) -> Iterator[None]:
-        """Pause replay while a skipped outcome is recorded again and delivered as new."""
+        """Pause the replay while the step receives an outcome that was skipped earlier.
+
+        That outcome is recorded again, so that the next replay delivers it at the same point.
+        """
         self._overtaking += 1
         try:
             yield
@@ -93,7 +98,7 @@ class DeliveryOrder:
             self._overtaking -= 1
 
     def replay(self, path: bytes, turn: asyncio.Future[None]) -> None:
-        """Resolve `turn` when the recorded outcome at `path` is next in order."""
+        """Resolve the future `turn` when the recorded outcome at `path` may be delivered."""
         if path in self._pending:
             self._waiters[path] = turn
         else:
@@ -101,7 +106,7 @@ class DeliveryOrder:
         self._advance()
 
     def enqueue(self, turn: asyncio.Future[None]) -> None:
-        """Resolve `turn` when a newly recorded outcome is next in order."""
+        """Resolve the future `turn` when a newly recorded outcome may be delivered."""
         self._new.append(turn)
         self._advance()
 
@@ -176,7 +181,8 @@ class DeliveryOrder:
         ):
             if unexpected is not None:
                 self._on_skipped(unexpected)
-            # Only new outcomes wait; the step may still request the entries in their order.
+            # No remaining entry has been requested, so only new outcomes are waiting. Release them,
+            # but keep the entries in case the step requests them later.
             if len(missing) == len(self._pending):
                 self._has_diverged = True
             else:

@@ -137,10 +137,10 @@ async def _wait_while_active(execution: Execution, is_needed: Callable[[], bool]
 
 
 class _ChildHistory:
-    """The child runs that a step started earlier, and whether this execution has requested them.
+    """A tracker of a step's earlier child runs, and of which ones the step has requested again.
 
-    Effect names belong to one run, so a new child would repeat the effects of a child that it
-    replaces.
+    Effects are deduplicated only within one run. If the step starts a different child in place of
+    an earlier child, the new child may repeat the earlier child's effects.
     """
 
     def __init__(self, execution: Execution, known: Sequence[KnownChild]) -> None:
@@ -163,11 +163,13 @@ class _ChildHistory:
         self._unrequested.pop(child_id, None)
 
     def may_replace(self, child_id: bytes) -> bool:
-        """Return True if a child is new, and the step has not requested all earlier ones."""
+        """Return True if a child run is new while an earlier child has not been requested again."""
         return bool(self._unrequested) and child_id not in self._known
 
     async def check(self, scope: Scope, pipeline: Pipeline) -> None:
-        """Wait until a new child may start. This must run on the host's event loop.
+        """Ask a human before a new child replaces an earlier child that has performed effects.
+
+        This must run on the host's event loop.
 
         Raises:
             NonRetryableError: A human chose to fail the step.
@@ -182,7 +184,7 @@ class _ChildHistory:
         skipped = sorted(self._unrequested.keys() & effects.keys())
         if not skipped:
             return
-        names = abbreviated("; ".join(effects[one] for one in skipped), _MAX_LIST_CHARS)
+        names = abbreviated("; ".join(effects[entry] for entry in skipped), _MAX_LIST_CHARS)
         text = (
             f"A new child run would replace an earlier one, and may repeat its effects: {names}. "
             "Continue anyway?"
@@ -200,7 +202,7 @@ class _ChildHistory:
             )
 
     async def _effects_of(self, child: KnownChild, pipeline: Pipeline) -> str:
-        """Describe the effects that a child has performed or may perform, if there are any."""
+        """Describe the effects that a child run has performed or may perform, or return ""."""
         if child.id not in self._effects:
             self._effects[child.id] = await self._read_effects(child, pipeline)
         return self._effects[child.id]
@@ -224,7 +226,7 @@ class _ChildHistory:
 
 
 class EffectHistory:
-    """The effects of a step's earlier executions, and whether this one has requested them again.
+    """A tracker of a step's earlier effects, and of which ones the step has requested again.
 
     A step that skips such an effect has diverged. It may then perform the same action under another
     name, or return an output that ignores the action, so a human must decide first.
@@ -304,7 +306,11 @@ class EffectHistory:
 
 
 class _RunOnce(StepCall):
-    """A call whose start is recorded before it runs, and whose result outlives the journal."""
+    """The base class of effects and child runs, which must not run twice.
+
+    The start is recorded before the call runs. The result is kept even if a retry or rollback
+    discards the step's journal.
+    """
 
     kind: CallKind
 
@@ -336,7 +342,7 @@ class _RunOnce(StepCall):
         )
 
     def cancellation(self) -> InnerCall:
-        """Return a cancellation event that does not replace the started work in the trace."""
+        """Return the cancellation event without trace details, so the trace keeps the start."""
         return replace(super().cancellation(), details=None)
 
     async def check_divergence(self) -> None:
@@ -365,7 +371,7 @@ class _RunOnce(StepCall):
         return outcome
 
     async def deliver(self, event: InnerCall) -> None:
-        """See `StepCall.deliver`."""
+        """Deliver the outcome, and keep the parallel calls if the journal is later rewound."""
         self.execution.pin_open_calls(self.scope)
         await super().deliver(event)
 
@@ -382,7 +388,7 @@ class EffectCall(_RunOnce):
     _is_delivering = False
 
     async def produce(self) -> CallOutcome:
-        """See `StepCall.produce`."""
+        """Check that the step has skipped no earlier effect, then perform this effect."""
         await self.check_divergence()
         return await self.perform()
 
@@ -419,7 +425,7 @@ class EffectCall(_RunOnce):
                 restarts = result.position
 
     async def start(self, restarts: int) -> CallOutcome | CallAcknowledged:
-        """Try to run the effect once, or return the owner's reply if it may not start now."""
+        """Run the effect once, or return the reply of the run's owner if it must not start."""
         return await self.bridge.shielded(
             self._begin_and_run(restarts),
             lambda: self.execution.is_closed or not self._is_delivering,
@@ -437,7 +443,7 @@ class EffectCall(_RunOnce):
             raise CallFailed(message, call=name, kind="EffectExists")
         if reply.is_over:
             is_new_request = record.path != self.scope.path or any(
-                one.position == reply.position for one in self.history.earlier
+                earlier.position == reply.position for earlier in self.history.earlier
             )
             may_retry = effect.is_idempotent or (effect.retries_failure and is_new_request)
             has_failed = (
@@ -470,7 +476,7 @@ class EffectCall(_RunOnce):
         If the effect had already started, return the owner's reply instead.
         """
         execution, bridge, scope = self.execution, self.bridge, self.scope
-        # Clear the previous try's error.
+        # Clear the error of the previous try.
         self.details = self.details and replace(self.details, error="")
         with execution.opened(bridge, scope), execution.as_effect(scope):
             reply = await bridge.on_host(execution.write(self.event("began", restarts=restarts)))
@@ -529,7 +535,7 @@ class EffectCall(_RunOnce):
             raise EffectResultLost(message) from error
 
     def failed(self, error: Exception) -> CallOutcome:
-        """See `StepCall.failed`."""
+        """Return the outcome for an exception. `EffectResultLost` keeps its own message."""
         outcome = super().failed(error)
         assert outcome.error is not None
         return (
@@ -584,7 +590,7 @@ class ChildCall(_RunOnce):
         return self._expected.validate(output, f"the output of pipeline {self._pipeline.name!r}")
 
     async def produce(self) -> CallOutcome:
-        """See `StepCall.produce`."""
+        """Start, resume or retry the child run, or reuse its result if it has already finished."""
         await self.check_divergence()
         execution, bridge = self.execution, self.bridge
         if self.history.children.may_replace(self.effect.id):

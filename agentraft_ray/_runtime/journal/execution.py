@@ -40,8 +40,8 @@ _log = logging.getLogger("agentraft_ray")
 
 # This delay lets step code make its next call, so that a human sees parallel questions together.
 _SUSPEND_DELAY_S = 0.02
-# The idle limit is this much longer while a call is running, since that call may still request the
-# entry.
+# While a call's function is running, the idle limit is multiplied by this factor, because that
+# function may still request the next recorded outcome.
 _BUSY_IDLE_FACTOR = 15
 _MAX_STARTS = 64  # child runs started in one message
 _READ_TRACE = InnerCall(b"", "call", "began", "", b"")
@@ -80,16 +80,17 @@ class HostedAttempt(Protocol):
         """Return the cost since the previous call of this method."""
 
     def suspend(self) -> None:
-        """Stop the step from outside. `Execution.pause` holds the reason."""
+        """Stop the step without raising in its code. `Execution.pause` holds the reason."""
 
     def clock_stopped(self) -> AbstractContextManager[None]:
         """Return a context manager during which the step's timeout does not advance."""
 
 
 class Pause(NamedTuple):
-    """The reason why an execution cannot continue.
+    """The reason why a step must be suspended.
 
-    It is an error, waiting child runs or, if neither is set, an open question.
+    The reason is either `error` or the waiting child runs in `children`. If neither is set, the
+    step is waiting for the answer to a question.
     """
 
     error: BaseException | None = None
@@ -122,10 +123,10 @@ class _Write:
 
 
 def _may_extend(batch: list[_Write], event: InnerCall) -> bool:
-    """Return True if an event can be added to the message `batch`.
+    """Return True if `event` can be sent in the same message as the events in `batch`.
 
-    A start needs its own reply, so it must be the last event unless only starts of child runs
-    follow.
+    A "began" event needs its own reply, so it ends the message. The exception is that the starts of
+    several child runs may share a message.
     """
     last = batch[-1].event
     return last.stage != "began" or (
@@ -174,8 +175,8 @@ class Execution:
         self.pause: Pause | None = None
         self._owner = owner
         self._entries = {entry.path: entry for entry in replay.entries}
-        # The calls inside a cancelled call are requested only if it runs again, so nothing waits
-        # for them.
+        # The calls inside a cancelled call are requested only if that call runs again, so the
+        # delivery order does not wait for them.
         expected = [
             entry
             for entry in replay.entries
@@ -234,7 +235,7 @@ class Execution:
 
     @contextmanager
     def as_effect(self, scope: Scope) -> Iterator[None]:
-        """Let a call, and the calls inside it, finish even if the attempt ends."""
+        """Mark a call as a running effect, which may finish even if the attempt ends."""
         scope.is_effect = True
         try:
             yield
@@ -242,7 +243,10 @@ class Execution:
             scope.is_effect = False
 
     def pin_open_calls(self, scope: Scope) -> None:
-        """Mark the effect's turn and parallel calls to be kept if the journal is rewound."""
+        """Pin the calls that accompany the effect `scope`, so that a rewind keeps their outcomes.
+
+        These are all calls in progress, and the agent turns that enclose the effect.
+        """
         for other in (*self._open, *(outer for outer in scope.lineage() if outer.is_turn)):
             other.is_pinned = True
 
@@ -276,12 +280,15 @@ class Execution:
         return path in self._entries and not self._entries[path].is_cancelled
 
     async def replay(self, path: bytes) -> CallRecorded | None:
-        """Return the recorded outcome at `path` in log order. Runs on the host's event loop.
+        """Return the record at `path` once all earlier outcomes have been delivered.
 
-        The step's own timers fire at different moments in a replay, so the record decides how a
-        cancellation ends. A recorded result is returned anyway, and the cancellation then applies
-        to the caller's next wait. A recorded cancellation is raised in its turn. If the step does
-        not cancel that call again, the result is None.
+        This must run on the host's event loop.
+
+        The step's own timeouts fire at different moments in a replay, so the record decides whether
+        the call is cancelled. If it holds a result, the result is returned, and a cancellation
+        applies to the caller's next `await`. If it holds a cancellation, this method waits for the
+        step to cancel the call again and then raises. If the step does not cancel the call, it
+        returns None.
         """
         entry, cancellation = self._entries.pop(path), DeferredCancellation(lambda: self.is_closed)
         with self._order.requested(path):
@@ -295,7 +302,8 @@ class Execution:
                     entry, record, cancellation, is_late=is_late
                 ):
                     return None
-                if is_late:  # the next replay must deliver it at this point too
+                # Record the outcome again, so that the next replay delivers it at this point too.
+                if is_late:
                     await self._deliver_despite(cancellation, _as_reused(record))
         self._replayed_s += record.seconds
         if record.stage == "cancelled":
@@ -314,14 +322,17 @@ class Execution:
     ) -> bool:
         """Wait for the step to cancel a call again, and return False if it does not."""
         if not cancellation.is_requested:
-            # One timer may cover several calls.
+            # One timeout may cover several calls, so allow for the duration of the earlier calls.
             earlier_s = 0.0 if entry.is_inherited else self._replayed_s
             with nullcontext() if is_late else self._order.held(), cancellation.caught():
                 await self.sleep(earlier_s + record.seconds + self.limits.replay_idle_s)
         return cancellation.is_requested
 
     async def skip_to(self, path: bytes, within: bytes) -> None:
-        """See `StepJournal.skip_to`. Runs on the host's event loop."""
+        """Stop waiting for the outcomes inside `within` that were recorded before `path`.
+
+        This must run on the host's event loop. See `StepJournal.skip_to`.
+        """
         position = self._entries[path].position
         self._order.exempt(
             [
@@ -347,7 +358,7 @@ class Execution:
         return build_trace([self._traced[position] for position in positions])
 
     def _warn_skipped(self, entry: ReplayEntry) -> None:
-        if not self._has_warned:  # later differences follow from the first
+        if not self._has_warned:  # Warn only once, because later differences follow from the first.
             self._has_warned = True
             self.host.detach(self._warn(entry))
 
@@ -366,7 +377,7 @@ class Execution:
     # --- writing ---
 
     def outcome(self, scope: Scope, event: InnerCall) -> InnerCall:
-        """Return `event` as the outcome that step code receives for the call `scope`."""
+        """Return a copy of `event` that is marked as the outcome of the call `scope`."""
         turns = (outer for outer in scope.lineage() if outer.is_turn)
         is_pinned = scope.is_pinned or any(
             turn.is_pinned or turn.path in self._around_effects for turn in turns
@@ -385,7 +396,7 @@ class Execution:
         return write.reply
 
     async def request(self, event: InnerCall) -> CallAcknowledged:
-        """Record an event like `write`, but do not return if the attempt is over."""
+        """Record an event and return the reply. If the attempt is over, this never returns."""
         reply = await self.write(event)
         if reply is None or self.is_closed:
             await self.stop()
@@ -394,7 +405,7 @@ class Execution:
     async def deliver_cancellation(
         self, scope: Scope, event: InnerCall, error: asyncio.CancelledError
     ) -> None:
-        """Record that step code cancelled a call, and wait for its turn in the delivery order.
+        """Record that step code cancelled a call, and wait until earlier outcomes are delivered.
 
         This must run on the host's event loop.
         """
@@ -405,9 +416,10 @@ class Execution:
             self._failures.append(_Failure(scope.path, None))
 
     async def deliver(self, scope: Scope, event: InnerCall) -> CallAcknowledged | None:
-        """Record an outcome like `write`, and wait for its turn in the delivery order.
+        """Record an outcome, wait until earlier outcomes are delivered, and return the reply.
 
-        As in a replay, the outcome takes precedence over a later cancellation.
+        Return None if the attempt is over. As in a replay, a cancellation that arrives meanwhile is
+        delayed until the caller has received the outcome.
         """
         cancellation = DeferredCancellation(lambda: self.is_closed)
         reply = await self._write_despite(cancellation, self.outcome(scope, event))
@@ -415,9 +427,9 @@ class Execution:
         return reply
 
     async def _deliver_despite(self, cancellation: DeferredCancellation, event: InnerCall) -> None:
-        """Record an outcome and wait for its turn, even if the task is cancelled.
+        """Record an outcome and wait until it may be delivered, even if the task is cancelled.
 
-        This does not return if the attempt is over.
+        If the attempt is over, this never returns.
         """
         if await self._write_despite(cancellation, event) is None:
             await cancellation.wait(self._new_wait())
@@ -429,7 +441,8 @@ class Execution:
         if not cancellation.is_requested:
             with cancellation.caught():
                 await asyncio.shield(write.done)
-        if not write.done.done():  # the host will not cancel this task again
+        # The host will not cancel this task again, so `close` must cancel the wait.
+        if not write.done.done():
             self._waits.add(write.done)
             write.done.add_done_callback(self._waits.discard)
         await cancellation.wait(write.done)
@@ -459,7 +472,10 @@ class Execution:
         return write
 
     async def _write_queue(self, recorder: Recorder) -> None:
-        """Send one message at a time, so that the log and step code see the same order."""
+        """Send the queued events to the run's owner, one message at a time.
+
+        This keeps the log in the same order in which step code receives the outcomes.
+        """
         try:
             while self._queue:
                 batch = [self._queue.popleft()]
@@ -519,14 +535,16 @@ class Execution:
         self._failures.append(_Failure(path, error, outage, inner_paths))
 
     def blame_results(self) -> None:
-        """Mark the received results as the cause of a failure, so that a retry discards them."""
+        """Mark the step's call results as the cause of its failure, so a retry discards them."""
         self._blames_results = True
 
     def causes_of(self, error: BaseException, *, is_outage: bool) -> tuple[bytes, ...]:
-        """Return the paths of the failed calls that caused `error`, and of later cancelled calls.
+        """Return the paths of the calls that the step must repeat after it raised `error`.
 
-        A failure counts if it is a cause of `error`, or if the step has made no call since. An
-        outage is only caused by outages. After `blame_results`, the paths include `WHOLE_STEP`.
+        A failed call is included if its exception is a cause of `error`, or if the step has made no
+        call since. If `is_outage` is set, only calls that hit an outage are included. Calls that
+        were cancelled after such a failure are included too. After `blame_results`, the paths
+        include `WHOLE_STEP`.
         """
         chain = {id(cause) for cause in explicit_causes(error)}
         paths: list[bytes] = []
@@ -542,7 +560,10 @@ class Execution:
         return tuple(dict.fromkeys(paths))
 
     def inner_causes_of(self, error: BaseException, path: bytes) -> tuple[bytes, ...]:
-        """Return the paths inside `path` of the causes of `error` and of later cancelled calls."""
+        """Return the paths of the calls inside `path` that caused `error`.
+
+        Calls that were cancelled after such a failure are included too.
+        """
         chain = {id(cause) for cause in explicit_causes(error)}
         paths: list[bytes] = []
         for failure in self._failures:
@@ -553,7 +574,7 @@ class Execution:
         return tuple(dict.fromkeys(paths))
 
     def outage_in(self, error: BaseException) -> Outage | None:
-        """Return the outage that caused `error`, using the recorded one for a replayed error."""
+        """Return the outage that caused `error`, or None. A replayed error uses its record."""
         chain = (
             {id(cause) for cause in explicit_causes(error)}
             if self._failures and not isinstance(error, BaseExceptionGroup)
@@ -619,10 +640,11 @@ class Execution:
             wait.cancel()
 
     async def wait_for_others(self, scope: Scope, delay_s: float, *, is_ours: bool) -> None:
-        """Sleep while waiting for another call, or block if any call is blocked.
+        """Sleep for `delay_s` while the call `scope` waits for an effect that is running elsewhere.
 
-        The blocked call may be the awaited one. If the awaited call belongs to another execution,
-        the step's timeout clock stops, because that call has its own time limit.
+        If any call of this step is waiting for a suspension, this call does the same, because the
+        blocked call may be the awaited effect. If the effect belongs to another execution, the
+        step's timeout is paused, because that effect has its own time limit.
         """
         if self._paused:
             await self.wait_outside(scope, next(iter(self._paused.values())))
@@ -630,7 +652,7 @@ class Execution:
             await self.sleep(delay_s)
 
     def wait_for_turn(self, scope: Scope) -> asyncio.Future[None]:
-        """Return a future on which a queued call can wait without preventing a suspension."""
+        """Return a future on which a queued call waits. The step can be suspended meanwhile."""
         turn = self._turns[scope] = self._new_wait()
         turn.add_done_callback(lambda _: self._turns.pop(scope, None))
         if self._paused:
@@ -638,7 +660,10 @@ class Execution:
         return turn
 
     async def wait_outside(self, scope: Scope, pause: Pause) -> NoReturn:
-        """Block a call until the step is suspended, once its other calls finish or block too."""
+        """Block the call `scope` and request the suspension of the step.
+
+        The step is suspended once all its other calls have finished or are blocked too.
+        """
         self._paused[scope] = pause
         self._consider_suspending()
         try:
@@ -670,13 +695,16 @@ class Execution:
         raise AttemptOver
 
     def abort(self, error: BaseException) -> None:
-        """End the attempt with `error` from outside. Runs on the host's event loop."""
+        """End the attempt with `error` without raising it in step code.
+
+        This must run on the host's event loop.
+        """
         if not self.is_closed:
             self.pause = Pause(error)
             self._owner.suspend()
 
     async def abort_with(self, error: BaseException) -> NoReturn:
-        """Call `abort` and do not return."""
+        """End the attempt with `error`, and block the caller until the host has stopped it."""
         self.abort(error)
         await self.stop()
 
@@ -711,7 +739,8 @@ class Execution:
             self._suspension = self.host.loop.call_later(_SUSPEND_DELAY_S, self._suspend_if_idle)
 
     def _suspend_if_idle(self) -> None:
-        # A queued call may never receive a thread.
+        # If a blocked call holds a thread, the calls that are queued for a thread may never get
+        # one, so the suspension does not wait for them.
         may_starve = any(call.holds_thread for call in self._paused)
         active = (
             self._innermost_calls()

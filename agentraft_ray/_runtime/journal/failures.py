@@ -119,7 +119,7 @@ def _model_fault(error: BaseException) -> FaultKind | None:
 def encode_failure(
     error: BaseException, outage: Outage | None, inner_paths: Sequence[bytes] = ()
 ) -> bytes:
-    """Encode an exception with its outage and the paths of the failed calls behind it.
+    """Encode an exception, its outage, and the paths of the inner calls that caused it.
 
     The encoding has the exception's class, text, plain attributes and causes.
     """
@@ -193,8 +193,13 @@ def _is_validation_error(kind: type) -> bool:
 
 def _validation_details(error: Any) -> tuple[str, list[tuple[Any, ...]]]:
     details = [
-        (one["type"], one["msg"], one["loc"], one["input"] if _is_plain(one["input"]) else None)
-        for one in error.errors()
+        (
+            detail["type"],
+            detail["msg"],
+            detail["loc"],
+            detail["input"] if _is_plain(detail["input"]) else None,
+        )
+        for detail in error.errors()
     ]
     return error.title, details
 
@@ -225,7 +230,7 @@ def _rebuild(record: dict[str, Any]) -> Exception:
     }
     module, _, name = record["classes"][0].partition(":")
     namespace = {"__module__": module, "__qualname__": name, "__str__": lambda _: record["text"]}
-    for base in (known[one] for one in record["classes"] if one in known):
+    for base in (known[class_name] for class_name in record["classes"] if class_name in known):
         for is_exact in (True, False) if _name_of(base) == record["classes"][0] else (False,):
             try:
                 error = _instantiate(
@@ -246,7 +251,7 @@ def _instantiate(kind: type[Exception], record: dict[str, Any]) -> Exception:
         )
     if _is_validation_error(kind):
         title, details = record["validation"]
-        # It is loaded, because it defines `kind`.
+        # pydantic_core is already imported, because it defines `kind`.
         custom = sys.modules["pydantic_core"].PydanticCustomError
         lines = [
             {"type": custom(name, message), "loc": loc, "input": value}

@@ -1,4 +1,4 @@
-"""The ordering of a step's guarded effects, and the count of its blocked calls."""
+"""The queue that runs a step's guarded effects one at a time and limits blocked calls."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ __all__ = ["Gate"]
 class Gate:
     """A queue that runs a step's guarded effects one at a time, and limits its blocked calls.
 
-    Guarded effects inside another one, such as the tools of a sub-agent, have their own queue. The
-    run's owner also delays an effect while another is still running after its caller has left the
-    queue.
+    Guarded effects that are nested in another guarded effect, such as the tools of a sub-agent,
+    have their own queue. An effect may keep running after its caller was cancelled and left the
+    queue. The run's owner then delays the next effect.
 
     Attributes:
         asked: The ids of the step's questions that are open or answered.
@@ -63,7 +63,7 @@ class Gate:
         return scope
 
     async def count_block(self, call: StepCall, event: InnerCall) -> None:
-        """Count a blocked or refused call. Above the limit, record it and fail the step."""
+        """Count a blocked or refused call, and fail the step if it exceeds `max_step_blocks`."""
         execution, limit = self._execution, self._execution.limits.max_step_blocks
         if next(self._blocks) <= limit:
             return

@@ -1,8 +1,8 @@
 """Effects that must pass the rules of a guard before they start.
 
-A guarded effect first requests permission to start from the run's owner. If it has happened
-already, no rule runs. Otherwise the rules run, and their verdicts are part of the record of its
-start. After any wait, the effect starts again with that first request.
+A guarded effect first asks the run's owner for permission to start. If the effect has already
+happened, no rule runs. Otherwise the rules run, and their verdicts are stored in the record of the
+effect's start. If the effect has to wait for a human or a service, this sequence starts over.
 """
 
 from __future__ import annotations
@@ -89,7 +89,7 @@ class GuardedEffectCall(EffectCall):
         return super().event(stage, outcome, check=check, **fields)
 
     async def perform(self) -> CallOutcome:
-        """See `EffectCall.perform`."""
+        """Wait for the step's earlier guarded effects to finish, then perform this effect."""
         await self._check_parameters()
         self.bridge.soon(partial(self._gate.join, self.scope))
         try:
@@ -99,7 +99,7 @@ class GuardedEffectCall(EffectCall):
             self.bridge.soon(partial(self._gate.leave, self.scope))
 
     async def start(self, restarts: int) -> CallOutcome | CallAcknowledged:
-        """See `EffectCall.start`."""
+        """Run the guard's rules if necessary, then start the effect unless they block it."""
         self._check = (restarts >= 0 and self._resumed_check) or self._unchecked
         while not self._check.allows(self.spec.arguments):
             reply = await self.bridge.on_host(
@@ -113,10 +113,10 @@ class GuardedEffectCall(EffectCall):
         return await super().start(restarts)
 
     async def resolve(self, record: CallRecorded, reply: CallAcknowledged) -> CallOutcome | None:
-        """See `EffectCall.resolve`.
+        """Return the outcome of an effect that started earlier, or None if it may run again.
 
-        The rules do not run again for an effect that may have happened, because they would see its
-        result.
+        An idempotent effect that may have happened keeps its earlier verdicts. Its rules do not run
+        again, because they would see the changes that the effect itself has made.
         """
         is_resumed = self.effect.is_idempotent and record.stage in ("began", "interrupted")
         self._resumed_check = (
@@ -126,7 +126,7 @@ class GuardedEffectCall(EffectCall):
         return await super().resolve(record, reply)
 
     async def attempt(self, fn: Callable[[], Any]) -> CallOutcome:
-        """See `StepCall.attempt`."""
+        """Run `fn` once, marked as permitted by its guard."""
         with permitted(self._action.guard, self._action.tool, self._action.arguments):
             return await super().attempt(fn)
 
@@ -149,7 +149,8 @@ class GuardedEffectCall(EffectCall):
         }
         # A human's decision stands, even if the rule would now pass.
         for rule, question in questions.items():
-            first = self._question_id(rule, -1)  # a refusal covers every execution
+            # A refusal also applies to every restart of the effect.
+            first = self._question_id(rule, -1)
             if first in gate.refused or (
                 question in gate.asked and await self._ask(question, rule, "") == "no"
             ):
@@ -305,7 +306,7 @@ class GuardedEffectCall(EffectCall):
         return self.execution.host.enter(partial(self._recorded_read, read))
 
     async def _recorded_read(self, read: Read, bridge: Bridge) -> Any:
-        """Perform and record a guard's read. It appears in the log but is never replayed."""
+        """Run and record a lookup that a guard's rule makes. It is never replayed."""
         execution, name, began = (
             self.execution,
             plain_text(read.name, _MAX_NAME_CHARS),

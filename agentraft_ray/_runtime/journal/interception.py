@@ -51,7 +51,12 @@ class Substitute(NamedTuple):
 
 
 class ChangedArguments(NamedTuple):
-    """Replacement arguments for an effect, as the caller gives them and as its guard gets them."""
+    """Replacement arguments for an effect.
+
+    Attributes:
+        given: The arguments as the caller passes them.
+        received: The same arguments as the effect's guard receives them.
+    """
 
     given: Mapping[str, Any]
     received: Mapping[str, Any]
@@ -90,14 +95,20 @@ class InterceptedCall(Protocol):
 
 
 class Interceptor(Protocol):
-    """The controller of one run and its child runs. Any thread of a step may call it."""
+    """A hook that can replace the outputs and calls of one run and its child runs.
+
+    Any thread of a step may call it.
+    """
 
     @property
     def verifies(self) -> bool:
         """True if verifiers attached to individual calls are run."""
 
     def output(self, ctx: StepContext) -> bytes | None:
-        """Return an attempt's encoded output, or None to run the step. May raise like the step."""
+        """Return an encoded output to use for this attempt, or None to run the step.
+
+        This may also raise an exception, which counts as an error of the step.
+        """
 
     def arguments(
         self, ctx: StepContext, scope: Scope, checked: Mapping[str, Any]
@@ -116,7 +127,10 @@ class Interceptor(Protocol):
         """Return the verdicts of a guard's rules."""
 
     async def result(self, call: InterceptedCall) -> Substitute | None:
-        """Return a call's result, or None to run its function. May raise like the function."""
+        """Return a substitute for a call's result, or None to run its function.
+
+        This may also raise an exception, which counts as an error of the function.
+        """
 
     def child(self, pipeline: Pipeline) -> Pipeline:
         """Return the pipeline to run instead of a child run's own pipeline."""

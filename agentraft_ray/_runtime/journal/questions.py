@@ -85,7 +85,7 @@ def checked_question(
 ) -> Question:
     """Validate the arguments of `StepContext.ask` and return a `Question`, or raise TypeError."""
     options = (options,) if isinstance(options, str) else tuple(options)
-    if not all(isinstance(one, str) and one for one in (text, *options)):
+    if not all(isinstance(value, str) and value for value in (text, *options)):
         raise TypeError(
             f"a question and its options must be non-empty strings, got {text!r:.100} and "
             f"{options!r:.100}"

@@ -42,7 +42,8 @@ REDACTED = "[redacted]"
 """The value of every argument of a call for which the redaction hook failed."""
 
 _MAX_DEPTH = 20  # the depth of the search for parts of a value that cannot be encoded
-_MIN_SHARED_CHARS = 16  # a reference to a shorter text saves nothing
+# Shorter strings are stored twice, because a reference to them would save no space.
+_MIN_SHARED_CHARS = 16
 _MAX_SHARED_TEXTS = 64  # Each shared text costs one search of the output.
 _ACTION_FIELDS = (
     "kind",
@@ -207,7 +208,7 @@ _cached_parameters = functools.lru_cache(maxsize=1_024)(_parameters)
 
 
 def encode_leniently(value: Any, max_bytes: int) -> bytes:
-    """Encode a value that is never replayed, replacing unsupported or large data with a note."""
+    """Encode a value for display only, replacing unsupported or large data with a note."""
     data = _encode(value)
     return data if len(data) <= max_bytes else _encode(f"<{len(data):,} bytes omitted>")
 
@@ -224,7 +225,7 @@ def encode_actions(actions: Sequence[Action], max_bytes: int) -> Payload | None:
     )
     calls = [
         {name: getattr(action, name) for name in _ACTION_FIELDS}
-        for action in sorted(happened, key=lambda one: one.started_at)
+        for action in sorted(happened, key=lambda recorded: recorded.started_at)
     ]
     data = _encode(calls)
     if len(data) > max_bytes:
@@ -240,10 +241,10 @@ def decode_actions(data: bytes, depth: int) -> list[TracedCall]:
 
 
 def encode_view(view: Any, output: bytes) -> Payload | None:
-    """Encode a view of a result, or return None if it equals the result.
+    """Encode a result as the trace shows it (`view`), or return None if that equals `output`.
 
     The encoding is a list of pieces. A piece is either literal bytes or the offset and length of a
-    part of `output`, the encoded result, so that a text that both contain is stored once.
+    part of `output`, the encoded result. A string that appears in both is therefore stored once.
     """
     data = _encode(view)
     if data == output:

@@ -94,8 +94,9 @@ class Scope:
 
     @contextmanager
     def called_by(self, caller: Scope | None) -> Iterator[None]:
-        """Track this call as an open call of the scope `caller`."""
-        # A child run inherits its parent's context.
+        """Count this call as in progress inside `caller`, to detect overlapping calls."""
+        # A child run inherits its parent's context variables, so `caller` may belong to another
+        # run.
         if caller is None or caller not in self.lineage():
             yield
             return

@@ -115,7 +115,7 @@ class StepJournal:
         kind: str,
         rate_limit: str | None,
     ) -> Any:
-        """See `StepContext.call`."""
+        """Run or replay a repeatable call. This implements `StepContext.call`."""
         if verify is not None and not isinstance(verify, Verifier):
             raise TypeError(
                 f"verify must be a Verifier, got {type(verify).__name__}. To pass it to the "
@@ -160,7 +160,7 @@ class StepJournal:
         keyed: bool,
         guard: object,
     ) -> Any:
-        """See `StepContext.once`."""
+        """Run an effect unless it has already happened. This implements `StepContext.once`."""
         name, ctx = _checked_name(name), self._ctx
         key = (
             {"idempotency_key": idempotency_key(ctx.keys_of or ctx.run_id, f"effect {name}", 0)}
@@ -191,7 +191,7 @@ class StepJournal:
         return self.invoke(self.scope.child(b"effect", name.encode(), arguments), spec, effect)
 
     def run(self, pipeline: Pipeline, task: Task, returns: object) -> Any:
-        """See `StepContext.run`."""
+        """Run a pipeline as a child run. This implements `StepContext.run`."""
         if not isinstance(pipeline, Pipeline) or not isinstance(task, Task):
             raise TypeError(
                 f"ctx.run expects a Pipeline and a Task, got {type(pipeline).__name__} and "
@@ -239,7 +239,7 @@ class StepJournal:
         timeout_s: float | None,
         key: str | None,
     ) -> Any:
-        """See `StepContext.ask`."""
+        """Ask a human a question and return the answer. This implements `StepContext.ask`."""
         form = None if schema is None else AnswerForm(schema)
         question = checked_question(
             text, options, form, default, timeout_s, self.execution.limits.max_payload_bytes
@@ -252,7 +252,8 @@ class StepJournal:
     def scope(self) -> Scope:
         """The scope of the calling code: the enclosing call, or else the step."""
         scope = current_scope.get()
-        # A child run inherits its parent's context.
+        # A child run inherits its parent's context variables, so the scope may belong to another
+        # run.
         return scope if scope is not None and self._root in scope.lineage() else self._root
 
     def invoke(self, scope: Scope, spec: CallSpec, effect: EffectSpec | None = None) -> Any:
@@ -321,8 +322,8 @@ class StepJournal:
     def skip_to(self, path: bytes, within: Scope) -> Any:
         """Deliver the recorded outcome at `path` ahead of the earlier outcomes in `within`.
 
-        This is for code that restarts from its beginning after that outcome, and only then requests
-        the earlier ones.
+        Use this for framework code that needs that outcome first, then restarts from its beginning
+        and only then requests the earlier outcomes.
         """
         self._history.note_replay(within.path)
         return self.execution.host.enter(
@@ -346,9 +347,9 @@ class StepJournal:
         ]
 
     async def check_output(self) -> None:
-        """Wait until the step may return its output; see `EffectHistory.check`.
+        """Ask a human if the step is about to return without repeating an earlier effect.
 
-        This must run on the host's event loop.
+        This must run on the host's event loop. See `EffectHistory.check`.
         """
         with self.execution.opened(Bridge(self.execution.host), self._root):
             await self._history.check(self._root, may_wait=False)

@@ -221,8 +221,8 @@ class World:
             self._problem(f"{'repeated' if point[1] else 'unexpected'} call: {point[0]}")
         elif body != self._reference.requests[point]:
             bare, step = (
-                _short(json.dumps(one, indent=1, sort_keys=True)).splitlines()
-                for one in (self._reference.requests[point], body)
+                _short(json.dumps(request_body, indent=1, sort_keys=True)).splitlines()
+                for request_body in (self._reference.requests[point], body)
             )
             self._problem(
                 "\n".join(

@@ -300,7 +300,7 @@ def _calibrate(cases: Sequence[_Judged], rate: float | None) -> StepCalibration 
             f"First failure: {faults[0].reasoning}"
         )
     right, wrong = (
-        [one for one in judged if one[0].is_right is is_right] for is_right in (True, False)
+        [entry for entry in judged if entry[0].is_right is is_right] for is_right in (True, False)
     )
     threshold = None
     if rate is not None:

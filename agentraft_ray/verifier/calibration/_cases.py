@@ -277,9 +277,9 @@ def _with_numbers(value: Any) -> Any:
     """Return `value` with floats instead of decimals, which JSON would hold as text."""
     match value:
         case dict():
-            return {key: _with_numbers(one) for key, one in value.items()}
+            return {key: _with_numbers(item) for key, item in value.items()}
         case list() | tuple():
-            return [_with_numbers(one) for one in value]
+            return [_with_numbers(item) for item in value]
         case Decimal():
             return float(value)
         case _:
@@ -289,7 +289,7 @@ def _with_numbers(value: Any) -> Any:
 def with_attributes(value: Any) -> Any:
     """Return `value` with dicts whose keys can also be read as attributes."""
     if isinstance(value, dict):
-        return _Record((key, with_attributes(one)) for key, one in value.items())
+        return _Record((key, with_attributes(item)) for key, item in value.items())
     return type(value)(map(with_attributes, value)) if type(value) in (list, tuple) else value
 
 

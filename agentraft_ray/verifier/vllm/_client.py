@@ -208,7 +208,9 @@ def _letter_body(text: str) -> dict[str, Any]:
 
 
 def _letter_shares(tokens: Sequence[Mapping[str, Any]]) -> list[float]:
-    return label_shares((one["token"], float(one["logprob"])) for one in tokens[0]["top_logprobs"])
+    return label_shares(
+        (candidate["token"], float(candidate["logprob"])) for candidate in tokens[0]["top_logprobs"]
+    )
 
 
 def _rows(response: Mapping[str, Any]) -> list[Mapping[str, Any]]:

@@ -293,7 +293,7 @@ def _weights(path: Path) -> list[Path]:
     index = path / "model.safetensors.index.json"
     if index.exists():
         named = sorted(set(map(str, (_json(index).get("weight_map") or {}).values())))
-        files = [path / one for one in named]
+        files = [path / name for name in named]
     else:
         files = sorted(path.glob("*.safetensors"))
     missing = [file.name for file in files if not file.exists()]
@@ -379,7 +379,9 @@ def _fetched(name: str, revision: str) -> Path:
     reference = folder / "refs" / (revision or "main")
     commit = reference.read_text().strip() if reference.is_file() else revision
     found = folder / "snapshots" / commit
-    if not commit or not any((found / one).exists() for one in ("config.json", _ADAPTER_CONFIG)):
+    if not commit or not any(
+        (found / file_name).exists() for file_name in ("config.json", _ADAPTER_CONFIG)
+    ):
         command = f"hf download {name}{f' --revision {revision}' if revision else ''}"
         raise InvalidConfig(
             f"{name} is neither a directory nor a model in the Hugging Face cache at {cache}. To "

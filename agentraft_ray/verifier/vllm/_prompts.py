@@ -136,9 +136,9 @@ class JudgeForm:
         before = ""
         for token in tokens:
             seen = dict.fromkeys((self.right, self.wrong), 0.0)
-            for one in token["top_logprobs"]:
-                if (word := str(one["token"]).strip().casefold()) in seen:
-                    seen[word] += math.exp(float(one["logprob"]))
+            for candidate in token["top_logprobs"]:
+                if (word := str(candidate["token"]).strip().casefold()) in seen:
+                    seen[word] += math.exp(float(candidate["logprob"]))
             if self.after in before and str(token["token"]).strip().casefold() in seen:
                 total = sum(seen.values())
                 return [share / total for share in seen.values()]

@@ -58,8 +58,8 @@ class ChatModel(BaseLlm):
         choice, usage = answer.choices[0], answer.usage
         functions = [call.function for call in choice.message.tool_calls or ()]
         parts = [
-            types.Part.from_function_call(name=one.name, args=json.loads(one.arguments))
-            for one in functions
+            types.Part.from_function_call(name=function.name, args=json.loads(function.arguments))
+            for function in functions
         ]
         content = types.ModelContent(parts or choice.message.content)
         used = types.GenerateContentResponseUsageMetadata(

@@ -63,8 +63,12 @@ async def run_bare(kit: Kit) -> str:
     async def review(actions: list[dict[str, Any]]) -> dict[str, Any]:
         return {
             "decisions": [
-                {"type": "approve" if await kit.approve(one["name"], one["args"]) else "reject"}
-                for one in actions
+                {
+                    "type": "approve"
+                    if await kit.approve(action["name"], action["args"])
+                    else "reject"
+                }
+                for action in actions
             ]
         }
 
@@ -72,7 +76,10 @@ async def run_bare(kit: Kit) -> str:
     config, context = {"configurable": {"thread_id": "bare"}}, State() if kit.stateful else None
     state = await graph.ainvoke({"messages": [("user", kit.prompt)]}, config, context=context)
     while interrupts := state.get("__interrupt__"):
-        resume = {one.id: await review(one.value["action_requests"]) for one in interrupts}
+        resume = {
+            interrupt.id: await review(interrupt.value["action_requests"])
+            for interrupt in interrupts
+        }
         state = await graph.ainvoke(Command(resume=resume), config, context=context)
     return state["messages"][-1].text
 

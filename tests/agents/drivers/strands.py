@@ -37,7 +37,7 @@ def make_agent(kit: Kit, depth: int = 0) -> Agent:
     tools = [make_tool(kit, name) for name in kit.tools(depth)]
     tools += [make_agent(kit, depth + 1).as_tool(name=name) for name in kit.delegates(depth)]
     approvals = HumanInTheLoop(
-        allowed_tools=[one.tool_name for one in tools if not kit.needs_approval(one.tool_name)]
+        allowed_tools=[item.tool_name for item in tools if not kit.needs_approval(item.tool_name)]
     )
     model = OpenAIModel(client=kit.client, model_id="any")
     agent = Agent(
@@ -51,11 +51,14 @@ async def run_bare(kit: Kit) -> str:
     agent = make_agent(kit)
     result = await agent.invoke_async(kit.prompt)
     while result.stop_reason == "interrupt":
-        answers = {one.id: await kit.approve("a tool", one.reason) for one in result.interrupts}
+        answers = {
+            interrupt.id: await kit.approve("a tool", interrupt.reason)
+            for interrupt in result.interrupts
+        }
         result = await agent.invoke_async(
             [
-                {"interruptResponse": {"interruptId": key, "response": one}}
-                for key, one in answers.items()
+                {"interruptResponse": {"interruptId": key, "response": answer}}
+                for key, answer in answers.items()
             ]
         )
     return str(result).removesuffix("\n")

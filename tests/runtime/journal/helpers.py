@@ -74,8 +74,8 @@ class Service:
         self.calls: list[str] = []
         self._errors = errors
 
-    async def __call__(self, what: str, idempotency_key: str = "") -> str:
-        self.calls.append(what)
-        if self._errors.get(what):
-            raise self._errors[what].pop(0)
-        return f"{what} {len(self.calls)}"
+    async def __call__(self, action: str, idempotency_key: str = "") -> str:
+        self.calls.append(action)
+        if self._errors.get(action):
+            raise self._errors[action].pop(0)
+        return f"{action} {len(self.calls)}"

@@ -218,8 +218,8 @@ async def test_parallel_requests_for_effect_share_one_confirmation() -> None:
 
     async def step(ctx: StepContext) -> list[str]:
         return [
-            f"receipt {one}"
-            for one in await asyncio.gather(*(ctx.once("pay", service, "pay") for _ in range(2)))
+            f"receipt {result}"
+            for result in await asyncio.gather(*(ctx.once("pay", service, "pay") for _ in range(2)))
         ]
 
     assert (await run_with_answers(coordinator_for(step), "yes")).output == ["receipt None"] * 2

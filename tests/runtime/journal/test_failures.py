@@ -83,8 +83,8 @@ def test_validation_error_keeps_its_class() -> None:
     copy = rebuilt(error)
     assert isinstance(copy, pydantic.ValidationError)
     assert str(copy) == str(error)
-    assert [(one["type"], one["loc"], one["msg"]) for one in copy.errors()] == [
-        (one["type"], one["loc"], one["msg"]) for one in error.errors()
+    assert [(detail["type"], detail["loc"], detail["msg"]) for detail in copy.errors()] == [
+        (item["type"], item["loc"], item["msg"]) for item in error.errors()
     ]
 
 

@@ -123,9 +123,9 @@ async def test_reads_and_verdicts_are_recorded_before_the_effect() -> None:
     ]
     assert (read.name, read.is_delivered, began.stage) == ("balance", False, "began")
     assert began.check is not None
-    assert [(one.rule, one.outcome, one.arguments) for one in began.check.verdicts] == [
-        ("within_total", "pass", began.arguments)
-    ]
+    assert [
+        (verdict.rule, verdict.outcome, verdict.arguments) for verdict in began.check.verdicts
+    ] == [("within_total", "pass", began.arguments)]
 
 
 @pytest.mark.parametrize(
@@ -317,7 +317,7 @@ async def test_guard_tokens_do_not_mark_effect_result_as_generated() -> None:
     shop.add_verifier(VerificationResult.ok(cost=Cost(7)))
     await run_with_answers(
         coordinator_for(
-            shop.step(80), verifier=CallableVerifier(lambda one: not requests.append(one))
+            shop.step(80), verifier=CallableVerifier(lambda request: not requests.append(request))
         )
     )  # type: ignore[func-returns-value]
     assert [(call.name, call.is_source) for call in requests[0].calls] == [("refund", True)]

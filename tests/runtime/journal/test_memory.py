@@ -74,7 +74,7 @@ async def test_context_is_released_without_garbage_collection(kind: str) -> None
 @pytest.mark.usefixtures("no_collector")
 async def test_finished_run_is_released_without_garbage_collection() -> None:
     def live_runs() -> int:
-        return sum(type(one) is ManagedRun for one in gc.get_objects())
+        return sum(type(item) is ManagedRun for item in gc.get_objects())
 
     before = live_runs()
     async with coordinator_for(Step("write", lambda _: "Done.")) as coordinator:

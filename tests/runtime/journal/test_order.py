@@ -118,7 +118,7 @@ async def test_handled_failure_is_replayed_after_outage() -> None:
 
     async def step(ctx: StepContext) -> list[str]:
         results = await asyncio.gather(
-            *(ctx.call(service, what, name="service") for what in ("card", "model")),
+            *(ctx.call(service, label, name="service") for label in ("card", "model")),
             return_exceptions=True,
         )
         return [type(result).__name__ for result in results]
@@ -188,7 +188,7 @@ async def test_async_callable_object_needs_no_thread() -> None:
 
     async def step(ctx: StepContext) -> list[str]:
         return await asyncio.gather(
-            *(ctx.call(service, what, name="service") for what in "abcdefgh")
+            *(ctx.call(service, label, name="service") for label in "abcdefgh")
         )
 
     assert is_async(functools.partial(service, "a"))

@@ -133,7 +133,7 @@ async def test_first_exception_repeats_only_the_failed_call() -> None:
         with contextlib.suppress(CallFailed):
             await ctx.call(service, "fallback", name="service")
         results = await asyncio.gather(
-            *(ctx.call(service, what, name="service") for what in "abc"), return_exceptions=True
+            *(ctx.call(service, label, name="service") for label in "abc"), return_exceptions=True
         )
         await ctx.call(service, "log", name="service")
         if isinstance(results[1], Exception):

@@ -334,10 +334,10 @@ async def test_fold_rejects_a_commit_whose_calls_were_altered() -> None:
     await run_with_answers(coordinator_for(step, store=store))
     records = [record for record, _ in await RunLogs(store, NoCipher()).records(TASK.id)]
     altered = [
-        replace(one, details=replace(one.details, name="other"))
-        if isinstance(one, CallRecorded)
-        else one
-        for one in records
+        replace(item, details=replace(item.details, name="other"))
+        if isinstance(item, CallRecorded)
+        else item
+        for item in records
     ]
     with pytest.raises(LogCorrupted, match="trace does not match the calls"):
         fold(TASK.id, map(encode_record, altered))
@@ -561,9 +561,10 @@ async def test_result_lists_effects(status: str) -> None:
     assert result.status == status
     for effects in (result.effects, view.effects):
         assert [
-            (one.step, one.name, one.arguments, one.result, one.status) for one in effects
+            (effect.step, effect.name, effect.arguments, effect.result, effect.status)
+            for effect in effects
         ] == expected
-    assert [one["name"] for one in json.loads(json.dumps(result.to_dict()))["effects"]] == [
+    assert [effect["name"] for effect in json.loads(json.dumps(result.to_dict()))["effects"]] == [
         "mail",
         "refund",
     ]

@@ -102,7 +102,7 @@ class Verdicts:
         if check is None or (verdict := self._latest.get((run, check.tool))) is None:
             return
         verdict.is_recorded |= record.stage == "began" and [
-            one.arguments for one in check.verdicts
+            item.arguments for item in check.verdicts
         ] == [record.arguments]
         if check.is_blocked and check.objections[0].question:
             self._refused.add((run, check.tool))

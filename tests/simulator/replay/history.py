@@ -189,8 +189,8 @@ class History:
         self._entries[key] = entry
         due = [
             other
-            for other, one in self._entries.items()
-            if one.order is not None and other != key and other not in trace.received
+            for other, item in self._entries.items()
+            if item.order is not None and other != key and other not in trace.received
         ]
         for other in (other for other in due if self._outermost(other) == other):
             # An enclosing call that is not running may have an outcome that was recorded just
@@ -272,16 +272,21 @@ class History:
             ]
 
         def is_cause(entry: _Entry) -> bool:
-            return all(is_mentioned(one) and not one.request.is_caught for one in lineage(entry))
+            return all(
+                is_mentioned(ancestor) and not ancestor.request.is_caught
+                for ancestor in lineage(entry)
+            )
 
         def is_innocent(entry: _Entry) -> bool:
             own = set(TOKEN.findall(entry.outcome))
             raised_through = [
-                one for one in lineage(entry) if own <= set(TOKEN.findall(one.outcome))
+                ancestor
+                for ancestor in lineage(entry)
+                if own <= set(TOKEN.findall(ancestor.outcome))
             ]
             was_handled = all(
-                self.trace.received.get(one.request.key, last_request) < last_request
-                for one in raised_through
+                self.trace.received.get(item.request.key, last_request) < last_request
+                for item in raised_through
             )
             return not entry.has_failed or (
                 was_handled
@@ -311,15 +316,15 @@ class History:
         """Return a test for the entries up to the end of the turn of the last effect."""
         done = [
             key
-            for key, one in self._entries.items()
-            if one.request.runs_once and not one.has_failed and not self.waived
+            for key, item in self._entries.items()
+            if item.request.runs_once and not item.has_failed and not self.waived
         ]
         ends = [self._entries[end] for key in done for end in (key, self._outermost(key))]
         first = max((entry.tick for entry in ends if not entry.has_failed), default=-1)
         latest = max((entry.latest for entry in ends if not entry.has_failed), default=-1)
-        return lambda one: (
-            (one.tick <= first and one.latest <= latest)
-            or any(_share_a_turn(one.request.key, key) for key in done)
+        return lambda item: (
+            (item.tick <= first and item.latest <= latest)
+            or any(_share_a_turn(item.request.key, key) for key in done)
         )
 
     def _follows_all_effects(self, entry: _Entry) -> bool:
@@ -364,8 +369,8 @@ class History:
             self._fail("a skipped effect needs a human", f"the step commits without {skipped}")
 
 
-def _share_a_turn(one: Key, other: Key) -> bool:
+def _share_a_turn(first: Key, other: Key) -> bool:
     return any(
-        segment.startswith("turn") and one[: end + 1] == other[: end + 1]
-        for end, segment in enumerate(one)
+        segment.startswith("turn") and first[: end + 1] == other[: end + 1]
+        for end, segment in enumerate(first)
     )

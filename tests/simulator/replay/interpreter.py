@@ -50,7 +50,9 @@ def _is_sequential(node: Node) -> bool:
 def _describe(error: BaseException) -> str:
     """Return the types and texts of an exception and its cause."""
     return "error " + " from ".join(
-        f"{type(one).__name__}: {one}" for one in (error, error.__cause__) if one is not None
+        f"{type(cause).__name__}: {cause}"
+        for cause in (error, error.__cause__)
+        if cause is not None
     )
 
 

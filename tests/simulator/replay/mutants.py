@@ -158,8 +158,8 @@ def passes_after(outcome: str) -> Any:
     def make(check: Any) -> Any:
         async def check_leniently(*args: Any, **options: Any) -> Any:
             return [
-                RuleVerdict(one.rule, "pass") if one.outcome == outcome else one
-                for one in await check(*args, **options)
+                RuleVerdict(verdict.rule, "pass") if verdict.outcome == outcome else verdict
+                for verdict in await check(*args, **options)
             ]
 
         return check_leniently

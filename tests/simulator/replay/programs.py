@@ -212,7 +212,7 @@ class Faults:
     @classmethod
     def drawn(cls, rng: Random, theme: Theme) -> Faults:
         """Return the faults of one world."""
-        names = theme.faults or [one.name for one in fields(cls) if rng.random() < 0.45]
+        names = theme.faults or [field.name for field in fields(cls) if rng.random() < 0.45]
         return cls(**{name: _CEILINGS.get(name, 0.06) * rng.random() for name in names})
 
 

@@ -101,8 +101,8 @@ class Services:
         if world.verdicts is not None:
             running = [
                 key[1]
-                for key, one in self._effects.items()
-                if key[0] == run and one.is_awaited(step.process, world.clock.now)
+                for key, item in self._effects.items()
+                if key[0] == run and item.is_awaited(step.process, world.clock.now)
             ]
             world.verdicts.starting(
                 step, name, is_keyed=idempotency_key is not None, running=running

@@ -67,7 +67,7 @@ def test_regression_seed_passes(seed: int) -> None:
 
 def test_smoke_seeds_cover_all_faults_and_entries(smoke: list[Outcome]) -> None:
     seen = sum((outcome.seen for outcome in smoke), Counter[str]())
-    expected = {one.name for one in fields(Faults)}
+    expected = {field.name for field in fields(Faults)}
     expected |= {
         f"outcome of {kind}"
         for kind in ("call", "effect", "question", "child", "model", "tool", "approved", "declared")

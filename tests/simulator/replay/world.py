@@ -128,18 +128,18 @@ class World:
         """Stop injecting faults."""
         self._faults_left = 0
 
-    def note(self, *what: object) -> None:
+    def note(self, *description: object) -> None:
         """Add an event to the digest, and print it in verbose mode."""
         if self._is_running or self.process is None:
-            line = f"{self.clock.elapsed_s:10.4f} {' '.join(map(str, what))}"
+            line = f"{self.clock.elapsed_s:10.4f} {' '.join(map(str, description))}"
             self._digest.update(line.encode())
             if self._tell is not None:
                 self._tell(line)
 
-    def fail(self, rule: str, what: str) -> None:
+    def fail(self, rule: str, description: str) -> None:
         """Report a broken rule and stop. An exception would be caught by the code under test."""
         if self.process is not None and self.process.is_alive:
-            self._violation = Violation(rule, what)
+            self._violation = Violation(rule, description)
             self.process.stop()
 
     def history(self, run: str) -> History:
@@ -371,7 +371,7 @@ class Process:
         world = self.world
         for run in world.table.open_runs():
             state = fold(run, world.table.read(run))
-            questions = [one for asked in state.questions.values() for one in asked.items()]
+            questions = [item for asked in state.questions.values() for item in asked.items()]
             for name, question in world.rng.sample(questions, len(questions))[
                 : world.rng.choice((1, 10, 10))
             ]:
