@@ -126,7 +126,7 @@ async def test_state_changes_are_saved_before_the_reply(cluster: Cluster) -> Non
     assert (await sync(cluster)).scopes == {SCOPE: ScopeState(closed.generation, CLOSED, 0.0)}
 
 
-async def test_successes_are_saved_together_and_only_until_the_scope_is_healthy() -> None:
+async def test_successes_are_saved_in_batches_until_scope_is_healthy() -> None:
     cluster = Cluster(BreakerSettings(write_every_s=600.0))
     replies = [
         await report(cluster, chr(65 + number), failed=False) for number in range(POLICY.window)

@@ -263,7 +263,7 @@ async def test_close_sends_the_last_outcomes(cluster: Cluster, one: Coordinator)
 
 
 @pytest.mark.parametrize("seed", range(5))
-async def test_never_two_probes_despite_restarts_and_lost_replies(
+async def test_at_most_one_probe_runs_despite_restarts_and_lost_replies(
     cluster: Cluster, one: Coordinator, two: Coordinator, seed: int
 ) -> None:
     chance, probes, granted = random.Random(seed), list[tuple[Coordinator, Permit]](), 0

@@ -270,7 +270,7 @@ async def test_map_ends_when_cluster_is_closed() -> None:
                     assert [result async for result in results] == []
 
 
-async def test_closing_cluster_notifies_callers_without_cancelling() -> None:
+async def test_closing_cluster_notifies_callers_instead_of_cancelling_them() -> None:
     peer = FakeCoordinator()
     cluster = cluster_of(peer)
     coordinator = coordinator_of(cluster)
@@ -349,7 +349,7 @@ async def test_handle_returns_waiting_result_when_coordinator_closes() -> None:
             assert (await result).status == "waiting"
 
 
-def test_auto_rejects_settings_that_differ_from_deployment(
+def test_auto_cluster_rejects_settings_that_differ_from_deployment(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     running = coordinator_settings(

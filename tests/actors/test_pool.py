@@ -376,7 +376,7 @@ async def test_few_quick_requests_share_one_message(
         assert sorted(len(batch) for peer in peers for batch in peer.batches if batch) == sizes
 
 
-async def test_follow_up_is_sent_before_next_reply_batch() -> None:
+async def test_next_request_is_sent_before_next_reply_batch_is_processed() -> None:
     """Check that the store and the coordinator work in parallel instead of taking turns."""
     order: list[str] = []
     loop = asyncio.get_running_loop()

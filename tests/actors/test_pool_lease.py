@@ -81,7 +81,7 @@ def work(ticket: int) -> StepRequest:
     return StepRequest(ticket, b"it", "run", RunStep(CALL, 0, 0, 0, 0, None, None, False), None, ())
 
 
-async def test_queued_request_waits_while_lease_is_late() -> None:
+async def test_queued_request_waits_while_lease_renewal_is_overdue() -> None:
     peer, lease = answering(), Lease()
     sender, replies = pool(peer, lease)
     sender.send(work(1))
@@ -98,7 +98,7 @@ async def test_queued_request_waits_while_lease_is_late() -> None:
     sender.close()
 
 
-async def test_request_is_not_resent_after_load_if_lease_is_late() -> None:
+async def test_request_is_not_resent_after_load_if_lease_renewal_is_overdue() -> None:
     peer, lease = answering(unknown=True), Lease()
     sender, replies = pool(peer, lease)
     sender.send(work(1))

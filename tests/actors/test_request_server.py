@@ -70,7 +70,9 @@ async def test_ready_replies_are_pushed_together() -> None:
     await until(lambda: (0, [3]) in client.received, "the next reply is pushed without a request")
 
 
-async def test_replies_gather_only_while_more_are_expected(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_replies_are_batched_only_while_more_are_expected(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(request_server, "GATHER_S", 600.0)
     client = Client(Host())
     client.request(1, 2, 3)
@@ -80,7 +82,7 @@ async def test_replies_gather_only_while_more_are_expected(monkeypatch: pytest.M
     assert client.received == [(1, [1]), (0, [2, 3])]
 
 
-async def test_full_window_is_acknowledged_without_replies() -> None:
+async def test_batches_are_acknowledged_without_replies_when_window_is_full() -> None:
     client = Client(Host())
     for ticket in (1, 2):
         client.request(ticket)

@@ -63,7 +63,7 @@ def test_rollback_discards_cached_outputs() -> None:
     )
 )
 @settings(max_examples=60, deadline=None)
-def test_peer_restores_every_request_within_the_budget(
+def test_peer_completes_every_request_from_a_size_limited_cache(
     actions: list[tuple[str, list[bytes], int, bool]],
 ) -> None:
     index, cache = CacheIndex(), RunCache()
@@ -83,7 +83,7 @@ def test_peer_restores_every_request_within_the_budget(
                 index.evict(run_id)
 
 
-def test_output_is_not_cached_above_the_budget_or_after_eviction(
+def test_output_is_not_cached_above_size_limit_or_after_eviction(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(run_cache, "MAX_BYTES", 2 * len(DOCUMENT))

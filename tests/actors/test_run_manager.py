@@ -514,7 +514,7 @@ async def test_coordinator_waits_for_unavailable_store_at_startup(
     await cluster.check("run")
 
 
-async def test_run_with_lost_records_waits_as_rewound(
+async def test_run_whose_log_lost_records_waits_for_operator(
     cluster: LocalCluster, spec: StoreSpec
 ) -> None:
     client, gate = await cluster.client(), asyncio.Event()
@@ -609,7 +609,7 @@ async def test_waiting_run_is_not_restarted_after_losing_its_claim(
     assert cluster.tally.count("a") == 1
 
 
-async def test_run_resumes_after_failover_loses_its_end(
+async def test_run_resumes_after_failover_loses_its_final_record(
     cluster: LocalCluster, spec: StoreSpec
 ) -> None:
     client = await cluster.client()
@@ -835,7 +835,7 @@ async def test_silent_client_resubmits_after_disconnect(start: Start) -> None:
     assert positions == sorted(set(positions))
 
 
-async def test_late_lease_pauses_step_dispatch(start: Start) -> None:
+async def test_overdue_lease_renewal_pauses_step_dispatch(start: Start) -> None:
     cluster = await start(limits=replace(LIMITS, lease_ttl_s=0.4))
     client, gate = await cluster.client(), asyncio.Event()
     compiled = client.host([gated("a", gate), quick("b")])
@@ -853,7 +853,7 @@ async def test_late_lease_pauses_step_dispatch(start: Start) -> None:
     assert (await client.result(subscriber)).success
 
 
-async def test_run_claimed_before_creation_returns_starts_no_step(
+async def test_no_step_starts_if_run_is_claimed_elsewhere_during_creation(
     cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     client, actor, ran = await cluster.client(), cluster.actor(COORDINATOR), list[str]()

@@ -379,7 +379,7 @@ def test_run_adopted_with_cancellation_starts_no_step() -> None:
 
 
 @pytest.mark.parametrize("listening", [False, True])
-def test_step_takes_one_path_with_and_without_listener(listening: bool) -> None:
+def test_event_listener_does_not_change_how_a_step_runs(listening: bool) -> None:
     events: list[type] = []
 
     class Recording(RunMachine):

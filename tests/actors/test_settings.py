@@ -403,7 +403,8 @@ SETTINGS: dict[str, dict[str, Runs | Reaches | ShownBy]] = {
             None,
         ),
         **dict.fromkeys(
-            ("verifier", "store", "breaker", "on_event"), here("test_config_supplies_objects")
+            ("verifier", "store", "breaker", "on_event"),
+            here("test_objects_given_in_config_are_used"),
         ),
     },
     "Limits": {
@@ -449,7 +450,7 @@ SETTINGS: dict[str, dict[str, Runs | Reaches | ShownBy]] = {
         ),
         "replay_idle_s": ShownBy(
             "runtime/journal/test_order.py",
-            "test_replay_waits_for_a_timer_that_covers_several_calls",
+            "test_replay_waits_for_a_timeout_that_covers_several_calls",
         ),
         "retention_s": EXPIRY,
         "archive_retention_s": ShownBy(
@@ -482,7 +483,7 @@ SETTINGS: dict[str, dict[str, Runs | Reaches | ShownBy]] = {
             "runtime/journal/test_children.py", "test_approval_of_the_child_wakes_the_parent"
         ),
         "approve_before": ShownBy(
-            "protocol/test_costs.py", "test_fold_rejects_commit_without_approval_to_run"
+            "protocol/test_costs.py", "test_log_validation_rejects_commit_without_approval_to_run"
         ),
         "vote": ShownBy(
             "runtime/journal/test_trace.py",
@@ -667,7 +668,7 @@ def deployment(monkeypatch: pytest.MonkeyPatch) -> Callable[..., Deployment]:
 
 
 @entries(Reaches)
-async def test_cluster_setting_reaches_its_user(
+async def test_cluster_setting_reaches_the_component_that_uses_it(
     name: str, entry: Reaches, deployment: Callable[..., Deployment]
 ) -> None:
     assert entry.read(deployment(**{name: entry.value})) == entry.value
@@ -690,14 +691,14 @@ def sources_in(file: str) -> dict[str, str]:
 
 
 @entries(ShownBy)
-def test_named_test_uses_the_setting(name: str, entry: ShownBy) -> None:
+def test_setting_is_used_by_the_test_listed_for_it(name: str, entry: ShownBy) -> None:
     assert re.search(rf"\b{name}\b", sources_in(entry.file)[entry.test])
 
 
 # --- Effects that no other test covers ---
 
 
-async def test_config_supplies_objects() -> None:
+async def test_objects_given_in_config_are_used() -> None:
     store, events, breaker = InMemoryCheckpointStore(), [], CircuitBreaker(failure_threshold=1)
     config = AgentRaftConfig(
         verifier=CallableVerifier(lambda _: REJECT),
@@ -814,7 +815,9 @@ async def test_server_on_a_cluster_resumes_runs_periodically() -> None:
     assert calls[0] == [offered.compiled.plan.fingerprint]
 
 
-def test_retention_variable_applies_beside_other_limits(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_retention_variable_applies_together_with_other_limits(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     def retention_s(**options: Any) -> int:
         return int(
             wrap(Pipeline([fresh]), store="memory", **options).client.store.limits.retention_s
@@ -869,7 +872,7 @@ def test_launch_rejects_settings_without_effect(settings: dict[str, Any], messag
         Cluster.launch(**settings)
 
 
-def test_directory_from_the_environment_is_rejected_beside_a_store_url(
+def test_directory_variable_cannot_be_combined_with_store_url(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setenv("AGENTRAFT_DIRECTORY", "logs")
@@ -906,7 +909,7 @@ def test_other_servers_reject_connection_settings(
         from_settings()
 
 
-def test_map_rejects_settings_beside_a_coordinator() -> None:
+def test_map_rejects_settings_when_given_a_coordinator() -> None:
     with (
         cluster_of(FakeCoordinator()) as cluster,
         pytest.raises(InvalidConfig, match="got max_retries"),

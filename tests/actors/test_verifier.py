@@ -234,7 +234,7 @@ async def test_higher_tier_gives_second_opinion() -> None:
 
 
 @pytest.mark.parametrize("max_inline_bytes", [100, 100_000], ids=["blobs", "inline"])
-async def test_suspects_tasks_and_ancestors_are_read_from_the_store(
+async def test_blamed_outputs_tasks_and_ancestors_are_read_from_the_store(
     max_inline_bytes: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
@@ -273,7 +273,7 @@ async def test_suspects_tasks_and_ancestors_are_read_from_the_store(
     assert "no longer in the store" in verdict(await here.ask(lost)).reasoning
 
 
-async def test_suspect_output_is_rechecked_by_different_verifier() -> None:
+async def test_blamed_output_is_rechecked_by_different_verifier() -> None:
     async def first(request: VerifyInput) -> Any:
         return VerificationResult.ok(verifier="by another")
 

@@ -208,6 +208,6 @@ def test_gpu_share_sets_memory_utilization(
     ("flags", "dtype"),
     [("flags : sse amx_bf16", "bfloat16"), ("Features : bf16", "bfloat16"), ("", "float32")],
 )
-def test_fastest_cpu_dtype(tmp_path: Path, flags: str, dtype: str) -> None:
+def test_fastest_cpu_dtype_is_selected(tmp_path: Path, flags: str, dtype: str) -> None:
     (tmp_path / "cpuinfo").write_text(flags)
     assert _command.fastest_cpu_dtype(tmp_path / "cpuinfo") == dtype

@@ -184,7 +184,7 @@ async def test_draining_worker_finishes_running_and_returns_queued() -> None:
         assert gate.started == 1
 
 
-async def test_slots_limit_concurrency_and_queue_time_is_not_timed() -> None:
+async def test_slots_limit_concurrency_and_timeout_excludes_queue_time() -> None:
     running, most = 0, 0
 
     async def step(ctx: StepContext) -> int:

@@ -92,7 +92,7 @@ def pay_unless_paid(seen: list[str]) -> Reply:
     return "paid" if any("receipt" in line for line in seen) else PAY
 
 
-async def test_hint_follows_the_turn_of_the_last_effect() -> None:
+async def test_retry_hint_is_inserted_after_turn_of_last_effect() -> None:
     shop = Shop()
     result = await run_step(
         shop.step(pay_look_answer, instructions="Be brief."), verify=rejecting("bad")
@@ -102,7 +102,7 @@ async def test_hint_follows_the_turn_of_the_last_effect() -> None:
     assert shop.paid == ["room"]
 
 
-async def test_hint_follows_the_prompt_if_there_is_no_effect() -> None:
+async def test_retry_hint_is_inserted_after_prompt_if_there_is_no_effect() -> None:
     shop = Shop()
     await run_step(
         shop.step(lambda seen: "good" if hint("bad") in seen else [LOOK, "bad"][len(seen) - 1]),

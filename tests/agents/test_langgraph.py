@@ -375,7 +375,7 @@ async def test_masked_message_stays_masked(provider: Provider) -> None:
 
 
 @pytest.mark.parametrize("is_sync", [False, True])
-async def test_sub_agent_in_tool(provider: Provider, is_sync: bool) -> None:
+async def test_sub_agent_can_run_inside_a_tool(provider: Provider, is_sync: bool) -> None:
     helper = create_agent(
         provider.model("helper", calls("refund", {"amount": 3}), Reply(text="Paid.")),
         [refund],
@@ -491,7 +491,7 @@ async def test_cache_tokens_are_priced(provider: Provider) -> None:
         )
 
 
-async def test_limits_and_guardrails_are_final(provider: Provider) -> None:
+async def test_limit_and_guardrail_errors_are_not_retried(provider: Provider) -> None:
     model = provider.model("main", calls("look_up", {"key": "a"}))
     limit = ModelCallLimitMiddleware(run_limit=1, exit_behavior="error")
     assert_final(
@@ -709,7 +709,7 @@ async def test_effect_called_by_hand_runs_once() -> None:
     assert "hint 1" in result.output["log"][0]
 
 
-async def test_rejection_keeps_superstep_of_effect() -> None:
+async def test_retry_after_rejection_replays_superstep_that_has_an_effect() -> None:
     paid = asyncio.Event()
 
     async def pay(state: State) -> None:
@@ -873,7 +873,7 @@ async def test_retry_policy_and_error_handler() -> None:
 
 
 @pytest.mark.parametrize("as_node", [True, False])
-async def test_command_to_parent(as_node: bool) -> None:
+async def test_command_to_parent_graph_is_supported(as_node: bool) -> None:
     inner = chain(lambda state: Command(graph=Command.PARENT, goto="finish", update={"value": 1}))
     builder = (
         StateGraph(State)

@@ -345,7 +345,7 @@ async def test_effect_that_times_out_waits_for_a_human() -> None:
     assert "Has it happened?" in questions[0]
 
 
-async def test_effect_beside_a_failing_tool_is_recorded() -> None:
+async def test_effect_parallel_to_a_failing_tool_is_recorded() -> None:
     started, errors = asyncio.Event(), [ValueError("flaky")]
 
     async def transfer() -> str:
@@ -660,7 +660,7 @@ async def test_guardrails_and_hooks_run_once() -> None:
 
 
 @pytest.mark.parametrize("in_parallel", [True, False])
-async def test_tripped_input_guardrail_is_final(in_parallel: bool) -> None:
+async def test_tripped_input_guardrail_is_not_retried(in_parallel: bool) -> None:
     verdicts = iter([True, False])
     guardrail = agents.InputGuardrail(
         lambda *_: GuardrailFunctionOutput(None, next(verdicts)), "on_topic", in_parallel
@@ -698,7 +698,7 @@ async def test_tool_added_at_run_time_is_checked() -> None:
     )
 
 
-async def test_max_turns_is_final() -> None:
+async def test_exceeding_max_turns_is_not_retried() -> None:
     backend = Backend(lambda asked: Say(calls=[LOOK_UP]))
     result = await run(openai_agents(agent_of(backend, tools=[look_up]), max_turns=2))
     assert "Raise max_turns=" in str(result.error)
@@ -771,7 +771,7 @@ async def test_gateway_needs_its_own_price() -> None:
     ).cost.usd == pytest.approx(0.002)
 
 
-async def test_prompt_too_long_is_final() -> None:
+async def test_prompt_too_long_error_is_not_retried() -> None:
     backend = Backend(
         lambda _: Say("This model's maximum context length is 128000 tokens.", status=400)
     )
@@ -779,7 +779,7 @@ async def test_prompt_too_long_is_final() -> None:
     assert len(backend.requests) == 1
 
 
-async def test_invalid_key_is_waited_for() -> None:
+async def test_invalid_api_key_makes_run_wait() -> None:
     backend = Backend(
         fails_once(steps(), Say("Incorrect API key provided", status=401), lambda _: True)
     )
@@ -789,7 +789,7 @@ async def test_invalid_key_is_waited_for() -> None:
     assert result.steps[0].attempts <= 1
 
 
-async def test_retry_policy_of_the_sdk() -> None:
+async def test_sdk_retry_policy_is_supported() -> None:
     def script(asked: BackendRequest) -> Say:
         if "failed" not in actions:
             actions.append("failed")
@@ -808,7 +808,7 @@ async def test_retry_policy_of_the_sdk() -> None:
     )
 
 
-async def test_previous_response_id() -> None:
+async def test_previous_response_id_is_supported() -> None:
     backend = Backend(
         lambda asked: (
             Say("done") if asked.body["previous_response_id"] == "r++" else Say(calls=[LOOK_UP])
@@ -817,7 +817,7 @@ async def test_previous_response_id() -> None:
     await check_exact(backend, agent_of(backend, tools=[look_up]), previous_response_id="r")
 
 
-async def test_files_in_the_prompt() -> None:
+async def test_files_in_the_prompt_reach_the_model() -> None:
     backend, task = (
         Backend(steps()),
         Task("Read", inputs={"invoice": b"%PDF-1.7", "photo": b"\xff\xd8\xff"}),
@@ -836,7 +836,7 @@ async def test_files_in_the_prompt() -> None:
 
 
 @APIS
-async def test_hint_follows_the_last_effect(api: str) -> None:
+async def test_retry_hint_is_inserted_after_last_effect(api: str) -> None:
     backend = Backend(steps(main=[PAY, LOOK_UP]), api)
     config = replace(NO_TRACING, call_model_input_filter=lambda data: data.model_data)
     step = openai_agents(agent_of(backend, tools=[pay, look_up]), run_config=config)

@@ -317,7 +317,7 @@ async def test_operations_that_cannot_be_restored_are_rejected(
     )
 
 
-async def test_tool_that_calls_other_tools_is_one_call(log: list[Any]) -> None:
+async def test_tool_that_calls_other_tools_is_recorded_as_one_call(log: list[Any]) -> None:
     async def both(ctx: RunContext[Cart]) -> list[str]:
         return [await ctx.tool_manager.handle_call(ToolCallPart(name)) for name in ("add", "add")]
 
@@ -393,7 +393,7 @@ async def test_human_supplies_the_results_of_deferred_tools(log: list[Any]) -> N
     assert log == [["Go"], "started", ["Go", "42", "42"]]
 
 
-async def test_own_handler_decides_first_and_once(log: list[Any]) -> None:
+async def test_custom_handler_takes_precedence_and_runs_once(log: list[Any]) -> None:
     async def policy(ctx: RunContext[None], requests: DeferredToolRequests) -> Any:
         log.append("policy")
         return requests.build_results(
@@ -615,7 +615,7 @@ async def test_history_processor_with_its_own_agent(log: list[Any]) -> None:
     assert (await same_as_bare(agent, log)).cost.tokens == 3 * TOKENS
 
 
-async def test_agents_outside_the_step_are_left_alone(log: list[Any]) -> None:
+async def test_agents_outside_the_step_are_not_intercepted(log: list[Any]) -> None:
     async def plain(ctx: StepContext) -> str:
         return (await Agent(scripted(log)).run("Child")).output
 
@@ -655,7 +655,7 @@ async def test_output_keeps_its_type(output_type: Any) -> None:
     assert repr((await run_step(pydantic_ai(agent))).output) == repr((await agent.run("Go")).output)
 
 
-def test_declared_output_type() -> None:
+def test_agent_output_type_is_declared_on_the_step() -> None:
     def declared(output_type: Any, **options: Any) -> Any:
         return pydantic_ai(Agent(TestModel(), output_type=output_type), **options).__annotations__[
             "return"
@@ -830,7 +830,7 @@ async def test_cut_off_response_is_charged_and_requested_again(
     assert (result.output, result.cost.tokens) == ("The answer.", 220)
 
 
-async def test_price_of_a_gateways_alias_with_cache_reads(provider: Provider) -> None:
+async def test_gateway_model_alias_is_priced_with_cache_reads(provider: Provider) -> None:
     step = pydantic_ai(Agent(provider("alias", completion("Done.", "stop", streamed=False))))
     result = await run_step(step, prices={"alias": Price(input=10, output=100, cached_input=1)})
     assert result.cost.usd == pytest.approx((60 * 10 + 40 * 1 + 10 * 100) / 1e6)
@@ -893,7 +893,7 @@ async def test_fallback_is_used_instead_of_waiting(
 
 
 @pytest.mark.parametrize("as_capability", [False, True])
-async def test_outage_of_all_fallbacks_is_waited_for(
+async def test_run_waits_when_all_fallback_models_are_unavailable(
     provider: Provider, log: list[Any], as_capability: bool
 ) -> None:
     first, second = (
@@ -930,7 +930,7 @@ async def test_response_that_a_fallback_model_discards_is_charged(provider: Prov
     assert (result.cost.tokens, result.cost.usd) == (300, pytest.approx(450 / 1e6))
 
 
-async def test_prompt_that_is_too_long_is_final(provider: Provider, log: list[Any]) -> None:
+async def test_prompt_that_is_too_long_is_not_retried(provider: Provider, log: list[Any]) -> None:
     model = provider(
         "any",
         HttpReply(
@@ -950,7 +950,7 @@ async def test_invalid_key_makes_the_run_wait(provider: Provider) -> None:
 # --- limits and configuration ---
 
 
-async def test_cancelled_run_is_final(log: list[Any]) -> None:
+async def test_cancelled_agent_run_is_not_retried(log: list[Any]) -> None:
     async def stop(ctx: RunContext[None]) -> None:
         ctx.cancel()
 

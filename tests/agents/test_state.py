@@ -259,7 +259,7 @@ main()
     )
 
 
-def test_opaque_objects_are_left_alone() -> None:
+def test_opaque_objects_are_not_tracked() -> None:
     with httpx.Client() as client:
         factory = lambda ctx: Cart([threading.Lock(), print, ctx], client)
         live, replayed = create(factory), create(factory)

@@ -172,7 +172,9 @@ async def test_replay_matches_bare_agent(provider: Provider, api: str) -> None:
 @pytest.mark.parametrize(
     "fault", [Reply(status=429), Reply(status=503), Says("Do", error="throttlingException")]
 )
-async def test_throttling_repeats_one_call_in_place(provider: Provider, fault: Any) -> None:
+async def test_throttled_call_is_retried_without_restarting_step(
+    provider: Provider, fault: Any
+) -> None:
     model, starts, errors = provider.bedrock(), [], []
     provider.faults[2] = fault
 
@@ -206,7 +208,9 @@ async def test_throttling_repeats_one_call_in_place(provider: Provider, fault: A
         Reply(status=400, message="The provided model identifier is invalid."),
     ],
 )
-async def test_expired_token_and_unknown_model_wait(provider: Provider, fault: Reply) -> None:
+async def test_expired_token_or_unknown_model_makes_run_wait(
+    provider: Provider, fault: Reply
+) -> None:
     provider.faults = dict.fromkeys(range(2, 100), fault)
     model = provider.bedrock()
     pipeline = Pipeline([Step("agent", strands(lambda: agent_of(model)), max_errors=0)])
@@ -344,7 +348,9 @@ async def test_files_are_sent_as_blocks(provider: Provider) -> None:
     assert actions[0] == "Read."
 
 
-async def test_limit_is_final_and_counts_replayed_sub_agents(provider: Provider) -> None:
+async def test_limit_error_is_not_retried_and_counts_replayed_sub_agents(
+    provider: Provider,
+) -> None:
     provider.scripts["main"] = [
         calls("helper", input="Go.", task="Go."),
         calls("refund", amount=1),
@@ -364,7 +370,7 @@ async def test_limit_is_final_and_counts_replayed_sub_agents(provider: Provider)
 
 
 @pytest.mark.parametrize("action", ["BLOCKED", "ANONYMIZED", None])
-async def test_guardrail_is_final_unless_it_only_masks(
+async def test_guardrail_fails_step_without_retry_unless_it_only_masks(
     provider: Provider, action: str | None
 ) -> None:
     policy = {
@@ -384,7 +390,9 @@ async def test_guardrail_is_final_unless_it_only_masks(
     assert len(provider.requests) == 1
 
 
-async def test_guard_agent_in_hook_is_charged_and_final(provider: Provider) -> None:
+async def test_guard_agent_in_hook_is_charged_and_its_error_is_not_retried(
+    provider: Provider,
+) -> None:
     provider.scripts["guard"] = [Says("Off topic.")]
     model = provider.bedrock()
 
@@ -435,7 +443,9 @@ async def test_sliding_window_trims_history_like_bare_agent(provider: Provider) 
 
 
 @pytest.mark.parametrize("manager", [None, "auto"])
-async def test_handled_overflow_is_replayed(provider: Provider, manager: str | None) -> None:
+async def test_handled_context_overflow_is_replayed(
+    provider: Provider, manager: str | None
+) -> None:
     history = [
         {"role": role, "content": [{"text": f"{role} {n} " * 200}]}
         for n in range(8)
@@ -467,13 +477,13 @@ async def test_handled_overflow_is_replayed(provider: Provider, manager: str | N
     assert ("Summary." in json.dumps(provider.requests[-1])) is (manager is not None)
 
 
-async def test_unhandled_overflow_is_final(provider: Provider) -> None:
+async def test_unhandled_context_overflow_is_not_retried(provider: Provider) -> None:
     provider.faults[1] = TOO_LONG
     model = provider.bedrock()
     assert "context window" in failure_of(await run(strands(lambda: agent_of(model))))
 
 
-async def test_full_call_stack_is_final(provider: Provider) -> None:
+async def test_call_stack_overflow_is_not_retried(provider: Provider) -> None:
     provider.scripts["main"] = [calls("look_up", key="a")]
     model, limit = provider.bedrock(), sys.getrecursionlimit()
 
@@ -760,7 +770,7 @@ async def test_each_approval_covers_one_call(provider: Provider) -> None:
 
 
 @pytest.mark.parametrize("api", ["bedrock", "openai"])
-async def test_hint_follows_the_approved_effect(provider: Provider, api: str) -> None:
+async def test_retry_hint_is_inserted_after_approved_effect(provider: Provider, api: str) -> None:
     provider.scripts["main"] = [calls("refund", amount=1), DONE]
     provider.faults = {3: calls("refund", amount=1), 4: Says("Refunded 1.")}
     model = getattr(provider, api)()
@@ -808,7 +818,9 @@ async def test_interrupt_in_tool(
 
 
 @pytest.mark.parametrize("event_type", [BeforeToolCallEvent, BeforeToolsEvent])
-async def test_hook_approval_makes_an_effect(provider: Provider, event_type: Any) -> None:
+async def test_tool_approved_through_hook_counts_as_effect(
+    provider: Provider, event_type: Any
+) -> None:
     def approve(event: Any) -> None:
         assert event.interrupt("approve") is True
 

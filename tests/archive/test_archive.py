@@ -155,7 +155,7 @@ async def test_archived_run_can_be_evaluated(store: RedisCheckpointStore) -> Non
     assert {trial.task_id for trial in report.evaluation.trials} == {"good"}
 
 
-async def test_only_a_small_tombstone_stays(
+async def test_archived_run_leaves_only_a_small_tombstone_in_store(
     server: TestServer, store: RedisCheckpointStore
 ) -> None:
     await finish(store, "a" * 36)
@@ -203,11 +203,15 @@ async def check_retry_and_fork(store: RedisCheckpointStore, location: Path) -> N
     assert (await client.audit("bad")).is_sound
 
 
-async def test_retry_and_fork(store: RedisCheckpointStore, tmp_path: Path) -> None:
+async def test_archived_run_can_be_retried_and_forked(
+    store: RedisCheckpointStore, tmp_path: Path
+) -> None:
     await check_retry_and_fork(store, tmp_path / "archive")
 
 
-async def test_retry_and_fork_on_redis_cluster(open_store: Open, tmp_path: Path) -> None:
+async def test_archived_run_can_be_retried_and_forked_on_redis_cluster(
+    open_store: Open, tmp_path: Path
+) -> None:
     with running_cluster(2) as servers:
         store = open_store(f"redis+cluster://127.0.0.1:{servers[0].settings['port']}")
         await check_retry_and_fork(store, tmp_path / "archive")
@@ -340,7 +344,7 @@ async def test_two_archivers_without_the_lock(
     assert rows(tmp_path / "archive") == ["bad", "good"]
 
 
-async def test_abandoned_file_is_found_if_its_writer_continues(
+async def test_abandoned_archive_file_is_found_if_its_writer_resumes(
     open_store: Open, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = open_store()
@@ -407,7 +411,7 @@ async def test_late_publication_of_a_deleted_file_is_ignored(
     assert (await listed(Client(other)), await counts(other)) == (["bad"], (1, 0))
 
 
-async def test_retry_follows_a_run_to_its_next_file(
+async def test_retry_finds_run_that_moved_to_another_archive_file(
     open_store: Open, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store, other = open_store(), open_store()
@@ -434,7 +438,7 @@ async def test_late_restoration_changes_no_totals(open_store: Open) -> None:
     assert (await listed(Client(store)), await counts(store)) == (["bad"], (1, 1))
 
 
-async def test_read_follows_a_run_to_its_next_file(
+async def test_read_finds_run_that_moved_to_another_archive_file(
     open_store: Open, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store, other = open_store(), open_store()

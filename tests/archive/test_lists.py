@@ -62,7 +62,7 @@ async def test_search_finds_the_end_of_a_long_goal(store: RedisCheckpointStore) 
     ]
 
 
-async def test_index_entries_expire_with_the_retention_of_their_writer(
+async def test_index_entry_uses_retention_of_the_store_that_wrote_it(
     server: TestServer, store: RedisCheckpointStore
 ) -> None:
     brief = RedisCheckpointStore(server.url, limits=Limits(retention_s=1, idempotency_ttl_s=1))

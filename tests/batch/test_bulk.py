@@ -212,7 +212,7 @@ async def test_fork_notices_the_approval_of_an_inherited_child(is_bulk: bool) ->
     assert shop.refunds.total() == 1
 
 
-async def test_retry_onto_a_changed_child_does_not_repeat_its_effect() -> None:
+async def test_retry_with_changed_child_pipeline_does_not_repeat_its_effect() -> None:
     shop = Shop()
     shop.failing = {"0"}
 

@@ -83,7 +83,7 @@ async def test_unreadable_arrow_cell_fails_only_its_row() -> None:
     assert await outputs_of(table) == ["UnreadableRow", {"id": 2, "text": "ok"}]
 
 
-async def test_directory_of_dirty_text_files(tmp_path: Path) -> None:
+async def test_directory_of_malformed_text_files_is_read(tmp_path: Path) -> None:
     (tmp_path / "a.jsonl").write_bytes(
         b'\xef\xbb\xbf{"id": 1}\r\n\n{"id": \n[1]\n{"id": 2, "text": "\xff"}\n{"id": "\\ud800"}'
     )
@@ -229,7 +229,7 @@ async def test_export_replaces_earlier_files(
     ]
 
 
-async def test_s3_in_and_out(s3: str) -> None:
+async def test_batch_reads_from_and_exports_to_s3(s3: str) -> None:
     location, parquet = open_location(s3), pa.BufferOutputStream()
     pq.write_table(pa.Table.from_pylist(tickets(2)), parquet)
     location.write("in/a.parquet", parquet.getvalue().to_pybytes())
@@ -312,7 +312,7 @@ async def test_export_does_not_replace_a_part_that_is_the_input(tmp_path: Path) 
     ],
     ids=["not parquet", "empty", "not gzip", "truncated"],
 )
-async def test_damaged_file_is_named(tmp_path: Path, name: str, data: bytes) -> None:
+async def test_error_names_the_damaged_file(tmp_path: Path, name: str, data: bytes) -> None:
     (tmp_path / name).write_bytes(data)
     async with coordinator_of(*Shop().steps()) as coordinator:
         with pytest.raises(InvalidConfig, match=name):

@@ -101,7 +101,7 @@ def test_probe_imports_the_library_of_its_checkout(tmp_path: Path) -> None:
         assert probe.description == "the other version"
 
 
-def test_against_rejects_a_folder_without_the_package(
+def test_against_option_rejects_a_folder_without_the_package(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["performance", "--against", str(tmp_path)]) == 1
@@ -115,7 +115,9 @@ def test_commit_is_extracted_and_removed() -> None:
     assert not checkout.path.exists()
 
 
-def test_command_line_lists_programs_and_rejects_others(capsys: pytest.CaptureFixture[str]) -> None:
+def test_command_line_lists_benchmarks_and_rejects_unknown_ones(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     assert main(["--help"]) == 0
     listed = capsys.readouterr().out
     assert all(name in listed for name in PROGRAMS)

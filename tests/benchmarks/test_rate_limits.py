@@ -5,7 +5,7 @@ from __future__ import annotations
 from benchmarks.rate_limits.command import per_minute
 
 
-def test_sliding_minutes_find_a_burst_and_a_gap() -> None:
+def test_sliding_window_detects_a_burst_and_a_gap() -> None:
     steady = [float(second) for second in range(200)]
     assert per_minute(steady, 199.0) == (60, 59)
     assert per_minute(sorted([*steady, 59.5, 60.5]), 199.0)[0] == 62

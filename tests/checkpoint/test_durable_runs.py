@@ -307,7 +307,7 @@ async def test_submitted_run_returns_result_during_long_outage(
         own_server.start()
 
 
-async def test_foreign_key_produces_clear_error(server: TestServer) -> None:
+async def test_unrelated_redis_key_produces_clear_error(server: TestServer) -> None:
     with server.client() as client:
         keys = RedisCheckpointStore(server.url).keys
         for key in (f"{keys.prefix}:{{foreign}}:log", f"{keys.prefix}:{{foreign}}:meta"):

@@ -309,7 +309,7 @@ async def test_replicated_write_is_on_replica_when_acknowledged(
     await store.close()
 
 
-async def test_promoted_replica_without_tail_reveals_rewind(
+async def test_records_missing_on_promoted_replica_are_detected(
     pair: tuple[TestServer, TestServer],
 ) -> None:
     primary, replica = pair

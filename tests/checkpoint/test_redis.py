@@ -220,7 +220,7 @@ def test_redis_and_memory_stores_return_same_results(
 
 
 @pytest.mark.parametrize("name", ["meta", "log", "tombstone", "blobs", "inbox", "commands"])
-async def test_foreign_key_type_affects_only_its_run(
+async def test_redis_key_of_wrong_type_affects_only_its_run(
     server: TestServer, store: RedisCheckpointStore, name: str
 ) -> None:
     corrupted, sound = await create_run(store), await create_run(store)
@@ -259,7 +259,7 @@ async def test_foreign_hash_is_not_mistaken_for_run(
     assert (await log_writer.write(b"one")).kind is AnswerKind.FOREIGN
 
 
-async def test_foreign_type_at_index_key_is_detected_at_open(server: TestServer) -> None:
+async def test_index_key_of_wrong_type_is_detected_at_open(server: TestServer) -> None:
     store = RedisCheckpointStore(server.url, prefix="taken")
     with server.client() as client:
         client.set(store.keys.open, "theirs")
@@ -326,7 +326,7 @@ async def test_runs_finished_in_one_batch_are_indexed_in_order(
         assert client.zrange(store.keys.open, 0, -1) == [last.run_id.encode()]
 
 
-async def test_foreign_type_at_documents_key_is_left_untouched(
+async def test_documents_key_of_wrong_type_is_left_untouched(
     server: TestServer, store: RedisCheckpointStore
 ) -> None:
     taken = RedisCheckpointStore(server.url, prefix="papers")
@@ -577,7 +577,7 @@ async def test_listing_does_not_wait_for_writers_to_pause(store: RedisCheckpoint
     await asyncio.gather(*writers)
 
 
-async def test_write_waits_for_capacity_and_oversized_one_goes_alone(
+async def test_write_waits_for_capacity_and_oversized_write_is_sent_alone(
     server: TestServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("agentraft_ray.checkpoint._group_commit._MAX_BATCH_BYTES", 300)

@@ -19,7 +19,7 @@ async def test_planned_failover_under_load_loses_no_run() -> None:
     assert (list(report.results), report.lost) == (["succeeded"], [])
 
 
-async def test_other_replica_cannot_confirm_for_the_promoted_one() -> None:
+async def test_write_is_not_confirmed_by_replica_other_than_the_promoted() -> None:
     async with sentinel_group(replicas=2, fast=True) as group:
         store = RedisCheckpointStore(group.url, durability="replicated(1)")
         writer = await create_run(store)

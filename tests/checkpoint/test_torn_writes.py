@@ -65,7 +65,7 @@ def test_single_file_of_version_6_is_truncated(tmp_path: Path) -> None:
         WHOLE + b"*1\r\n:4\r\nPING\r\n",
     ],
 )
-def test_other_damage_is_left_for_the_server(log: bytes, tmp_path: Path) -> None:
+def test_other_damage_is_not_repaired(log: bytes, tmp_path: Path) -> None:
     file = write(tmp_path, log)
     assert truncate_incomplete(tmp_path) == 0
     assert file.read_bytes() == log

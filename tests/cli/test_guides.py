@@ -61,14 +61,14 @@ def follow(page: str, run: Callable[[list[str]], CommandResult], directory: Path
     return names
 
 
-def test_wrong_verdicts_guide(
+def test_commands_in_wrong_verdicts_guide_run(
     agentraft: Callable[..., CommandResult], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
     follow("how-to/wrong-verdicts.md", lambda argv: agentraft(*argv), tmp_path)
 
 
-def test_calibration_guide(
+def test_commands_in_calibration_guide_run(
     agentraft: Callable[..., CommandResult], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)

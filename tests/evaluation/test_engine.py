@@ -133,7 +133,7 @@ async def ten(_: StepContext) -> int:
 # --- outcomes ---
 
 
-async def test_unchecked_faults_are_silent() -> None:
+async def test_faults_go_undetected_without_verifiers() -> None:
     report = await Shop().evaluate(faults=[OUTPUT])
     assert by_step(report) == {
         "find": ("silent", None, "silent"),
@@ -144,7 +144,7 @@ async def test_unchecked_faults_are_silent() -> None:
     assert '"amount": 11' in find.verified.detail
 
 
-async def test_verifier_recovers_and_guard_stops() -> None:
+async def test_verifier_recovers_from_fault_and_guard_stops_run() -> None:
     report = await Shop(has_rule=True, checks_reply=True).evaluate(faults=[OUTPUT])
     assert by_step(report) == {
         "find": ("stopped", "is_total", "silent"),
@@ -348,7 +348,9 @@ async def test_answers_are_repeated_only_for_the_same_question() -> None:
 @pytest.mark.parametrize(
     ("needs_approval", "outcome"), [(True, "silent"), (lambda output: output > 10, "stopped")]
 )
-async def test_only_routine_approvals_are_granted(needs_approval: Any, outcome: str) -> None:
+async def test_simulated_reviewer_grants_only_routine_approvals(
+    needs_approval: Any, outcome: str
+) -> None:
     [trial] = await trials_of([Step("ten", ten, needs_approval=needs_approval)], [OUTPUT])
     assert trial.verified.outcome == outcome
 
@@ -426,7 +428,7 @@ async def test_stubbed_effect_is_never_recorded_in_a_durable_store(tmp_path: Pat
     assert "ctx.run" in report.evaluation.clean_runs[0].skipped
 
 
-async def test_wrong_effect_of_a_child_run_is_silent() -> None:
+async def test_wrong_effect_of_a_child_run_counts_as_undetected() -> None:
     child = Pipeline(
         [Step("send", lambda ctx: ctx.once("send", str, ctx.task.inputs["amount"]) and "sent")],
         "child",
@@ -549,7 +551,7 @@ async def test_detection_runs_no_step_and_no_tool() -> None:
 
 
 @pytest.mark.parametrize("mode", ["full", "detect"])
-async def test_rule_that_blocks_the_stored_action_itself_catches_nothing(mode: Any) -> None:
+async def test_rule_that_also_blocks_the_fault_free_action_is_not_a_catch(mode: Any) -> None:
     paid: list[int] = []
 
     def pay(amount: int) -> None:
@@ -582,7 +584,7 @@ async def test_rule_that_blocks_the_stored_action_itself_catches_nothing(mode: A
         ({"has_rule": True, "shadow": True}, "missed"),
     ],
 )
-async def test_detection_uses_the_present_guard(options: dict[str, bool], outcome: str) -> None:
+async def test_detection_uses_the_current_guard(options: dict[str, bool], outcome: str) -> None:
     async with wrap(Shop().pipeline, store="memory", verifier=MockVerifier()) as coordinator:
         await coordinator.run(TASKS[0])
         shop = Shop(**options)
@@ -618,7 +620,7 @@ async def test_unusable_runs_are_reported_once_and_have_no_cost() -> None:
     assert report.summary.clean_cost.tokens == 110
 
 
-async def test_stored_output_that_a_new_verifier_rejects_is_an_alarm() -> None:
+async def test_rejection_of_stored_output_by_new_verifier_counts_as_alarm() -> None:
     async with wrap(Pipeline([ten]), store="memory", verifier=MockVerifier()) as coordinator:
         await coordinator.run(TASKS[0])
         strict = CallableVerifier(lambda request: False, name="strict")

@@ -63,7 +63,7 @@ def assert_agrees(counts: Counter[Any], expected: dict[Any, float]) -> None:
         )
 
 
-async def test_injected_faults_end_as_the_formulas_predict() -> None:
+async def test_injected_fault_outcomes_match_the_formulas() -> None:
     trials = (
         await measure(
             1, 1, lucky_start=True, faults=[Fault("wrong", lambda *_: "wrong")], repeats=250
@@ -82,7 +82,7 @@ async def test_injected_faults_end_as_the_formulas_predict() -> None:
     assert {trial.unverified and trial.unverified.outcome for trial in trials} == {"silent"}
 
 
-async def test_natural_errors_ship_as_the_formulas_predict() -> None:
+async def test_natural_errors_reach_output_at_the_predicted_rate() -> None:
     runs = (await measure(2, 120, faults=[], unprotected=True)).evaluation.clean_runs
     right, shipped = (RIGHT * attempts(RETRIES)) ** 2, ((RIGHT + WRONG) * attempts(RETRIES)) ** 2
     assert_agrees(

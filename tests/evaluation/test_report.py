@@ -17,7 +17,7 @@ from agentraft_ray.evaluation._trials import CleanRun, Evaluation, Usage
 from tests.evaluation.records import evaluation, trial
 
 
-def test_summary_counts() -> None:
+def test_summary_counts_trials_by_outcome() -> None:
     summary = EvaluationReport(evaluation()).summary
     assert summary.verified.counts == {
         "recovered": 9,
@@ -146,7 +146,7 @@ def test_incomparable_reports_are_rejected(changes: dict[str, object]) -> None:
         EvaluationReport(evaluation(), replace(evaluation(), **changes))  # type: ignore[arg-type]
 
 
-def test_max_silent_rate() -> None:
+def test_max_silent_rate_is_enforced() -> None:
     report = EvaluationReport(evaluation())
     report.check(max_silent_rate=0.4)
     with pytest.raises(AssertionError, match="above the limit of 30"):
@@ -163,7 +163,7 @@ def test_max_silent_rate() -> None:
         Evaluation(pipeline="p", trials=(trial(0, "a", "negation", "inconclusive"),)),
     ],
 )
-def test_evaluation_that_shows_too_little_fails_any_limit(records: Evaluation) -> None:
+def test_inconclusive_evaluation_fails_any_limit(records: Evaluation) -> None:
     report = EvaluationReport(records)
     assert report.violation(1) is not None
     assert records.pipeline in str(report)

@@ -99,7 +99,7 @@ def test_interval_includes_no_further_errors_in_a_mostly_labelled_batch() -> Non
     assert 7 / 1_500 <= rate.high <= 10 / 1_500
 
 
-def test_early_stop_is_unbiased() -> None:
+def test_stopping_labelling_early_is_unbiased() -> None:
     # Rows 0 to 14 are wrong, so the plain share of wrong labels would be 30 %.
     scores = [1.0] * 5 + [0.5] * 20 + [0.0] * 75
     rates = []
@@ -141,7 +141,7 @@ def test_unsure_labels_widen_the_interval() -> None:
 
 
 @pytest.mark.parametrize("wrong_every", [0, 23])
-def test_labels_to_halve(wrong_every: int) -> None:
+def test_estimate_reports_labels_needed_to_halve_interval(wrong_every: int) -> None:
     now = estimate(large(), first(large(), 500, wrong_every))
     assert now.labels_to_halve is not None
     later = estimate(large(), first(large(), 500 + now.labels_to_halve, wrong_every)).rate

@@ -292,7 +292,9 @@ def forged(source: ScriptedRun, record_type: type, changes: dict[str, object]) -
         {"parents": (9,)},
     ],
 )
-def test_fold_rejects_rollback_with_mismatched_verdict(changes: dict[str, object]) -> None:
+def test_log_validation_rejects_rollback_with_mismatched_verdict(
+    changes: dict[str, object],
+) -> None:
     run = ScriptedRun(Policies(verifier="v1", max_rollback_depth=1), first=None, second=None)
     run.commits("one").returns("two?").rejects(blame="first").rejects(verifier="v2")
     place = next(
@@ -304,7 +306,9 @@ def test_fold_rejects_rollback_with_mismatched_verdict(changes: dict[str, object
 
 
 @pytest.mark.parametrize("changes", [{"run": "another"}, {"kind": "reject"}, {"output": b"x" * 32}])
-def test_fold_rejects_cleared_blame_with_mismatched_verdict(changes: dict[str, object]) -> None:
+def test_log_validation_rejects_cleared_blame_with_mismatched_verdict(
+    changes: dict[str, object],
+) -> None:
     run = ScriptedRun(Policies(verifier="v1", max_rollback_depth=1), first=None, second=None)
     run.commits("one").returns("two?").rejects(blame="first").passes()
     place = next(
@@ -314,7 +318,7 @@ def test_fold_rejects_cleared_blame_with_mismatched_verdict(changes: dict[str, o
         fold(RUN, [*run.log[:place], forged(run, SuspectCleared, changes)])
 
 
-def test_fold_rejects_commit_without_approval_to_run() -> None:
+def test_log_validation_rejects_commit_without_approval_to_run() -> None:
     run = (
         ScriptedRun(gate=StepSpec("gate", (), approve_before=True))
         .receives_command("approve", 0)

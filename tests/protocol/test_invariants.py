@@ -80,7 +80,7 @@ def test_scripted_run_matches_golden_trace(make: Callable[[], ScriptedRun]) -> N
 
 
 @scripted
-def test_live_state_equals_state_folded_from_log(
+def test_live_state_equals_state_rebuilt_from_log(
     make: Callable[[], ScriptedRun],
 ) -> None:
     run = make()
@@ -182,7 +182,7 @@ def test_cached_digest_does_not_validate_other_bytes() -> None:
 
 
 @given(st.sampled_from(LOGS), st.data())
-def test_fold_rejects_commit_with_altered_certificate(
+def test_log_validation_rejects_commit_with_altered_certificate(
     found: tuple[str, list[bytes]], data: st.DataObject
 ) -> None:
     run, log = found
@@ -223,7 +223,7 @@ def test_fold_rejects_commit_with_altered_certificate(
         )
 
 
-def test_fold_rejects_log_of_another_run() -> None:
+def test_log_validation_rejects_log_of_another_run() -> None:
     for run, log in LOGS:
         with pytest.raises(LogCorrupted):
             fold(run + "-other", log)

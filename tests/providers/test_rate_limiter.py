@@ -178,7 +178,7 @@ def test_stricter_limit_with_the_same_name_is_not_starved() -> None:
     )
 
 
-def test_pause_delays_all_but_immediate_demands() -> None:
+def test_pause_delays_all_requests_except_immediate_ones() -> None:
     claim = LimitClaim("model", RateLimit(max_concurrency=1))
 
     async def user(limiter: RateLimiter) -> list[float]:

@@ -95,7 +95,7 @@ async def test_waiting_child_suspends_its_parent(cluster: Cluster) -> None:
         assert (await handle.result()).output == "oak and brass"
 
 
-async def test_effect_retries_in_place_and_outlives_a_timeout(
+async def test_effect_is_retried_within_step_and_finishes_after_timeout(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     file = tmp_path / "notes"

@@ -44,7 +44,7 @@ def shop(log: list[str]) -> StepFunction:
         (2, False, "start, price, saw price, pay, start, saw price"),
     ],
 )
-async def test_crash_comes_at_the_chosen_call(call: int, lose_result: bool, expected: str) -> None:
+async def test_crash_occurs_at_the_chosen_call(call: int, lose_result: bool, expected: str) -> None:
     log: list[str] = []
     run = await interrupt_at_call(coordinator_for(shop(log)), TASK, call, lose_result=lose_result)
     assert ", ".join(log) == expected
@@ -65,7 +65,7 @@ async def test_crash_builds_a_new_coordinator_and_store() -> None:
 
 
 @pytest.mark.parametrize("call", [0, 3])
-async def test_call_number_out_of_range(call: int) -> None:
+async def test_call_number_out_of_range_is_rejected(call: int) -> None:
     with pytest.raises(ValueError, match=f"call must be at .*got {call}"):
         await interrupt_at_call(coordinator_for(shop([])), TASK, call)
 

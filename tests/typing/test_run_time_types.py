@@ -86,7 +86,7 @@ async def test_sync_step_receives_values_live_and_on_replay() -> None:
     )
 
 
-async def test_returns_converts_plain_data() -> None:
+async def test_returns_option_converts_plain_data() -> None:
     child = Pipeline([Step("plain", lambda ctx: {"total": 3})], "plain")
 
     async def step(ctx: StepContext) -> bool:
@@ -96,7 +96,7 @@ async def test_returns_converts_plain_data() -> None:
 
 
 @pytest.mark.parametrize("returns", [str, Invoice, list[int], dict[str, Invoice], int | None])
-async def test_returns_rejects_another_type(returns: Any) -> None:
+async def test_returns_option_rejects_another_type(returns: Any) -> None:
     async def step(ctx: StepContext) -> str:
         with pytest.raises(OutputMismatch, match="the output of pipeline 'invoices' must be"):
             await ctx.run(CHILD, Task("goal"), returns=returns)
@@ -105,7 +105,7 @@ async def test_returns_rejects_another_type(returns: Any) -> None:
     assert (await run(step)).output == "rejected"
 
 
-async def test_returns_must_be_storable() -> None:
+async def test_returns_option_must_be_a_storable_type() -> None:
     result = await run(lambda ctx: ctx.run(CHILD, Task("goal"), returns=threading.Event))
     assert "returns must be a type that a step can return" in str(result.error)
 

@@ -20,7 +20,7 @@ ARGUMENTS = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("checker", ARGUMENTS)
-def test_only_marked_lines_are_rejected(checker: str) -> None:
+def test_type_checker_rejects_only_marked_lines(checker: str) -> None:
     pytest.importorskip(checker)
     # Skips the online check for a newer release.
     environment = {**os.environ, "PYRIGHT_PYTHON_IGNORE_WARNINGS": "1"}

@@ -114,7 +114,7 @@ async def test_by_parent_flag_is_not_inferred_from_canceller_name() -> None:
         ] == [None, True]
 
 
-async def test_waiting_child_ends_when_parent_owner_applies_cancel() -> None:
+async def test_cancelling_parent_through_its_owner_ends_waiting_child() -> None:
     class SlowPush(InMemoryCheckpointStore):
         async def push_command(self, run_id: str, command: Command) -> bool:
             is_pushed = await super().push_command(run_id, command)

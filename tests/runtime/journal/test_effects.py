@@ -114,7 +114,7 @@ async def test_second_step_waits_for_a_running_effect() -> None:
 
 
 @pytest.mark.parametrize("error", [ConnectionRefusedError(111, "refused"), HttpError(429)])
-async def test_unsent_effect_is_retried_in_place(error: Exception) -> None:
+async def test_unsent_effect_is_retried_without_restarting_step(error: Exception) -> None:
     service = Service(pay=[error, error])
     result = await run_with_answers(
         coordinator_for(lambda ctx: ctx.once("pay", service, "pay"), max_retries=0)
@@ -129,7 +129,7 @@ async def test_unsent_effect_is_retried_in_place(error: Exception) -> None:
     ("keyed", "answers", "output"),
     [(True, (), "pay 2"), (False, ("no",), "pay 2"), (False, ("yes",), "None")],
 )
-async def test_ambiguous_failure_repeats_keyed_effect_or_asks_human(
+async def test_ambiguous_failure_repeats_idempotent_effect_or_asks_human(
     error: Exception, keyed: bool, answers: tuple[str, ...], output: str
 ) -> None:
     service = Service(pay=[error])
@@ -142,7 +142,7 @@ async def test_ambiguous_failure_repeats_keyed_effect_or_asks_human(
     ).output == f"result: {output}"
 
 
-async def test_keyed_effect_keeps_its_arguments_after_a_failure() -> None:
+async def test_idempotent_effect_keeps_its_arguments_after_a_failure() -> None:
     service = Service(first=[ValueError("declined")])
 
     async def step(ctx: StepContext) -> str:

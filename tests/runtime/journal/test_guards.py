@@ -131,7 +131,7 @@ async def test_reads_and_verdicts_are_recorded_before_the_effect() -> None:
 @pytest.mark.parametrize(
     "change", [{"arguments": b"other"}, {"outcome": "abstain"}, {"rule": "other"}, None]
 )
-async def test_fold_rejects_effect_start_without_matching_verdict(
+async def test_log_validation_rejects_effect_start_without_matching_verdict(
     change: dict[str, Any] | None,
 ) -> None:
     store = InMemoryCheckpointStore()
@@ -332,7 +332,7 @@ async def test_rules_run_again_after_effect_outage() -> None:
     ]
 
 
-async def test_keyed_effect_resumes_with_its_verdicts() -> None:
+async def test_interrupted_idempotent_effect_reuses_its_guard_verdicts() -> None:
     shop = Shop()
     shop.errors = [ConnectionResetError()]
     assert (await run_with_answers(coordinator_for(shop.step(80, keyed=True)))).output == [

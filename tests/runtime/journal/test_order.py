@@ -69,7 +69,7 @@ async def test_replayed_cancellation_keeps_its_position() -> None:
 
 
 @pytest.mark.parametrize("then_hangs", [False, True])
-async def test_recorded_result_survives_an_early_timer(then_hangs: bool) -> None:
+async def test_recorded_result_is_replayed_even_if_timeout_fires_early(then_hangs: bool) -> None:
     service = Service()
 
     async def step(ctx: StepContext) -> list[str]:
@@ -88,7 +88,7 @@ async def test_recorded_result_survives_an_early_timer(then_hangs: bool) -> None
     assert result.output == ["a 1", "b 2", *["timeout"] * then_hangs, "yes"]
 
 
-async def test_replay_waits_for_a_timer_that_covers_several_calls() -> None:
+async def test_replay_waits_for_a_timeout_that_covers_several_calls() -> None:
     starts = []
 
     async def slow() -> None:

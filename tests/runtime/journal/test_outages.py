@@ -41,7 +41,7 @@ def aws_error(operation: str, status: int, code: str, message: str) -> Exception
     "error",
     [ConnectionRefusedError(111, "refused"), HttpError(429), HttpError(503), HttpError(529)],
 )
-async def test_innermost_call_retries_in_place(error: Exception) -> None:
+async def test_innermost_call_is_retried_without_restarting_step(error: Exception) -> None:
     service, entered = Service(model=[error, error]), []
 
     async def step(ctx: StepContext) -> str:

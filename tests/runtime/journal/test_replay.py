@@ -98,7 +98,9 @@ async def test_cancelled_call_is_not_run_again() -> None:
     assert starts == ["slow"]
 
 
-async def test_changed_arguments_run_live_with_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+async def test_call_with_changed_arguments_runs_again_with_a_warning(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     service, executions = Service(), []
 
     async def step(ctx: StepContext) -> str:
@@ -195,7 +197,7 @@ async def test_rejection_keeps_calls_before_or_parallel_to_last_effect() -> None
     assert service.calls == ["plan", "pay", "reply", "beside", "reply"]
 
 
-async def test_changed_call_before_an_effect_runs_live_after_a_rejection(
+async def test_changed_call_before_an_effect_runs_again_after_a_rejection(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     service = Service()
@@ -210,7 +212,7 @@ async def test_changed_call_before_an_effect_runs_live_after_a_rejection(
     assert "not exact" not in caplog.text
 
 
-async def test_retry_without_a_live_call_waits_for_a_human() -> None:
+async def test_retry_that_only_replays_calls_waits_for_a_human() -> None:
     service = Service()
 
     async def step(ctx: StepContext) -> str:

@@ -325,7 +325,7 @@ async def test_effect_that_finishes_during_verification_is_verified_too() -> Non
     assert statuses == ["unknown", "succeeded"]
 
 
-async def test_fold_rejects_a_commit_whose_calls_were_altered() -> None:
+async def test_log_validation_rejects_commit_whose_calls_were_altered() -> None:
     store = InMemoryCheckpointStore()
 
     async def step(ctx: StepContext) -> str:
