@@ -75,7 +75,7 @@ class ShardWatch:
         zombie. It cannot renew its lease, and its appends are rejected once its runs are claimed.
         """
         stored = (await self._store.document(self._owner_document(self._index)) or b"").decode()
-        # If the stored owner is already this one, this is a retry after a store failure.
+        # If this coordinator is already the stored owner, this is a retry after a store failure.
         if stored != owner:
             self._predecessor = stored
         if self._predecessor:

@@ -22,7 +22,8 @@ __all__ = [
 ]
 
 _RUN_ID = re.compile(r"[A-Za-z0-9._-]{1,128}")
-_BATCH_RUN_ID = re.compile(r"[^.]+\.[0-9a-f]{24}(?:\.|$)")  # the batch's name and the row's key
+# The id of a batch row's run starts with the batch's name and the row's key.
+_BATCH_RUN_ID = re.compile(r"[^.]+\.[0-9a-f]{24}(?:\.|$)")
 _DIGEST_BYTES = 32
 
 GENESIS = bytes(_DIGEST_BYTES)

@@ -190,7 +190,7 @@ class ThreadPool(concurrent.futures.ThreadPoolExecutor):
             stranded = (
                 [] if self._size else [self._backlog.popleft() for _ in range(len(self._backlog))]
             )
-        for other in stranded:  # they were queued for the thread that has failed to start
+        for other in stranded:  # These jobs were queued for the thread that failed to start.
             other.on_done(
                 None, RuntimeError(f"the operating system cannot start a {self._name} thread")
             )
@@ -209,13 +209,15 @@ class ThreadPool(concurrent.futures.ThreadPoolExecutor):
     def _serve(self, inbox: _Inbox) -> None:
         while (job := self._wait_for_job(inbox)) is not None:
             outcome = job.run()
-            with self._lock:  # before `on_done`, so that the caller's next call reuses this thread
+            # Mark the thread as idle before calling `on_done`, so that the caller's next call
+            # reuses it.
+            with self._lock:
                 if self._backlog:
                     inbox.put(self._backlog.popleft())
                 else:
                     self._idle[inbox] = time.monotonic()
             job.on_done(*outcome)
-            del job, outcome  # an idle thread must not keep them alive
+            del job, outcome  # An idle thread must not keep the job and its result alive.
 
     def _wait_for_job(self, inbox: _Inbox) -> _Job | None:
         """Return this thread's next job, or None if the thread must exit.

@@ -363,7 +363,8 @@ class VerificationResult:
     cost: Cost = FREE
     prompt: str = ""
     calibration: str = ""
-    failure: VerifierFault | None = field(default=None, repr=False)  # `reasoning` describes it.
+    # The details of a fault. `reasoning` describes them as text.
+    failure: VerifierFault | None = field(default=None, repr=False)
     cached: bool = False
     short_of: str = ""
     approval: str = field(default="", repr=False)

@@ -39,7 +39,7 @@ _PYTHON = (3, 11)
 _MAX_CLOCK_OFFSET_S = 1.0
 _MIN_DISK_BYTES = 1_000_000_000
 _SLOW_FSYNC_MS = 20.0
-_MAX_RUNS_CHECKED = 5_000  # Unfinished runs.
+_MAX_RUNS_CHECKED = 5_000  # The maximum number of unfinished runs to check.
 _SMI = ("nvidia-smi", "--query-gpu=name,memory.total", "--format=csv,noheader")
 
 

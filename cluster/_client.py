@@ -309,7 +309,9 @@ class CoordinatorClient:
             if not future.done():
                 # Each future gets its own exception object.
                 future.set_exception(type(error)(str(error), **error.fields))
-                future.exception()  # Mark it as retrieved, because only one future may be awaited.
+                # Mark the exception as retrieved, because the caller may await only one of the
+                # futures.
+                future.exception()
 
     # --- Notifications ---
 

@@ -104,7 +104,8 @@ class _Replica:
 @dataclass
 class _Model:
     settings: EngineSettings
-    unused_scaling: Scaling  # Applies while no pipeline or version requires the model.
+    # The scaling rule that applies while no pipeline or version requires the model.
+    unused_scaling: Scaling
     target: ReplicaTarget = field(default_factory=ReplicaTarget)
     queue_depth: float = 0.0
     replicas: list[_Replica] = field(default_factory=list)
@@ -154,9 +155,10 @@ class FleetController:
         self._operations = operations
         self._interval_s = interval_s
         self._models: dict[str, _Model] = {}
-        # Required by pipelines until the cluster ends.
+        # The models that pipelines require. They stay required until the cluster ends.
         self._required: dict[EngineSettings, None] = {}
-        self._held: list[EngineSettings] = []  # Held by callers that are waiting for them to start.
+        # The models that callers are waiting for, which must not be stopped meanwhile.
+        self._held: list[EngineSettings] = []
         self._rollouts: dict[str, _Rollout] = {}
         self._staged: list[Version] = []
         self._reports: dict[str, FleetReport] = {}  # Only for verifier actors that respond.
@@ -245,7 +247,7 @@ class FleetController:
                 "first."
             )
         else:
-            # Its servers may have died or scaled to zero.
+            # The shadow version's servers may have died or scaled to zero.
             async with self._prepared(rollout.shadow):
                 self._assign(name, rollout.shadow, None)
 

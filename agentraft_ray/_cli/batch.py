@@ -445,8 +445,8 @@ class _Job:
         if not head.definition:
             return None
         own: Definition = decode(head.definition, Definition)
-        # All pipelines with this fingerprint share the document. It exists only if their verifier
-        # can be imported.
+        # All pipelines with this fingerprint share one stored definition. It exists only if their
+        # verifier can be imported.
         if (shared := await client.store.document(document_name(head.fingerprint))) is None:
             return Definition("", own.verifier, own.settings)
         return Definition(

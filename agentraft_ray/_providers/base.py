@@ -60,7 +60,7 @@ class ProviderConfig:
     temperature: float | None = 0.0
     max_tokens: int = 400
     limits: ProviderLimits = field(default_factory=ProviderLimits)
-    is_probe: bool = False  # only the token count of the prompt is needed
+    is_probe: bool = False  # True if the request is sent only to learn the prompt's token count.
 
     @cached_property
     def is_third_party(self) -> bool:
@@ -314,7 +314,7 @@ def fault_of_status(
 def is_shared_context_full(fault: VerifierFault) -> bool:
     """Return whether llama.cpp aborted a request because its shared context was full.
 
-    Concurrent requests share one context there.
+    In llama.cpp, concurrent requests share one context window.
     """
     return fault.kind is FaultKind.OVERLOADED and bool(_SHARED_CONTEXT_FULL.search(fault.message))
 

@@ -28,7 +28,7 @@ from agentraft_ray.taxonomy import FaultKind, VerifierFault
 __all__ = ["BedrockClient", "open_client"]
 
 _REGION = "us-east-1"
-_THREAD_IDLE_S = 1.0  # short, so that a run leaves no thread behind
+_THREAD_IDLE_S = 1.0  # The idle timeout is short, so that a run leaves no thread behind.
 _STOPS = {
     "end_turn": StopReason.COMPLETE,
     "stop_sequence": StopReason.COMPLETE,

@@ -20,16 +20,17 @@ __all__ = ["filled_context", "truncation_of"]
 Probe = Callable[[str, str], Awaitable[Completion | VerifierFault]]
 """A function that sends a system prompt and a user prompt with a minimal output limit."""
 
-_MIN_CONTEXT_TOKENS = 512  # the instructions of a verifier alone take about this many
+_MIN_CONTEXT_TOKENS = 512  # A verifier's instructions alone take about this many tokens.
 _OLLAMA_FINGERPRINT = "fp_ollama"
 _OLLAMA_PORT = 11434
-_CONTEXT_STEPS = (256, 500)  # common context sizes, and their halves, are multiples of these
+# Common context sizes, and their halves, are multiples of these numbers.
+_CONTEXT_STEPS = (256, 500)
 # Ollama may cut a prompt to half the context, plus half of its num_keep tokens.
 _MAX_KEPT_TOKENS = 16
-_MAX_CHARS_PER_TOKEN = 6  # English has 4 to 5
+_MAX_CHARS_PER_TOKEN = 6  # English text has 4 to 5 characters per token.
 _TEMPLATE_TOKENS = 32
 _SHORT_TOKEN = re.compile(r"[A-Za-z]{1,4}|[^ ]")
-_FILLER = " example"  # one token in common vocabularies
+_FILLER = " example"  # This is a single token in common vocabularies.
 _MAX_FILLER_TOKENS = 4
 
 

@@ -30,7 +30,8 @@ _FAILURES = frozenset(
 )
 _PAUSING_FAULTS = frozenset({FaultKind.RATE_LIMITED, FaultKind.QUOTA, FaultKind.OVERLOADED})
 
-_GRACE_S = 2.0  # a request waits through a shorter pause; a longer one suspends the step
+# A request waits through a pause that is shorter than this. A longer pause suspends the step.
+_GRACE_S = 2.0
 _BUSY_RETRY_S = 5.0  # the retry delay of a request that found the queue full
 # The fraction of its time limit that a request must have left after waiting for rate limits.
 _RESPONSE_SHARE = 0.5
@@ -99,7 +100,7 @@ class Endpoint:
             defaultdict(set)
         )
         self._limited_in_a_row = 0
-        self._serial_until = 0.0  # on the event loop's clock
+        self._serial_until = 0.0  # This time is on the event loop's clock.
         self._last_error = ""  # the last error that opened the breaker, as seen by this process
         self.window = limits.max_connections
 

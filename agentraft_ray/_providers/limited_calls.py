@@ -36,7 +36,8 @@ __all__ = [
     "priority_of",
 ]
 
-_MAX_PERMIT_AGE_S = MAX_TRANSIT_S - 2.0  # a request that is sent later than this needs a new permit
+# A request that is sent this long after its permit was granted needs a new permit.
+_MAX_PERMIT_AGE_S = MAX_TRANSIT_S - 2.0
 _PROVIDER_ALIASES = {  # maps the frameworks' provider names to those that verifiers use
     "amazon_bedrock": "bedrock",
     "bedrock_converse": "bedrock",

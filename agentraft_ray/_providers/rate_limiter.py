@@ -24,7 +24,8 @@ WINDOW_S = 60.0
 MAX_TRANSIT_S = 5.0
 """The longest assumed delay between granting a request and the server counting it."""
 
-_BURST_S = 1.0  # providers enforce a limit per minute over shorter periods too
+# Bursts are limited, because providers also enforce a limit per minute over shorter periods.
+_BURST_S = 1.0
 _ESTIMATE_SAMPLES = 32
 
 
@@ -32,7 +33,7 @@ class Priority(IntEnum):
     """The order in which waiting requests start. Verdicts come first, because they finish steps."""
 
     IMMEDIATE = 0  # the request cannot wait or has already started, so it is only counted
-    CONTINUATION = 1  # a further request of a call that holds a slot
+    CONTINUATION = 1  # An additional request from a call that already holds a slot.
     VERDICT = 2
     CALL = 3
     BATCH_VERDICT = 4
@@ -111,7 +112,8 @@ class _Usage:
             return math.inf
         if claim.needs_slot and limit.tokens_per_minute is not None:
             if demand.tokens is None and not self._samples and self.in_flight:
-                return math.inf  # the first response supplies the estimate
+                # There is no token estimate until the first response arrives, so wait for it.
+                return math.inf
             if self._tokens and self._tokens + self._estimate(demand) > limit.tokens_per_minute:
                 times.append(self._expiries[0][0])
             # Pace batch requests, because a burst would use up the tokens of a whole minute.
@@ -263,8 +265,8 @@ class RateLimiter:
                 for claim in demand.claims
                 if (at := self._ready_at(claim, demand, now)) > now
             }
-            # A claim without a slot may overtake: an earlier demand could be waiting for its
-            # caller.
+            # A claim that needs no slot may overtake earlier requests, because they could be
+            # waiting for its caller.
             if not waits and not any(
                 claim.needs_slot and claim.name in blocked for claim in demand.claims
             ):

@@ -107,7 +107,7 @@ def trace_of_chat(
     """
     calls: list[TracedCall] = []
     prompts = [{"role": "system", "content": system}] if system else []
-    unanswered: list[tuple[Any, int]] = []  # call ids can repeat
+    unanswered: list[tuple[Any, int]] = []  # This is a list, because call ids can repeat.
     for number, message in enumerate(messages, 1):
         role = message.get("role") if isinstance(message, dict) else None
         if isinstance(role, str) and role in _PROMPT_ROLES:

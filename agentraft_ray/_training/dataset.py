@@ -32,9 +32,11 @@ __all__ = [
     "split",
 ]
 
-_SUPPORTED_PER_UNSUPPORTED = 2  # in each epoch
+# The number of supported examples for each unsupported example in an epoch.
+_SUPPORTED_PER_UNSUPPORTED = 2
 _SYNTHETIC_PER_UNSUPPORTED = 0.2
-_MAX_CANDIDATES = 12  # the sentences considered in a wrong output that has no spans
+# The number of sentences to consider in a wrong output that has no labelled spans.
+_MAX_CANDIDATES = 12
 _METADATA = ("id", "set", "model")
 _LABELS = {"supported": ErrorType.NONE, "unsupported": ErrorType.HALLUCINATION}
 

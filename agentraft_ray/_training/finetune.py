@@ -18,7 +18,8 @@ __all__ = ["Settings", "finetune"]
 _LABELS = ("supported", "unsupported")
 _MAX_TOKENS = 512
 _BATCHES_SORTED_TOGETHER = 8
-_INITIAL_LOGIT_SCALE = 0.5  # NLI models are overconfident on real outputs
+# Scale the logits down, because NLI models are overconfident on real outputs.
+_INITIAL_LOGIT_SCALE = 0.5
 
 
 class Settings(NamedTuple):

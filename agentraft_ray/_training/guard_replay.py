@@ -90,7 +90,8 @@ class _RecordedReads:
 
     def __init__(self, calls: Sequence[TracedCall]) -> None:
         self._calls = calls
-        self.problem = ""  # kept here, because a rule may catch the exception
+        # The problem is also stored here, because a rule may catch the exception.
+        self.problem = ""
         self.is_stale = False
 
     def __call__(self, read: Read) -> Any:

@@ -33,7 +33,7 @@ from agentraft_ray.verifier.faithfulness import FaithfulnessVerifier
 
 __all__ = ["add_arguments", "training_documents"]
 
-_MIN_TRAINING_OUTPUTS = 10  # of each label
+_MIN_TRAINING_OUTPUTS = 10  # The minimum number of outputs with each label.
 _RECORD = "training.json"
 _RELEVANT_LABELS = {ErrorType.NONE, ErrorType.HALLUCINATION, ErrorType.CONTRADICTION}
 

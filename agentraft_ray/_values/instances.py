@@ -90,7 +90,8 @@ T = TypeVar("T")
 MISSING: Any = dataclasses.MISSING
 IS_MISSING = "is missing"
 _MAX_FLAWS = 20
-_HASH_CACHE = "_attrs_cached_hash"  # differs from process to process
+# This attribute is not stored, because its value differs between processes.
+_HASH_CACHE = "_attrs_cached_hash"
 _set_class = object.__dict__["__class__"].__set__
 
 Flaw = tuple[str, str]
@@ -365,7 +366,8 @@ class _Pydantic(Family):
 
         def split(value: Any) -> tuple[dict[str, Any], list[Any]]:
             fields, unset = value.__dict__.copy(), []
-            if tuple(fields) != names:  # it has unset fields, cached properties, or another order
+            # The instance has unset fields, cached properties, or its fields in another order.
+            if tuple(fields) != names:
                 unset = [name for name in names if name not in fields]
                 fields = {name: fields[name] for name in names if name in fields}
             given, extra, private = (
@@ -383,7 +385,8 @@ class _Pydantic(Family):
                     )
                 fields |= extra
             if private:
-                private = get_state(value)["__pydantic_private__"]  # omits undefined attributes
+                # `__getstate__` omits the private attributes that are undefined.
+                private = get_state(value)["__pydantic_private__"]
             return fields, [unset, sorted(given), extra is not None, private]
 
         return split

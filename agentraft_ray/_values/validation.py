@@ -167,7 +167,7 @@ class TypeValidator:
             or kind in {Any, object}
             or getattr(kind, "_is_protocol", False)
         ):
-            return _anything  # Any, type variables, protocols
+            return _anything  # `Any`, type variables and protocols accept every value.
         if is_typed_dict(kind):
             return self._typed_dict(kind, dict(zip(_parameters(kind), inside, strict=False)))
         if family_of(kind) is not None:

@@ -127,9 +127,10 @@ class _StepPlugin(BasePlugin):  # type: ignore[misc]
     def __init__(self, attempt: AgentAttempt) -> None:
         super().__init__(name="agentraft")
         self._attempt = attempt
-        # Without a response yet, and so without a cost.
+        # The model calls that have no response yet, and therefore no cost.
         self._requests: dict[tuple[str, ...], ModelCall] = {}
-        self._calls: dict[tuple[str, ...], ModelCall] = {}  # with a response that may be incomplete
+        # The model calls whose response may still be incomplete.
+        self._calls: dict[tuple[str, ...], ModelCall] = {}
 
     def finish_calls(self) -> None:
         """Charge the model calls whose final response never arrived."""

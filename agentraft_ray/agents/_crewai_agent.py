@@ -109,7 +109,7 @@ def _charge(llm: Any, event: LLMCallCompletedEvent) -> None:
     attempt = _attempt.get()
     if attempt is None:
         return
-    # CrewAI drops the tier of the response.
+    # CrewAI drops the response's service tier, so use the requested tier.
     tier = (getattr(llm, "additional_params", None) or {}).get("service_tier")
     call = ModelCall("" if llm.is_litellm else llm.provider, llm.model, _base_url(llm), tier)
     used = UsageMetrics.from_provider_dict(event.usage)

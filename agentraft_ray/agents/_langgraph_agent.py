@@ -54,7 +54,7 @@ from agentraft_ray.pipeline import StepContext, StepFunction
 __all__ = ["langgraph"]
 
 _Graph: TypeAlias = CompiledStateGraph[Any, Any, Any, Any]
-# By name, because the langchain package is optional.
+# These errors are matched by name, because the langchain package is optional.
 _FINAL_ERRORS = ("ModelCallLimitExceededError", "ToolCallLimitExceededError", "PIIDetectionError")
 _RUNNABLE_METHODS = frozenset(
     {"invoke", "ainvoke", "stream", "astream", "batch", "abatch", "run", "arun"}
@@ -359,7 +359,7 @@ def _may_run_other_tools(tool: Any) -> bool:
         return True
     try:
         used = inspect.getclosurevars(function)
-    except ValueError:  # a variable that is assigned later
+    except ValueError:  # The closure variable is not assigned yet.
         return True
     values = (*used.nonlocals.values(), *used.globals.values())
     return bool(_RUNNABLE_METHODS.intersection(function.__code__.co_names)) or any(

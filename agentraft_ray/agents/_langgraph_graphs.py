@@ -365,7 +365,7 @@ class _Node(_Task):
                 f"The graph stopped before node {node!r}.{shown}",
             )
             frame.approved.update(call_key(call["name"], call["args"]) for call in calls)
-        # Its output follows from the calls inside it, which are recorded.
+        # This node is not recorded, because its output follows from the recorded calls inside it.
         if is_subgraph or _only_calls_tools(inner):
             containers = Containers(None if is_subgraph else state, invocation.channels)
             with frame.entered(), setting(current_scope, scope):
@@ -411,7 +411,8 @@ async def _record(
                     frame, scope, config, lambda item: resolved(invoke(item))
                 )
         except ParentCommand as raised:
-            # From a graph inside the node; its namespace differs in each replay.
+            # The command comes from a graph inside the node, whose namespace differs in each
+            # replay.
             command, is_raised = raised.args[0], True
             output = (
                 dataclasses.replace(command, graph=None) if command.graph == namespace else command

@@ -47,7 +47,7 @@ _FINISH_KEYS = (
     "done_reason",
     "status",
 )
-# With the statuses of the Responses API.
+# The finish reasons of an incomplete response, including the statuses of the Responses API.
 _CUT_OFF = CUT_OFF_REASONS | {"in_progress", "failed", "cancelled"}
 _PROVIDERS_WITH_FINISH_REASON = ("anthropic", "openai")
 _URL_ATTRIBUTES = ("openai_api_base", "anthropic_api_url", "base_url", "endpoint_url")
@@ -110,7 +110,8 @@ async def _call(
     if frame.inner_models is not None:
         frame.inner_models.append(name)
     checked = functools.partial(_checked, frame, model, request)
-    if not is_async and has_event_loop():  # only the enclosing node can record it
+    # A sync call on an event loop cannot be journaled, so only the enclosing node is recorded.
+    if not is_async and has_event_loop():
         if limits_for(_limit_names(model)):
             run.reject(
                 f"A call of the rate-limited model {name!r} must not block the event loop. Use "
@@ -189,7 +190,8 @@ async def _checked(
         if not inner_models:
             _charge_failure(model, error)
         raise
-    if inner_models:  # a model that delegates to other models, which were charged and checked
+    # This model delegates to other models, which were already charged and checked.
+    if inner_models:
         return result, responses
     for response in responses:
         _charge(model, response.usage_metadata or {}, response.response_metadata)
@@ -203,7 +205,9 @@ def _identity(frame: Frame, messages: Conversation) -> bytes:
 
     The cost of computing it does not grow with the conversation.
     """
-    if frame.is_agent_model:  # its calls are sequential, and its instructions may contain the time
+    # An agent's model calls are sequential, so they need no digest. Its instructions may also
+    # contain the current time.
+    if frame.is_agent_model:
         return b""
     start = next(
         (

@@ -91,7 +91,8 @@ class GraphRun:
             error, is_final = unwrap_failure(failure)
         if is_final:
             self.fail(error)
-        raise error  # outside the handler, so that its own cause and context stay intact
+        # Raise outside the `except` block, so that the error's own cause and context stay intact.
+        raise error
 
     def model_trace(self, name: str, view: ModelView) -> TraceSpec:
         """Return the trace description of a model call; see `ConversationRecorder.model_trace`.
@@ -108,8 +109,8 @@ class GraphRun:
         def check(*, is_start: bool) -> None:
             running = set(self._running)
             overlaps = bool(running.difference(scope.lineage()))
-            # The capture at the start separates the changes that the enclosing call has made so
-            # far.
+            # Capture the state at the start, to separate the changes that the enclosing call has
+            # made so far.
             state = self.agent.track_state() if overlaps or (is_start and running) else None
             if state is not None and state.capture() is not None and overlaps:
                 self.reject(

@@ -88,7 +88,7 @@ async def dispatch_tool_call(
         frame.tool_lock if frame.tool_lock is not None and is_async else contextlib.nullcontext()
     ):
         result = await with_interrupts(frame, scope, runtime.config, work)
-    # It may be built again in each replay.
+    # The message may be built again in each replay, with another random id.
     if isinstance(result, ToolMessage) and has_generated_id(result):
         return result.model_copy(update={"id": stable_id(frame.run.seed, scope.path)})
     return result
@@ -280,7 +280,7 @@ def _readdressed(result: Any, call_id: str) -> Any:
         and isinstance(messages := result.update.get("messages"), list)
     ):
         receipts = [message for message in messages if isinstance(message, ToolMessage)]
-        # Its other updates were applied the first time.
+        # The command's other updates were applied when the effect first ran.
         if receipts and all(receipt.tool_call_id != call_id for receipt in receipts):
             return _readdressed(receipts[-1], call_id)
     return result

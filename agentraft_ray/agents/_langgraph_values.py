@@ -135,12 +135,13 @@ class GraphCodec(Codec):
         if isinstance(value, _Send):
             return Send(value.node, value.arg, timeout=value.timeout)
         if isinstance(value, _Array):
-            np = importlib.import_module("numpy")  # only graphs that use numpy need it
+            # Import lazily, because only graphs that use NumPy need it.
+            np = importlib.import_module("numpy")
             return np.frombuffer(value.data, value.dtype).reshape(value.shape).copy()
         if isinstance(value, _Artifact):
             return self._artifacts.get(value.token, LostArtifact(value.kind))
         if isinstance(value, Command) and value.graph == Command.PARENT:
-            # ToolNode compares it by identity.
+            # `ToolNode` compares `Command.PARENT` by identity.
             return dataclasses.replace(value, graph=Command.PARENT)
         return value
 

@@ -144,7 +144,7 @@ class _Meter:
     """The model calls of one attempt."""
 
     attempt: AgentAttempt
-    calls: dict[str, ModelCall] = field(default_factory=dict)  # by span
+    calls: dict[str, ModelCall] = field(default_factory=dict)  # Keyed by span id.
     last_raw: Any = None
 
 

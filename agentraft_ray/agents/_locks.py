@@ -22,7 +22,7 @@ class ToolLock:
 
     def __init__(self) -> None:
         self._guard = threading.Lock()
-        # Done when the latest holder has left.
+        # This future completes when the latest holder releases the lock.
         self._last: concurrent.futures.Future[None] = concurrent.futures.Future()
         self._last.set_result(None)
 
@@ -30,7 +30,8 @@ class ToolLock:
     async def held(self) -> AsyncIterator[None]:
         """Hold the lock inside the block."""
         released: concurrent.futures.Future[None] = concurrent.futures.Future()
-        released.set_running_or_notify_cancel()  # a waiter that is cancelled must not cancel it
+        # Mark the future as running, so that a cancelled waiter cannot cancel it.
+        released.set_running_or_notify_cancel()
         with self._guard:
             previous, self._last = self._last, released
         try:

@@ -137,7 +137,7 @@ def openai_agents(
         )
         if guard is not None:
             journal.note_tools(await _known_tools(reachable, guard, state.value))
-        # Also keeps the prompt cache key stable on replay.
+        # A fixed group id also keeps the prompt cache key stable on replay.
         own_config = replace(config, group_id=config.group_id or ctx.run_id)
         live_trace = (
             own_config if not config.tracing_disabled and await _is_replay(journal) else None

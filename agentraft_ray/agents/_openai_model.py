@@ -104,7 +104,7 @@ class _ObservedStream:
 def _observing_class(kind: Any) -> Any:
     async def fetch_response(self: Any, *args: Any, **kwargs: Any) -> Any:
         raw, receipt = await kind._fetch_response(self, *args, **kwargs), _receipt.get()
-        # Chat Completions; a stream comes in a tuple.
+        # This is a Chat Completions response. A streamed response arrives in a tuple.
         if isinstance(raw, tuple) or hasattr(raw, "choices"):
             receipt.finish_reason = None
         if isinstance(raw, tuple):
@@ -227,7 +227,7 @@ class JournaledSdkModel(Model):  # type: ignore[misc]
             )
         output = last.response.output or output
         receipt.check(self._name, output)
-        # The request's own parts would repeat in every turn.
+        # Omit the parts that echo the request, which would be recorded again in every turn.
         summary = _dump(last.response, exclude={"output", "instructions", "tools"})
         return summary | {
             "output": [_dump(item) for item in output],
@@ -243,7 +243,7 @@ class JournaledSdkModel(Model):  # type: ignore[misc]
             token = _receipt.set(receipt)
             try:
                 data = await send(receipt, items, tracing)
-                receipt.usage = receipt.usage or Usage()  # makes the cost unknown
+                receipt.usage = receipt.usage or Usage()  # Empty usage makes the cost unknown.
                 return data
             except ModelBehaviorError as error:
                 receipt.usage = receipt.usage or error._terminal_usage

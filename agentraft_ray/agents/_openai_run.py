@@ -67,7 +67,8 @@ _HOSTED_TOOLS = (
     agents.ToolSearchTool,
     agents.WebSearchTool,
 )
-_ORIGINAL, _OWNER = "_agentraft_original", "_agentraft_run"  # attributes of journaled copies
+# The names of the attributes that are set on journaled copies.
+_ORIGINAL, _OWNER = "_agentraft_original", "_agentraft_run"
 # The attribute of a copied agent that has the schemas of its current tools, by name.
 _SCHEMAS = "_agentraft_schemas"
 
@@ -292,7 +293,8 @@ class SdkRun:
         )
         if self._turn is None or not self._is_retrying:
             self._turn, self._is_retrying = self.journal.next_turn(), True
-            if options.get("previous_response_id") is not None:  # the server has the earlier hints
+            # The server already has the earlier hints.
+            if options.get("previous_response_id") is not None:
                 self._hints.clear()
             if (hint := await self._turn.hint()) is not None:
                 self._hints.append(
@@ -584,13 +586,14 @@ class _Runner(AgentRunner):  # type: ignore[misc]
     def run_streamed(self, starting_agent: Agent[Any], input: Any, **options: Any) -> Any:  # noqa: A002
         with contextlib.ExitStack() as stack:
             agent, options = _enter_nested(stack, starting_agent, input, options)
-            # Its task inherits the current run.
+            # The streaming task inherits the current run.
             return self.previous.run_streamed(agent, input, **options)
 
     def run_sync(self, starting_agent: Agent[Any], input: Any, **options: Any) -> Any:  # noqa: A002
         if _enclosing() is None:
             return self.previous.run_sync(starting_agent, input, **options)
-        return super().run_sync(starting_agent, input, **options)  # calls `self.run`
+        # The base class calls `self.run`, which journals the run.
+        return super().run_sync(starting_agent, input, **options)
 
 
 def _enclosing() -> SdkRun | None:

@@ -156,7 +156,7 @@ class JournaledTool:
         self.original = tool
         self._run = run
         self._name: str = tool.qualified_name
-        # A hand-built FunctionTool does not.
+        # A hand-built `FunctionTool` does not handle its own errors.
         self._handles_errors = hasattr(tool.on_invoke_tool, "__agents_bind_function_tool__")
 
     @classmethod
@@ -223,7 +223,7 @@ class JournaledTool:
             while pending := _interruptions(context):
                 if not is_effect:
                     raise _Interrupted
-                # An effect cannot be left and entered again.
+                # An effect cannot be interrupted and resumed, so ask for the approvals here.
                 await self._run.decide(pending, context.approve_tool, context.reject_tool)
                 value = await self._invoke(context, arguments)
             live[:] = [value]

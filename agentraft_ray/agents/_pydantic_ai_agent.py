@@ -251,7 +251,7 @@ def _is_fixed(toolset: AbstractToolset[Any]) -> bool:
     """Return True if a run's first request reveals all remaining tool names of a toolset."""
     if isinstance(toolset, (PrefixedToolset, RenamedToolset)):
         return type(toolset.wrapped).__name__ == "MCPToolset"
-    # Importing that class needs an extra.
+    # Compare by name, because importing the class requires an optional package.
     return isinstance(toolset, FunctionToolset) or type(toolset).__name__ == "MCPToolset"
 
 
@@ -266,7 +266,7 @@ def _may_change_any_tools(
 
 def _may_change_tools(capability: AbstractCapability[Any]) -> bool:
     kind = type(capability)
-    if kind.__name__ == "ToolSearch":  # every agent has it
+    if kind.__name__ == "ToolSearch":  # Every agent has this capability.
         return False
     hooks = ("for_run", "get_toolset", "get_wrapper_toolset")
     return isinstance(capability, WrapperCapability) or any(

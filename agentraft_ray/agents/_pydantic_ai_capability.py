@@ -218,7 +218,8 @@ class Journaled(AbstractCapability[Any]):  # type: ignore[misc]
             except SkipToolExecution as skipped:
                 changes.usage.tool_calls += 1
                 return encode_result(skipped.result)
-            except CallDeferred as deferred:  # the tool may have started a job
+            except CallDeferred as deferred:
+                # Record the deferral, because the tool may have started a job.
                 return encode_result(deferred)
 
         journal = functools.partial(
@@ -420,7 +421,7 @@ def _fingerprint(output: Any) -> Any:
     """Return a value that shows whether a validator has changed an output in place."""
     try:
         return plain_data(output)
-    except ValueError:  # a cycle
+    except ValueError:  # The output contains a reference cycle.
         return object()
 
 

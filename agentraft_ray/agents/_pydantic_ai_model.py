@@ -263,7 +263,7 @@ def _charge(model: Model, name: str | None, usage: RequestUsage, tier: str | Non
 
 def _check_finished(response: ModelResponse, model: Model) -> None:
     """Raise AgentUnfinished if a response was cut off."""
-    if response.state == "suspended":  # PydanticAI requests the rest
+    if response.state == "suspended":  # PydanticAI requests the rest of a suspended response.
         return
     reason = response.finish_reason
     if reason in ("length", "content_filter", "error"):
@@ -276,7 +276,8 @@ def _check_finished(response: ModelResponse, model: Model) -> None:
             f"The response of {model.model_name!r} was cut off (finish reason {reason!r}).{advice}"
         )
     classes = {kind.__name__ for kind in type(model).__mro__}
-    if "OpenAIChatModel" in classes:  # it substitutes "stop" for a missing reason
+    # This model class substitutes "stop" for a missing finish reason.
+    if "OpenAIChatModel" in classes:
         reason = reason if "SnowflakeModel" in classes else None
     is_missing = not (
         reason or (response.provider_details or {}).get("finish_reason")

@@ -149,7 +149,7 @@ def _reject(operation: str, fix: str) -> NoReturn:
 def _fail(message: str) -> NoReturn:
     error = NonRetryableError(message)
     if (changes := current_changes.get()) is not None:
-        changes.unsupported = error  # in case the tool or a hook catches it
+        changes.unsupported = error  # Store the error, in case the tool or a hook catches it.
     raise error
 
 

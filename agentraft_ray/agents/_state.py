@@ -120,7 +120,8 @@ class AgentState:
                 f"The {option} factory must be a regular function, got an async function. Remove "
                 "'async'."
             )
-        # Before the call, which may add the new value to them.
+        # Collect the factory's enclosed objects before calling it, because the call may add the new
+        # value to them.
         shared = _Graph(_enclosed(source), source, ()).objects.values()
         return cls(
             source(ctx) if takes_context(source, option) else source(), option, source, shared
@@ -339,7 +340,8 @@ def _attributes(value: Any) -> dict[str, Any]:
     kind: Any = type(value)
     found = dict(_instance_dict(value))
     for name in _descriptors(kind, functools.cached_property):
-        # Computed again on demand; a container may have been mutated since.
+        # A cached attribute is recomputed on demand. A cached container is kept, because it may
+        # have been mutated.
         if not isinstance(found.get(name), _CONTAINERS):
             found.pop(name, None)
     for name, slot in _slots(value).items():

@@ -52,7 +52,7 @@ from agentraft_ray.pipeline import StepContext
 __all__ = ["Conversation", "StrandsSettings", "Team"]
 
 _FIRST, _LAST = HookOrder.SDK_FIRST - 1_000, HookOrder.SDK_LAST + 1_000
-_STACK_RESERVE = 80  # frames for a model call and its record
+_STACK_RESERVE = 80  # The number of stack frames that a model call and its recording need.
 _PAUSE = "agentraft:pause"
 _REFUSALS = frozenset({"n", "no", "false"})
 
@@ -559,7 +559,8 @@ class Conversation:
         schema = _schema_of(context.tool)
         if call.answers and name not in self._run.effects:
             schema = {"properties": {"input": schema, "answers": {}}, "$defs": schema.get("$defs")}
-            # A refused call must not answer for one that is allowed later.
+            # Include the answers, so that the result of a refused call is not reused for a call
+            # that is allowed later.
             arguments = {"input": arguments, "answers": call.answers}
         call.uses_state = len(self._calls) == 1 or _may_use_state(context.tool)
         events: list[Any] = []
@@ -641,7 +642,7 @@ class Conversation:
         turn = self._turn = self._turn or self._run.next_turn()
         calls, schema = self._calls_of(interrupt), self._team.settings.answers.get(interrupt.name)
         response: Any
-        if interrupt.name == _PAUSE:  # the sub-agent has asked already
+        if interrupt.name == _PAUSE:  # The sub-agent has already asked this question.
             response = True
         elif interrupt.name == HumanInTheLoop.name and schema is None:
             [call] = calls
@@ -687,8 +688,8 @@ async def _call_model(
     try:
         return await turn.model(name, request, view)
     except Exception as error:
-        # Strands would turn these into a tool error or continue without a summary, and that would
-        # be recorded for good.
+        # Strands would turn these errors into a tool error or continue without a summary, and that
+        # outcome would be recorded permanently.
         if is_nested and (
             isinstance(error, AgentUnfinished) or run.journal.execution.outage_in(error) is not None
         ):

@@ -58,7 +58,7 @@ def journaled_model(
                 return await _request(model, args, kwargs, is_auxiliary=is_auxiliary)
 
         response = await record(_model_id(model), request, view)
-        # Such as the id of a conversation that the provider stores.
+        # The model state holds, for example, the id of a conversation that the provider stores.
         if kwargs.get("model_state") is not None:
             kwargs["model_state"].clear()
             kwargs["model_state"].update(response["model_state"])
@@ -118,7 +118,8 @@ async def _request(
     model: Any, args: tuple[Any, ...], kwargs: dict[str, Any], *, is_auxiliary: bool
 ) -> dict[str, Any]:
     chunks: list[Chunk] = []
-    model_state = copy.deepcopy(kwargs.get("model_state"))  # a failed request must leave no trace
+    # Use a copy, so that a failed request does not change the model state.
+    model_state = copy.deepcopy(kwargs.get("model_state"))
     options = kwargs if model_state is None else {**kwargs, "model_state": model_state}
     try:
         async for chunk in _with_strict_stop(model).stream(*args, **options):

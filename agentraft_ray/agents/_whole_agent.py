@@ -43,7 +43,8 @@ _STOP_REASONS = (
     "delta.stop_reason",
     "stopReason",
 )
-_COUNTS = {  # where OpenAI (both APIs), Anthropic, Bedrock and Gemini report each count
+# The fields in which OpenAI (both APIs), Anthropic, Bedrock and Gemini report each token count.
+_COUNTS = {
     "input": ("prompt_tokens", "input_tokens", "inputTokens", "prompt_token_count"),
     "output": ("completion_tokens", "output_tokens", "outputTokens", "candidates_token_count"),
     "read": (

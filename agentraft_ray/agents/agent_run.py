@@ -168,7 +168,8 @@ class AgentRun:
         self._is_main = True
         self._turns = 0
         self._failures: list[bytes] = []
-        self._feedback_number = -1  # of the latest rejection that is in the conversation
+        # The attempt number of the latest rejection whose hint is in the conversation.
+        self._feedback_number = -1
 
     def nested(self, name: str, state: StateOfRun | None = None) -> AgentRun:
         """Return a run for an agent that this one starts, such as a sub-agent or a guardrail.
@@ -390,7 +391,8 @@ class Turn:
         while (
             hint := await self._next_hint(tells_effects=self._is_first and not hints)
         ) is not None:
-            # A turn whose model call was cancelled can outlive a rejection, and then has several.
+            # A turn whose model call was cancelled can outlive a rejection, and then has several
+            # hints.
             hints.append(hint)
         return "\n\n".join(hints) if hints else None
 
@@ -607,7 +609,8 @@ class Turn:
             error, is_final = unwrap_failure(failure)
         if is_final:
             await self._run.fail(error)
-        raise error  # outside the handler, so that its own cause and context stay intact
+        # Raise outside the `except` block, so that the error's own cause and context stay intact.
+        raise error
 
 
 def check_tool_names(

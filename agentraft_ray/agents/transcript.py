@@ -54,7 +54,7 @@ class ConversationRecorder:
     def __init__(self, encoder: ArgumentEncoder) -> None:
         self.has_begun = False
         self._encoder = encoder
-        # Hashes, because instructions can differ in every turn.
+        # Only hashes are kept, because the instructions can differ in every turn.
         self._instructions: set[int] = set()
 
     def model_trace(self, name: str, view: ModelView) -> TraceSpec:

@@ -34,7 +34,8 @@ __all__ = [
 ]
 
 _NAME = re.compile(r"\d{8}T\d{6}Z-(\d+)-[0-9a-f]{8}")
-_STAGED = re.compile(r"\.[0-9a-f]{16}\.tmp")  # left in a directory by a process that was killed
+# Matches the temporary files that a killed process has left behind.
+_STAGED = re.compile(r"\.[0-9a-f]{16}\.tmp")
 _STAGED_MAX_AGE_S = 3600
 
 

@@ -14,7 +14,8 @@ from agentraft_ray.extras import importing_extra
 
 __all__ = ["FinishedRun", "LogGroup", "encode", "row_groups", "schema"]
 
-_GROUP_BYTES = 2 * 1024 * 1024  # reading one run decompresses its whole row group
+# Row groups are small, because reading one run decompresses its whole group.
+_GROUP_BYTES = 2 * 1024 * 1024
 _LOG_COLUMNS = ["run_id", "records", "blobs"]
 
 

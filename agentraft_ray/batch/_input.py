@@ -404,7 +404,7 @@ def _arrow_records(batches: Iterable[Any]) -> Iterator[Any]:
             try:
                 yield from part.to_pylist()
             except (ValueError, OverflowError):
-                # The batch contains invalid UTF-8, or a date that Python cannot represent.
+                # Some row contains invalid UTF-8, or a date that Python cannot represent.
                 yield from (_arrow_record(part.slice(row, 1)) for row in range(len(part)))
 
 

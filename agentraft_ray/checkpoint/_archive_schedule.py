@@ -223,7 +223,8 @@ class ArchiveSchedule:
 
     async def _write(self, older_than_s: float) -> None:
         atexit.unregister(_finish_all)
-        atexit.register(_finish_all)  # Registered last, so it runs before an embedded server stops.
+        # This handler is registered last, so that it runs before an embedded server stops.
+        atexit.register(_finish_all)
         self._not_writing.clear()
         self._measured = (0, 0.0)
         try:

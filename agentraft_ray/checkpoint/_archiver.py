@@ -305,7 +305,8 @@ class Archiver:
             The number of runs that moved.
         """
         entry = msgspec.structs.replace(entry, is_written=True)
-        await self._catalog.announce(name, entry)  # Another archiver may have abandoned it.
+        # Announce the file again, because another archiver may have abandoned it.
+        await self._catalog.announce(name, entry)
         expires_ms, run_ids = b"%d" % (expiry_of(name) * 1000), [row.run_id for row in rows]
         pointers = (
             ArchivePointer(name, number, row.record_count, row.size_bytes)
@@ -337,7 +338,7 @@ class Archiver:
         except OSError:
             if is_own:
                 raise
-            return  # A failed former location must not block the current one.
+            return  # A failure at an earlier archive location must not block the current location.
         if index is not None:
             await self._complete(file.name, file.entry, index.rows)
         elif is_own and not file.entry.is_written:
@@ -358,7 +359,8 @@ class Archiver:
         survey = await self._catalog.survey()
         for file in survey.files:
             if expiry_of(file.name) < survey.now_s:
-                # The default archive may no longer be in use.
+                # Delete a file of the default archive here, because that archive may no longer be
+                # in use.
                 if file.entry is not None and not file.entry.is_named:
                     await self._archived.run(self._archived.delete, file.name)
                 await self._catalog.forget(file)

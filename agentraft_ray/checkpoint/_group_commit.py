@@ -37,13 +37,14 @@ from agentraft_ray.limits import Limits
 
 __all__ = ["INDEX_GRACE_S", "CommitTally", "GroupCommit", "Write", "one_write"]
 
-_MAX_BATCH_RUNS = 256  # Per group commit.
+_MAX_BATCH_RUNS = 256  # The maximum number of runs in one group commit.
 _MAX_BATCH_BYTES = 4 * 1024 * 1024
 _MAX_QUEUED_APPENDS = 10_000  # Further appends wait for capacity.
 
 # An index entry without a run is kept this long, because the run's creation may be in flight.
 INDEX_GRACE_S = 120
-_MAX_MOVES = 256  # Pending index updates, above which they are sent without waiting for a pause.
+# Above this many pending index updates, they are sent without waiting for a pause in the writes.
+_MAX_MOVES = 256
 
 
 @dataclass(slots=True)
@@ -61,7 +62,7 @@ class CommitTally:
     server_s: float = 0.0
 
     def statistics(self) -> dict[str, float | int | str]:
-        """Return the statistics as a dict, in the format of actor statistics."""
+        """Return the statistics as a dict, in the format that actors report."""
         return {
             "batches": self.batches,
             "items": self.items,

@@ -120,7 +120,7 @@ class LoggedCheckpointStore(CheckpointStore, RunStore):
                 stored = await self._document(_ENCRYPTED + blob_name.hex())
                 if stored is not None:
                     return self._decrypt_document(_ENCRYPTED + blob_name.hex(), stored)[1]
-        return await self._document(name)  # It may have been written without encryption.
+        return await self._document(name)  # The document may have been written without encryption.
 
     async def documents(self) -> dict[str, bytes]:
         """Return all documents by name. Without a key, encrypted documents are omitted."""

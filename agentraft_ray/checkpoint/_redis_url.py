@@ -45,7 +45,7 @@ class Target:
     """
 
     kind: Literal["single", "sentinel", "cluster"]
-    url: str  # Redacted, so it is safe to display.
+    url: str  # The passwords are masked, so this URL is safe to display.
     hosts: tuple[tuple[str, int], ...] = ()
     path: str = ""
     service: str = ""

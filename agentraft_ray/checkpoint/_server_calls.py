@@ -36,7 +36,8 @@ __all__ = ["LoopState", "ServerAddress", "ServerCalls"]
 
 T = TypeVar("T")
 _READER_IDLE_S = 1.0  # Idle time before leaving a server that was joined only for reading.
-# Owners on one event loop that block on their queues, each on its own connection.
+# The number of owners on one event loop that may wait on their queues. Each needs its own
+# connection.
 _MAX_QUEUE_READERS = 1_024
 _QUEUE_BATCH = 1_000
 _MAX_ARCHIVE_READS = 4

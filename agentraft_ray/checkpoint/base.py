@@ -53,7 +53,7 @@ __all__ = [
     "revoked",
 ]
 
-MAX_INBOX = 1_000  # Unread commands per run.
+MAX_INBOX = 1_000  # The maximum number of unread commands for one run.
 MAX_DOCUMENT_BYTES = 1024 * 1024  # The limit for a breaker snapshot or a pipeline definition.
 LEASE_REVOKED_S = 24 * 3600  # How long a revoked owner cannot renew its lease.
 

@@ -693,7 +693,8 @@ def _reset_after_fork() -> None:
     Otherwise the server would keep running for the child after the parent has left.
     """
     for server in list(_instances):
-        server._mutex = threading.RLock()  # Another thread of the parent may have held it.
+        # Another thread of the parent may have held the lock during the fork.
+        server._mutex = threading.RLock()
         server._drop_user()
 
 

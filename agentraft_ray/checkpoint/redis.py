@@ -87,7 +87,8 @@ __all__ = ["RedisCheckpointStore"]
 
 T = TypeVar("T")
 _QUEUE_TTL_MS = 600_000
-_MAX_RESTORES = 5  # An archiver may archive a restored run again before it is reopened.
+# Restoring is retried, because an archiver may archive the run again before it is reopened.
+_MAX_RESTORES = 5
 _LOCK_POLL_S = 0.05
 _CHUNK = 500  # Runs checked per round trip of a sweep.
 _MIN_CHUNK = 50  # Fetch extra entries, because some may be stale.

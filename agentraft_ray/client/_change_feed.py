@@ -27,7 +27,8 @@ _log = logging.getLogger("agentraft_ray")
 
 _UNFINISHED = frozenset({"running", "waiting"})
 _CHUNK = 500
-_MAX_CHANGES = 2_000  # In one update. With more, the subscriber must list the runs again.
+# The maximum number of changes in one update. With more, the subscriber must list the runs again.
+_MAX_CHANGES = 2_000
 _MAX_QUEUED_UPDATES = 30
 _SCAN_SHARE = 0.1  # The share of the time that full scans may take.
 _MAX_SCAN_INTERVAL_S = 10.0  # The longest interval between two scans.

@@ -515,7 +515,8 @@ class Coordinator:
                 automatically when its parent is.
         """
         events: list[Event] = []
-        is_followed = self.connection.follows(run_id)  # If so, the follower receives the events.
+        # If the run is followed here, its follower receives the events.
+        is_followed = self.connection.follows(run_id)
         with contextlib.suppress(RunExpired):
             await self.connection.call(
                 self.client.cancel(run_id, by=by, by_parent=by_parent, on_event=events.append)

@@ -29,11 +29,13 @@ from agentraft_ray.taxonomy import FREE, Cost
 
 __all__ = ["Scoreboard", "StoreScores", "VerifierScore"]
 
-_MAX_VERIFIERS = 200  # Users choose the names, so their number is not otherwise bounded.
+# The number of verifiers is limited, because users can choose any number of names.
+_MAX_VERIFIERS = 200
 _RUNS_PER_READ = 100
 _RECORDS_PER_READ = 2_000
 _MIN_SCAN_INTERVAL_S = 2.0
-_MAX_SCANNED_RUNS = 100_000  # Finished runs in one scan. An archive may hold millions.
+# The maximum number of finished runs in one scan. An archive may hold millions.
+_MAX_SCANNED_RUNS = 100_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -212,7 +214,7 @@ class StoreScores:
 
     async def _count_all(self, run_ids: Iterable[str]) -> None:
         found = await asyncio.gather(*map(self._count, run_ids), return_exceptions=True)
-        # Raise only after all have ended, so that none overlaps the next scan.
+        # Raise only after all reads have ended, so that none overlaps the next scan.
         for problem in found:
             if isinstance(problem, BaseException):
                 raise problem

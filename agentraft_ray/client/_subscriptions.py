@@ -145,7 +145,7 @@ class FoldCache:
 
         Raises LogCorrupted or StoreError.
         """
-        # Take it out, so that no other caller uses it meanwhile.
+        # Remove the entry from the cache, so that no other caller uses it meanwhile.
         fold = self._kept.pop(run_id, None)
         try:
             if fold is not None:

@@ -180,7 +180,7 @@ def _unreadable(run_id: str, meta: RunMeta, error: AgentRaftError) -> RunSummary
 MAX_PAGE_RUNS = 500
 STATUSES: tuple[RunStatusName, ...] = get_args(RunStatusName)
 
-_MAX_SCANNED_RUNS = 20_000  # For one page.
+_MAX_SCANNED_RUNS = 20_000  # The maximum number of runs to scan for one page.
 _MAX_CHUNK = 2_000
 _ENDED = frozenset({"succeeded", "failed", "cancelled"})
 _CURSOR = re.compile(r"([uf])\.(\d{1,20})\.([A-Za-z0-9._-]{1,128})")

@@ -90,7 +90,7 @@ class Attempts:
         self._has_forgotten = isinstance(record, CallsForgotten) and record.step == step
 
     def latest(self, state: RunState) -> int:
-        """Return the latest attempt that has left a record, or else the current attempt."""
+        """Return the latest attempt that has a log record, or else the current attempt."""
         current = state.history(self.step).attempt
         return (
             current
@@ -103,7 +103,7 @@ class Attempts:
         return self.traces.get(attempt, Trace()).positions
 
     def has_started(self, state: RunState) -> bool:
-        """Return True if the step's current attempt has left a record."""
+        """Return True if the log has a record of the step's current attempt."""
         return (
             state.is_committed(self.step)
             or self.step in state.proposed

@@ -123,7 +123,9 @@ class _Precondition:
             return self._failed(reads.outage or error)
         if reads.outage is not None:
             return self._failed(reads.outage)
-        if reads.unfinished:  # a coroutine is truthy, so the answer may be a false pass
+        # A read that was not awaited returns a coroutine, which is truthy, so the rule may have
+        # passed by mistake.
+        if reads.unfinished:
             return self._failed(TypeError("trace.read() must be awaited in an async rule"))
         return self._passed if answer is True else self._verdict(answer)
 

@@ -145,5 +145,5 @@ def takes_any_keyword(function: Callable[..., Any]) -> bool:
 def _signature(function: Callable[..., Any] | None) -> inspect.Signature | None:
     try:
         return None if function is None else inspect.signature(function)
-    except (TypeError, ValueError):  # some built-in functions have none
+    except (TypeError, ValueError):  # Some built-in functions have no signature.
         return None

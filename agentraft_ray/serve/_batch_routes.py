@@ -31,7 +31,7 @@ from agentraft_ray.serve._services import Services
 __all__ = ["batch_router"]
 
 _MAX_POSITION = 10_000_000_000
-_MAX_ROWS = 200  # For one page, and for one action request.
+_MAX_ROWS = 200  # The maximum number of rows in one page, and in one action request.
 _MAX_CAUSE_CHARS = 1_000
 
 Position = Annotated[int, Field(ge=0, le=_MAX_POSITION, strict=True)]

@@ -234,7 +234,8 @@ async def frames(
             task.cancel()
         await asyncio.wait(tasks)
         if next_item is not None and not next_item.cancelled():
-            next_item.exception()  # Mark it as retrieved, because the client has disconnected.
+            # Mark the exception as retrieved, because the client has disconnected.
+            next_item.exception()
         close = getattr(source, "aclose", None)
         if close is not None:
             await close()
@@ -248,7 +249,7 @@ async def _next(source: AsyncIterator[Any]) -> Any:
 
 
 _TEXT_CHARS = 65_536  # The characters of an output in one response.
-# For the arguments of all calls in a page, and again for their results.
+# The character limit for the arguments of all calls in a page. Their results have the same limit.
 _TRACE_PAGE_CHARS = 2_000_000
 
 run_router = APIRouter(prefix="/v1/runs", tags=["runs"])

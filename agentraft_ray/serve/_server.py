@@ -400,7 +400,7 @@ class IdleConnections:
             self._groups.setdefault(group, OrderedDict())[connection] = None
 
     def discard(self, connection: HttpConnection | PendingConnection) -> None:
-        """Mark a connection as no longer idle."""
+        """Remove a connection from the idle set, so that it cannot be evicted."""
         group = self._group_of.pop(connection, None)
         if group is not None:
             del self._groups[group][connection]
@@ -408,7 +408,7 @@ class IdleConnections:
                 del self._groups[group]
 
     def close_one(self) -> bool:
-        """Evict the oldest connection in the first group to evict. Return False if none is idle."""
+        """Evict one idle connection, and return False if there is none."""
         if not self._groups:
             return False
         first = max(self._groups, key=lambda group: (group[0], len(self._groups[group])))

@@ -92,7 +92,7 @@ def _share(steps: list[Proportion]) -> ShareView | None:
     return None if share.rate is None else ShareView(share.rate, share.low, share.high, share.of)
 
 
-_MAX_CHARS = 16_000  # For an output, and for its step's input.
+_MAX_CHARS = 16_000  # The character limit for a displayed output, and for its step's input.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -292,7 +292,8 @@ def exported_names(metric: Metric, prefix: str = "ray_") -> tuple[str, ...]:
     )
 
 
-MAX_SERIES: Final = 2_000  # For each process. Further series are counted under OTHER.
+# The maximum number of series in one process. Further series are counted under OTHER.
+MAX_SERIES: Final = 2_000
 OTHER: Final = "other"
 
 S = TypeVar("S")

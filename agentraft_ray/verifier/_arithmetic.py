@@ -41,23 +41,28 @@ from agentraft_ray.verifier._vocabulary import CURRENCIES, PERCENT, POINTS, conv
 __all__ = ["Arithmetic", "Claim"]
 
 _MAX_GUESSES = 64
-_MAX_CALCULATIONS = 200  # per text
-_MAX_DERIVED = 500  # the most recent computed values, which a claim may repeat
-_MAX_UNSUPPORTED = 256  # with more unsupported claims than this, none is explained
-_MAX_SHOWN = 40  # operands from the output, the nearest ones
-_NEAREST = (3, 8)  # tried first, because a guess with fewer operands is more specific
-_MAX_GIVEN = 2_000  # operands from the sources
-_MAX_TERMS = 12  # any three of this many terms may be added
-_MAX_ROWS = 80  # any two of this many rows may be combined
+_MAX_CALCULATIONS = 200  # The maximum number of calculations to check in one text.
+# The number of recently computed values to remember, because a claim may repeat them.
+_MAX_DERIVED = 500
+# If an output has more unsupported claims than this, no calculation is guessed for them.
+_MAX_UNSUPPORTED = 256
+_MAX_SHOWN = 40  # The number of operands to take from the output, nearest first.
+# These numbers of nearest operands are tried first, because a guess with fewer operands is more
+# specific.
+_NEAREST = (3, 8)
+_MAX_GIVEN = 2_000  # The number of operands to take from the sources.
+_MAX_TERMS = 12  # A guessed sum may add any three of this many terms.
+_MAX_ROWS = 80  # A guessed calculation may combine any two of this many table rows.
 _MAX_COLUMNS = 3
 _MAX_TABLE_GUESSES = 12
 _MAX_COUNT = 366
 # Too many results round to a number with a single digit, so that must be exact.
 _MIN_ROUNDED_STEPS = 10
-_NEIGHBOURS = 20  # on each side
+_NEIGHBOURS = 20  # The number of neighbouring values to test on each side of a claim.
 # The largest fraction of neighbouring values that the same guess may also explain.
 _MAX_SHOWN_COINCIDENCE, _MAX_GIVEN_COINCIDENCE = 0.25, 0.1
-_QUOTIENT_ERROR = Decimal("0.0001")  # models divide correctly to about four digits
+# The tolerance for a quotient. Models divide correctly to about four digits.
+_QUOTIENT_ERROR = Decimal("0.0001")
 _ONE = Decimal(1)
 _SHARES = frozenset((PERCENT, POINTS))
 _RESCALING = frozenset(map(Decimal, (1_000, 1_000_000, 1_000_000_000)))
@@ -245,7 +250,8 @@ class Arithmetic:
         if claim.is_miscalculated:
             return claim.support
         if claim.support is Support.FULL:
-            self._repeats(claim)  # records the value before rounding
+            # Call this for its side effect: it records the value before rounding.
+            self._repeats(claim)
             return claim.support
         written = {abs(value) for value in number.written}
         earlier = (other for other in self._claims[: self._positions[claim]] if other.support)
@@ -654,7 +660,8 @@ def _table_results(
 ) -> Iterator[Decimal]:
     """Yield differences and ratios between cells in the same table row or column."""
     changes = [pair for row in some for pair in pairwise(row.cells[:_MAX_COLUMNS])]
-    totals = nlargest(2, rows, key=lambda row: row.cells[0])  # such as revenue and total assets
+    # The largest rows are likely totals, such as revenue and total assets.
+    totals = nlargest(2, rows, key=lambda row: row.cells[0])
     pairs = product(some, totals[:1] if some is rows else [*some, *totals])
     if PERCENT in claim.units:
         yield from (

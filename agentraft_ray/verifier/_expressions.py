@@ -22,7 +22,8 @@ __all__ = [
 ]
 
 _MAX_TOKENS = 120
-_MAX_LABEL_WORDS = 4  # next to an operand: "$636 million in cash + ..."
+# The number of words allowed next to an operand, as in "$636 million in cash + ...".
+_MAX_LABEL_WORDS = 4
 _TOKEN = re.compile(
     r"(?P<stop>[<>=!]=|[=-]>|[;:|<>]|[,.!?](?=[\s*]|\Z)|^[ \t]*[-*+•] )|(?P<line>\n)|"
     r"(?P<skip>\*\*)|(?P<equals>[=≈]|\b(?:equals|is equal to|ergibt)\b)|"

@@ -35,7 +35,7 @@ SHARE = frozenset(("share",))
 """The unit of a fraction between 0 and 1."""
 
 _MAX_CACHED_CHARS = 2_000_000
-_ENTRY_CHARS = 500  # the fixed cost of an index
+_ENTRY_CHARS = 500  # The fixed overhead of an index in the cache, counted in characters.
 # A longer text has its own index, which is reused when the data around it changes.
 _OWN_INDEX_CHARS = 1_000
 _MAX_NEAR = 64
@@ -66,7 +66,9 @@ _ONE_OF = re.compile(
     r"\b(?:an?|une?|una|eine?[nms]?|last|next|past|fiscal|(?=years? end))\b ?([^\W\d_]{3,8})\b"
 )
 _KEY_UNIT = re.compile(r"(?<!per)_(?!in\Z|try\Z|php\Z)([a-z]{2,3}|g)\Z")
-_KEY_UNIT_KINDS = ("mass", "volume", "length", "energy")  # other suffixes are often words: min, day
+# Only these kinds of units are read from a key, because other suffixes, such as "min" and "day",
+# are often ordinary words.
+_KEY_UNIT_KINDS = ("mass", "volume", "length", "energy")
 _TRANSLITERATED = str.maketrans("łŁøØđĐı", "lLoOdDi")  # letters that Unicode does not decompose
 _WORD = re.compile(r"[^\W_]+")
 _ACCENTS = re.compile("[\u0300-\u036f]")
@@ -331,7 +333,8 @@ class Index:
         found = {
             mention.minute: mention.text for mention in self.mentions if mention.minute is not None
         }
-        if any(has_am_or_pm(text) for text in found.values()):  # "from 6:30 pm, dinner 7:15"
+        # A time may inherit "pm" from another time, as in "from 6:30 pm, dinner 7:15".
+        if any(has_am_or_pm(text) for text in found.values()):
             found.update(
                 {
                     minute + 720: ""
@@ -488,7 +491,8 @@ def _numbers_of(mention: Mention) -> Iterator[tuple[Decimal, Mention]]:
     yield from ((Decimal(part), _PART) for part in parts if part.isdecimal() and part[0] != "0")
 
 
-_PART = Mention("", 0, in_words=True)  # stands for a number that is part of a date or a code
+# A placeholder for a number that is part of a date or a code.
+_PART = Mention("", 0, in_words=True)
 
 
 class _Cache:
@@ -529,7 +533,7 @@ def indexes_of(source: Any) -> Iterator[Index]:
         value = leaf if isinstance(leaf, str) or is_number(leaf) else _text_of(leaf)
         if isinstance(value, str) and len(value) > _OWN_INDEX_CHARS:
             yield _CACHE.index([("", value)])
-            value = ""  # it still counts as an item of its list
+            value = ""  # Keep an empty value, so that the text still counts as an item of its list.
         rest.append((path, value))
     if rest:
         yield _CACHE.index(rest)

@@ -34,7 +34,8 @@ __all__ = [
     "sentence_risk",
 ]
 
-_COUNTED_SENTENCES = 5  # a sum over all sentences would reject every long output
+# Only this many sentences count, because a sum over all sentences would reject every long output.
+_COUNTED_SENTENCES = 5
 # The total risk that gives a score of 0.5. About a tenth of correct outputs exceed it.
 _RISK_AT_HALF = 1.2
 _SMOOTHING = 2  # added to the denominator of a share, so that a very short sentence is not extreme
@@ -42,8 +43,10 @@ _MIN_LANGUAGE_MARKERS = 3
 _MIN_LANGUAGE_SHARE = 0.1
 _LANGUAGE_SAMPLE_LINES = 60
 _FIRST_NON_LATIN = "\u0370"
-_MIN_HEAD_CHARS = 5  # a shorter last word of a key, as in "take out", does not identify the field
-_NEGATION_REACH = 5  # words after a key
+# The last word of a key identifies its field only if it has this many characters, unlike the "out"
+# of "take out".
+_MIN_HEAD_CHARS = 5
+_NEGATION_REACH = 5  # The number of words after a key in which a negation counts.
 _REPORTING = frozenset(map(stem, REPORTING_WORDS))
 _UNCERTAIN = frozenset(map(stem, ("information", "unknown", "specified", "unclear", "mentioned")))
 _CLAUSE_END = re.compile(

@@ -47,7 +47,8 @@ _NOON = 12 * 60
 _LEAD_CHARS = 4
 _SAMPLE_CHARS = 4_000
 _CONTEXT_CHARS = 100
-_MIN_PADDED_DIGITS = 3  # "05" is a number, "007" a code
+# A zero-padded number with this many digits is a code: "05" is a number, and "007" is a code.
+_MIN_PADDED_DIGITS = 3
 
 _VALUES = {
     "account": r"[A-Z]{2}\d\d(?: ?[A-Z\d]{4}){2,7}(?: ?\d{1,3})?(?!\w)",
@@ -100,7 +101,8 @@ _DIGIT = re.compile(r"[\d¼½¾⅓⅔⅛]")
 _MARKS = str.maketrans("\u00a0\u202f\u2009\u066c\u066b\u066a", "   '.%")
 # Matches the "T" and the UTC offset of an ISO 8601 timestamp.
 _STAMP = re.compile(r"(?<=\d-\d\d)T(?=\d\d:\d\d)|(?<=:\d\d:\d\d)[+-]\d\d:\d\d(?!\d)")
-_SQUARES = re.compile(r"(\d ?[kcdm]?m)([23])(?!\w|[.,]\d)")  # 60 m2
+# Matches square and cubic units, as in "60 m2".
+_SQUARES = re.compile(r"(\d ?[kcdm]?m)([23])(?!\w|[.,]\d)")
 # Matches the hunk header of a unified diff, and captures its starting line numbers.
 _HUNK = re.compile(r"^@@ -(\d+)(?:,\d+)? \+(\d+)(?:,\d+)?(?= @@)", re.MULTILINE)
 _PARTS = {"¼": "0.25", "½": "0.5", "¾": "0.75", "⅓": "0.333333", "⅔": "0.666667", "⅛": "0.125"}
@@ -110,7 +112,7 @@ _MONTH_AFTER = re.compile(
     r"|d')?(?P<month>[^\W\d_]{3,12})\.?,?(?: (?:de |del |of )?(?P<year>\d{4})(?!\d))?"
 )
 _MONTH_BEFORE = re.compile(r"(?<![^\W\d_])([^\W\d_]{3,12})\.?\s(?:the |de |del )?\Z")
-_VERBS = ("may", "march")  # in lower case, these are months only next to a year
+_VERBS = ("may", "march")  # In lower case, these words count as months only next to a year.
 _YEAR_AFTER = re.compile(r"(?:st|nd|rd|th)?,? ((?:19|20)\d\d)(?!\d)")
 _RANGE = re.compile(
     r"(?:st|nd|rd|th|er|\.|º|°)?"
@@ -139,7 +141,8 @@ _MINUS = re.compile(
     r"|минус) \Z",
     re.IGNORECASE,
 )
-_LABELLED = re.compile(r"[^\W\d][ ]?(?:[:=<>|]|[<>]=) {0,3}\Z")  # "timeout_s: 30"
+# Matches a label before a value, as in "timeout_s: 30".
+_LABELLED = re.compile(r"[^\W\d][ ]?(?:[:=<>|]|[<>]=) {0,3}\Z")
 _ROUGHLY = re.compile(
     r"(?:\b(?:about|around|roughly|approximately|approx|some|nearly|almost|over|(?:more|less"
     r"|fewer) than|under|up to|close to|at least"
@@ -230,7 +233,7 @@ class Mention(NamedTuple):
     fields: frozenset[Decimal] = _NONE
     days: frozenset[Day] = frozenset()
     minute: int | None = None  # minutes since midnight
-    code: str = ""  # its letters and digits
+    code: str = ""  # The letters and digits of a code.
     in_words: bool = False
     is_accounting: bool = False  # in parentheses in a table, so probably negative
     context: str = ""  # the surrounding text, or the key of a number in data
@@ -295,7 +298,8 @@ def language_of(text: str) -> str:
     return _language_of(text[:_SAMPLE_CHARS])
 
 
-@lru_cache(maxsize=256)  # called several times per verdict for the same text
+# The result is cached, because this is called several times per verdict for the same text.
+@lru_cache(maxsize=256)
 def _language_of(text: str) -> str:
     counts: dict[str, int] = {}
     for word in _LETTERS.findall(text.lower()):
@@ -467,7 +471,8 @@ def _compound(first: Mention, last: Mention, *, in_words: bool) -> Mention | Non
 
 def _first_of_range(first: Mention, last: Mention) -> Mention:
     """Complete the start of a range with the month, unit and size word of its end."""
-    if last.days and first.text.isdecimal() and len(first.text) <= 2:  # 3 to 10 October
+    # A date range, such as "3 to 10 October".
+    if last.days and first.text.isdecimal() and len(first.text) <= 2:
         days = frozenset((year, month, int(first.text)) for year, month, _ in last.days)
         return first._replace(days=days, written=first.written if last.written else _NONE)
     # A time range, such as "3-4 pm".
@@ -503,7 +508,8 @@ def _first_of_range(first: Mention, last: Mention) -> Mention:
         is_list and 10 * max(first.written) < max(last.written)
     ):
         return first
-    span = (first.start, last.span[1])  # 12 to 18 km, $9.1-9.3bn
+    # A range with a shared unit, such as "12 to 18 km" or "$9.1-9.3bn".
+    span = (first.start, last.span[1])
     return first._replace(
         units=first.units or last.units,
         size=last.size,
@@ -663,7 +669,8 @@ def _quantity(
     start, end, digits = found.start(), found.end(), found["digits"] or "0"
     lead = text[max(0, start - 32) : start]
     size, units, following = _counted(text, end, _currency_before(found, text), language)
-    if following == end and (rest := _CODE_AFTER.match(text, end)):  # 14C
+    # Letters directly after the digits, as in "14C".
+    if following == end and (rest := _CODE_AFTER.match(text, end)):
         return Mention(text[start : rest.end()], start, code=_compact(text[start : rest.end()]))
     if not units and _LABELLED.search(lead):
         units = ANY_UNIT

@@ -51,7 +51,9 @@ _SENTENCE_ENDS = frozenset(".!?\n|\u2022:")
 _MIN_PROSE_WORDS = 6
 _MAX_NAME_WORDS = 8
 _LINE_CHARS = 60
-_MAX_GAP_WORDS = 2  # "Jane Smith" matches "Jane Mary Smith"
+# The number of words allowed between two parts of a name, so that "Jane Smith" matches "Jane Mary
+# Smith".
+_MAX_GAP_WORDS = 2
 _MIN_STEM_CHARS = 4
 _POSSESSIVE = re.compile(r"['\u2019]s\Z")
 _UMLAUTS = str.maketrans({"ä": "ae", "ö": "oe", "ü": "ue", "Ä": "Ae", "Ö": "Oe", "Ü": "Ue"})
@@ -150,7 +152,7 @@ def _is_alias(words: list[str], sources: Sources) -> bool:
 def _has_word(word: str, sources: Sources, *, exactly: bool) -> bool:
     if sources.has_letters(word):
         return True
-    if "-" in word:  # "Texas-Mexico", "Berlin-based"
+    if "-" in word:  # A hyphenated name, such as "Texas-Mexico" or "Berlin-based".
         parts = (part for part in word.split("-") if part[0].isupper())
         return all(
             _has_word(part, sources, exactly=exactly) or (not exactly and _is_ordinary(part))
@@ -252,7 +254,8 @@ def _name(text: str, run: list[re.Match[str]], *, opens: bool, is_german: bool) 
     if not run or not (has_title or len(run) > 1 or not (opens or is_german)):
         return
     start, end = run[0].start(), run[-1].end()
-    if len(run) == 1 and text[end : end + 2].lstrip(" ").startswith(":"):  # "Price: 5 EUR"
+    # A single word before a colon is a label, as in "Price: 5 EUR".
+    if len(run) == 1 and text[end : end + 2].lstrip(" ").startswith(":"):
         return
     line = text[text.rfind("\n", max(0, start - _LINE_CHARS), start) + 1 : end + 1]
     is_alone = "\n" in text and len(line) < _LINE_CHARS and line.strip() == text[start:end]
@@ -340,7 +343,8 @@ _LABEL_BEFORE = re.compile(
     r"the)?)(?: for| as)? \Z"
 )
 _LABEL_AFTER = re.compile(r" (?:line|row|column|section|heading|figure)\b")
-_MAX_PARTICLE_CHARS = 4  # "of", "from": in lower case even in a title
+# Words up to this length, such as "of" and "from", stay in lower case even in a title.
+_MAX_PARTICLE_CHARS = 4
 _NEGATIONS = frozenset(
     (
         "not t never no cannot without neither nor nicht nie niemals kein keine keinen keinem "

@@ -136,8 +136,10 @@ class _LoadedModel:
         self._device = "cuda" if torch.cuda.is_available() else "cpu"
         self._model = model.eval().to(self._device)
         self._torch = torch
-        self._lock = threading.Lock()  # one batch already uses all cores
-        self._cache: dict[tuple[str, str], list[float]] = {}  # a retry repeats most sentences
+        # Run one batch at a time, because a single batch already uses all cores.
+        self._lock = threading.Lock()
+        # Scores are cached, because a retry repeats most sentences.
+        self._cache: dict[tuple[str, str], list[float]] = {}
 
     def classify(self, pairs: Sequence[tuple[str, str]]) -> list[list[float]]:
         with self._lock:

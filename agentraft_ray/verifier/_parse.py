@@ -16,10 +16,12 @@ from agentraft_ray.verifier._content import strict_json
 __all__ = ["MAX_REPLY_CHARS", "Judgement", "ParseFailure", "parse_reply"]
 
 MAX_REPLY_CHARS = 200_000
-_MAX_REPAIRED_CHARS = 10_000  # applies to malformed JSON, because repairing is slower than parsing
+# The size limit for malformed JSON. It is low because repairing is slower than parsing.
+_MAX_REPAIRED_CHARS = 10_000
 _MAX_QUOTED_CHARS = 80
 _MAX_REASONING_CHARS = 2_000
-_MAX_NAMED_CLASSES = 2  # text that names more error types only discusses them
+# A reply that names more error types than this is discussing them, not choosing one.
+_MAX_NAMED_CLASSES = 2
 _UNSURE = 0.5  # the confidence of a rejection that does not give one
 
 _CLASSES = {kind.value: kind for kind in ErrorType if kind is not ErrorType.NONE}

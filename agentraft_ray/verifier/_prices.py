@@ -145,7 +145,7 @@ def _list_price(usage: ModelUsage, model: str) -> float | None:
         return None
     if context and not _has_tier(found, tier):
         return None
-    return float(found.total_price) or None  # a model without a price comes out at 0
+    return float(found.total_price) or None  # The catalogue returns 0 for a model without a price.
 
 
 def _seller(usage: ModelUsage, model: str) -> dict[str, str]:

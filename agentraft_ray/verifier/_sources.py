@@ -49,7 +49,8 @@ _OFFSET_AFTER = re.compile(
     r"después|antes)\b"
 )
 _DOTTED = re.compile(r"[vV]?(\d{1,3}(?:\.\d{1,3}){2,3})")  # a version or an IP address
-_LABEL = re.compile(r"(?P<letters>[^\W\d_]{0,12})-?\d{1,2}(?:-?[^\W\d_])?")  # COVID-19, 10-K, 5G
+# Matches names that contain a short number, such as COVID-19, 10-K and 5G.
+_LABEL = re.compile(r"(?P<letters>[^\W\d_]{0,12})-?\d{1,2}(?:-?[^\W\d_])?")
 
 
 def last_digit(written: Decimal) -> Decimal:
@@ -446,7 +447,8 @@ class Sources:
                 and (not year or self._has_value(Decimal(year)))
                 else Support.NONE
             )
-        if dotted := _DOTTED.fullmatch(claim.text):  # without its dots, 2.10.1 would be 21.0.1
+        # Compare a version with its dots. Without them, 2.10.1 would equal 21.0.1.
+        if dotted := _DOTTED.fullmatch(claim.text):
             pattern = re.compile(rf"{re.escape(dotted[1])}(?<![\d.].{{{len(dotted[1])}}})(?!\d)")
             return (
                 Support.FULL

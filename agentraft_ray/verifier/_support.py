@@ -188,7 +188,7 @@ def _known_with_unknown(known: Mention, other: Mention) -> Support:
     # The unit may follow an adjective, as in "5 business days".
     if not words or any(units.get(folded(word), frozenset()) & known.units for word in words):
         return Support.FULL
-    if len(words[0]) == 1:  # "98.9 F"
+    if len(words[0]) == 1:  # A single letter after a number is a unit, as in "98.9 F".
         return (
             Support.FULL
             if re.search(rf"[\d\W]{words[0]}", known.text, re.IGNORECASE)

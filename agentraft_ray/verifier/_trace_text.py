@@ -97,7 +97,7 @@ def _entry(number: int, call: TracedCall) -> _Entry:
     if not values and any(call.arguments.values() if call.kind == "model" else call.arguments):
         values.append(("arguments", call.arguments))
     result = call.result
-    # Its tool calls are entries of their own.
+    # A model's tool calls are omitted here, because they are separate entries of the trace.
     if call.kind == "model" and isinstance(result, dict) and "tool_calls" in result:
         result = result.get("content") or None
     if result is not None:

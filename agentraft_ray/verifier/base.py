@@ -112,7 +112,7 @@ class Spending:
         self._allowance = allowance
         self._whole = whole
         self._spent = FREE
-        self._charged = FREE  # like `_spent`, but unknown costs count at their maximum
+        self._charged = FREE  # This is like `_spent`, but unknown costs count at their maximum.
         self._open: dict[PaidCall, None] | None = None
 
     def part(self) -> Spending:
@@ -228,7 +228,8 @@ def billed(verdict: VerificationResult, spending: Spending) -> VerificationResul
 
 _MAX_LISTED_STEPS = 1_000
 _LONG_CHARS = 20_000  # rules process this much text in milliseconds
-_LONG_BYTES = 32 * 1024  # about the same amount when encoded with class and field names
+# About the same amount of text as `_LONG_CHARS`, encoded with class and field names.
+_LONG_BYTES = 32 * 1024
 # The fraction of the deadline available for reading. An abstention must arrive before the caller's
 # timeout.
 _READ_TIME_SHARE = 0.9

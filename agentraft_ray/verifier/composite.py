@@ -561,7 +561,8 @@ def _last(failures: Sequence[VerifierFault]) -> VerifierFault | None:
     return max(failures, key=lambda failure: failure.retry_after_s or 0.0, default=None)
 
 
-_MAX_CACHED_HISTORY = 256  # earlier outputs, all of which are read to compute the key
+# The maximum number of earlier outputs, all of which must be read to compute the cache key.
+_MAX_CACHED_HISTORY = 256
 _BASIC = (str, int, float, bool, bytes, type(None))
 
 

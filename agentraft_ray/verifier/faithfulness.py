@@ -56,7 +56,9 @@ __all__ = ["FaithfulnessVerifier"]
 
 _MAX_QUOTED_CHARS = 200
 _MIN_PROBABILITY = 1e-4
-_NEUTRAL_WEIGHT = 0.3  # inference models call many faithful paraphrases neutral
+# The weight of the label "neutral" is low, because inference models give it to many faithful
+# paraphrases.
+_NEUTRAL_WEIGHT = 0.3
 # The weight of the model's log odds. A confident contradiction must outweigh any word overlap.
 _INFERENCE_WEIGHT = 0.7
 _FINE_TUNED_WEIGHT = 0.5
@@ -154,7 +156,8 @@ class FaithfulnessVerifier(ThresholdVerifier):
 
     def calibrations(self, criticality: Criticality) -> tuple[CalibrationSummary | None, ...]:
         """Return the calibration of each model that may decide, or None if it has none."""
-        return (None,)  # the first stage is statistical too
+        # Even without a model, the first stage is statistical and needs a calibration.
+        return (None,)
 
     def missing(self) -> tuple[str, ...]:
         """Return one message for each package or credential that this process lacks."""

@@ -56,7 +56,7 @@ class _Flaw(NamedTuple):
     path: str
     what: str
     missing: bool
-    value: str = ""  # already quoted
+    value: str = ""  # The offending value, already quoted.
 
     def __str__(self) -> str:
         described = f"{escaped(self.path)}: {self.what}" if self.path else self.what

@@ -390,7 +390,7 @@ async def test_guardrail_fails_step_without_retry_unless_it_only_masks(
     assert len(provider.requests) == 1
 
 
-async def test_guard_agent_in_hook_is_charged_and_its_error_is_not_retried(
+async def test_guard_agent_in_hook_is_charged_and_can_block_the_request(
     provider: Provider,
 ) -> None:
     provider.scripts["guard"] = [Says("Off topic.")]

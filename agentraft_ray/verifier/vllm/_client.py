@@ -17,7 +17,7 @@ from agentraft_ray.verifier.vllm._settings import Input, Mode, Scores
 
 __all__ = ["ServerClient"]
 
-_MAX_LOGPROBS = 20  # per token; vLLM's default limit
+_MAX_LOGPROBS = 20  # The number of alternatives per token. This is vLLM's default limit.
 _MAX_BODY_BYTES = 16 * 1024 * 1024
 # vLLM closes idle connections after 5 s, and a request on a closing connection fails.
 _KEEP_ALIVE_S = 3.0
@@ -222,7 +222,7 @@ def _tokens(response: Mapping[str, Any]) -> int:
 
 
 def _sigmoid(logit: float) -> float:
-    return 0.5 * (1.0 + math.tanh(logit / 2))  # this form cannot overflow
+    return 0.5 * (1.0 + math.tanh(logit / 2))  # This form of the sigmoid cannot overflow.
 
 
 def _error_message(body: Mapping[str, Any]) -> str:

@@ -199,7 +199,8 @@ def _plain(path: Path, name: str, model: str, kind: Kind) -> ModelFiles:
     longest = int(
         (config.get("text_config") or config).get("max_position_embeddings") or MAX_PROMPT_TOKENS
     )
-    longest -= 2 if config.get("model_type") in _ROBERTA_TYPES else 0  # their positions start at 2
+    # The position ids of RoBERTa models start at 2.
+    longest -= 2 if config.get("model_type") in _ROBERTA_TYPES else 0
     separator = _pair_separator(path, config) if kind == "pairs" and len(labels) > 1 else ""
     return ModelFiles(
         model, name, digest_of_model(path), labels, min(longest, MAX_PROMPT_TOKENS), separator

@@ -75,7 +75,7 @@ def label_shares(seen: Iterable[tuple[str, float]]) -> list[float]:
 # Models are recognized by name. Each was trained on its prompt, so the prompts must not be changed.
 
 _MAX_SOURCE_CHARS, _WINDOW_CHARS = 12_000, 6_000
-_MAX_LOGPROBS = 20  # per token; vLLM's default limit
+_MAX_LOGPROBS = 20  # The number of alternatives per token. This is vLLM's default limit.
 
 
 @dataclass(frozen=True, slots=True)

@@ -145,7 +145,7 @@ class SupervisedServer:
 
     def close(self) -> None:
         """Kill the server and wait for it to exit. Open requests fail."""
-        with contextlib.suppress(RuntimeError):  # already closed
+        with contextlib.suppress(RuntimeError):  # The event loop may already be closed.
             self._loop.call_soon_threadsafe(self._task.cancel)
         self._thread.join(2 * _EXIT_TIMEOUT_S)
 
