@@ -92,7 +92,8 @@ def triage(prompt: str) -> Pipeline:
         )
     )
 
-    async def answer(ctx: StepContext) -> Answer:  # the annotation declares the columns
+    # The return annotation determines the columns of the results.
+    async def answer(ctx: StepContext) -> Answer:
         result: Answer = await agent(ctx)
         return result
 

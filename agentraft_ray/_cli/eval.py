@@ -509,8 +509,8 @@ def _tasks_of(file: Path) -> list[Task]:
             ) from None
         if unknown or not isinstance(goal, str) or not isinstance(inputs, dict):
             raise click.UsageError(
-                f"{file}, line {number}: a task must have only a goal (text), inputs (an object) "
-                "and an id."
+                f"{file}, line {number}: a task may only have the keys goal (a string), inputs "
+                "(an object) and id."
             )
         given = entry.get("id")
         tasks.append(

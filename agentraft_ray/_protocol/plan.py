@@ -158,7 +158,10 @@ class Plan:
         if spec.repeats > 1 and any(
             step.parents != ((k - 1,) if k else ()) for k, step in enumerate(spec.block)
         ):
-            raise InvalidPipeline(f"plan {spec.name!r}: a repeated block must be a chain")
+            raise InvalidPipeline(
+                f"plan {spec.name!r}: the steps of a repeated block must be a chain, in which "
+                "each step depends only on the previous step"
+            )
         self.spec = spec
         self.policies = spec.policies
         self.width = len(spec.block)

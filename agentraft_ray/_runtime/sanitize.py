@@ -137,11 +137,13 @@ def _plain(result: VerificationResult, cost: Cost, verifier: str) -> Verificatio
         result.evidence,
     )
     if not isinstance(kind, VerdictKind) or result.passed is not (kind is VerdictKind.PASS):
-        raise ValueError(f"passed={result.passed!r} contradicts kind={kind!r}")
+        raise ValueError(f"the verdict's passed={result.passed!r} contradicts kind={kind!r}")
     if not isinstance(error_type, ErrorType) or (
         result.passed and error_type is not ErrorType.NONE
     ):
-        raise ValueError(f"passed={result.passed!r} contradicts error_type={error_type!r}")
+        raise ValueError(
+            f"the verdict's passed={result.passed!r} contradicts error_type={error_type!r}"
+        )
     if type(confidence) is not float and not isinstance(confidence, numbers.Real):
         raise TypeError(f"confidence must be a number, got {type(confidence).__name__}")
     if not 0.0 <= confidence <= 1.0:

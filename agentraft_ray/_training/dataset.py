@@ -152,8 +152,8 @@ def _spans(spans: Any, case: LabelledCase) -> tuple[tuple[int, int], ...]:
     output = case.request.output
     if spans and (case.is_right or not isinstance(output, str)):
         raise ValueError(
-            '"spans" must mark parts of a wrong output that is a text. Remove them or correct the '
-            "label."
+            '"spans" is allowed only if the output is a string that is labelled as wrong. Remove '
+            '"spans" or correct the label.'
         )
     for span in spans if isinstance(spans, list) else [spans]:
         is_pair = (

@@ -126,7 +126,7 @@ async def with_interrupts(
             await _answer(frame, scope.child(b"answer", b"%d" % number), request)
         ]
         scope.restart()
-    raise AssertionError("unreachable")
+    raise AssertionError("internal error: the loop over a node's interrupts ended without a result")
 
 
 async def ask(

@@ -58,8 +58,8 @@ class LostArtifact:
 
     def _fail(self, *_: object) -> NoReturn:
         raise NonRetryableError(
-            "An artifact that the graph uses must be data or a numpy array to survive a restart, "
-            f"got {self._kind}. Return data from the tool."
+            "The graph uses a tool artifact that was lost in a restart. An artifact must be data "
+            f"or a numpy array to be recorded, got {self._kind}. Return data from the tool."
         )
 
     __bool__ = __len__ = __iter__ = __getitem__ = __str__ = _fail

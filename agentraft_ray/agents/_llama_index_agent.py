@@ -121,8 +121,8 @@ def _start_fields(ctx: StepContext, message: str, prompt: Prompt) -> dict[str, A
     if hint is not None:
         if not isinstance(fields.get(message), str):
             raise NonRetryableError(
-                f"The field {message!r} must be text to receive the hint of a rejection. Set "
-                "message= to a text field."
+                f"The field {message!r} must be text, so that the hint from a rejected attempt "
+                "can be added to it. Set message= to a text field."
             )
         fields[message] += f"\n\n{hint}"
     return fields

@@ -155,8 +155,8 @@ class AgentState:
         """
         if not self.is_mutable:
             raise NonRetryableError(
-                f"{self._option} must be a factory of mutable objects, because this run has "
-                "recorded changes to it."
+                f"This run has recorded changes to {self._option}, so {self._option} must be a "
+                "factory that returns a mutable object."
             )
         try:
             _Reader(self._graph).apply(self._codec.decode(data))

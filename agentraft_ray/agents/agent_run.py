@@ -269,7 +269,7 @@ class AgentRun:
         """End the attempt with `error` in a way that the framework cannot catch."""
         execution = self.journal.execution
         await execution.host.enter(lambda bridge: bridge.on_host(execution.abort_with(error)))
-        raise AssertionError("the attempt has ended")
+        raise AssertionError("internal error: the agent continued after its attempt had ended")
 
     # --- the rules behind `Turn`, for adapters whose calls do not form a sequence of turns ---
 

@@ -476,9 +476,7 @@ def _reporting_damage(file: _File) -> Iterator[None]:
         raise
     except (ValueError, EOFError, zlib.error, gzip.BadGzipFile) as error:
         # pyarrow.ArrowInvalid is a ValueError.
-        raise InvalidConfig(
-            f"The input {file.name} must be a complete, valid file, got the error: {error}"
-        ) from error
+        raise InvalidConfig(f"The input {file.name} is incomplete or invalid: {error}") from error
 
 
 def _count_parquet(file: _File) -> int:

@@ -151,8 +151,8 @@ def checked_settings(*, budget: Budget | None, **given: str | float | None) -> d
         )
     if budget.tokens is None and budget.usd is None and Amount.of(budget.reserve) != NOTHING:
         raise InvalidConfig(
-            "A budget with a reserve must have a limit in tokens or usd. Otherwise it would "
-            "remove the batch's stored limit."
+            "A batch budget that sets reserve= must also set a limit in tokens or usd. Otherwise "
+            "it would remove the batch's stored limit."
         )
     tokens = None if budget.tokens is None else int(budget.tokens)
     return settings | {

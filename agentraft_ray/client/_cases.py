@@ -234,4 +234,4 @@ def _history_steps(plan: Plan, step: int) -> Iterable[int]:
 
 
 def _never_run(_: object) -> None:
-    raise AssertionError("The step of a labelled case must only be verified, never run.")
+    raise AssertionError("The step of a labelled case is a placeholder and must not be run.")

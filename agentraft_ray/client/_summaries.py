@@ -327,6 +327,7 @@ def _parse_cursor(after: str | None) -> tuple[bool, RunPlace | None]:
     match = _CURSOR.fullmatch(after)
     if match is None:
         raise InvalidConfig(
-            f"{after!r:.200} is not a valid cursor; pass `next` of a page unchanged"
+            f"{after!r:.200} is not a valid cursor. Pass the `next` value of the previous page "
+            "unchanged."
         )
     return match[1] == "f", RunPlace(int(match[2]), match[3])

@@ -412,8 +412,8 @@ class _Jobs:
         if not callable(confirm) or not confirm(new):
             if not new:
                 raise InvalidConfig(
-                    "the evaluation must be confirmed, because I/O that bypasses the context runs "
-                    "again. Pass --yes."
+                    "the evaluation must be confirmed, because it repeats any I/O that a step "
+                    "performs outside ctx.call and ctx.once. Pass --yes."
                 )
             raise InvalidConfig(
                 f"these tools are declared neither as effects nor as read-only: {', '.join(new)}. "

@@ -124,7 +124,10 @@ class Fault:
             TypeError: The fault is a disruption.
         """
         if self.change is None:
-            raise TypeError(f"fault {self.name!r} is a disruption and does not change values.")
+            raise TypeError(
+                f"fault {self.name!r} cannot be applied to a value, because it has a disruption "
+                "instead of a change function."
+            )
         changed = self.change(copy.deepcopy(value), context)
         return (
             NOT_APPLICABLE

@@ -84,8 +84,8 @@ class _Precondition:
             for parameter in parameters
         ):
             raise InvalidConfig(
-                f"the parameters of rule {name!r} must be usable as keywords, because they are "
-                "bound by name."
+                f"rule {name!r} must not have positional-only parameters or *args, because its "
+                "arguments are passed by name."
             )
         named = [
             parameter for parameter in parameters if parameter.kind is not parameter.VAR_KEYWORD
@@ -412,8 +412,8 @@ class Guard:
         matches = candidates & self._tools.keys()
         if len(matches) != 1:
             raise InvalidConfig(
-                "the function or the name of a guarded effect must match exactly one of the "
-                f"guard's effects {sorted(self._tools)}, got {sorted(candidates)}."
+                "ctx.once(..., guard=) must match exactly one of the guard's effects "
+                f"{sorted(self._tools)} by its function or name, got {sorted(candidates)}."
             )
         tool = matches.pop()
         if not self._shadow and (

@@ -447,8 +447,8 @@ class RulesVerifier(Verifier):
     ) -> None:
         if min_length < 0 or (max_length is not None and max_length < max(1, min_length)):
             raise InvalidConfig(
-                "min_length must be at least 0, and max_length at least 1 and min_length, got "
-                f"min_length={min_length}, max_length={max_length}."
+                "min_length must be at least 0, and max_length must be positive and at least "
+                f"min_length, got min_length={min_length}, max_length={max_length}."
             )
         keywords = (
             (required_keywords,)

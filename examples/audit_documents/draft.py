@@ -30,8 +30,8 @@ __all__ = [
 
 SECTIONS = ("Summary", "Documents", "Figures", "Quotations", "Licences", "Findings", "Not read")
 _SHOWN = {"Documents": 30, "Figures": 25, "Quotations": 10, "Not read": 50}
-_FINDINGS_SHOWN = 12  # Per kind of finding.
-_DOCUMENTS_NAMED = 3  # Per finding.
+_FINDINGS_SHOWN = 12  # The number of findings to show of each kind.
+_DOCUMENTS_NAMED = 3  # The number of documents to name in each finding.
 
 
 class Claim(TypedDict):

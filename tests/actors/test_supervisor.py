@@ -464,7 +464,8 @@ async def test_child_removed_during_check_is_not_recreated(
     await actor_factory.asked.wait()
     await harness.supervisor.remove("w")
     if comes_back:
-        actor_factory.refuses = {"create"}  # it is not there yet when the look ends
+        # The child does not exist yet when the health check ends.
+        actor_factory.refuses = {"create"}
         await harness.supervisor.add(SPEC)
         actor_factory.refuses = set()
     actor_factory.answer.set()

@@ -23,7 +23,7 @@ from agentraft_ray.testing._crashes import CrashingHost, Reviewer
 from agentraft_ray.verifier import CallableVerifier
 
 TASK = Task("Go", id="run")
-TOKENS = 11  # of each response that is not streamed
+TOKENS = 11  # The tokens of each response that is not streamed.
 Reply = str | list[tuple[str, dict[str, Any]]]
 """A final text, or tool calls."""
 

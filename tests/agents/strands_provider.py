@@ -17,7 +17,7 @@ from strands.models.openai import OpenAIModel
 from agentraft_ray.testing.model_server import ModelServer, ProviderRequest, Reply
 
 CLAUDE = "us.anthropic.claude-sonnet-4-20250514-v1:0"
-TOKENS = 150  # of a response with the default usage
+TOKENS = 150  # The tokens of a response with the default usage.
 
 _SESSION = boto3.Session("key", "secret", region_name="us-east-1")
 

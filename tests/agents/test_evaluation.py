@@ -84,7 +84,7 @@ async def test_faults_reach_the_agent_and_effects_do_not_run(framework: str) -> 
     # Some frameworks show the error to the model, and the others raise it.
     error = trials["tool_result", "tool_error"].verified
     assert error.outcome == ("silent" if framework in ("openai_agents", "strands") else "recovered")
-    if framework != "langgraph":  # its record of a response is opaque
+    if framework != "langgraph":  # LangGraph's record of a response is opaque.
         assert "41 EUR" in trials["model_response", "wrong_text"].verified.output
 
 

@@ -64,7 +64,7 @@ from tests.certificates import one_authority  # noqa: F401 - a fixture
 
 DONE = Reply(text="Done.")
 BUSY = Reply(status=429, message="Rate limit reached.")
-TOKENS = 150  # of each reply
+TOKENS = 150  # The tokens of each reply.
 CARD = "4111 1111 1111 1111"
 
 actions = SideEffects()

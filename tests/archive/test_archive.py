@@ -136,7 +136,8 @@ async def test_archived_runs_read_the_same(
     expected = await everything(Client(store))
     report = await Client(store).archive()
     assert (report.runs, report.files, rows(location)) == (2, 1, ["bad", "good"])
-    reader = Client(open_store(archive=None))  # it finds the location in the store
+    # The reader finds the archive's location in the store.
+    reader = Client(open_store(archive=None))
     assert await everything(reader) == expected
     assert (await audit_file(await reader.export("good"), reader.logs.cipher)).is_sound
 
@@ -432,7 +433,7 @@ async def test_late_restoration_changes_no_totals(open_store: Open) -> None:
     await finish(store, "bad")
     await store.archive_finished()
     pointer = (await get_meta(store, "bad")).archived
-    await store.read("bad")  # which caches the file
+    await store.read("bad")  # Reading the run caches its file.
     await archive_again(other, "bad")
     await store._archived.restore("bad", pointer)
     assert (await listed(Client(store)), await counts(store)) == (["bad"], (1, 1))
@@ -524,7 +525,7 @@ async def test_old_run_does_not_get_the_expiry_of_a_new_one(
 async def test_encrypted_logs_stay_encrypted(open_store: Open, tmp_path: Path) -> None:
     store, key = open_store(), bytes(32)
     await finish(store, "good", "bad", encryption_key=key)
-    await open_store().archive_finished()  # needs no key
+    await open_store().archive_finished()  # Archiving needs no encryption key.
     table = open_dataset(tmp_path / "archive").to_table()
     index = store._archived.index(next((tmp_path / "archive" / "agentraft").glob("*.parquet")).stem)
     assert not any(
@@ -572,7 +573,8 @@ async def test_archived_runs_expire_after_retention(
 ) -> None:
     brief, lasting = open_store(limits=Limits(archive_retention_s=3)), open_store()
     await finish(lasting, "lasting")
-    await brief.archive_finished()  # which must not shorten the retention that the writer chose
+    # Archiving must not shorten the retention that the run's writer chose.
+    await brief.archive_finished()
     async with wrap(PIPELINE, store=brief) as runner:
         await runner.run(task("brief"))
         await brief.archive_finished()

@@ -95,13 +95,13 @@ def test_thresholds_for_probabilities_zero_and_one_are_exact() -> None:
 @given(SEEDS, st.integers(0, 10**6), scenarios(), scenarios())
 @settings(max_examples=30)
 def test_first_attempts_do_not_depend_on_verifier_settings(
-    seed: int, trial: int, one: Scenario, other: Scenario
+    seed: int, trial: int, scenario: Scenario, other: Scenario
 ) -> None:
-    fault = replace(one.fault, upstream=0.0)
-    first = TrialModel(replace(one, fault=fault), seed)
-    second = TrialModel(replace(other, n_steps=one.n_steps, fault=fault), seed)
-    wrong = [first.output(trial, step, 0) for step in range(one.n_steps)]
-    assert [second.output(trial, step, 0) for step in range(one.n_steps)] == wrong
+    fault = replace(scenario.fault, upstream=0.0)
+    first = TrialModel(replace(scenario, fault=fault), seed)
+    second = TrialModel(replace(other, n_steps=scenario.n_steps, fault=fault), seed)
+    wrong = [first.output(trial, step, 0) for step in range(scenario.n_steps)]
+    assert [second.output(trial, step, 0) for step in range(scenario.n_steps)] == wrong
     assert first.right_unprotected(trial) is all(kind is Kind.RIGHT for kind in wrong)
 
 

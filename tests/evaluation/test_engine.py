@@ -376,7 +376,8 @@ async def test_effects_never_run_in_threads_child_runs_or_other_calls() -> None:
             lambda: ctx.once("thread", send, amount),
             lambda: ctx.run(child, Task("Send", {"amount": amount})),
         ):
-            thread = threading.Thread(target=work)  # it does not inherit the context
+            # A plain thread does not inherit the context variables.
+            thread = threading.Thread(target=work)
             thread.start()
             thread.join()
         return "done"

@@ -13,7 +13,7 @@ from agentraft_ray.evaluation import EvaluationReport, Fault, evaluate
 from agentraft_ray.verifier import CallableVerifier
 
 P_WRONG, RECALL, FALSE_ALARMS, RETRIES = 0.4, 0.7, 0.2, 2
-# A and b: how one attempt is committed.
+# The probabilities that one attempt commits a right output and a wrong output.
 RIGHT, WRONG = (1 - P_WRONG) * (1 - FALSE_ALARMS), P_WRONG * (1 - RECALL)
 REJECTED = 1 - RIGHT - WRONG
 

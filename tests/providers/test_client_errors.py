@@ -153,11 +153,11 @@ def test_http_status_determines_outage_kind(
 
 
 @pytest.mark.parametrize("client", CLIENTS)
-@pytest.mark.parametrize("what", ["hangs-up", "silent"])
+@pytest.mark.parametrize("behavior", ["hangs-up", "silent"])
 def test_unanswered_request_is_not_safe_to_retry(
-    client: Callable[[str], None], what: str, service: str
+    client: Callable[[str], None], behavior: str, service: str
 ) -> None:
-    outage = outage_of(raised_by(lambda: client(f"{service}/{what}")))
+    outage = outage_of(raised_by(lambda: client(f"{service}/{behavior}")))
     assert outage is not None
     assert not outage.is_harmless
 

@@ -203,15 +203,15 @@ NO_VERDICTS = {
 }
 
 
-@pytest.mark.parametrize("what", NO_VERDICTS)
+@pytest.mark.parametrize("failure", NO_VERDICTS)
 @pytest.mark.parametrize("on_fault", ["closed", "l1"])
 async def test_high_criticality_step_never_passes_unverified(
-    server: ModelServer, what: str, on_fault: str
+    server: ModelServer, failure: str, on_fault: str
 ) -> None:
-    server.script = Answers(NO_VERDICTS[what])
-    limits = replace(SOON_OVER, call_timeout_s=0.1) if what == "slow" else SOON_OVER
+    server.script = Answers(NO_VERDICTS[failure])
+    limits = replace(SOON_OVER, call_timeout_s=0.1) if failure == "slow" else SOON_OVER
     # The output may have caused the missing verdict, so there is no fallback.
-    may_pass = on_fault == "l1" and what != "reply without verdict"
+    may_pass = on_fault == "l1" and failure != "reply without verdict"
     for criticality, passes in ((Criticality.HIGH, False), (Criticality.MEDIUM, may_pass)):
         steps = Steps(criticality)
         tiers = TieredVerifier(l2=verifier(server, "openai", limits=limits), on_fault=on_fault)  # type: ignore[arg-type]

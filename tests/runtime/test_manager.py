@@ -122,7 +122,7 @@ async def test_command_sent_during_submission_is_applied() -> None:
             if admissions[0].run_id == "r":
                 await self.push_command("r", cancel_command("ann"))
                 await self.push_command("other", cancel_command("ann"))
-                # So the entry for "r" has been read too.
+                # The queue is read in order, so the entry for "r" has then been read too.
                 await until(lambda: "other" in self.read_ids)
             return answers
 

@@ -295,7 +295,8 @@ class SyncVerifier(Verifier):
     """A verifier whose `verify` is a plain ``def``."""
 
     def verify(self, request: VerifyInput) -> VerificationResult:  # type: ignore[override]
-        assert threading.current_thread() is not threading.main_thread()  # It may block there.
+        # A sync verifier runs in another thread, where it may block.
+        assert threading.current_thread() is not threading.main_thread()
         return (
             VerificationResult.ok()
             if request.output == "right"

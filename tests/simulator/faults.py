@@ -17,31 +17,31 @@ __all__ = ["NO_FAULTS", "Faults"]
 class Faults:
     """The probability of each fault. The comments give the occasions on which it can occur."""
 
-    # a coordinator, at every append
+    # Faults of a coordinator, drawn at every append.
     crash_before_append: float = 0.0
     crash_after_append: float = 0.0  # written, not acknowledged
     crash_amid_commands: float = 0.0  # acknowledged, with only some commands executed
-    # a coordinator, every few seconds
+    # A fault of a coordinator, drawn every few seconds.
     pause: float = 0.0
     # The share of pauses in which the clock is frozen too, so that the process does not notice.
     frozen_clock: float = 0.0
     drain: float = 0.0
-    caller_gives_up: float = 0.0  # a program, for each run that it follows
+    caller_gives_up: float = 0.0  # A fault of a program, drawn for each run that it follows.
     renewal_lost: float = 0.0
-    # the store, at every write
+    # Faults of the store, drawn at every write.
     request_lost: float = 0.0
     request_late: float = 0.0  # applied long after the client has timed out and resent it
     request_twice: float = 0.0
     answer_lost: float = 0.0  # written, but the reply times out
-    # the store, at every read
+    # A fault of the store, drawn at every read.
     read_slow: float = 0.0
     read_fails: float = 0.0
-    # the store, once per simulation
+    # Faults of the store, drawn once per simulation.
     outage: float = 0.0
     failover: float = 0.0  # the store restarts without its latest records
     failover_at_claim: float = 0.0  # at each claim, which becomes the first lost record
     crash_at_failover: float = 0.0  # for each coordinator, as in a power outage
-    # a worker or a verifier, at every call
+    # Faults of a worker or a verifier, drawn at every call.
     worker_lost: float = 0.0
     reply_late: float = 0.0
     reply_twice: float = 0.0
@@ -57,10 +57,10 @@ class Faults:
     # The share of blamed outputs that are rejected regardless of quality.
     suspect_rejected: float = 0.0
     verdict_lost: float = 0.0
-    # the breaker, at every request
+    # Faults of the breaker, drawn at every request.
     permit_lost: float = 0.0
     permit_twice: float = 0.0
-    # the operators, at every visit
+    # Actions of the operators, drawn each time that they check a run.
     late_command: float = 0.0  # a command for another output or an earlier lineage
     denial: float = 0.0
     cancel: float = 0.0

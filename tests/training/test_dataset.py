@@ -83,7 +83,7 @@ def test_wrong_output_without_spans_is_one_example(tmp_path: Path) -> None:
         (ROW | {"span": [[0, 3]]}, "span"),
         (ROW | {"spans": [[0, 41]]}, "end <= 40"),
         (ROW | {"spans": [0, 3]}, r"must be \[start, end\]"),
-        (ROW | {"spans": [[0, 3]], "label": "supported"}, "of a wrong output"),
+        (ROW | {"spans": [[0, 3]], "label": "supported"}, "labelled as wrong"),
         (ROW | {"spans": [[0, 3]], "output": {"city": "Oslo"}}, "that is a text"),
     ],
 )

@@ -37,11 +37,11 @@ def test_long_sentence_is_split_without_loss() -> None:
 
 
 @pytest.mark.parametrize(
-    ("one", "other"),
+    ("word", "other"),
     [("invoices", "Invoice"), ("1,200.00", "1200"), ("Wi-Fi", "WiFi"), ("किताबें", "किताब")],
 )
-def test_word_variants_have_the_same_stems(one: str, other: str) -> None:
-    assert terms(one) == terms(other)
+def test_word_variants_have_the_same_stems(word: str, other: str) -> None:
+    assert terms(word) == terms(other)
 
 
 def test_record_has_one_line_per_value() -> None:

@@ -23,7 +23,7 @@ from agentraft_ray.verifier.vllm._command import _is_cpu_build
 from agentraft_ray.verifier.vllm._settings import Scores
 from tests.lean_python import LEAN_PATH
 
-DEADLINE_S = 900  # per test, which may have to start servers on a busy machine
+DEADLINE_S = 900  # The limit for one test, which may have to start servers on a busy machine.
 SMALL: dict[str, Any] = {"kv_bytes": 64 * 1024**2, "dtype": "float32", "max_prompt_tokens": 512}
 
 if importlib.util.find_spec("vllm") is None:

@@ -359,7 +359,7 @@ class StepCall:
     async def abort(self, error: Exception) -> NoReturn:
         """End the attempt with `error` without raising it, so that step code cannot catch it."""
         await self.bridge.on_host(self.execution.abort_with(error))
-        raise AssertionError("the attempt has ended")
+        raise AssertionError("internal error: the call continued after its attempt had ended")
 
     def _describe(self, output: Any, outcome: CallOutcome) -> None:
         """Add the function's result or error text to the call's trace details."""

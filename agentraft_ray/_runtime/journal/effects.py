@@ -197,8 +197,8 @@ class _ChildHistory:
             == "fail"
         ):
             raise NonRetryableError(
-                f"a new child run could repeat the effects of an earlier one ({names}), and a "
-                "reviewer stopped it"
+                "a reviewer stopped the step, because its new child run could repeat the effects "
+                f"of an earlier child run ({names})"
             )
 
     async def _effects_of(self, child: KnownChild, pipeline: Pipeline) -> str:
@@ -295,8 +295,8 @@ class EffectHistory:
         ):
             tools = ", ".join(repr(record.public_name) for record in records)
             raise NonRetryableError(
-                f"the step skipped the effect {tools} that it had performed earlier, and a "
-                "reviewer stopped it"
+                f"a reviewer stopped the step, because it skipped the effect {tools} that it had "
+                "performed earlier"
             )
         for record in records:
             if self._unrequested.pop(record.id, None) is not None:

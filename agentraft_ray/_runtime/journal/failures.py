@@ -241,7 +241,7 @@ def _rebuild(record: dict[str, Any]) -> Exception:
             if _text_of(error) == record["text"]:
                 error.__cause__ = record["cause"] and _rebuild(record["cause"])
                 return error
-    raise AssertionError("a subclass of Exception can always be created")
+    raise AssertionError("internal error: the recorded exception could not be rebuilt")
 
 
 def _instantiate(kind: type[Exception], record: dict[str, Any]) -> Exception:

@@ -529,7 +529,7 @@ def _trace_of(
 
 
 def _no_function() -> None:
-    raise AssertionError("this kind of call does not run a function")
+    raise AssertionError("internal error: this kind of call has no function to run")
 
 
 def _name_of(fn: Callable[..., Any]) -> str:
@@ -542,8 +542,8 @@ def _name_of(fn: Callable[..., Any]) -> str:
         or "<lambda>" in name
     ):
         raise TypeError(
-            f"ctx.call cannot identify {fn!r:.100} after a restart. Pass name=, and pass "
-            "everything it depends on as arguments."
+            f"ctx.call cannot identify {fn!r:.100} after a restart, because it is not a plain "
+            "named function. Pass name=, and pass everything it depends on as arguments."
         )
     module = (
         module_name(plain.__globals__)

@@ -102,7 +102,8 @@ def open_model(
     base = str(config.get("base_model_name_or_path") or "")
     if config.get("peft_type") != "LORA" or not base:
         raise InvalidConfig(
-            f"{path} must be a LoRA adapter that names its base model. Check {_ADAPTER_CONFIG}."
+            f"{path} must be a LoRA adapter that names its base model. Check peft_type and "
+            f"base_model_name_or_path in {_ADAPTER_CONFIG}."
         )
     if revision:
         raise InvalidConfig(

@@ -83,7 +83,8 @@ async def single_node(directory: Path) -> AsyncIterator[System]:
                     {"load": load, "document": LOADS[load].document(run_id)},
                 )
 
-            for attempt in range(1, _START_ATTEMPTS + 1):  # until the partitions have leaders
+            # Retry until the partitions have leaders.
+            for attempt in range(1, _START_ATTEMPTS + 1):
                 try:
                     await post(
                         "admin", "deployments", {"uri": f"http://127.0.0.1:{ports['service']}"}

@@ -34,7 +34,7 @@ from tests.agents.whole_agents import (
     run,
 )
 
-pytestmark = pytest.mark.filterwarnings(  # about ADK's own code
+pytestmark = pytest.mark.filterwarnings(  # Ignore the warnings about ADK's own code.
     r"ignore:\[EXPERIMENTAL\]:UserWarning",
     "ignore:The `plugins` argument is deprecated:DeprecationWarning",
 )

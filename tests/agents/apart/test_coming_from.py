@@ -20,8 +20,8 @@ ROOT = Path(__file__).resolve().parents[3]
 PAGE = (ROOT / "docs" / "how-to/coming-from.md").read_text()
 SOON_S = 120
 
-# Between the common functions and the program. Temporal imports the program again, and calls
-# nothing then.
+# This code is inserted between the common functions and the program. Temporal imports the program a
+# second time, which makes no calls.
 COUNTING = """
 import functools
 

@@ -20,7 +20,8 @@ from agentraft_ray.agents import crewai
 from agentraft_ray.pipeline import StepFunction
 from tests.agents.whole_agents import MODEL, Tool, Turn, WholeAgentSuite, assert_charged, run
 
-pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")  # CrewAI's own fields
+# Ignore the deprecation warnings about CrewAI's own fields.
+pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 
 
 class TestCrewAI(WholeAgentSuite):

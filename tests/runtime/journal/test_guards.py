@@ -290,7 +290,7 @@ async def test_human_refusal_of_repeated_effect_persists() -> None:
     shop = Shop()
     shop.errors = [ConnectionResetError()]
     shop.add_verifier(UNSURE)
-    # Allow it; it has not happened; refuse it.
+    # The answers approve the effect, report that it has not happened, and then refuse it.
     result = await run_with_answers(coordinator_for(shop.step(80, 80)), "yes", "no", "no")
     assert (result.output, shop.paid) == ([REFUSED, REFUSED], [])
 

@@ -19,7 +19,8 @@ __all__ = ["Verdicts"]
 
 _TOOLS = [f"{kind}{number}" for kind in ("pay", "declared", "approved") for number in range(6)]
 _QUESTION = re.compile(r"May (\w+) run with")
-_MAX_OBJECTIONS = 6  # then the rule always passes, so that the run can succeed
+# After this many objections the rule always passes, so that the run can succeed.
+_MAX_OBJECTIONS = 6
 
 
 @dataclass(slots=True)

@@ -70,7 +70,7 @@ class Request:
 class _Entry:
     request: Request
     outcome: str
-    tick: int  # of the first receipt
+    tick: int  # The tick at which the step first received the outcome.
     latest: int  # the tick of the first receipt in the latest retry that requested it
     order: int | None  # the tick of the first receipt since the last retry, or None
 

@@ -191,11 +191,11 @@ class _Generator:
 class Faults:
     """The probability of each fault per occasion. Each world enables a random subset."""
 
-    # at each append, and at the start and end of each function
+    # Drawn at each append, and at the start and end of each function.
     crash: float = 0.0
     drain: float = 0.0
     cancel: float = 0.0
-    # at each run of a function
+    # Drawn at each run of a function.
     timeout: float = 0.0  # the attempt expires while the function runs
     hang: float = 0.0
     error: float = 0.0
@@ -203,8 +203,8 @@ class Faults:
     outage: float = 0.0
     long_outage: float = 0.0
     invalid_key: float = 0.0
-    ambiguous_failure: float = 0.0  # of an effect
-    # at the end of each attempt
+    ambiguous_failure: float = 0.0  # Drawn only for effects.
+    # Drawn at the end of each attempt.
     step_error: float = 0.0
     rejection: float = 0.0
     rollback: float = 0.0

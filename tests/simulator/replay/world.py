@@ -58,7 +58,7 @@ _MAX_ELAPSED_S = 5_000.0
 _MAX_RESUMES = 200
 _GUARDED_SEEDS = 5  # in one of this many worlds, every effect has a guard
 _BREAKER_RUNS = 5
-_COOLDOWN_S = 20.0  # less than the default
+_COOLDOWN_S = 20.0  # This is shorter than the default cooldown.
 
 
 class World:
