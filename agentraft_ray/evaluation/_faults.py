@@ -105,7 +105,7 @@ class Fault:
             )
         if self.change is not None and "infrastructure" in self.sites:
             raise ValueError(
-                f"fault {self.name!r} cannot combine change= with the site 'infrastructure', "
+                f"fault {self.name!r} must not combine change= with the site 'infrastructure', "
                 "which has no value to change. Use disruption= instead."
             )
         object.__setattr__(self, "sites", tuple(self.sites))

@@ -128,7 +128,7 @@ async def test_missing_tool_argument_blocks_the_call() -> None:
         (refund, lambda trace, amuont=0: True, "amuont"),
         ("refund", lambda amuont: True, "amuont"),
         ("refnud", lambda: True, "refnud"),
-        (refund, lambda *args: True, "keywords"),
+        (refund, lambda *args: True, "passed by name"),
         (refund, None, "function or a Verifier"),
         (refund, CallableVerifier, "Verifier instance"),
         (lambda: None, lambda: True, "named function"),

@@ -84,7 +84,7 @@ def test_wrong_output_without_spans_is_one_example(tmp_path: Path) -> None:
         (ROW | {"spans": [[0, 41]]}, "end <= 40"),
         (ROW | {"spans": [0, 3]}, r"must be \[start, end\]"),
         (ROW | {"spans": [[0, 3]], "label": "supported"}, "labelled as wrong"),
-        (ROW | {"spans": [[0, 3]], "output": {"city": "Oslo"}}, "that is a text"),
+        (ROW | {"spans": [[0, 3]], "output": {"city": "Oslo"}}, "is a string"),
     ],
 )
 def test_invalid_line_error_names_the_line(row: Any, message: str, tmp_path: Path) -> None:
