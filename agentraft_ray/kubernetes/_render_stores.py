@@ -52,9 +52,14 @@ def render_log_store(cluster: AgentRaftCluster) -> list[Manifest]:
     budget = {"maxUnavailable": 0, "selector": {"matchLabels": selector_of(cluster, "log")}}
     name = name_of(cluster, "log")
     return [
-        *_valkey(cluster, "log", config, container, store.storage, cluster.spec.deletion_policy),
+        *_valkey(cluster, "log", config, container, store.storage, "Retain"),
         manifest(cluster, "policy/v1", "PodDisruptionBudget", name, "log", spec=budget),
     ]
+
+
+def log_claim_name(cluster: AgentRaftCluster) -> str:
+    """Return the name of the claim that the StatefulSet of the managed store creates."""
+    return f"data-{name_of(cluster, 'log')}-0"
 
 
 def render_gcs_store(cluster: AgentRaftCluster) -> list[Manifest]:

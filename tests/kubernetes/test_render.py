@@ -177,12 +177,9 @@ def test_external_store_replaces_the_managed_one() -> None:
     assert settings["AGENTRAFT_DURABILITY"] == "replicated(1)"
 
 
-@pytest.mark.parametrize(
-    ("spec", "policy"), [({}, "Retain"), ({"deletionPolicy": "Delete"}, "Delete")]
-)
-def test_log_volume_follows_the_deletion_policy(spec: dict[str, str], policy: str) -> None:
-    server = find(render_cluster(cluster(**spec)), "StatefulSet", "demo-log")
-    assert server["spec"]["persistentVolumeClaimRetentionPolicy"]["whenDeleted"] == policy
+def test_deleting_the_store_keeps_its_volume() -> None:
+    server = find(render_cluster(cluster(deletionPolicy="Delete")), "StatefulSet", "demo-log")
+    assert server["spec"]["persistentVolumeClaimRetentionPolicy"]["whenDeleted"] == "Retain"
 
 
 def test_job_is_retried_unless_the_batch_is_paused() -> None:

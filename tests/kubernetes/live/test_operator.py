@@ -140,29 +140,36 @@ def test_spec_changes_are_applied(namespace: Namespace) -> None:
     assert not namespace.get("RayService", "demo-api")
 
 
-def test_key_and_volume_survive_deletion(namespace: Namespace) -> None:
+def test_key_and_volume_follow_the_last_deletion_policy(
+    namespace: Namespace, operators: Operators
+) -> None:
+    def claims() -> list[str]:
+        return [item["metadata"]["name"] for item in namespace.items("PersistentVolumeClaim")]
+
+    def delete_with(policy: str) -> None:
+        with operators.stopped():  # both changes arrive between two passes
+            namespace.patch(CLUSTER, "demo", spec={"deletionPolicy": policy})
+            namespace.plane.http.delete(namespace.path(CLUSTER, "demo"))
+        until(lambda: not rendered_objects(namespace), "the garbage collector")
+        until(lambda: "data-demo-gcs-0" not in claims(), "the deletion of the GCS claim")
+        operators.wait_for_passes()
+
     namespace.kubectl("create", "secret", "generic", "demo-encryption", "--from-literal=key=mine")
     start_cluster(namespace, deletionPolicy="Delete")
-    start_cluster(namespace)
-    claims = f"/api/v1/namespaces/{namespace.name}/persistentvolumeclaims"
-
-    def retained_claims() -> list[str]:
-        items = [item["metadata"] for item in namespace.plane.get(claims)["items"]]
-        return [item["name"] for item in items if "ownerReferences" not in item]
-
-    until(lambda: retained_claims() == ["data-demo-log-0"], "the claim to have no owner")
+    until(lambda: len(namespace.items("Pod")) == 2, "the pods of the stores")
+    operators.wait_for_passes()
     secrets = secrets_of(namespace)
     assert secrets["demo-encryption"] == {"key": "bWluZQ=="}
-    namespace.delete(CLUSTER, "demo")
-    until(lambda: not rendered_objects(namespace), "the garbage collector")
-    assert retained_claims() == ["data-demo-log-0"]
+    delete_with("Retain")
+    assert claims() == ["data-demo-log-0"]
 
-    start_cluster(namespace, deletionPolicy="Delete")
+    start_cluster(namespace)
+    until(lambda: len(namespace.items("Pod")) == 2, "the pods of the stores")
+    operators.wait_for_passes()
     assert secrets_of(namespace) == secrets
-    until(lambda: not retained_claims(), "the claim to have an owner")
-    namespace.delete(CLUSTER, "demo")
+    delete_with("Delete")
     assert secrets_of(namespace) == {}
-    until(lambda: not namespace.plane.get(claims)["items"], "the deletion of the claims")
+    until(lambda: not claims(), "the deletion of the claim")
 
 
 def test_foreign_object_is_not_overwritten(namespace: Namespace) -> None:

@@ -49,6 +49,10 @@ rules:
   - apiGroups: [""]
     resources: [secrets]
     verbs: [create, delete]
+  # For `deletionPolicy: Delete`.
+  - apiGroups: [""]
+    resources: [persistentvolumeclaims]
+    verbs: [delete]
   # Pods are created only in dry runs, to report why admission would reject them.
   - apiGroups: [""]
     resources: [pods]
