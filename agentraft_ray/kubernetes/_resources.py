@@ -31,6 +31,15 @@ _MANAGED_VARIABLES = [
     "AGENTRAFT_SERVE_TOKENS",
     "AGENTRAFT_STORE",
 ]
+# KubeRay or the Job of a batch sets these. KubeRay starts no pod if the head has a Redis variable.
+_RESERVED_VARIABLES = [
+    "JOB_NAME",
+    "RAY_AUTH_MODE",
+    "RAY_AUTH_TOKEN",
+    "RAY_REDIS_ADDRESS",
+    "REDIS_PASSWORD",
+    "REDIS_USERNAME",
+]
 
 _Name = Annotated[str, Field(pattern=r"^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$", max_length=253)]
 _Image = Annotated[str, Field(pattern=r"^\S+$", max_length=512)]
@@ -62,6 +71,14 @@ def _immutable(field: str, fix: str) -> Rule:
         f"has(self.{field}) == has(oldSelf.{field}) && "
         f"(!has(self.{field}) || self.{field} == oldSelf.{field})",
         f"{field} cannot be changed. {fix}",
+    )
+
+
+def _not_in_env(names: list[str], fix: str) -> Rule:
+    return Rule(
+        f"!{names}.exists(name, name in self.env)",
+        f"env must not set {', '.join(names)}. {fix}",
+        lambda spec: not spec.env.keys() & names,
     )
 
 
@@ -260,11 +277,8 @@ class ClusterSpec(RayPods):
 
     rules = (
         *RayPods.rules,
-        Rule(
-            f"!{_MANAGED_VARIABLES}.exists(name, name in self.env)",
-            f"env must not set {', '.join(_MANAGED_VARIABLES)}. Use store, archive and api.",
-            lambda spec: not spec.env.keys() & _MANAGED_VARIABLES,
-        ),
+        _not_in_env(_MANAGED_VARIABLES, "Use store, archive and api."),
+        _not_in_env(_RESERVED_VARIABLES, "These names are reserved."),
         Rule(
             "!has(self.archive) || self.archive.startsWith('s3://') || self.volumes.exists(v, "
             "!v.readOnly && (self.archive + '/').startsWith(v.mountPath + '/'))",
@@ -338,6 +352,14 @@ class BatchSpec(Model):
         Rule(
             "has(self.schedule) == has(oldSelf.schedule)",
             "schedule cannot be added or removed. Create a new batch.",
+        ),
+        # A batch that is continued without one of these options keeps the stored value.
+        *(
+            Rule(
+                f"has(self.schedule) || has(self.{field}) || !has(oldSelf.{field})",
+                f"{field} cannot be removed from a batch without a schedule. Set another value.",
+            )
+            for field in ("budget", "verifier")
         ),
         Rule(
             "!has(self.timeZone) || has(self.schedule)",

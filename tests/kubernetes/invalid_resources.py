@@ -21,6 +21,8 @@ INVALID = {
     "duplicate pool": (cluster_document(gpuPools=[GPU_POOL] * 2), "unique names"),
     "duplicate API pool": (cluster_document(api={"gpuPools": [GPU_POOL] * 2}), "unique names"),
     "managed variable": (cluster_document(env={"AGENTRAFT_STORE": "memory"}), "env must not set"),
+    "variable of KubeRay": (cluster_document(env={"REDIS_PASSWORD": "x"}), "names are reserved"),
+    "variable of the Job": (cluster_document(env={"JOB_NAME": "x"}), "names are reserved"),
     "archive in a pod": (cluster_document(archive="/data/old"), "writable volume"),
     "read-only archive": (cluster_document(archive="/data", volumes=_READ_ONLY), "writable volume"),
     "archive beside a volume": (

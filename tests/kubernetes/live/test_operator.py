@@ -55,6 +55,15 @@ def test_immutable_fields(namespace: Namespace) -> None:
         namespace.apply(cluster_document(store={"external": {"secretName": "redis"}}))
 
 
+@pytest.mark.parametrize("spec", [{"budget": {"usd": 1}}, {"verifier": "triage:judge"}])
+def test_stored_option_cannot_be_removed(namespace: Namespace, spec: Manifest) -> None:
+    namespace.apply(batch_document(**spec))
+    with pytest.raises(RuntimeError, match="cannot be removed from a batch without a schedule"):
+        namespace.apply(batch_document())
+    namespace.apply(batch_document("nightly", schedule="@yearly", **spec))
+    namespace.apply(batch_document("nightly", schedule="@yearly"))
+
+
 def test_all_pods_pass_restricted_admission(namespace: Namespace, operators: Operators) -> None:
     full = cluster(**FULL_SPEC)
     objects = [*render_cluster(full), *render_batch(batch(), full)]

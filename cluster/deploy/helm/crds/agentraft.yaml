@@ -527,6 +527,10 @@ spec:
               message: env must not set AGENTRAFT_ARCHIVE, AGENTRAFT_DURABILITY, AGENTRAFT_ENCRYPTION_KEY,
                 AGENTRAFT_RETENTION_S, AGENTRAFT_SERVE_PIPELINES, AGENTRAFT_SERVE_TOKENS, AGENTRAFT_STORE.
                 Use store, archive and api.
+            - rule: '![''JOB_NAME'', ''RAY_AUTH_MODE'', ''RAY_AUTH_TOKEN'', ''RAY_REDIS_ADDRESS'', ''REDIS_PASSWORD'',
+                ''REDIS_USERNAME''].exists(name, name in self.env)'
+              message: env must not set JOB_NAME, RAY_AUTH_MODE, RAY_AUTH_TOKEN, RAY_REDIS_ADDRESS, REDIS_PASSWORD,
+                REDIS_USERNAME. These names are reserved.
             - rule: '!has(self.archive) || self.archive.startsWith(''s3://'') || self.volumes.exists(v,
                 !v.readOnly && (self.archive + ''/'').startsWith(v.mountPath + ''/''))'
               message: archive must be an s3:// URL or a path in a writable volume.
@@ -741,6 +745,10 @@ spec:
               message: goal cannot be changed. Create a new batch.
             - rule: has(self.schedule) == has(oldSelf.schedule)
               message: schedule cannot be added or removed. Create a new batch.
+            - rule: has(self.schedule) || has(self.budget) || !has(oldSelf.budget)
+              message: budget cannot be removed from a batch without a schedule. Set another value.
+            - rule: has(self.schedule) || has(self.verifier) || !has(oldSelf.verifier)
+              message: verifier cannot be removed from a batch without a schedule. Set another value.
             - rule: '!has(self.timeZone) || has(self.schedule)'
               message: timeZone requires a schedule.
             - rule: '!has(self.output) || self.output != self.input'
