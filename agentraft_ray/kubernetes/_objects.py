@@ -136,9 +136,16 @@ def agentraft_pod(
     pod = restricted_pod(cluster) | present(serviceAccountName=spec.service_account_name)
     pod["containers"] = [container]
     for index, volume in enumerate(spec.volumes):
-        source = {"persistentVolumeClaim": {"claimName": volume.claim_name}}
-        mount(pod, f"volume-{index}", source, volume.mount_path, read_only=volume.read_only)
+        name, path = f"volume-{index}", volume.mount_path
+        mount_claim(pod, name, volume.claim_name, path, read_only=volume.read_only)
     return pod
+
+
+def mount_claim(pod: dict[str, Any], name: str, claim: str, path: str, *, read_only: bool) -> None:
+    """Mount a PersistentVolumeClaim in the first container of a pod spec."""
+    # With only a read-only mount, the node attaches the disk for writing and applies `fsGroup`.
+    source = {"persistentVolumeClaim": {"claimName": claim, "readOnly": read_only}}
+    mount(pod, name, source, path, read_only=read_only)
 
 
 def mount(

@@ -16,6 +16,7 @@ from agentraft_ray.kubernetes._objects import (
     agentraft_pod,
     manifest,
     mount,
+    mount_claim,
     name_of,
     present,
     ray_token_key,
@@ -136,8 +137,7 @@ def _worker_group(
             {"key": "nvidia.com/gpu", "operator": "Exists", "effect": "NoSchedule"}
         ]
         if workers.models_claim is not None:
-            source = {"persistentVolumeClaim": {"claimName": workers.models_claim}}
-            mount(pod, "models", source, "/models", read_only=True)
+            mount_claim(pod, "models", workers.models_claim, "/models", read_only=True)
     return group
 
 

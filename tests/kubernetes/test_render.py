@@ -23,6 +23,7 @@ from agentraft_ray.serve.settings import ServeSettings, require_tokens, tokens_o
 from tests.kubernetes.kuberay import SCHEMAS, kuberay_errors, pod_security_errors, pods
 from tests.kubernetes.rendered import (
     FULL_SPEC,
+    GPU_POOL,
     ROOT,
     batch,
     batch_document,
@@ -119,6 +120,15 @@ def test_gpu_pool_has_its_image_gpus_and_models() -> None:
     assert container["resources"]["limits"]["nvidia.com/gpu"] == "1"
     assert {"name": "models", "mountPath": "/models", "readOnly": True} in container["volumeMounts"]
     assert "gpu" not in json.dumps(render_cluster(cluster()))
+
+
+def test_read_only_volumes_are_attached_read_only() -> None:
+    volumes = [{"claimName": "rows", "mountPath": "/rows", "readOnly": True}]
+    ray = find(render_cluster(cluster(volumes=volumes, gpuPools=[GPU_POOL])), "RayCluster", "demo")
+    sources = [
+        item.get("persistentVolumeClaim") for item in pods(ray)["gpu-judge"]["spec"]["volumes"]
+    ]
+    assert [source.get("readOnly") for source in sources if source] == [True, True]
 
 
 def test_every_referenced_secret_key_is_generated() -> None:
