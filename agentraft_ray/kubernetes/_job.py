@@ -185,11 +185,13 @@ class BatchJob:
         """
         try:
             status = await self._report()
-            if status is None or status.pause_kind != "manual":  # a restart must not undo a cancel
+            # A new driver ends a pause, which must not undo a user's pause or cancellation.
+            while status is None or status.pause_kind != "manual":
                 status = await self._drive(arguments)
-            while wait_for_decisions and status.state == "waiting":
+                if not wait_for_decisions or status.state != "waiting":
+                    break
                 await self._wait_for_decision()
-                status = await self._drive(arguments)
+                status = await self._report()
         except (asyncio.CancelledError, AgentRaftError) as error:
             await self._stop_drivers()
             await self._report(str(error))

@@ -2,14 +2,89 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
+from aiohttp import web
+from aiohttp.test_utils import TestServer
 from click.testing import CliRunner
 
 from agentraft_ray._cli.main import cli
-from agentraft_ray.kubernetes._job_protocol import Report, cancel_command, last_report
+from agentraft_ray.batch import AsyncBatch
+from agentraft_ray.client import Client
+from agentraft_ray.kubernetes._job import BatchJob, ray_jobs
+from agentraft_ray.kubernetes._job_protocol import (
+    FINAL_EXIT_CODE,
+    Report,
+    cancel_command,
+    last_report,
+)
+from tests.batch.shop import Shop, batch_of, coordinator_of, tickets, until
 from tests.checkpoint.servers import free_port
+
+
+class Head:
+    """Ray's job API, whose drivers run a batch in this process.
+
+    Attributes:
+        drivers: The task of each submission.
+        requests: The last path segment of each request about one submission.
+        output: The lines that the Job's container has printed.
+    """
+
+    def __init__(self, batch: AsyncBatch) -> None:
+        self.batch = batch
+        self.drivers: list[asyncio.Task[object]] = []
+        self.requests: list[str] = []
+        self.output: list[str] = []
+        self.is_restarted = False
+
+    @contextlib.asynccontextmanager
+    async def job(self, client: Client) -> AsyncIterator[BatchJob]:
+        application = web.Application()
+        application.router.add_route("*", "/api/jobs/{path:.*}", self._respond)
+        async with (
+            TestServer(application) as server,
+            ray_jobs(str(server.make_url("")), "t") as ray,
+        ):
+            yield BatchJob(client, ray, self.batch.name, self.output.append)
+
+    async def _respond(self, request: web.Request) -> web.Response:
+        if not (path := request.match_info["path"]):
+            if request.method == "POST":
+                self.drivers.append(asyncio.create_task(self.batch.run()))
+            return web.json_response([])
+        self.requests.append(path.rpartition("/")[2])
+        if path.endswith("/logs"):
+            return web.json_response({"logs": ""}, status=500 if self.is_restarted else 200)
+        is_running = self.is_restarted or not self.drivers[-1].done()
+        return web.json_response({"status": "RUNNING" if is_running else "SUCCEEDED"})
+
+
+@pytest.fixture(autouse=True)
+def short_waits(monkeypatch: pytest.MonkeyPatch, fast_polling: None) -> None:
+    for name in ("_POLL_S", "_DECISION_POLL_S", "_HEAD_LOSS_TIMEOUT_S"):
+        monkeypatch.setattr(f"agentraft_ray.kubernetes._job.{name}", 0.01)
+
+
+async def test_pause_while_rows_wait_is_not_undone(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with coordinator_of(*Shop().steps(needs_approval=True)) as coordinator:
+        head = Head(batch_of(coordinator, tickets(1)))
+        async with head.job(coordinator.client) as job:
+            wait = job._wait_for_decision
+
+            async def pause_and_wait() -> None:
+                await head.batch.pause()
+                await wait()
+
+            monkeypatch.setattr(job, "_wait_for_decision", pause_and_wait)
+            running = asyncio.create_task(job.run([], wait_for_decisions=True))
+            await until(lambda: running.done() or len(head.drivers) > 1)
+            assert len(head.drivers) == 1
+            assert await running == FINAL_EXIT_CODE
 
 
 def test_cancel_command_succeeds_without_head_or_batch(
