@@ -77,11 +77,14 @@ class RayJobs:
         await self._request("POST", "", job)
         return submission_id
 
-    async def wait(self, submission_id: str) -> str:
-        """Wait for a driver to end, and return its status in Ray."""
+    async def wait(self, submission_id: str, is_alive: Callable[[], bool]) -> str:
+        """Wait for a driver to end, and return its status in Ray.
+
+        A probe transfers the driver's whole log, so it is sent only while `is_alive` returns False.
+        """
         polls = itertools.count(1)
         while True:
-            probes = next(polls) % _POLLS_PER_PROBE == 0
+            probes = next(polls) % _POLLS_PER_PROBE == 0 and not is_alive()
             poll = partial(self._status, submission_id, probes=probes)
             if (status := await _retry(poll, _HEAD_LOSS_TIMEOUT_S)) not in _ACTIVE:
                 return status
@@ -215,7 +218,7 @@ class BatchJob:
 
         submission_id = await _retry(start, _HEAD_START_TIMEOUT_S)
         _log.info("Submitted the Ray job %s.", submission_id)
-        ended = asyncio.create_task(self._jobs.wait(submission_id))
+        ended = asyncio.create_task(self._jobs.wait(submission_id, self._is_driven))
         try:
             while not (await asyncio.wait([ended], timeout=2 * _POLL_S))[0]:
                 await self._report()
@@ -230,6 +233,10 @@ class BatchJob:
                 " ".join([f"The Ray job {submission_id} has ended as {outcome}.", *errors[-1:]])
             )
         return status
+
+    def _is_driven(self) -> bool:
+        """Return whether a driver held its lease in the store at the last report."""
+        return self._last is not None and self._last.state == "running"
 
     async def _wait_for_decision(self) -> None:
         """Wait without a driver, so that a batch holds no CPUs while it waits for humans."""

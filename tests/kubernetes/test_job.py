@@ -12,6 +12,7 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 from click.testing import CliRunner
 
+from agentraft_ray import Step, StepContext
 from agentraft_ray._cli.main import cli
 from agentraft_ray.batch import AsyncBatch
 from agentraft_ray.client import Client
@@ -85,6 +86,27 @@ async def test_pause_while_rows_wait_is_not_undone(monkeypatch: pytest.MonkeyPat
             await until(lambda: running.done() or len(head.drivers) > 1)
             assert len(head.drivers) == 1
             assert await running == FINAL_EXIT_CODE
+
+
+async def test_log_is_probed_only_after_the_driver_is_lost() -> None:
+    is_open = asyncio.Event()
+
+    async def block(_: StepContext) -> bool:
+        return await is_open.wait()
+
+    async with coordinator_of(Step("block", block)) as coordinator:
+        head = Head(batch_of(coordinator, tickets(1)))
+        async with head.job(coordinator.client) as job:
+            running = asyncio.create_task(job.run([], wait_for_decisions=False))
+            await until(lambda: any('"state":"running"' in line for line in head.output))
+            start = len(head.requests) + 2  # a probe may be in flight
+            await until(lambda: len(head.requests) > start + 30)
+            assert "logs" not in head.requests[start:]
+
+            head.is_restarted = True
+            head.drivers[0].cancel()
+            assert await asyncio.wait_for(running, 60) == 1
+        is_open.set()
 
 
 def test_cancel_command_succeeds_without_head_or_batch(
