@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import signal
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import TYPE_CHECKING
 
 import click
@@ -13,20 +14,20 @@ import click
 from agentraft_ray._cli.options import client_of, store_options
 from agentraft_ray._cli.output import INTERRUPTED
 from agentraft_ray.extras import require_extra
-from agentraft_ray.kubernetes._job import BatchJob, ray_jobs
-from agentraft_ray.kubernetes._job_protocol import batch_name
+from agentraft_ray.kubernetes._job import BatchJob, ray_jobs, unfinished_executions
+from agentraft_ray.kubernetes._job_protocol import Schedule, batch_name
 
 if TYPE_CHECKING:
+    from agentraft_ray.client import Client
     from agentraft_ray.cluster._settings import ClusterSettings
 
 __all__ = ["cancel_job", "run_job", "run_until_signal"]
 
-_name_option = click.option("--name", required=True, help="The name of the batch.")
 _ray_option = click.option("--ray-url", required=True, help="The address of Ray's dashboard.")
 
 
 @click.command("run-job", hidden=True)
-@_name_option
+@click.option("--name", required=True, help="The name of the batch.")
 @_ray_option
 @click.option("--wait-for-decisions", is_flag=True, help="Do not exit while rows wait.")
 @click.argument("arguments", nargs=-1, required=True)
@@ -39,35 +40,56 @@ def run_job(
     deployment: ClusterSettings,
 ) -> int | None:
     """Run `agentraft batch run ARGUMENTS` as a Ray job, and print its progress."""
-    return _execute(
-        deployment,
-        name,
-        ray_url,
-        lambda job: job.run(arguments, wait_for_decisions=wait_for_decisions),
-    )
+
+    async def run(client: Client) -> int:
+        async with _job(client, name, ray_url) as job:
+            return await job.run(arguments, wait_for_decisions=wait_for_decisions)
+
+    return _execute(deployment, run)
 
 
 @click.command("cancel-job", hidden=True)
-@_name_option
+@click.option("--name", "names", multiple=True, help="The name of a batch. May be repeated.")
 @_ray_option
+@click.option(
+    "--schedule",
+    type=(str, int),
+    metavar="CRONJOB SINCE",
+    help="Also cancel the executions of this CronJob since this Unix time.",
+)
 @store_options
-def cancel_job(name: str, ray_url: str, deployment: ClusterSettings) -> int | None:
-    """Stop the Ray jobs of a batch, and cancel its rows."""
-    return _execute(deployment, name, ray_url, BatchJob.cancel)
+def cancel_job(
+    names: tuple[str, ...],
+    ray_url: str,
+    schedule: tuple[str, int] | None,
+    deployment: ClusterSettings,
+) -> int | None:
+    """Stop the Ray jobs of batches, and cancel their rows."""
+
+    async def cancel(client: Client) -> None:
+        earlier = await unfinished_executions(client, Schedule(*schedule)) if schedule else []
+        for name in dict.fromkeys([*names, *earlier]):
+            async with _job(client, name, ray_url) as job:
+                await job.cancel()
+
+    return _execute(deployment, cancel)
+
+
+@contextlib.asynccontextmanager
+async def _job(client: Client, name: str, ray_url: str) -> AsyncIterator[BatchJob]:
+    name = batch_name(name)
+    async with ray_jobs(ray_url, name) as jobs:
+        yield BatchJob(client, jobs, name, click.echo)
 
 
 def _execute(
-    deployment: ClusterSettings,
-    name: str,
-    ray_url: str,
-    work: Callable[[BatchJob], Awaitable[int | None]],
+    deployment: ClusterSettings, work: Callable[[Client], Awaitable[int | None]]
 ) -> int | None:
     require_extra("A batch on Kubernetes", "cluster")
-    name = batch_name(name)
 
     async def execute() -> int | None:
-        async with client_of(deployment, follows=True) as client, ray_jobs(ray_url, name) as jobs:
-            return await work(BatchJob(client, jobs, name, click.echo))
+        async with client_of(deployment, follows=True) as client:
+            return await work(client)
 
     return run_until_signal(execute, INTERRUPTED)
 

@@ -6,6 +6,7 @@ and cancels a batch with another Job.
 
 from __future__ import annotations
 
+import datetime as dt
 from typing import Any
 
 from agentraft_ray.kubernetes._api_server import ApiError
@@ -211,33 +212,32 @@ async def _cancel(reconciler: Reconciler, resource: Manifest) -> bool:
     cluster = await reconciler.find("AgentRaftCluster", batch.namespace, batch.spec.cluster)
     if cluster is None:
         return await _give_up(reconciler, resource, "Its cluster does not exist.")
-    rendered = [
-        render_cancel_job(
-            batch, AgentRaftCluster.parse(cluster), name, digest_of([batch.metadata.uid, name])
-        )
-        for name in names
-    ]
-    return await _run_cancel_jobs(reconciler, resource, rendered)
+    created = dt.datetime.fromisoformat(resource["metadata"]["creationTimestamp"])
+    job = render_cancel_job(
+        batch,
+        AgentRaftCluster.parse(cluster),
+        names,
+        created_at=int(created.timestamp()),
+        suffix=digest_of([batch.metadata.uid, names]),
+    )
+    return await _run_cancel_job(reconciler, resource, job)
 
 
-async def _run_cancel_jobs(
-    reconciler: Reconciler, resource: Manifest, rendered: list[Manifest]
-) -> bool:
-    # These Jobs have no owner, because a foreground deletion would remove them before they run.
-    jobs = []
-    for job in rendered:
-        if (live := await reconciler.api.get(job)) is None:
-            try:
-                await reconciler.api.create(job)
-            except ApiError as error:
-                if "is being terminated" not in str(error):
-                    raise
-                return await _give_up(reconciler, resource, "Its namespace is being deleted.")
-        jobs.append(live or job)
-    if not all(map(_has_ended, jobs)):
+async def _run_cancel_job(reconciler: Reconciler, resource: Manifest, job: Manifest) -> bool:
+    # This Job has no owner, because a foreground deletion would remove it before it runs.
+    if (live := await reconciler.api.get(job)) is None:
+        try:
+            await reconciler.api.create(job)
+        except ApiError as error:
+            if "is being terminated" not in str(error):
+                raise
+            return await _give_up(reconciler, resource, "Its namespace is being deleted.")
+    if live is None or not _has_ended(live):
         return False
-    if failed := [job["metadata"]["name"] for job in jobs if is_true(job, "Failed")]:
-        return await _give_up(reconciler, resource, f"See the log of Job {failed[0]}.")
+    if is_true(live, "Failed"):
+        return await _give_up(
+            reconciler, resource, f"See the log of Job {job['metadata']['name']}."
+        )
     await reconciler.record(resource, State("Cancelled", "The unfinished rows were cancelled."))
     return True
 

@@ -23,12 +23,12 @@ from agentraft_ray.batch import BatchStatus
 from agentraft_ray.batch._limits import LAST_FAILURE
 from agentraft_ray.client import Client
 from agentraft_ray.errors import AgentRaftError, BatchNotFound
-from agentraft_ray.kubernetes._job_protocol import FINAL_EXIT_CODE, Report
+from agentraft_ray.kubernetes._job_protocol import FINAL_EXIT_CODE, Report, Schedule
 
 if TYPE_CHECKING:
     import aiohttp
 
-__all__ = ["BatchJob", "RayJobs", "ray_jobs"]
+__all__ = ["BatchJob", "RayJobs", "ray_jobs", "unfinished_executions"]
 
 _log = logging.getLogger("agentraft_ray")
 
@@ -265,6 +265,15 @@ class BatchJob:
             self._emit(msgspec.json.encode(report).decode())
         self._last = report
         return status
+
+
+async def unfinished_executions(client: Client, schedule: Schedule) -> list[str]:
+    """Return the names of a schedule's batches that have rows left."""
+    return [
+        status.name
+        for status in await client.batches()
+        if status.state != "finished" and schedule.has_started(status.name)
+    ]
 
 
 def _report_of(name: str, status: BatchStatus | None, message: str) -> Report:

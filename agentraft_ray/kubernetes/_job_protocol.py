@@ -7,7 +7,9 @@ store and to Ray's dashboard port. It needs no access to the Kubernetes API.
 from __future__ import annotations
 
 import contextlib
+import time
 from collections.abc import Sequence
+from typing import NamedTuple
 
 import msgspec
 
@@ -15,6 +17,7 @@ __all__ = [
     "FINAL_EXIT_CODE",
     "TERMINATION_GRACE_S",
     "Report",
+    "Schedule",
     "batch_name",
     "cancel_command",
     "job_command",
@@ -52,6 +55,27 @@ class Report(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True):
     message: str = ""
 
 
+class Schedule(NamedTuple):
+    """A CronJob. It deletes old Jobs, whose batches may still have unfinished rows.
+
+    Attributes:
+        name: The name of the CronJob.
+        created_at: A Unix time before its first execution.
+    """
+
+    name: str
+    created_at: int
+
+    def has_started(self, batch: str) -> bool:
+        """Return whether a batch is named like a Job of this CronJob: NAME-UNIX_MINUTE."""
+        name, _, minute = batch.rpartition("-")
+        return (
+            name == self.name
+            and minute.isdecimal()
+            and self.created_at <= int(minute) * 60 <= time.time()
+        )
+
+
 def last_report(log: str) -> Report | None:
     """Return the last report in a container's log, or None if there is none."""
     for line in reversed(log.splitlines()):
@@ -78,13 +102,17 @@ def job_command(
             completes, so that it does not hold back the next Job of a schedule.
     """
     wait = ["--wait-for-decisions"] if wait_for_decisions else []
-    return [*_command("run-job", name, ray_url), *wait, "--", *arguments]
+    return [*_command("run-job", [name], ray_url), *wait, "--", *arguments]
 
 
-def cancel_command(*, name: str, ray_url: str) -> list[str]:
-    """Return the command that cancels a batch. The arguments are those of `job_command`."""
-    return _command("cancel-job", name, ray_url)
+def cancel_command(
+    *, names: Sequence[str], ray_url: str, schedule: Schedule | None = None
+) -> list[str]:
+    """Return the command that cancels the named batches and all executions of a schedule."""
+    options = [] if schedule is None else ["--schedule", *map(str, schedule)]
+    return [*_command("cancel-job", names, ray_url), *options]
 
 
-def _command(verb: str, name: str, ray_url: str) -> list[str]:
-    return ["agentraft", "kubernetes", verb, "--name", name, "--ray-url", ray_url]
+def _command(verb: str, names: Sequence[str], ray_url: str) -> list[str]:
+    options = [word for name in names for word in ("--name", name)]
+    return ["agentraft", "kubernetes", verb, *options, "--ray-url", ray_url]

@@ -6,11 +6,13 @@ references; the operator adds them. Secrets are random, and come from `_render_s
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 from agentraft_ray.kubernetes._job_protocol import (
     FINAL_EXIT_CODE,
     TERMINATION_GRACE_S,
+    Schedule,
     batch_name,
     cancel_command,
     job_command,
@@ -83,11 +85,25 @@ def render_batch(batch: AgentRaftBatch, cluster: AgentRaftCluster) -> list[Manif
 
 
 def render_cancel_job(
-    batch: AgentRaftBatch, cluster: AgentRaftCluster, name_in_store: str, suffix: str
+    batch: AgentRaftBatch,
+    cluster: AgentRaftCluster,
+    names: Sequence[str],
+    *,
+    created_at: int,
+    suffix: str,
 ) -> Manifest:
-    """Return a Job that cancels one execution of a batch. `suffix` makes its name unique."""
+    """Return a Job that cancels the executions of a batch.
+
+    Args:
+        batch: The deleted resource.
+        cluster: Its cluster.
+        names: The known names in the store. The Job finds older scheduled executions itself.
+        created_at: The Unix time at which the resource was created.
+        suffix: Makes the name of the Job unique.
+    """
     pod = _batch_pod(batch, cluster)
-    command = cancel_command(name=name_in_store, ray_url=dashboard_url(cluster))
+    schedule = Schedule(batch.name, created_at) if batch.spec.schedule else None
+    command = cancel_command(names=names, ray_url=dashboard_url(cluster), schedule=schedule)
     pod["containers"][0]["command"] = command
     spec = {
         "activeDeadlineSeconds": 900,

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import sys
+import time
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -23,8 +25,10 @@ from agentraft_ray.kubernetes._job_protocol import (
     cancel_command,
     last_report,
 )
+from agentraft_ray.kubernetes._render import render_cancel_job
 from tests.batch.shop import Shop, batch_of, coordinator_of, tickets, until
 from tests.checkpoint.servers import free_port
+from tests.kubernetes import rendered
 
 
 class Head:
@@ -113,7 +117,39 @@ def test_cancel_command_succeeds_without_head_or_batch(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("AGENTRAFT_DIRECTORY", str(tmp_path / "missing"))
-    command = cancel_command(name="tickets", ray_url=f"http://127.0.0.1:{free_port()}")
+    command = cancel_command(names=["tickets"], ray_url=f"http://127.0.0.1:{free_port()}")
     result = CliRunner().invoke(cli, command[1:], catch_exceptions=False)
     assert result.exit_code == 0
     assert last_report(result.stdout) == Report("tickets", "pending")
+
+
+async def test_cancel_job_finds_executions_whose_jobs_are_deleted(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("AGENTRAFT_HOME", str(tmp_path))
+    minute = int(time.time()) // 60
+    executions = [f"nightly-{minute - 5}", f"nightly-{minute}"]
+    others = [
+        f"nightly-{minute - 20}",
+        f"nightly-{minute * 60}",
+        f"weekly-{minute}",
+        "nightly-test",
+    ]
+    job = render_cancel_job(
+        rendered.batch("nightly", schedule="*/5 * * * *"),
+        rendered.cluster(),
+        executions[-1:],
+        created_at=(minute - 10) * 60,
+        suffix="1",
+    )
+    command = job["spec"]["template"]["spec"]["containers"][0]["command"]
+    command[command.index("--ray-url") + 1] = f"http://127.0.0.1:{free_port()}"
+
+    async with coordinator_of(*Shop().steps(needs_approval=True), store="embedded") as coordinator:
+        batches = [batch_of(coordinator, tickets(1), name=name) for name in executions + others]
+        assert [(await batch.run()).waiting for batch in batches] == [1] * 6
+        process = await asyncio.create_subprocess_exec(
+            sys.executable, "-m", "agentraft_ray", *command[1:]
+        )
+        assert await process.wait() == 0
+        assert [batch.name for batch in batches if (await batch.status()).cancelled] == executions

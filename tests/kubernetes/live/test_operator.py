@@ -67,7 +67,7 @@ def test_stored_option_cannot_be_removed(namespace: Namespace, spec: Manifest) -
 def test_all_pods_pass_restricted_admission(namespace: Namespace, operators: Operators) -> None:
     full = cluster(**FULL_SPEC)
     objects = [*render_cluster(full), *render_batch(batch(), full)]
-    objects.append(render_cancel_job(batch(), full, "tickets", "1"))
+    objects.append(render_cancel_job(batch(), full, ["tickets"], created_at=0, suffix="1"))
     pods = [operators.template, *(pod for item in objects for pod in kuberay.pods(item).values())]
     assert len(pods) > 10
     accounts = f"/api/v1/namespaces/{namespace.name}/serviceaccounts"
