@@ -75,6 +75,15 @@ def run_stand_in(role):
     )
 
 
+def report_listen_port():
+    """Report the agent's port before its imports, because the raylet aborts after 15 s."""
+    if (port := option("listen-port")) != "0":
+        path = f"{option('session-dir')}/dashboard_agent_listen_port_{option('node-id')}"
+        with open(f"{path}.new", "w") as file:
+            file.write(port)
+        os.rename(f"{path}.new", path)
+
+
 class WithoutHelpers:
     """An import hook that stops Ray from starting its monitors, client server and dashboard.
 
@@ -115,6 +124,8 @@ elif sys.argv[0].endswith("/ray/dashboard/dashboard.py") and "dashboard" in KEEP
     # Load only the modules that jobs need, because each one is a process.
     sys.argv.append("--modules-to-load=JobHead,NodeHead")
 else:
+    if sys.argv[0].endswith("/ray/dashboard/agent.py") and "dashboard" in KEEPS:
+        report_listen_port()
     sys.meta_path.insert(0, WithoutHelpers)
     # This module takes a third of each `ray` command's startup time and is optional.
     sys.modules["ray.serve.scripts"] = None
