@@ -99,7 +99,7 @@ class RayJobs:
         return status
 
     async def log_tail(self, submission_id: str) -> list[str]:
-        """Return the last lines of a driver's output. They are lost with the head."""
+        """Return the last lines of a driver's output, or none if Ray no longer has them."""
         with contextlib.suppress(AgentRaftError):
             log: str = (await self._request("GET", f"{submission_id}/logs"))["logs"]
             return log.splitlines()[-_LOG_TAIL_LINES:]

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
+from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.kubernetes._job_protocol import (
     FINAL_EXIT_CODE,
     TERMINATION_GRACE_S,
@@ -57,8 +58,16 @@ def render_batch(batch: AgentRaftBatch, cluster: AgentRaftCluster) -> list[Manif
 
     A RayJob is not used, because KubeRay does not resubmit one to an existing cluster after the
     head is lost.
+
+    Raises:
+        InvalidConfig: The output would be lost with the head pod.
     """
     spec = batch.spec
+    if spec.output is not None and not cluster.spec.is_durable(spec.output):
+        raise InvalidConfig(
+            "output must be an s3:// URL or a path in a writable volume of AgentRaftCluster "
+            f"{cluster.name!r}, got {spec.output!r}."
+        )
     labels = selector_of(cluster, "batch") | {BATCH_LABEL: batch.name}
     failure_rules = [
         {"action": "FailJob", "onExitCodes": {"operator": "In", "values": [FINAL_EXIT_CODE]}},

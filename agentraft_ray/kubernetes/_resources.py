@@ -6,6 +6,7 @@ These models are the only definition of the resources: `Resource.parse` validate
 
 from __future__ import annotations
 
+import posixpath
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -283,14 +284,7 @@ class ClusterSpec(RayPods):
             "!has(self.archive) || self.archive.startsWith('s3://') || self.volumes.exists(v, "
             "!v.readOnly && (self.archive + '/').startsWith(v.mountPath + '/'))",
             "archive must be an s3:// URL or a path in a writable volume.",
-            lambda spec: (
-                spec.archive is None
-                or spec.archive.startswith("s3://")
-                or any(
-                    not volume.read_only and f"{spec.archive}/".startswith(f"{volume.mount_path}/")
-                    for volume in spec.volumes
-                )
-            ),
+            lambda spec: spec.archive is None or spec.is_durable(spec.archive),
         ),
     )
 
@@ -324,6 +318,14 @@ class ClusterSpec(RayPods):
         default="Retain",
         description="Whether the store's volume and the secrets outlive the resource.",
     )
+
+    def is_durable(self, location: str) -> bool:
+        """Return whether a location is on S3 or in a writable volume, and so outlives a pod."""
+        if location.startswith("s3://"):
+            return True
+        path = f"{posixpath.normpath(location)}/"
+        mounts = [volume for volume in self.volumes if path.startswith(f"{volume.mount_path}/")]
+        return bool(mounts) and not max(mounts, key=lambda v: len(v.mount_path)).read_only
 
 
 class BatchBudget(Model):

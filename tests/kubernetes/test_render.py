@@ -15,6 +15,7 @@ import yaml
 from agentraft_ray._cli.batch import run as batch_run
 from agentraft_ray._runtime.import_paths import import_object
 from agentraft_ray.cluster._settings import ClusterSettings
+from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.kubernetes._job_protocol import FINAL_EXIT_CODE
 from agentraft_ray.kubernetes._render import render_batch, render_cluster
 from agentraft_ray.kubernetes._render_secrets import generate_secrets
@@ -232,6 +233,18 @@ def test_batch_command_accepts_the_rendered_arguments() -> None:
         "output": "/data/out.csv",
         "total": ("usd=2.0", "tokens=9"),
     }.items() <= batch_run.make_context("run", arguments).params.items()
+
+
+@pytest.mark.parametrize(
+    "output", ["/home/out.csv", "/database/out.csv", "/data/../out.csv", "/data/models/out.csv"]
+)
+def test_output_outside_writable_volumes_is_rejected(output: str) -> None:
+    volumes = [
+        {"claimName": "data", "mountPath": "/data"},
+        {"claimName": "models", "mountPath": "/data/models", "readOnly": True},
+    ]
+    with pytest.raises(InvalidConfig, match="writable volume"):
+        render_batch(batch(output=output), cluster(volumes=volumes))
 
 
 def test_user_text_cannot_expand_variables() -> None:

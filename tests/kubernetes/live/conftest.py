@@ -25,6 +25,8 @@ def directory() -> Iterator[Path]:
 
     Set KEEP_LOGS to keep the directory.
     """
+    if "KUBERNETES_PROGRAMS" not in os.environ:
+        pytest.skip("run these tests with `make test-kubernetes`")
     keeps = "KEEP_LOGS" in os.environ
     with tempfile.TemporaryDirectory(prefix="k", dir="/tmp", ignore_cleanup_errors=True) as path:
         yield Path(tempfile.mkdtemp(prefix="k", dir="/tmp") if keeps else path)

@@ -88,12 +88,19 @@ class Rows:
 
 
 @pytest.fixture(scope="module")
-def site(plane: ControlPlane, operators: Operators, directory: Path) -> Iterator[Site]:
+def site(
+    plane: ControlPlane,
+    operators: Operators,
+    directory: Path,
+    tmp_path_factory: pytest.TempPathFactory,
+) -> Iterator[Site]:
     namespace = Namespace(plane, "batches")
     node = Node(plane, namespace.name, directory)
     node.start()
     try:
-        namespace.apply(cluster_document(env={"AGENTRAFT_WORKERS": "1"}))
+        # The pods run on this machine, so they see its temporary directory like a volume.
+        volume = {"claimName": "data", "mountPath": str(tmp_path_factory.getbasetemp())}
+        namespace.apply(cluster_document(env={"AGENTRAFT_WORKERS": "1"}, volumes=[volume]))
         namespace.wait_for("AgentRaftCluster", "demo", "Ready")
         yield Site(namespace, node)
     finally:
