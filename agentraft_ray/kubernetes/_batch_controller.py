@@ -10,11 +10,11 @@ import datetime as dt
 from typing import Any
 
 from agentraft_ray.kubernetes._api_server import ApiError
-from agentraft_ray.kubernetes._job_protocol import Report, batch_name, last_report
+from agentraft_ray.kubernetes._job_protocol import JobReport, batch_name, last_report
 from agentraft_ray.kubernetes._objects import Manifest
 from agentraft_ray.kubernetes._reconciler import (
     Reconciler,
-    State,
+    ResourceState,
     condition_of,
     digest_of,
     has_finalizer,
@@ -26,7 +26,7 @@ from agentraft_ray.kubernetes._resources import AgentRaftBatch, AgentRaftCluster
 
 _LOG_LINES = 20
 _FAILED_REASONS = ("Paused", "JobFailed")
-_RESTARTING = State("Restarting", "The Job is being replaced.")
+_RESTARTING = ResourceState("Restarting", "The Job is being replaced.")
 
 
 async def reconcile_batch(reconciler: Reconciler, resource: Manifest) -> None:
@@ -38,7 +38,9 @@ async def reconcile_batch(reconciler: Reconciler, resource: Manifest) -> None:
     if _is_final(resource):
         # The store forgets a finished batch, so another Job could run every row again.
         ended = condition_of(resource, "Complete")
-        await set_batch_state(reconciler, resource, State(ended["reason"], ended["message"]))
+        await set_batch_state(
+            reconciler, resource, ResourceState(ended["reason"], ended["message"])
+        )
         return
     await reconciler.set_finalizer(resource, is_set=True)
     batch, jobs = AgentRaftBatch.parse(resource), await _jobs(reconciler, resource)
@@ -53,13 +55,15 @@ async def reconcile_batch(reconciler: Reconciler, resource: Manifest) -> None:
         fields = _fields(resource, _name_in_store(batch, jobs[-1]), report)
         state = state or await _state(reconciler, batch, jobs[-1], report)
     if state is None and batch.spec.suspend:
-        state = State("Suspended", "The batch is suspended.")
-    waiting = State("Scheduled" if batch.spec.schedule else "Starting", "No Job has started yet.")
+        state = ResourceState("Suspended", "The batch is suspended.")
+    waiting = ResourceState(
+        "Scheduled" if batch.spec.schedule else "Starting", "No Job has started yet."
+    )
     await set_batch_state(reconciler, resource, state or waiting, **fields)
 
 
 async def set_batch_state(
-    reconciler: Reconciler, resource: Manifest, state: State, **fields: Any
+    reconciler: Reconciler, resource: Manifest, state: ResourceState, **fields: Any
 ) -> None:
     """Write the conditions of a batch, and other fields of its status."""
     conditions = {
@@ -107,14 +111,14 @@ def _creation_order(item: Manifest) -> tuple[str, str]:
 
 async def _apply(
     reconciler: Reconciler, resource: Manifest, batch: AgentRaftBatch, *, is_new: bool
-) -> State | None:
+) -> ResourceState | None:
     """Apply the Job or CronJob. Return the obstacle if that is not possible yet."""
     name = batch.spec.cluster
     cluster = await reconciler.find("AgentRaftCluster", batch.namespace, name)
     if cluster is None:
-        return State("ClusterNotFound", f"AgentRaftCluster {name!r} does not exist.", True)
+        return ResourceState("ClusterNotFound", f"AgentRaftCluster {name!r} does not exist.", True)
     if is_new and batch.spec.schedule is None and not is_true(cluster, "Ready"):
-        return State("WaitingForCluster", f"AgentRaftCluster {name!r} is not ready.")
+        return ResourceState("WaitingForCluster", f"AgentRaftCluster {name!r} is not ready.")
     [desired] = render_batch(batch, AgentRaftCluster.parse(cluster))
     try:
         live = await reconciler.ensure(desired, resource)
@@ -135,7 +139,7 @@ async def _suspend(reconciler: Reconciler, items: list[Manifest], suspend: bool)
             await reconciler.api.patch(item, spec={"suspend": suspend})
 
 
-async def _report(reconciler: Reconciler, job: Manifest) -> Report | None:
+async def _report(reconciler: Reconciler, job: Manifest) -> JobReport | None:
     """Return the last report of a Job's latest pod, or None if its log has none."""
     labels = f"batch.kubernetes.io/controller-uid={job['metadata']['uid']}"
     pods = await reconciler.api.list("Pod", job["metadata"]["namespace"], labels)
@@ -154,11 +158,11 @@ async def _report(reconciler: Reconciler, job: Manifest) -> Report | None:
     return None
 
 
-def _fields(resource: Manifest, name: str, report: Report | None) -> dict[str, Any]:
+def _fields(resource: Manifest, name: str, report: JobReport | None) -> dict[str, Any]:
     """Return the changed fields of the status. Without a report, the last counts stay."""
     if report is None and resource.get("status", {}).get("batchName") == name:
         return {}
-    report = report or Report(name, "pending")
+    report = report or JobReport(name, "pending")
     return {
         "batchName": name,
         "total": report.total,
@@ -170,30 +174,32 @@ def _fields(resource: Manifest, name: str, report: Report | None) -> dict[str, A
 
 
 async def _state(
-    reconciler: Reconciler, batch: AgentRaftBatch, job: Manifest, report: Report | None
-) -> State:
+    reconciler: Reconciler, batch: AgentRaftBatch, job: Manifest, report: JobReport | None
+) -> ResourceState:
     message = report.message if report else ""
     if batch.spec.suspend and (batch.spec.schedule or not _has_ended(job)):
         if _has_pods(job):
-            return State("Suspending", "The driver is stopping.")
-        return State("Suspended", "The batch is suspended.")
+            return ResourceState("Suspending", "The driver is stopping.")
+        return ResourceState("Suspended", "The batch is suspended.")
     if is_true(job, "Complete"):
         stale = "" if report else " Its log is gone, so the counts may be incomplete."
-        return State("Completed", f"The Job has completed.{stale}")
+        return ResourceState("Completed", f"The Job has completed.{stale}")
     if is_true(job, "Failed"):
         if report and report.state == "paused":
-            return State("Paused", message, True)
+            return ResourceState("Paused", message, True)
         cause = condition_of(job, "Failed").get("message", "")
-        return State("JobFailed", f"{cause}. {message}".strip(), True)
+        return ResourceState("JobFailed", f"{cause}. {message}".strip(), True)
     if report and report.state == "waiting":
-        return State("WaitingForDecisions", "The remaining rows need a decision or a repair.")
+        return ResourceState(
+            "WaitingForDecisions", "The remaining rows need a decision or a repair."
+        )
     if report and message and report.state != "paused":
-        return State("Retrying", message, True)
+        return ResourceState("Retrying", message, True)
     if job.get("status", {}).get("ready"):
-        return State("Running", "The Job is running.")
+        return ResourceState("Running", "The Job is running.")
     templates = [] if _has_pods(job) else [job["spec"]["template"]]
     refusal = await reconciler.pod_refusal(batch.namespace, templates)
-    return refusal or State("Starting", "The Job has no running pod.")
+    return refusal or ResourceState("Starting", "The Job has no running pod.")
 
 
 async def _cancel(reconciler: Reconciler, resource: Manifest) -> bool:
@@ -238,11 +244,13 @@ async def _run_cancel_job(reconciler: Reconciler, resource: Manifest, job: Manif
         return await _give_up(
             reconciler, resource, f"See the log of Job {job['metadata']['name']}."
         )
-    await reconciler.record(resource, State("Cancelled", "The unfinished rows were cancelled."))
+    await reconciler.record(
+        resource, ResourceState("Cancelled", "The unfinished rows were cancelled.")
+    )
     return True
 
 
 async def _give_up(reconciler: Reconciler, resource: Manifest, reason: str) -> bool:
     message = f"The runs of the batch were not cancelled. {reason}"
-    await reconciler.record(resource, State("CancelFailed", message, is_warning=True))
+    await reconciler.record(resource, ResourceState("CancelFailed", message, is_warning=True))
     return True

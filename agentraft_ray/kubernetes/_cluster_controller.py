@@ -9,7 +9,7 @@ from agentraft_ray.kubernetes._api_server import ApiError, reference
 from agentraft_ray.kubernetes._objects import Manifest
 from agentraft_ray.kubernetes._reconciler import (
     Reconciler,
-    State,
+    ResourceState,
     condition_of,
     has_finalizer,
     is_deleted,
@@ -38,16 +38,18 @@ async def reconcile_cluster(reconciler: Reconciler, resource: Manifest) -> None:
     if cluster.spec.api is None:
         for service in await reconciler.owned("RayService", resource):
             await reconciler.api.delete(service)
-    state = State("Ready", "The stores and Ray are running.")
+    state = ResourceState("Ready", "The stores and Ray are running.")
     if unready := [pair for pair in zip(desired, live, strict=True) if not _is_ready(pair[1])]:
         names = ", ".join(f"{item['kind']} {item['metadata']['name']}" for item, _ in unready)
         templates = [template for item, _ in unready for template in _pod_templates(item)]
         refusal = await reconciler.pod_refusal(cluster.namespace, templates)
-        state = refusal or State("Progressing", f"Waiting for {names}.")
+        state = refusal or ResourceState("Progressing", f"Waiting for {names}.")
     await set_cluster_state(reconciler, resource, state)
 
 
-async def set_cluster_state(reconciler: Reconciler, resource: Manifest, state: State) -> None:
+async def set_cluster_state(
+    reconciler: Reconciler, resource: Manifest, state: ResourceState
+) -> None:
     """Write the condition of a cluster."""
     await reconciler.set_status(resource, state, {"Ready": state.reason == "Ready"})
 

@@ -23,7 +23,7 @@ from agentraft_ray.batch import BatchStatus
 from agentraft_ray.batch._limits import LAST_FAILURE
 from agentraft_ray.client import Client
 from agentraft_ray.errors import AgentRaftError, BatchNotFound
-from agentraft_ray.kubernetes._job_protocol import FINAL_EXIT_CODE, Report, Schedule
+from agentraft_ray.kubernetes._job_protocol import FINAL_EXIT_CODE, JobReport, Schedule
 
 if TYPE_CHECKING:
     import aiohttp
@@ -177,7 +177,7 @@ class BatchJob:
     ) -> None:
         self._client, self._jobs, self._emit = client, jobs, emit
         self._batch = client.batch(name)
-        self._last: Report | None = None
+        self._last: JobReport | None = None
 
     async def run(self, arguments: Sequence[str], *, wait_for_decisions: bool) -> int:
         """Run the batch, and return the exit code. If cancelled, stop the driver first.
@@ -276,10 +276,10 @@ async def unfinished_executions(client: Client, schedule: Schedule) -> list[str]
     ]
 
 
-def _report_of(name: str, status: BatchStatus | None, message: str) -> Report:
+def _report_of(name: str, status: BatchStatus | None, message: str) -> JobReport:
     if status is None:
-        return Report(name, "pending", message=message)
-    return Report(
+        return JobReport(name, "pending", message=message)
+    return JobReport(
         name,
         status.state,
         total=status.total,

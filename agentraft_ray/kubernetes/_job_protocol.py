@@ -16,7 +16,7 @@ import msgspec
 __all__ = [
     "FINAL_EXIT_CODE",
     "TERMINATION_GRACE_S",
-    "Report",
+    "JobReport",
     "Schedule",
     "batch_name",
     "cancel_command",
@@ -33,7 +33,7 @@ TERMINATION_GRACE_S = 60
 _MAX_PREFIX_CHARS = 55
 
 
-class Report(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True):
+class JobReport(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True):
     """The progress of a batch, which the Job's container prints as one line of JSON.
 
     Attributes:
@@ -76,11 +76,11 @@ class Schedule(NamedTuple):
         )
 
 
-def last_report(log: str) -> Report | None:
+def last_report(log: str) -> JobReport | None:
     """Return the last report in a container's log, or None if there is none."""
     for line in reversed(log.splitlines()):
         with contextlib.suppress(msgspec.DecodeError):
-            return msgspec.json.decode(line, type=Report)
+            return msgspec.json.decode(line, type=JobReport)
     return None
 
 

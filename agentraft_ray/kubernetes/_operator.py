@@ -21,7 +21,7 @@ from agentraft_ray.kubernetes._batch_controller import reconcile_batch, set_batc
 from agentraft_ray.kubernetes._cluster_controller import reconcile_cluster, set_cluster_state
 from agentraft_ray.kubernetes._election import Election
 from agentraft_ray.kubernetes._objects import Manifest
-from agentraft_ray.kubernetes._reconciler import Reconciler, State
+from agentraft_ray.kubernetes._reconciler import Reconciler, ResourceState
 
 _log = logging.getLogger("agentraft_ray")
 
@@ -118,10 +118,12 @@ async def _reconcile_or_report(reconciler: Reconciler, resource: Manifest) -> No
     try:
         await reconcile(reconciler, resource)
     except InvalidConfig as error:
-        await set_state(reconciler, resource, State("InvalidConfig", str(error), True))
+        await set_state(reconciler, resource, ResourceState("InvalidConfig", str(error), True))
     except ApiError as error:
         if error.status_code in (400, 403, 422):
-            await set_state(reconciler, resource, State("RequestRejected", str(error), True))
+            await set_state(
+                reconciler, resource, ResourceState("RequestRejected", str(error), True)
+            )
         else:
             raise
 

@@ -23,7 +23,7 @@ _DIGEST = f"{GROUP}/digest"  # an annotation
 _MAX_MESSAGE_CHARS = 1_000
 
 
-class State(NamedTuple):
+class ResourceState(NamedTuple):
     """The reason and message of a condition."""
 
     reason: str
@@ -129,7 +129,9 @@ class Reconciler:
         is_shared: bool = live["apiVersion"].startswith("ray.io/")
         return is_shared or self._applied_before.get(live["metadata"]["uid"]) == _version(live)
 
-    async def pod_refusal(self, namespace: str, templates: Iterable[Manifest]) -> State | None:
+    async def pod_refusal(
+        self, namespace: str, templates: Iterable[Manifest]
+    ) -> ResourceState | None:
         """Create pods in a dry run, and return the first refusal, such as by Pod Security.
 
         The API server accepts an object whose pods it will reject.
@@ -142,7 +144,7 @@ class Reconciler:
             except ApiError as error:
                 if error.status_code >= 500:
                     raise
-                return State("PodsRejected", str(error), is_warning=True)
+                return ResourceState("PodsRejected", str(error), is_warning=True)
         return None
 
     async def set_finalizer(self, resource: Manifest, *, is_set: bool) -> None:
@@ -153,7 +155,11 @@ class Reconciler:
             resource.update(await self.api.patch(resource, metadata=metadata))
 
     async def set_status(
-        self, resource: Manifest, state: State, conditions: Mapping[str, bool], **fields: Any
+        self,
+        resource: Manifest,
+        state: ResourceState,
+        conditions: Mapping[str, bool],
+        **fields: Any,
     ) -> None:
         """Write the status if it has changed, and an event if the state has.
 
@@ -177,7 +183,7 @@ class Reconciler:
         if before.get("reason") != state.reason:
             await self.record(resource, state)
 
-    async def record(self, resource: Manifest, state: State) -> None:
+    async def record(self, resource: Manifest, state: ResourceState) -> None:
         """Log a state, and create an event if the API server allows it."""
         namespace, name = resource["metadata"]["namespace"], resource["metadata"]["name"]
         _log.info("%s %s/%s: %s. %s", resource["kind"], namespace, name, *state[:2])
@@ -198,7 +204,7 @@ class Reconciler:
             _log.warning("The event was not created: %s", error)
 
 
-def _condition(resource: Manifest, kind: str, value: bool, state: State) -> Manifest:
+def _condition(resource: Manifest, kind: str, value: bool, state: ResourceState) -> Manifest:
     old, status = condition_of(resource, kind), str(value)
     return {
         "type": kind,

@@ -21,7 +21,7 @@ from agentraft_ray.client import Client
 from agentraft_ray.kubernetes._job import BatchJob, ray_jobs
 from agentraft_ray.kubernetes._job_protocol import (
     FINAL_EXIT_CODE,
-    Report,
+    JobReport,
     cancel_command,
     last_report,
 )
@@ -120,7 +120,7 @@ def test_cancel_command_succeeds_without_head_or_batch(
     command = cancel_command(names=["tickets"], ray_url=f"http://127.0.0.1:{free_port()}")
     result = CliRunner().invoke(cli, command[1:], catch_exceptions=False)
     assert result.exit_code == 0
-    assert last_report(result.stdout) == Report("tickets", "pending")
+    assert last_report(result.stdout) == JobReport("tickets", "pending")
 
 
 async def test_cancel_job_finds_executions_whose_jobs_are_deleted(

@@ -9,7 +9,7 @@ import pytest
 
 from agentraft_ray import Task
 from agentraft_ray.cluster._settings import settings_of
-from agentraft_ray.serve._cluster_host import opened_on_cluster
+from agentraft_ray.serve._cluster_host import cluster_services
 from agentraft_ray.serve.settings import ServeSettings
 from tests.ray.pipelines import executions
 
@@ -22,7 +22,7 @@ async def test_next_server_resumes_drained_run(short_directory: Path) -> None:
     path, tally = "tests.ray.pipelines:BLOCKING_ONCE", short_directory / "tally"
     settings = ServeSettings(pipelines=[path], adopt_s=0.2)
     old, new = (
-        opened_on_cluster(settings, settings_of(name=name, directory=short_directory, workers=1))()
+        cluster_services(settings, settings_of(name=name, directory=short_directory, workers=1))()
         for name in ("old-server", "new-server")
     )
     async with new as services:
