@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import AsyncExitStack
@@ -49,24 +48,3 @@ async def cluster(start: Start) -> LocalCluster:
 @pytest.fixture(autouse=True)
 def short_waits(fast_polling: None) -> None:
     """Shorten the waits of every test in this folder."""
-
-
-@pytest.fixture(autouse=True)
-async def no_leftover_timers() -> AsyncIterator[None]:
-    """Cancel the timers and tasks of the actors and managers that a test has abandoned.
-
-    A timer that fires while the loop shuts down starts a task that never finishes. The warning
-    about its coroutine would fail whichever later test triggers a garbage collection.
-    """
-    yield
-    loop: Any = asyncio.get_running_loop()
-    while True:
-        for timer in (*loop._scheduled, *loop._ready):
-            if isinstance(timer, asyncio.TimerHandle):
-                timer.cancel()
-        tasks = asyncio.all_tasks() - {asyncio.current_task()}
-        if not tasks:
-            return
-        for task in tasks:
-            task.cancel()
-        await asyncio.wait(tasks)

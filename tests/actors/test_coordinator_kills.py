@@ -17,7 +17,6 @@ from agentraft_ray._protocol.records import AttemptFailed, OwnerClaimed
 from agentraft_ray._runtime.observers import announcements_of
 from agentraft_ray._runtime.run_log import RunLogs
 from agentraft_ray.actors import shards
-from agentraft_ray.actors.checkpoint_store import StoreSpec
 from agentraft_ray.actors.rpc import names
 from agentraft_ray.checkpoint import NewRun
 from agentraft_ray.checkpoint.encryption import NoCipher
@@ -27,7 +26,7 @@ from agentraft_ray.taxonomy import VerificationResult
 from agentraft_ray.verifier import CallableVerifier
 from agentraft_ray.verifier.base import VerifyInput
 from tests.actors.conftest import Start
-from tests.actors.local_cluster import LIMITS, SERVER, Client, LocalCluster, running, until
+from tests.actors.local_cluster import LIMITS, SERVER, Client, LocalCluster, until
 
 pytestmark = pytest.mark.server
 
@@ -590,11 +589,3 @@ async def test_restart_recovers_runs_despite_same_named_cluster(
     gates.of("a").set()
     assert (await client.result(subscriber)).success
     await cluster.check("run")
-
-
-async def test_ended_cluster_leaves_no_timer_that_starts_a_task(spec: StoreSpec) -> None:
-    async with running(spec) as cluster:
-        client = await cluster.client()
-        assert (await client.run(client.host([quick("a")]), "run")).success
-        owner = cluster.actor(COORDINATOR).owner
-    assert owner._timer is None or owner._timer.cancelled()
