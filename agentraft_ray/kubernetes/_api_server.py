@@ -49,13 +49,16 @@ class ApiError(AgentRaftError):
 
 
 def reference(kind: str, namespace: str | None, name: str = "") -> Manifest:
-    """Return an object that has only an identity."""
+    """Return a minimal manifest that identifies an object by its kind, namespace and name."""
     metadata = {"namespace": namespace, "name": name}
     return {"apiVersion": KINDS[kind][0], "kind": kind, "metadata": metadata}
 
 
 class ApiServer:
-    """A client for objects as plain dicts. kr8s provides authentication and connections."""
+    """A Kubernetes API client that represents objects as plain dicts.
+
+    The kr8s library provides authentication and connections.
+    """
 
     def __init__(self, api: Api) -> None:
         self._api = api
@@ -75,7 +78,7 @@ class ApiServer:
         return [reference(kind, namespace) | item for item in found["items"]]
 
     async def create(self, item: Manifest, *, dry_run: bool = False) -> None:
-        """Create an object. The status of the error is 409 if it exists."""
+        """Create an object, or raise `ApiError` with status 409 if it already exists."""
         collection = reference(item["kind"], item["metadata"]["namespace"])
         await self._json("POST", collection, item, **({"dryRun": "All"} if dry_run else {}))
 
@@ -92,7 +95,11 @@ class ApiServer:
         )
 
     async def patch(self, item: Manifest, **changes: Any) -> Manifest:
-        """Merge changes into an object. The status of the error is 409 if it has changed since."""
+        """Merge changes into an object, and return its new version.
+
+        Raises:
+            ApiError: With status 409, if the object has changed since `item` was read.
+        """
         version = {"resourceVersion": item["metadata"]["resourceVersion"]}
         changes["metadata"] = changes.get("metadata", {}) | version
         return await self._json("PATCH", item, changes, content_type="application/merge-patch+json")

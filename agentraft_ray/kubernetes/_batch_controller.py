@@ -30,7 +30,7 @@ _RESTARTING = ResourceState("Restarting", "The Job is being replaced.")
 
 
 async def reconcile_batch(reconciler: Reconciler, resource: Manifest) -> None:
-    """Apply the Job or CronJob of a batch and report its progress, or finalize it."""
+    """Apply a batch's Job or CronJob and report its progress, or clean up a deleted batch."""
     if is_deleted(resource):
         if has_finalizer(resource) and await _cancel(reconciler, resource):
             await reconciler.set_finalizer(resource, is_set=False)
@@ -83,7 +83,10 @@ def _has_ended(item: Manifest) -> bool:
 
 
 def _is_replaced(job: Manifest) -> bool:
-    """Return whether a Job is being deleted. Its pod may then fail, but the batch has not."""
+    """Return whether a Job is being deleted before it has completed.
+
+    The deletion may make the Job's pod fail, which must not count as a failure of the batch.
+    """
     return is_deleted(job) and not is_true(job, "Complete")
 
 
@@ -112,7 +115,7 @@ def _creation_order(item: Manifest) -> tuple[str, str]:
 async def _apply(
     reconciler: Reconciler, resource: Manifest, batch: AgentRaftBatch, *, is_new: bool
 ) -> ResourceState | None:
-    """Apply the Job or CronJob. Return the obstacle if that is not possible yet."""
+    """Apply the Job or CronJob. Return None, or a state that explains why it must wait."""
     name = batch.spec.cluster
     cluster = await reconciler.find("AgentRaftCluster", batch.namespace, name)
     if cluster is None:
@@ -140,7 +143,7 @@ async def _suspend(reconciler: Reconciler, items: list[Manifest], suspend: bool)
 
 
 async def _report(reconciler: Reconciler, job: Manifest) -> JobReport | None:
-    """Return the last report of a Job's latest pod, or None if its log has none."""
+    """Return the last progress report in the log of a Job's latest pod, or None."""
     labels = f"batch.kubernetes.io/controller-uid={job['metadata']['uid']}"
     pods = await reconciler.api.list("Pod", job["metadata"]["namespace"], labels)
     phases = ["Succeeded"] if is_true(job, "Complete") else ["Running", "Succeeded", "Failed"]
@@ -152,14 +155,18 @@ async def _report(reconciler: Reconciler, job: Manifest) -> JobReport | None:
             await reconciler.api.log_tail(max(pods, key=_creation_order), _LOG_LINES)
         )
     except ApiError as error:
-        # A final status never changes, so it waits for the node.
+        # A completed batch's status is written only once, so retry until the log can be read.
         if error.status_code == 403 or (error.status_code >= 500 and is_true(job, "Complete")):
             raise
     return None
 
 
 def _fields(resource: Manifest, name: str, report: JobReport | None) -> dict[str, Any]:
-    """Return the changed fields of the status. Without a report, the last counts stay."""
+    """Return the name, row counts and cost to write to the status of an `AgentRaftBatch`.
+
+    If the Job has printed no progress report and the status already describes batch `name`, the
+    result is empty, so that the status keeps its previous counts.
+    """
     if report is None and resource.get("status", {}).get("batchName") == name:
         return {}
     report = report or JobReport(name, "pending")
@@ -203,12 +210,16 @@ async def _state(
 
 
 async def _cancel(reconciler: Reconciler, resource: Manifest) -> bool:
-    """Stop the Jobs of a deleted batch and cancel its runs. Return whether that has ended."""
+    """Stop the Jobs of a deleted batch and cancel its runs.
+
+    Returns:
+        True if the cleanup has finished or was abandoned, and False if it is still in progress.
+    """
     if _is_final(resource) and is_true(resource, "Complete"):
         return True
     batch, jobs = AgentRaftBatch.parse(resource), await _jobs(reconciler, resource)
     await _suspend(reconciler, [*await reconciler.owned("CronJob", resource), *jobs], True)
-    # The status has the name of a batch whose Job is already deleted.
+    # If the Job is already deleted, only the status still has the batch's name in the store.
     last = resource.get("status", {}).get("batchName")
     names = sorted({_name_in_store(batch, job) for job in jobs} | ({last} if last else set()))
     if not names:

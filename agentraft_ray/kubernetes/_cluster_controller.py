@@ -24,7 +24,7 @@ _APPLIED_REASONS = ("Ready", "Progressing", "PodsRejected")
 
 
 async def reconcile_cluster(reconciler: Reconciler, resource: Manifest) -> None:
-    """Apply the objects of a cluster and report their readiness, or finalize it."""
+    """Apply a cluster's objects and report their readiness, or clean up a deleted cluster."""
     if is_deleted(resource):
         await _finalize(reconciler, resource)
         return
@@ -50,7 +50,7 @@ async def reconcile_cluster(reconciler: Reconciler, resource: Manifest) -> None:
 async def set_cluster_state(
     reconciler: Reconciler, resource: Manifest, state: ResourceState
 ) -> None:
-    """Write the condition of a cluster."""
+    """Write the `Ready` condition to the status of an `AgentRaftCluster`."""
     await reconciler.set_status(resource, state, {"Ready": state.reason == "Ready"})
 
 
@@ -64,7 +64,10 @@ async def _require_kuberay(reconciler: Reconciler) -> None:
 
 
 def _has_secrets(resource: Manifest) -> bool:
-    """Return whether this generation was applied. The operator is not allowed to read Secrets."""
+    """Return whether the Secrets for the cluster's current spec have already been created.
+
+    The operator is not allowed to read Secrets, so this is inferred from the cluster's status.
+    """
     ready = condition_of(resource, "Ready")
     is_current: bool = ready.get("observedGeneration") == resource["metadata"]["generation"]
     return is_current and ready["reason"] in _APPLIED_REASONS
@@ -113,7 +116,7 @@ async def _finalize(reconciler: Reconciler, resource: Manifest) -> None:
     for batch in await reconciler.listed("AgentRaftBatch", metadata["namespace"]):
         uses_cluster = batch["spec"]["cluster"] == metadata["name"]
         if uses_cluster and is_deleted(batch) and has_finalizer(batch):
-            return  # it needs the store to cancel its runs
+            return  # The deleted batch still needs the store to cancel its runs.
     if resource["spec"].get("deletionPolicy") == "Delete":
         await _delete_data(reconciler, AgentRaftCluster.parse(resource))
     await reconciler.set_finalizer(resource, is_set=False)
@@ -122,8 +125,8 @@ async def _finalize(reconciler: Reconciler, resource: Manifest) -> None:
 async def _delete_data(reconciler: Reconciler, cluster: AgentRaftCluster) -> None:
     """Delete the store's volume and the Secrets.
 
-    They have no owner. An owner reference would follow a change of the policy too late for a
-    deletion that comes right after the change.
+    These objects have no owner reference, so Kubernetes does not delete them. If a cluster were
+    deleted right after its `deletionPolicy` changed, such a reference could still be out of date.
     """
     if cluster.spec.store.external is None:
         claim = reference("PersistentVolumeClaim", cluster.namespace, log_claim_name(cluster))

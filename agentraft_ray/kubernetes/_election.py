@@ -1,7 +1,7 @@
 """Leader election with a Lease.
 
-The Lease only saves work. Two leaders are harmless, because they apply the same objects, and write
-a status only to the version of the resource that they have read.
+The Lease only avoids duplicate work. Two leaders are harmless, because they apply the same objects,
+and a status update fails if the resource has changed since it was read.
 """
 
 from __future__ import annotations
@@ -16,7 +16,10 @@ LEASE_NAME = "agentraft-operator"
 
 
 class Election:
-    """One candidate. It measures the age of a Lease on its own clock, so clocks need not agree."""
+    """One operator replica's part in the leader election.
+
+    Each replica measures the age of the Lease on its own clock, so clocks need not agree.
+    """
 
     def __init__(self, api: ApiServer, namespace: str, identity: str, duration_s: int) -> None:
         self._api, self._identity, self._duration_s = api, identity, duration_s

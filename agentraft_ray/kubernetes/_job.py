@@ -1,6 +1,9 @@
 """The process in a batch's Job: it runs `agentraft batch run --cluster` as a Ray job.
 
-It uses the REST API of Ray Jobs, because the requests of Ray's Python client have no timeout.
+That Ray job is called the batch's driver.
+
+This module uses the REST API of Ray Jobs, because the requests of Ray's Python client have no
+timeout.
 """
 
 from __future__ import annotations
@@ -50,11 +53,11 @@ _MAX_MESSAGE_CHARS = 1_000
 
 
 class _RayUnavailable(AgentRaftError):
-    """The head did not respond, or responded with a server error."""
+    """Ray's head node did not respond, or responded with a server error."""
 
 
 class RayJobs:
-    """The Ray jobs that drive one batch."""
+    """A client for the Ray jobs (drivers) that run one batch."""
 
     def __init__(self, session: aiohttp.ClientSession, url: str, batch: str) -> None:
         self._session, self._url, self._batch = session, url.rstrip("/"), batch
@@ -67,8 +70,8 @@ class RayJobs:
         # A deployment ends with the driver that launched it, so batches must not share one.
         variables = {"AGENTRAFT_NAME": self._batch, "RAY_JOB_STOP_WAIT_TIME_S": str(_DRAIN_S)}
         job = {
-            # Failed rows and a failed export have the same exit code, but only the former print
-            # a result.
+            # The command exits with the same code if rows fail and if the export fails. It prints
+            # a result only in the first case, so the job succeeds if there is any output.
             "entrypoint": f'test -n "$({shlex.join(command)})"',
             "submission_id": submission_id,
             "metadata": {_BATCH_KEY: self._batch},
@@ -80,7 +83,8 @@ class RayJobs:
     async def wait(self, submission_id: str, is_alive: Callable[[], bool]) -> str:
         """Wait for a driver to end, and return its status in Ray.
 
-        A probe transfers the driver's whole log, so it is sent only while `is_alive` returns False.
+        Ray may report a lost driver as running, which this method detects by requesting its log.
+        That transfers the whole log, so it is done only while `is_alive` returns False.
         """
         polls = itertools.count(1)
         while True:
@@ -99,7 +103,7 @@ class RayJobs:
         return status
 
     async def log_tail(self, submission_id: str) -> list[str]:
-        """Return the last lines of a driver's output, or none if Ray no longer has them."""
+        """Return the last lines of a driver's output, or [] if Ray no longer has them."""
         with contextlib.suppress(AgentRaftError):
             log: str = (await self._request("GET", f"{submission_id}/logs"))["logs"]
             return log.splitlines()[-_LOG_TAIL_LINES:]
@@ -166,10 +170,10 @@ async def _retry(call: Callable[[], Awaitable[T]], timeout_s: float) -> T:
 
 
 class BatchJob:
-    """One start of a Job's container. It reads the progress of the batch from the store.
+    """The program in a Kubernetes Job, which runs a batch on Ray and reports its progress.
 
     Args:
-        emit: Called with each changed report, as one line of JSON.
+        emit: Called with a progress report, as one line of JSON, whenever the report changes.
     """
 
     def __init__(
@@ -188,7 +192,7 @@ class BatchJob:
         """
         try:
             status = await self._report()
-            # A new driver ends a pause, which must not undo a user's pause or cancellation.
+            # A new driver resumes a paused batch, so start none after a user's pause or cancel.
             while status is None or status.pause_kind != "manual":
                 status = await self._drive(arguments)
                 if not wait_for_decisions or status.state != "waiting":
@@ -204,7 +208,7 @@ class BatchJob:
         return {"finished": 0, "waiting": 0, "paused": FINAL_EXIT_CODE}.get(status.state, 1)
 
     async def cancel(self) -> None:
-        """Stop the drivers, and cancel the rows that have not ended. The head may be down."""
+        """Stop the drivers and cancel the unfinished rows, even if Ray is unavailable."""
         await self._stop_drivers()
         with contextlib.suppress(BatchNotFound):
             await self._batch.cancel(by="kubernetes")

@@ -25,10 +25,13 @@ __all__ = [
 ]
 
 FINAL_EXIT_CODE = 4
-"""The batch is paused. A `podFailurePolicy` must fail the Job, because a restart ends the pause."""
+"""The exit code for a paused batch.
+
+A `podFailurePolicy` must fail the Job on this code, because a restart would resume the batch.
+"""
 
 TERMINATION_GRACE_S = 60
-"""The `terminationGracePeriodSeconds` in which the command stops its driver."""
+"""The pod's `terminationGracePeriodSeconds`: the time that the command has to stop its Ray job."""
 
 _MAX_PREFIX_CHARS = 55
 
@@ -56,7 +59,9 @@ class JobReport(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True)
 
 
 class Schedule(NamedTuple):
-    """A CronJob. It deletes old Jobs, whose batches may still have unfinished rows.
+    """The identity of a CronJob, used to find the batches that it has started.
+
+    A CronJob deletes its old Jobs, although their batches may still have unfinished rows.
 
     Attributes:
         name: The name of the CronJob.
@@ -85,7 +90,10 @@ def last_report(log: str) -> JobReport | None:
 
 
 def batch_name(name: str, uid: str = "") -> str:
-    """Return the name in the store for a Job or resource. A uid distinguishes reused names."""
+    """Return the name under which the batch of a Job or an `AgentRaftBatch` is stored.
+
+    With `uid`, a resource that is recreated under the same name gets a new batch.
+    """
     return (f"{name[:_MAX_PREFIX_CHARS]}-{uid[:8]}" if uid else name).replace(".", "_")
 
 

@@ -41,18 +41,18 @@ def name_of(cluster: AgentRaftCluster, component: str) -> str:
 
 
 def store_url_key(cluster: AgentRaftCluster) -> SecretKey:
-    """Return the location of the store's URL."""
+    """Return the Secret key that holds the store's URL."""
     external = cluster.spec.store.external
     return SecretKey(external.secret_name if external else name_of(cluster, "log"), "url")
 
 
 def encryption_key(cluster: AgentRaftCluster) -> SecretKey:
-    """Return the location of the key that encrypts the logs."""
+    """Return the Secret key that holds the encryption key of the logs."""
     return SecretKey(name_of(cluster, "encryption"), "key")
 
 
 def ray_token_key(cluster: AgentRaftCluster) -> SecretKey:
-    """Return the location of Ray's authentication token. KubeRay fixes the key's name."""
+    """Return the Secret key that holds Ray's token. KubeRay requires the name `auth_token`."""
     return SecretKey(name_of(cluster, "ray-token"), "auth_token")
 
 

@@ -1,4 +1,4 @@
-"""The operator's main loop, which lists all resources and reconciles each, again and again.
+"""The operator's main loop, which periodically lists and reconciles all custom resources.
 
 It uses no watches, so it has no state to recover after a restart or an outage of the API server.
 """
@@ -104,7 +104,10 @@ class _Operator:
     async def _serve_health(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
-        """Respond to any request. An outage of the API server is no reason for a restart."""
+        """Respond to a health check with 200, or with 503 if the main loop has stalled.
+
+        An outage of the API server does not fail the check, because a restart would not help.
+        """
         with contextlib.closing(writer), contextlib.suppress(OSError, EOFError):
             await asyncio.wait_for(reader.readuntil(b"\r\n\r\n"), _SHORT_TIMEOUT_S)
             stalled_s = time.monotonic() - self._progress_at - self._settings.interval_s
@@ -113,7 +116,7 @@ class _Operator:
 
 
 async def _reconcile_or_report(reconciler: Reconciler, resource: Manifest) -> None:
-    """Reconcile a resource. Errors that need a human go into its status."""
+    """Reconcile a resource, and write any error that a user must fix to its status."""
     reconcile, set_state = _CONTROLLERS[resource["kind"]]
     try:
         await reconcile(reconciler, resource)

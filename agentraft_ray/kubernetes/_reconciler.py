@@ -43,7 +43,7 @@ def is_true(item: Manifest, kind: str) -> bool:
 
 
 def is_deleted(item: Manifest) -> bool:
-    """Return whether only finalizers keep an object in existence."""
+    """Return whether an object is marked for deletion and is waiting for its finalizers."""
     return "deletionTimestamp" in item["metadata"]
 
 
@@ -64,14 +64,14 @@ def digest_of(value: object) -> str:
 
 
 class Reconciler:
-    """One pass over all resources. Each kind of object is listed at most once.
+    """The state of one reconciliation pass, which lists each kind of object at most once.
 
     Args:
         namespace: The namespace of the resources, or None for all.
         applied: The version of each object after the previous pass, by uid.
 
     Attributes:
-        applied: The same for this pass.
+        applied: The version of each object that this pass has applied or checked, by uid.
     """
 
     def __init__(self, api: ApiServer, namespace: str | None, applied: Mapping[str, str]) -> None:
@@ -92,7 +92,7 @@ class Reconciler:
         ]
 
     async def find(self, kind: str, namespace: str, name: str) -> Manifest | None:
-        """Return an object from `listed`, or None."""
+        """Return the named object from this pass's cached list, or None if it is not there."""
         items = await self.listed(kind, namespace)
         return next((item for item in items if item["metadata"]["name"] == name), None)
 
@@ -132,9 +132,10 @@ class Reconciler:
     async def pod_refusal(
         self, namespace: str, templates: Iterable[Manifest]
     ) -> ResourceState | None:
-        """Create pods in a dry run, and return the first refusal, such as by Pod Security.
+        """Create pods in a dry run, and return a state for the first rejection, or None.
 
-        The API server accepts an object whose pods it will reject.
+        The API server accepts an object such as a Job even if it will reject that object's pods,
+        for example because of Pod Security. The dry run reveals the reason.
         """
         for template in templates:
             metadata = template["metadata"] | {"namespace": namespace, "name": "agentraft-dry-run"}
@@ -161,7 +162,7 @@ class Reconciler:
         conditions: Mapping[str, bool],
         **fields: Any,
     ) -> None:
-        """Write the status if it has changed, and an event if the state has.
+        """Write a resource's status if it has changed, and create an event if its reason has.
 
         Args:
             resource: The custom resource, which is updated in place.

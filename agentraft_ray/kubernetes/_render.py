@@ -106,7 +106,8 @@ def render_cancel_job(
     Args:
         batch: The deleted resource.
         cluster: Its cluster.
-        names: The known names in the store. The Job finds older scheduled executions itself.
+        names: The names of the stored batches to cancel. For a schedule, the Job also finds older
+            batches itself.
         created_at: The Unix time at which the resource was created.
         suffix: Makes the name of the Job unique.
     """

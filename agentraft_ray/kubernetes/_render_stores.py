@@ -58,7 +58,7 @@ def render_log_store(cluster: AgentRaftCluster) -> list[Manifest]:
 
 
 def log_claim_name(cluster: AgentRaftCluster) -> str:
-    """Return the name of the claim that the StatefulSet of the managed store creates."""
+    """Return the name of the PersistentVolumeClaim that holds the managed store's data."""
     return f"data-{name_of(cluster, 'log')}-0"
 
 

@@ -1,4 +1,4 @@
-"""The commands of a batch's Jobs, without Ray."""
+"""Tests of the commands that run and cancel a batch in a Kubernetes Job, with a fake Ray."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from tests.kubernetes import rendered
 
 
 class Head:
-    """Ray's job API, whose drivers run a batch in this process.
+    """A fake of Ray's job API, whose drivers run a batch in this process.
 
     Attributes:
         drivers: The task of each submission.

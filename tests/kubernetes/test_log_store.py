@@ -145,7 +145,7 @@ def test_users_have_minimal_permissions(server: Server) -> None:
 
 
 def test_liveness_probe_detects_an_endless_script(server: Server) -> None:
-    """A step has the store's password, and could send such a script."""
+    """A step has the store's password, so it could send a Lua script that never ends."""
     containers = find(OBJECTS, "StatefulSet", "demo-log")["spec"]["template"]["spec"]["containers"]
     command = containers[0]["livenessProbe"]["exec"]["command"][-1]
     alive = re.fullmatch(r"valkey-cli ping \| grep -qE '(.+)'", command)

@@ -1,4 +1,4 @@
-"""The rendered objects. Ray's pods are checked with the containers that KubeRay adds."""
+"""Tests of the rendered manifests. Ray's pods include the containers that KubeRay adds."""
 
 from __future__ import annotations
 
@@ -215,7 +215,7 @@ def test_scheduled_execution_is_named_after_its_job() -> None:
 
 
 @pytest.mark.parametrize("spec", [{}, {"schedule": "@daily"}])
-def test_suspend_reaches_the_job(spec: dict[str, str]) -> None:
+def test_suspending_a_batch_suspends_its_job(spec: dict[str, str]) -> None:
     assert render_batch(batch(suspend=True, **spec), CLUSTER)[0]["spec"]["suspend"] is True
 
 

@@ -69,7 +69,10 @@ class ControlPlane:
         self._start_api_server()
 
     def start_controllers(self) -> None:
-        """Call this after installing CRDs, or the garbage collector finds them 30 s later."""
+        """Start the controller manager.
+
+        Install the CRDs first. Otherwise its garbage collector takes 30 s to discover them.
+        """
         self._start(
             "kube-controller-manager",
             f"--kubeconfig={self._kubeconfig}",

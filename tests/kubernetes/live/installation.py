@@ -1,4 +1,4 @@
-"""The Helm chart, and the operator as its Deployment would run it."""
+"""Helpers that install the Helm chart and run the operator as its Deployment would."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ class Operators:
         return [json.loads(line) for line in lines if self.user in line and line.endswith("}")]
 
     def wait_for_passes(self, count: int = 2) -> None:
-        """Wait until `count` passes have both started and ended."""
+        """Wait until the operator has started and finished `count` more reconciliation passes."""
 
         def passes() -> int:
             return self._plane.audit_log.read_text().count("/v1alpha1/agentraftclusters?")

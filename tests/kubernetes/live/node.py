@@ -55,7 +55,7 @@ _RAY_SETTINGS = {
 
 
 def kuberay_crd(kind: str) -> Manifest:
-    """Return a definition that accepts any content. Other tests check KubeRay's fields."""
+    """Return a CRD that accepts any content. Other tests check KubeRay's fields."""
     plural = f"{kind.lower()}s"
     version = {
         "name": "v1",
@@ -121,7 +121,7 @@ class Node:
         ).decode()
 
     def localized(self, text: str) -> str:
-        """Replace the addresses of Services."""
+        """Replace the addresses of Services in a text with loopback addresses."""
         pattern = rf"([-\w]+)\.{self._namespace}\.svc:(\d+)"
         return re.sub(pattern, lambda m: f"127.0.0.1:{self._ports[f'{m[1]}:{m[2]}']}", text)
 

@@ -44,7 +44,7 @@ def test_invalid_spec_is_rejected(plane: ControlPlane, document: Manifest, patte
     assert re.search(pattern, response.json()["message"])
 
 
-def test_immutable_fields(namespace: Namespace) -> None:
+def test_immutable_fields_cannot_be_changed(namespace: Namespace) -> None:
     namespace.apply(batch_document(goal="Answer"))
     with pytest.raises(RuntimeError, match="goal cannot be changed. Create a new batch."):
         namespace.apply(batch_document())
@@ -181,7 +181,7 @@ def test_key_and_volume_follow_the_last_deletion_policy(
     until(lambda: not claims(), "the deletion of the claim")
 
 
-def test_foreign_object_is_not_overwritten(namespace: Namespace) -> None:
+def test_object_with_another_owner_is_not_overwritten(namespace: Namespace) -> None:
     namespace.kubectl("create", "configmap", "demo-log", "--from-literal=mine=yes")
     namespace.apply(cluster_document())
     [ready] = namespace.wait_for(CLUSTER, "demo", "InvalidConfig")["conditions"]
@@ -209,7 +209,7 @@ def test_finalizers_do_not_block_namespace_deletion(namespace: Namespace) -> Non
     namespace.delete(CLUSTER, "demo")
 
 
-def test_permissions(plane: ControlPlane, operators: Operators) -> None:
+def test_operator_has_minimal_permissions(plane: ControlPlane, operators: Operators) -> None:
     def allows(verb: str, resource: str, subresource: str = "", group: str = "") -> bool:
         attributes = {"verb": verb, "resource": resource, "subresource": subresource}
         attributes |= {"group": group, "namespace": "default"}

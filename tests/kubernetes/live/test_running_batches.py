@@ -1,4 +1,4 @@
-"""Batches on a real Ray cluster and real stores, which start from the operator's objects."""
+"""Tests of batches on real Ray and store processes, started from the operator's manifests."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ class Site:
 
 
 class Rows:
-    """The input of a batch, and the traces that its steps leave."""
+    """The input file of a batch, and the files in which its steps record their executions."""
 
     def __init__(self, directory: Path, *kinds: str) -> None:
         self.directory = directory
@@ -174,7 +174,7 @@ def test_deletion_cancels_scheduled_batch(site: Site, tmp_path: Path) -> None:
     assert "Cancelled" in namespace.events("nightly")
 
 
-def test_failures(site: Site, tmp_path: Path) -> None:
+def test_failures_appear_in_the_batch_status(site: Site, tmp_path: Path) -> None:
     namespace, rows = site.namespace, Rows(tmp_path, *["passes"] * 5)
     (tmp_path / "file").touch()
     namespace.apply(rows.batch("budget", budget={"usd": 0.5}))
