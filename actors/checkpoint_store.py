@@ -362,7 +362,7 @@ class ClusterStore(RedisCheckpointStore):
         self._peer = peer
 
     async def _call(self, method: str, *args: object) -> bytes:
-        """Call the store actor, retrying with backoff while it is lost or draining.
+        """Call the store actor, retrying with backoff while it is lost or shutting down.
 
         Raises:
             StoreUnavailable: The actor hangs or stays unavailable for `store_wait_s`.

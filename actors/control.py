@@ -1,5 +1,7 @@
 """The control interface that every actor shares: health checks, draining and telemetry.
 
+A draining actor is shutting down gracefully: it finishes its current work and accepts no more.
+
 Control calls run on a different thread and event loop than the actor's work. This module holds all
 state that both threads use.
 """
@@ -214,7 +216,7 @@ class ControlledActor:
 
     @property
     def is_draining(self) -> bool:
-        """Whether this actor is draining."""
+        """Whether this actor is draining: finishing its current work before it stops."""
         return self._draining
 
     def bind_work_loop(self) -> None:
@@ -289,7 +291,7 @@ class ControlledActor:
     # --- Hooks for subclasses ---
 
     def _begin_drain(self) -> None:
-        """Handle the start of draining. Called once, on the work loop."""
+        """Start a graceful shutdown. Called once, on the work loop."""
 
     def _statistics(self) -> Statistics:
         """Return the statistics specific to this actor class.

@@ -329,7 +329,7 @@ class CoordinatorActor(ControlledActor):
         return encode(None if live is None else await live.outputs.fetch_call(position))
 
     async def resume(self, run_ids: list[str], definition: bytes = b"") -> bool:
-        """Resume waiting runs in a new epoch, recovering them from the store if necessary.
+        """Claim waiting runs again and resume them, recovering them from the store if necessary.
 
         Args:
             run_ids: The runs to resume.

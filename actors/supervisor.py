@@ -205,7 +205,7 @@ def _on_pong(
 def _replace_if_overdue(
     spec: ChildSpec, child: Child, statistics: Mapping[str, float | int | str] | None, now_s: float
 ) -> tuple[Child, tuple[Decision, ...]]:
-    """Drain and then replace a child that has too many timed-out threads.
+    """Gracefully stop and then replace a child that has too many timed-out threads.
 
     A thread cannot be killed, so the whole process must be replaced.
     """
@@ -424,7 +424,7 @@ class Supervisor:
                     await self._apply_check(spec, before, health)
 
     async def stop(self) -> None:
-        """Drain and kill all children in descending `order`."""
+        """Shut down each child gracefully and then kill it, in descending `order`."""
         for _, group in itertools.groupby(reversed(self._specs), key=lambda spec: spec.order):
             await asyncio.gather(
                 *(self._stop(spec) for spec in group if spec.name in self._children)

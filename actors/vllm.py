@@ -31,7 +31,7 @@ class VLLMVerifierActor(ControlledActor):
     async def score(self, request_id: str, request: bytes) -> bytes:
         """Execute a `ScoreRequest` and return an encoded `ScoreReply`.
 
-        The reply is empty if the replica is draining or not ready.
+        The reply is empty if the replica is shutting down or not ready.
         """
         self.bind_work_loop()
         if self._draining or not self._server.state.engine:

@@ -192,7 +192,7 @@ class WorkerSettings(msgspec.Struct, frozen=True):
             after its timeout. If None, such a step is only abandoned.
         asks: Whether the worker has no store or key and fetches outputs from coordinators instead.
             Such a worker also removes secrets from its environment.
-        keeps: The secret environment variables that are not removed.
+        keeps: The names of the secret environment variables that such a worker keeps.
         wrap: The `module:function` that creates a coordinator for a child pipeline, or "" if child
             runs are not allowed.
         breaker: The name of the breaker actor, which holds the rate limits.

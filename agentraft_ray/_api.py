@@ -450,8 +450,8 @@ def _limits_with_store(limits: Limits, store: RunStore) -> Limits:
     for name, value in changed_limits(store_limits).items():
         if name not in DEPLOYMENT_LIMITS and value != getattr(limits, name):
             raise InvalidConfig(
-                f"Limits.{name} must be passed to wrap(limits=), got {value!r} only in the store, "
-                "which does not use it."
+                f"Limits.{name} must be passed to wrap(limits=). It is set to {value!r} only on "
+                "the store object, which ignores this limit."
             )
     return (
         limits

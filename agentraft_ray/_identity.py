@@ -33,8 +33,8 @@ GENESIS = bytes(_DIGEST_BYTES)
 class OwnerToken(NamedTuple):
     """The fencing token of the coordinator that may append to a run's log.
 
-    Both fields are compared, because an epoch can repeat after a failover but the random owner id
-    cannot.
+    The epoch is a counter that increases each time the run is claimed. Both fields are compared,
+    because an epoch can repeat after a failover but the random owner id cannot.
     """
 
     epoch: int

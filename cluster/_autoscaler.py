@@ -193,7 +193,7 @@ class Groups:
                 _log.warning("Cannot scale the worker groups, will retry: %s", error)
 
     async def check_once(self) -> None:
-        """Add started workers, stop drained ones, and resize each group once."""
+        """Add started workers, stop surplus workers that are idle, and resize each group once."""
         async with self._lock:
             waiting = await self._waiting()
             for name in waiting.keys() - self._groups.keys():

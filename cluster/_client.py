@@ -635,7 +635,7 @@ class ClusterClient:
         return await subscriber.result(self._client_for(subscriber.run_id))
 
     async def restart(self, compiled: CompiledPipeline, run_id: str) -> None:
-        """Start a new epoch of a waiting run, with the code of this pipeline."""
+        """Resume a waiting run under a new claim, with the code of this pipeline."""
         client = self._client_for(run_id)
         while not await client.call("resume", [run_id], compiled.identity):
             loaded = await client.register(compiled.identity, compiled.definition)

@@ -210,8 +210,8 @@ class Cluster(ClusterClient):
     def close(self) -> None:
         """Disconnect from the cluster.
 
-        If this program launched the deployment, it is drained and stopped, together with any Ray
-        instance that was started for it.
+        If this program launched the deployment, its runs are suspended and it is stopped, together
+        with any Ray instance that was started for it.
         """
         with self._closing:  # A concurrent caller waits until closing is complete.
             if self.is_closed:

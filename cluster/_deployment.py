@@ -425,7 +425,7 @@ class Deployment:
         return True
 
     async def end(self) -> None:
-        """Drain the coordinators, then stop all actors."""
+        """Let the coordinators suspend their runs, then stop all actors."""
         self._is_ending = True
         for watch in self._watches:
             watch.cancel()

@@ -67,7 +67,7 @@ class Fleet:
     def promote(self, name: str) -> None:
         """Make the shadow version the live version.
 
-        Servers that only the old version used are drained and stopped.
+        Servers that only the old version used finish their requests and are then stopped.
 
         Args:
             name: The name of a deployed verifier.

@@ -163,7 +163,7 @@ def keep_sigterm_graceful() -> None:
     """Reinstall the Python handler for SIGTERM, if called on the main thread.
 
     `ray.init` installs a crash handler ahead of it, which would abort the process 3 s later, in the
-    middle of a drain.
+    middle of a graceful shutdown.
     """
     handler = signal.getsignal(signal.SIGTERM)
     if callable(handler) and threading.current_thread() is threading.main_thread():

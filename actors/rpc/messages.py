@@ -72,8 +72,9 @@ class Caching(_Message, frozen=True):
     """The instruction to cache the data of a request; see `run_cache`.
 
     Attributes:
-        version: The run's submission time (its id may be reused), epoch and number of rollbacks.
-            Within one version, the task and the committed outputs never change.
+        version: The run's submission time (its id may be reused), the number of its ownership
+            period (epoch), and its number of rollbacks. Within one version, the task and the
+            committed outputs never change.
         task_bytes: The size of the task.
         digests: The digests of the parents' outputs, in the order of `parents`.
         evicted: The runs to remove from the cache first.
@@ -146,7 +147,7 @@ class DefinitionMissing(_Message, frozen=True, tag=4):
 class Returning(_Message, frozen=True, tag=5):
     """A reply that returns an unexecuted request, which should go to another process.
 
-    The receiver is draining, or cannot process the request for the reason in `why`.
+    The receiver is shutting down, or cannot process the request for the reason in `why`.
     """
 
     ticket: int

@@ -81,8 +81,9 @@ class Pool:
             then, because others may own its runs.
         good_for_s: A peer returns requests that arrive later than this after they were sent,
             because the sender may have been suspended. 0 means no limit.
-        confirm: Awaited before sending on a reopened channel, which a successor may have told the
-            peer to close. If there is a successor, `is_late` must return True afterwards.
+        confirm: Awaited before sending on a reopened channel. The peer may have closed the old
+            channel because another coordinator has replaced this one. In that case, `is_late` must
+            return True afterwards.
     """
 
     def __init__(

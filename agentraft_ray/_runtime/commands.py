@@ -271,7 +271,8 @@ def answer_command(
 ) -> Command:
     """Return the command that answers a question; see `open_question`.
 
-    If `endorses` is given, the command has that kind and only records a vote for the answer.
+    To record one reviewer's answer without continuing the run, pass the command kind `ENDORSE` as
+    `endorses`. This is used when several reviewers must agree.
 
     Raises:
         AgentRaftError: The question is not open, or the answer is not allowed.
@@ -376,7 +377,7 @@ async def end_unattended(
         owner: The owner id with which to claim the run.
         run_id: The run to claim.
         poll_s: The delay before retrying after another process has won the claim.
-        epoch: The highest known epoch of the run.
+        epoch: The highest epoch (the number of an ownership period) seen for the run.
         on_announce: Called with each resulting event.
 
     Returns:

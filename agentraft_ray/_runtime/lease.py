@@ -58,8 +58,9 @@ class Owner:
     async def leave(self, *, keeps_lease: bool = False) -> None:
         """Unregister a user of the lease, and release the lease if no user is left.
 
-        Pass `keeps_lease` if no unfinished run is left. The lease is then reused by the next user,
-        or expires.
+        With `keeps_lease`, the release is normally skipped, so that the next user can reuse the
+        lease before it expires. Pass it only if this owner has no unfinished runs, because other
+        coordinators could not claim them until then.
         """
         self._users -= 1
         if self._is_to_release or not keeps_lease or self._renewal is not None:

@@ -86,8 +86,8 @@ class RunRequest(Generic[P]):
         listening: Whether the follower receives events.
         budget: The budget of a new run, instead of the pipeline's.
         trace: The context of the caller's span, or "".
-        restart: Whether to start a new epoch if the run is waiting here, so that its verifiers and
-            services are tried again.
+        restart: Whether to claim the run again if it is waiting in this manager, so that its
+            verifiers and services are tried again.
         passive: Whether to leave the run unclaimed while it waits for an operator, or for a
             decision under another live owner.
     """
@@ -116,7 +116,7 @@ class PendingRun(Generic[P]):
         passive: See `RunRequest`.
         yields_until: The event loop time until which a passive run is left to another live owner,
             whatever it waits for.
-        is_released: Whether its last follower has given it up.
+        is_released: Whether the last caller that followed the run has stopped following it.
         is_stale: Whether it has changed since the current attempt to claim it started.
         watch: The wait for a change in the store, while the run cannot be claimed.
     """

@@ -478,7 +478,7 @@ class RunManager(Generic[P]):
             run.announced_waits = None
 
     def release(self, run_id: str, follower: Follower) -> bool:
-        """Drain a run and return True if this is its only follower.
+        """If this is a run's only follower, suspend the run gracefully and return True.
 
         The follower is notified when the run has been released.
         """
@@ -530,7 +530,7 @@ class RunManager(Generic[P]):
         )
 
     def restart(self, run_id: str, hosted: P | None = None) -> None:
-        """Start a new epoch of an active run, optionally with another version of its pipeline."""
+        """Drop an active run and claim it again, optionally with another pipeline version."""
         run = self.runs.get(run_id)
         if run is not None:
             self.scheduler.drop(run)
@@ -912,9 +912,9 @@ class RunManager(Generic[P]):
         self._take(run, await self.store.inbox(run_id))
 
     def _take(self, run: ManagedRun[P] | None, commands: Sequence[Command]) -> None:
-        """Pass commands to the scheduler, unless the run's epoch has ended since they were read.
+        """Pass commands to the scheduler, unless the run was released since they were read.
 
-        A later epoch reads the inbox itself.
+        The inbox is read again when the run is next claimed.
         """
         if commands and run is not None and not run.is_gone:
             self._wake_parent_soon(run, commands)
@@ -1388,7 +1388,7 @@ class RunManager(Generic[P]):
             await self._watcher.close()
 
     async def close(self) -> int:
-        """Drain all runs, recording in their logs that they are waiting for an owner.
+        """Suspend all runs gracefully, recording in their logs that they are waiting for an owner.
 
         Returns:
             The number of runs that were not released within twice `drain_s`.

@@ -35,9 +35,10 @@ class Recovered(NamedTuple):
 
 
 class Recovery:
-    """The recovery of runs for one owner.
+    """A helper with which one coordinator claims runs and rebuilds their state from their logs.
 
-    `known` has the last acknowledged state of each log, which is used to detect lost records.
+    The attribute `known` remembers where each log ended when the store last acknowledged it.
+    Comparing that with the stored log reveals lost records, for example after a failover.
     """
 
     def __init__(self, logs: RunLogs, owner: str, known: AcknowledgedLogs) -> None:

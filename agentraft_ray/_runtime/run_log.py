@@ -160,7 +160,7 @@ def blobs_of(record: Record) -> list[bytes]:
 
 
 def append_entry(run_id: str, ready: Ready, cipher: Cipher) -> AppendEntry:
-    """Convert a machine's pending records to an append for the store.
+    """Convert a state machine's pending records to a request to append them to the log.
 
     After a key rotation, a blob may have several names, so the store cannot check that it exists.
     The head hash guarantees that instead, because a blob is written atomically with its record.
@@ -272,7 +272,7 @@ class RunLogs:
     ) -> Answer:
         """Claim the run with the store entry `meta`. Read its log only after the claim is stored.
 
-        `remembered` is the highest epoch that this process has seen.
+        `remembered` is the highest epoch (ownership period) of the run that this process has seen.
         """
         answer = await self.store.append(
             self.claim_entry(run_id, owner, meta, remembered, trace)[0]
@@ -525,7 +525,7 @@ class AcknowledgedLogs:
         return self._logs.get(run_id)
 
     def epoch(self, run_id: str) -> int:
-        """Return the highest known epoch of a run, or 0."""
+        """Return the highest epoch (ownership period) seen for a run, or 0."""
         log = self._logs.get(run_id)
         return 0 if log is None else log.token.epoch
 

@@ -71,8 +71,9 @@ class ActiveRun:
     """A run that this process owns and executes.
 
     Attributes:
-        acknowledged: The store's reply to the last append.
-        ready: The append that is queued or in flight, with the commands that follow it.
+        acknowledged: The store's reply to the last write to the run's log.
+        ready: The log write that is queued or in flight, with the commands to execute once it is
+            stored.
         calls: The executor's data for each open call, by number.
         recording: The futures of journal messages that are waiting to be stored, by number.
         wake_at: The Unix time at which the run's timer is due.

@@ -102,8 +102,8 @@ def langgraph(
             is always an effect.
         repeatable: The names of the effects that may run again when the model repeats a call with
             equal arguments.
-        guard: The guard whose rules each of its tools must pass, also in sub-agents. These tools
-            are effects too.
+        guard: A guard whose rules must pass before any tool that it lists runs, even in a
+            sub-agent. Those tools are treated as effects.
         on_outage: Whether a model call waits for an unavailable provider, or raises so that the
             graph's own fallback can run.
         max_steps: Overrides the graph's `recursion_limit`.

@@ -98,8 +98,8 @@ def openai_agents(
             effect.
         repeatable: The names of the effects that may run again when the model repeats a call with
             equal arguments.
-        guard: The guard whose rules each of its tools must pass, also in sub-agents. These tools
-            are effects too.
+        guard: A guard whose rules must pass before any tool that it lists runs, even in a
+            sub-agent. Those tools are treated as effects.
         returns: The type of the output. The default is the union of the output types of the agent
             and its handoff targets.
         session: Not supported.

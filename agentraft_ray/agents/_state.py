@@ -452,7 +452,7 @@ class _Node:
 
 
 class _Graph:
-    """The initial state.
+    """The graph of objects that make up an agent's initial state.
 
     Attributes:
         nodes: The tracked objects by id.

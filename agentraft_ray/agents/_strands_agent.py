@@ -110,8 +110,8 @@ def strands(
             factory creates. A tool call that a human approved is always an effect.
         repeatable: The names of the effects that may run again when the model repeats a call with
             equal arguments.
-        guard: The guard whose rules each of its tools must pass, also in sub-agents. These tools
-            are effects too.
+        guard: A guard whose rules must pass before any tool that it lists runs, even in a
+            sub-agent. Those tools are treated as effects.
         answers: The type of the answer to each interrupt, by the interrupt's name. Other answers
             are text; "no" and "false" are falsy.
         returns: The step's declared output type, if the factory sets `structured_output_model`.

@@ -185,7 +185,8 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
         key: A salted digest of the row's identity.
         content: A salted digest of its goal and inputs.
         generation: The number of forks. Each generation has its own run.
-        started_at: When the row first started, in seconds since the epoch, until its run is known.
+        started_at: When the row first started, in seconds since the epoch. It is kept only until
+            the row's run is known.
         log_index: The length of the run's log that this entry reflects, or 0.
         charged: The spending that counts against the budget.
         limit: The amount that `charged` may reach while the run is unfinished.
@@ -238,15 +239,16 @@ class Head(msgspec.Struct):
         expected: The length of the input that is being read, if it is known.
         is_read: False from the start of reading an input until its end.
         drivers: The leases of the processes that last ran the batch.
-        started: The time at which the batch was last started, and `ended` at that time.
+        started: The time at which the batch was last started, and the value of `ended` at that
+            time.
         ended: How often a row has stopped running.
-        largest: The largest charge of a row.
+        largest: The most that any one row has been charged.
         sampled: The number of rows that have succeeded or were charged.
         recent: Whether each of the latest rows has failed, as bytes 0 and 1.
         blocked: The number of consecutive rows that are waiting for an operator to fix an error.
         canary_started: The number of rows of the canary that have started, or None once it passed.
-        definition: The encoded import paths and settings with which it last ran, for the command
-            line.
+        definition: The encoded import paths and settings with which the batch last ran, so that the
+            command line can load its pipeline.
         retention_s: How long the batch stays after its last change once it has finished, or 0.
     """
 

@@ -122,9 +122,10 @@ def provider_policy(limits: ProviderLimits) -> BreakerPolicy:
 class Permit(msgspec.Struct, frozen=True, gc=False):
     """Permission for one attempt to work in a scope.
 
-    Each permit has a unique `number`, and generations are never reused. The attempt's outcome
-    counts only before `expires_at_s` on the host's clock, and only while the scope is in
-    `generation`.
+    A scope is the name of one breaker. Its generation is a number that changes when the breaker
+    opens, closes or grants a probe, and is never reused. Each permit has a unique `number`. The
+    attempt's outcome counts only before `expires_at_s` on the host's clock, and only while the
+    scope is in `generation`.
     """
 
     scope: str
@@ -320,7 +321,11 @@ class ScopedBreakers:
         return permit
 
     def closed_generation(self, scope: str) -> int | None:
-        """Return a closed scope's generation for a `LocalPermit`, or None if it is not closed."""
+        """Return the generation of a scope's breaker if it is closed, and otherwise None.
+
+        The caller puts this number in a `LocalPermit`, so that the attempt's outcome is ignored
+        if the breaker has opened in the meantime.
+        """
         found = self._scopes.get(scope) or self._create_scope(scope)
         return found.generation if found.tripped_at_s is None else None
 

@@ -186,7 +186,9 @@ class NewRun(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class AppendEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One append to a run's log. After an unknown outcome, resend the identical entry.
+    """A request to append records to a run's log.
+
+    After an unknown outcome, resend the identical entry.
 
     Attributes:
         run_id: The id of the run.

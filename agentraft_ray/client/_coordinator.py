@@ -120,7 +120,7 @@ class ManagerConnection(Protocol):
         """
 
     async def close(self) -> None:
-        """Drain the runs of this process, or stop following those of a cluster."""
+        """Suspend the runs of this process, or stop following those of a cluster."""
 
 
 Rewrap = Callable[[Pipeline | str], "Coordinator"]
@@ -133,8 +133,8 @@ class Coordinator:
     Create it with `wrap`. Most programs only need `run`.
 
     A coordinator can be used from any number of threads and event loops. In one process, a run
-    stays on the event loop where it started, and `close` (or ``async with``) drains the runs of the
-    running loop.
+    stays on the event loop where it started, and `close` (or ``async with``) suspends the runs of
+    the running loop, so that they can be resumed later.
 
     Args:
         compiled: The pipeline, with its verifier and settings.
@@ -175,8 +175,8 @@ class Coordinator:
 
         An existing run resumes from its log. A finished run returns its result, and its events are
         sent again. If another coordinator owns the run, this call waits until the run ends or that
-        coordinator's lease expires. Cancelling the call drains a run in this process; a run on a
-        cluster continues.
+        coordinator's lease expires. Cancelling the call suspends a run in this process, so that it
+        can be resumed later; a run on a cluster continues.
 
         Args:
             task: The task.
@@ -561,7 +561,7 @@ class Coordinator:
         return fork_id
 
     async def close(self) -> None:
-        """Drain the runs in this process and release the store.
+        """Suspend the runs in this process, so that they can be resumed, and release the store.
 
         A pending `run` call returns a waiting result. Runs on a cluster continue.
         """

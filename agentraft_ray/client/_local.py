@@ -148,7 +148,7 @@ class _Caller:
     async def result(self) -> RunResult:
         """Wait for the run's result.
 
-        Cancelling this call drains the run, unless another caller is also waiting for it.
+        Cancelling this call suspends the run, unless another caller is also waiting for it.
         """
         manager = self._host.manager
         self._task = asyncio.current_task()
@@ -451,7 +451,7 @@ class LocalConnection:
                 await self.close()
 
     async def close(self) -> None:
-        """Drain the runs of the running event loop, and close the store if it is no longer used."""
+        """Suspend the runs of the running event loop, and close the store if it is unused."""
         state = self._state()
         async with state.lock:
             host, state.host = state.host, None

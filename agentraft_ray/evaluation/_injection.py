@@ -64,7 +64,8 @@ class Injection:
         before: The recorded value.
         after: The changed value.
         data: For a step's output, the encoded form of `after`.
-        change: Applies the fault again, to a value that has its classes.
+        change: Applies the same fault to the value as instances of its declared classes, instead of
+            as plain data.
     """
 
     site: Site

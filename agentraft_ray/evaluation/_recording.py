@@ -71,14 +71,14 @@ class RunRecord(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Site:
-    """A place in a recorded run.
+    """A place in a recorded run at which a fault can be injected.
 
     Attributes:
         kind: The faults that apply here. A step or call also has a site of the kind
             "infrastructure".
         step: The index of the step.
         label: Identifies the site in its run, and the same site in the runs of other tasks.
-        cut: The number of records that a trial keeps.
+        cut: The number of log records that a trial copies from the recorded run.
         call: The call's outcome, including its blobs, or None for the step's output.
         began: For an effect, the position of the record of its start.
     """

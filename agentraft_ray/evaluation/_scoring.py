@@ -129,8 +129,8 @@ class Stability(NamedTuple):
     """How a task behaves when it is repeated without a fault.
 
     Attributes:
-        output: Whether its controls had the output of the clean run.
-        effects: Whether they had its effects.
+        output: Whether the repetitions had the same output as the task's first, fault-free run.
+        effects: Whether the repetitions had the same effects as that run.
         stale_rules: The steps and guard rules that now object to the unchanged effects of a stored
             run.
     """

@@ -97,8 +97,8 @@ class EvaluationSummary:
         false_alarms: The number of those objections by verifier or guard rule.
         natural: How the scorer rated the runs without a fault: "right", "wrong" or "stopped". None
             without a scorer.
-        natural_unprotected: The same without verifiers and guards, or None if those runs were
-            skipped.
+        natural_unprotected: Like `natural`, but for the runs without verifiers and guards, or None
+            if those runs were skipped.
         clean_cost: The mean cost of a clean run.
         verification_cost: The mean cost of verification in a clean run.
         recovery_cost: The mean extra cost of a recovered fault, or None if there was none.

@@ -75,7 +75,8 @@ class Trial:
     """One injected fault.
 
     Attributes:
-        id: Identifies task, site, fault and seed. Equal ids in two evaluations are a pair.
+        id: Identifies task, site, fault and seed. Two evaluations are compared on the trials with
+            equal ids.
         task_id: The task. Trials of one task are not independent.
         step: The step in which the fault was injected.
         site: The kind of place where the fault was injected.
@@ -108,7 +109,7 @@ class Trial:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CleanRun:
-    """The run of one task without an injected fault, and its controls.
+    """The run of one task without an injected fault, and its fault-free repetitions (controls).
 
     Attributes:
         task_id: The task.

@@ -117,7 +117,7 @@ class RunTrace:
         return self._text
 
     def follow(self, epoch: int, earlier: str) -> None:
-        """Record the run's new epoch, and link to `earlier`, the previous epoch's span."""
+        """Record the run's new epoch (ownership period), and link to the span `earlier`."""
         self._epoch = epoch
         span = self._current_span()
         span.set_attribute(names.EPOCH, epoch)
@@ -470,7 +470,7 @@ class Tracing:
         return AdmissionSpan(span)
 
     def run(self, plan: Plan, run_id: str, root: str) -> RunTrace:
-        """Return the `RunTrace` for one epoch of a run, under the submission's span `root`."""
+        """Return the `RunTrace` for one ownership period of a run, under the span `root`."""
         return RunTrace(self._api, self._tracer, plan, run_id, root)
 
     async def within(

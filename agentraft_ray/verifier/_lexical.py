@@ -63,7 +63,8 @@ class Features(NamedTuple):
         unrelated_pairs: The share of adjacent, known content words that never occur in the same
             line.
         unknown_value: 1 if grounding rejects a value or quotation in the sentence.
-        doubted_value: 1 if grounding only doubts a name or value in the sentence.
+        doubted_value: 1 if the grounding check is uncertain about a name or value in the sentence,
+            but does not reject it.
         field_conflict: 1 if the sentence contradicts a true or false field, or makes a statement
             about a null field.
         field_in_text: 1 if other lines also mention that field, and may support the sentence.

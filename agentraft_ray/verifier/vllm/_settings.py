@@ -45,7 +45,7 @@ class Scaling(msgspec.Struct, frozen=True, kw_only=True):
         target_queue_depth: The number of waiting and running requests that one replica should have.
         scale_up_after_s: How long the queue must stay too deep before replicas are added, in
             seconds.
-        scale_down_after_s: How long a replica must stay unneeded before it is drained and stopped,
+        scale_down_after_s: How long a replica must stay unneeded before it is stopped gracefully,
             in seconds.
 
     Raises:
