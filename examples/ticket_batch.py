@@ -49,7 +49,7 @@ def lookup_order(order_id: str) -> dict[str, int]:
 
 
 def pay(order_id: str, amount: int, *, idempotency_key: str) -> str:
-    """Stand in for a payment service, which pays once for each key. Its ledger is a local file."""
+    """Simulate a payment service that pays once for each key. Its ledger is a local file."""
     with (
         contextlib.closing(
             sqlite3.connect(os.environ.get("SHOP_LEDGER", "refunds.db"), timeout=60)

@@ -71,7 +71,7 @@ class RecordedError(Exception):
 
 
 class _ShadowGuard(Guard):
-    """A guard that runs another's rules in shadow mode, so that the recording continues."""
+    """A guard that checks another guard's rules without blocking, so that the replay continues."""
 
     def __init__(self, guard: Guard) -> None:
         super().__init__(guard.effects, shadow=True)

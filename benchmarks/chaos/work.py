@@ -59,7 +59,7 @@ _files: dict[str, int] = {}
 
 
 class Line(NamedTuple):
-    """One event in the tally. Verification events have a lineage of -1."""
+    """One event in the tally. `lineage` counts the step's rollbacks, and is -1 for a verdict."""
 
     kind: str
     run: str

@@ -137,7 +137,7 @@ def report(request: Request, samples: Mapping[str, Sequence[Sample]]) -> str:
 
 
 def _with_median_idle(samples: Sequence[Sample]) -> list[Sample]:
-    """Replace each idle rate with the median, because a single one can include leftover work."""
+    """Replace each idle CPU rate with the median, because one sample can include leftover work."""
     idle_cores = {
         role: median(sample.idle_cores[role] for sample in samples)
         for role in samples[0].idle_cores

@@ -99,10 +99,11 @@ async def test_step_goes_to_free_worker_of_its_group(
         followers[run_id] = await client.submit(compiled, run_id)
         await until(
             lambda run_id=run_id: run_id == "third" or cluster.tally.count("wait", run_id),
-            "it has begun",
+            "the step has started",
         )  # type: ignore[misc]
     await until(
-        lambda: cluster.actor(cluster.coordinators[0]).pools[group].open == 3, "all are there"
+        lambda: cluster.actor(cluster.coordinators[0]).pools[group].open == 3,
+        "all three requests are open",
     )
     gates["third"].set()
     gates["short"].set()
@@ -202,7 +203,7 @@ async def test_rejected_output_is_retried_with_hint(cluster: LocalCluster) -> No
     await cluster.check("run")
 
 
-async def test_blame_rolls_back_and_reruns_steps_in_new_lineage(
+async def test_blame_rolls_back_and_reruns_the_removed_steps(
     cluster: LocalCluster,
 ) -> None:
     async def source(ctx: StepContext) -> str:
@@ -313,7 +314,7 @@ async def test_reattached_client_is_not_told_of_resolved_approval(
         while (await cluster.state("run")).parked != (Wait("approval", "mail"),):
             await asyncio.sleep(0.01)
     await other.decide("run", "approve", "mail")
-    await until(lambda: cluster.tally.count("send"), "it goes on")
+    await until(lambda: cluster.tally.count("send"), "the run continues with step 'send'")
     subscriber = await client.submit(compiled, "run", until_waiting=True)
     may_end.set()
     assert (await client.result(subscriber)).success
@@ -335,7 +336,9 @@ async def test_corrupted_run_does_not_block_approval_of_others(
     with pytest.raises(LogCorrupted, match="record 7"):
         await client.result(followers[0])
     assert (await client.result(followers[1])).success
-    assert (await client.run(compiled, "damaged")).success, "a new epoch reads its log again"
+    assert (await client.run(compiled, "damaged")).success, (
+        "resubmitting the run must read its log again"
+    )
     await cluster.check("damaged", "whole")
 
 
@@ -420,10 +423,10 @@ async def test_cancelling_run_cancels_its_running_step(cluster: LocalCluster) ->
 
     client = await cluster.client()
     subscriber = await client.submit(client.host([Step("endless", endless)]), "run")
-    await until(lambda: cluster.tally.ran, "the step")
+    await until(lambda: cluster.tally.ran, "the step starts")
     await client.cancel("run")
     assert (await client.result(subscriber)).status == "cancelled"
-    await until(lambda: cluster.tally.ran[0].is_over, "the step's end")
+    await until(lambda: cluster.tally.ran[0].is_over, "the step ends")
     await cluster.check("run", outcome="cancelled")
 
 
@@ -594,7 +597,9 @@ async def test_runs_wait_for_open_breaker_and_then_finish(start: Start) -> None:
         ),
     ]
     followers = [await client.submit(compiled_pipelines[n % 3], f"run{n}") for n in range(30)]
-    await until(lambda: len(cluster.tally.ran) >= 15, "the breaker's opening")
+    await until(
+        lambda: len(cluster.tally.ran) >= 15, "enough attempts have run to open the breaker"
+    )
     await asyncio.sleep(0.15)
     opened = len(cluster.tally.ran)
     await asyncio.sleep(0.15)
@@ -620,7 +625,7 @@ async def test_submissions_wait_while_coordinator_is_full(
     client = await cluster.client()
     compiled = client.host([Step("wait", wait)])
     tasks = [asyncio.create_task(client.run(compiled, f"run{n}")) for n in range(12)]
-    await until(lambda: len(cluster.tally.ran) == 3, "three steps")
+    await until(lambda: len(cluster.tally.ran) == 3, "three steps have started")
     other = await cluster.client()
     followed = await other.submit(compiled, cluster.tally.ran[0].run_id, None)
     gate.set()
@@ -661,13 +666,15 @@ async def test_finished_runs_leave_no_state_behind(start: Start) -> None:
     assert not scheduler.appends
     assert not actor.executor._open
     assert not scheduler._asked
-    await until(lambda: len(scheduler._timers) < 300, "timers of runs that are over")
+    await until(lambda: len(scheduler._timers) < 300, "the timers of finished runs are removed")
     assert not manager.pending
     assert not manager.known._logs
-    await until(lambda: not manager._tasks, "the intake's tasks")
+    await until(lambda: not manager._tasks, "the manager's background tasks end")
     assert actor.verifier_pool.open == 0
     assert all(pool.open == 0 for pool in actor.pools.values())
-    await until(lambda: actor.subscriptions.waiting == 0, "the last confirmation")
+    await until(
+        lambda: actor.subscriptions.waiting == 0, "the client acknowledges the last notification"
+    )
     assert not client.coordinator_clients[0]._subscriptions
     await client.coordinator_clients[0].close()
     await until(lambda: len(actor.subscriptions) == 0, "the client is forgotten")

@@ -109,7 +109,7 @@ async def test_runs_are_submitted_again_when_the_channel_breaks(
     client.follow(run)
     await run.accepted
     peer.disconnect()
-    await until(lambda: len(peer.submitted) == 2, "it is submitted again")
+    await until(lambda: len(peer.submitted) == 2, "the run is submitted again")
     peer.notify(Outcome("run", "succeeded"))
     assert (await run.ended).status == "succeeded"
     assert "losing their coordinator: the connection is broken (1 runs)" in caplog.text
@@ -121,7 +121,7 @@ async def test_run_is_submitted_again_when_the_channel_breaks_during_the_call() 
     peer.on_submit = lambda: len(peer.submitted) == 1 and peer.disconnect()
     client, run = client_of(peer), subscription("run")
     client.follow(run)
-    await until(lambda: run.is_submitted, "it is submitted on an open channel")
+    await until(lambda: run.is_submitted, "the run is submitted on an open channel")
     assert peer.submitted == ["run", "run"]
     await client.close()
 
@@ -200,7 +200,7 @@ async def test_listener_is_attached_again_on_every_channel() -> None:
     await run.accepted
     peer.notify(SubscriptionStarted("run", 3))
     peer.disconnect()
-    await until(lambda: len(peer.submitted) == 2, "it is submitted again")
+    await until(lambda: len(peer.submitted) == 2, "the run is submitted again")
     peer.notify(Outcome("run", "succeeded"))
     assert not run.ended.done()
     peer.notify(SubscriptionStarted("run", 5), Outcome("run", "succeeded"))
@@ -277,7 +277,7 @@ async def test_closing_cluster_notifies_callers_instead_of_cancelling_them() -> 
     async with asyncio.timeout(WAIT_S):
         handle = await coordinator.submit(Task("goal", id="submitted"))
         result = asyncio.create_task(coordinator.run(Task("goal", id="run")))
-        await until(lambda: "run" in peer.submitted, "it is submitted")
+        await until(lambda: "run" in peer.submitted, "the run is submitted")
         cluster.close()
         assert (await result).status == "waiting"
         with pytest.raises(StoreUnavailable, match="closed"):

@@ -123,7 +123,7 @@ async def test_restarted_coordinator_resumes_runs_without_client(
     client, gates = await cluster.client(), Gates()
     compiled = client.host([quick("a"), gates.step("b")])
     await client.submit(compiled, "run")
-    await until(lambda: cluster.tally.count("b") == 1, "b")
+    await until(lambda: cluster.tally.count("b") == 1, "step b starts")
     await client.coordinator_clients[0].close()
     cluster.kill(COORDINATOR)
     await until(
@@ -144,11 +144,11 @@ async def test_restarted_coordinator_knows_workers_added_later(
     group = names.group_of(None, None, {"spot": 1}, None)
     await client.coordinator_clients[0].call("configure", {group: [WORKER]}, [])
     subscriber = await client.submit(compiled, "run")
-    await until(lambda: cluster.tally.count("b") == 1, "b")
+    await until(lambda: cluster.tally.count("b") == 1, "step b starts")
     cluster.kill(COORDINATOR)
     await until(
         lambda: cluster.tally.count("b") == 2,
-        "b again, in a worker that the first incarnation was told of",
+        "step b starts again, on a worker that was registered before the restart",
     )
     gates.of("b").set()
     assert (await client.result(subscriber)).success
@@ -211,7 +211,7 @@ async def test_step_reruns_after_worker_crash_without_using_retry(cluster: Local
     client, gates = await cluster.client(), Gates()
     subscriber = await client.submit(client.host([gates.step("a", max_retries=0)]), "run")
     for losses in (1, 2, 3):
-        await until(lambda losses=losses: len(cluster.tally.ran) == losses, "the step")  # type: ignore[misc]
+        await until(lambda losses=losses: len(cluster.tally.ran) == losses, "the step starts")  # type: ignore[misc]
         cluster.kill(cluster.tally.ran[-1].actor)
     await until(lambda: len(cluster.tally.ran) == 4, "the third re-dispatch")
     gates.of("a").set()
@@ -225,7 +225,7 @@ async def test_step_fails_after_too_many_worker_losses(cluster: LocalCluster) ->
     client, gates = await cluster.client(), Gates()
     subscriber = await client.submit(client.host([gates.step("a", max_retries=0)]), "run")
     for losses in (1, 2, 3, 4):
-        await until(lambda losses=losses: len(cluster.tally.ran) == losses, "the step")  # type: ignore[misc]
+        await until(lambda losses=losses: len(cluster.tally.ran) == losses, "the step starts")  # type: ignore[misc]
         cluster.kill(cluster.tally.ran[-1].actor)
     result = await client.result(subscriber)
     assert result.error_kind == "MaxRetriesExceeded"
@@ -243,12 +243,12 @@ async def test_crash_of_idle_workers_costs_no_attempt(start: Start) -> None:
     cluster = await start(workers=4)
     client, gates = await cluster.client(), Gates()
     subscriber = await client.submit(client.host([gates.step("a", max_retries=0)]), "run")
-    await until(lambda: cluster.tally.ran, "the step")
+    await until(lambda: cluster.tally.ran, "the step starts")
     for name in cluster.workers:
         cluster.kill(name, again=False)
     await until(
         lambda: not any(peer.is_up for peer in cluster.actor(COORDINATOR).pools[""]._peers),
-        "all of them are missed",
+        "the coordinator has marked all workers as down",
     )
     for name in cluster.workers:
         cluster.begin(name)
@@ -270,9 +270,9 @@ async def test_verification_is_retried_after_verifier_crash(cluster: LocalCluste
 
     client = await cluster.client()
     subscriber = await client.submit(client.host([quick("a")], CallableVerifier(judge)), "run")
-    await until(lambda: asked, "the verdict")
+    await until(lambda: asked, "the verifier is called")
     cluster.kill(VERIFIER)
-    await until(lambda: len(asked) == 2, "the verdict, once more")
+    await until(lambda: len(asked) == 2, "the verifier is called again")
     gate.set()
     assert (await client.result(subscriber)).success
     assert cluster.tally.count("a") == 1
@@ -301,7 +301,7 @@ async def test_runs_continue_without_store_actor(cluster: LocalCluster) -> None:
     client, gates = await cluster.client(), Gates()
     compiled = client.host([quick("a"), gates.step("b"), quick("c")])
     subscriber = await client.submit(compiled, "run")
-    await until(lambda: cluster.tally.count("b"), "b")
+    await until(lambda: cluster.tally.count("b"), "step b starts")
     cluster.kill(STORE, again=False)
     gates.of("b").set()
     assert (await client.result(subscriber)).success
@@ -323,13 +323,13 @@ async def test_run_created_with_lost_response_still_executes(
     store.admit_many = unanswered
     with pytest.raises(StoreUnavailable):
         await client.submit(client.host([quick("a")]), "run")
-    await until(lambda: cluster.tally.count("a"), "its owner resumes it")
+    await until(lambda: cluster.tally.count("a"), "the owner resumes the run")
 
 
 async def test_run_survives_breaker_actor_crash(cluster: LocalCluster) -> None:
     client, gates = await cluster.client(), Gates()
     subscriber = await client.submit(client.host([quick("a"), gates.step("b"), quick("c")]), "run")
-    await until(lambda: cluster.tally.count("b"), "b")
+    await until(lambda: cluster.tally.count("b"), "step b starts")
     cluster.kill(names.breaker("local"))
     gates.of("b").set()
     assert (await client.result(subscriber)).success
@@ -344,7 +344,7 @@ async def test_peer_takes_over_from_unresponsive_coordinator(start: Start) -> No
     followers = [await client.submit(compiled, run_id, listens=True) for run_id in runs]
     frozen = cluster.coordinator_of(runs[0])
     its_runs = [run_id for run_id in runs if cluster.coordinator_of(run_id) == frozen]
-    await until(lambda: cluster.tally.count("b") == len(runs), "b everywhere")
+    await until(lambda: cluster.tally.count("b") == len(runs), "step b starts in every run")
     zombie = cluster.freeze(frozen)
     await until(
         lambda: all(cluster.tally.count("b", run_id) == 2 for run_id in its_runs),
@@ -359,7 +359,9 @@ async def test_peer_takes_over_from_unresponsive_coordinator(start: Start) -> No
     for subscriber in followers:
         assert (await client.result(subscriber)).success
     for run_id in its_runs:
-        assert await cluster.records(run_id) == before[run_id], "a zombie changes nothing"
+        assert await cluster.records(run_id) == before[run_id], (
+            "the replaced coordinator must not write to the log"
+        )
         assert_events_complete(
             client.events[run_id], await logged_events(cluster, client, run_id), run_id
         )
@@ -371,12 +373,12 @@ async def test_replaced_coordinator_exits_after_hang(start: Start) -> None:
     client, gates = await cluster.client(), Gates()
     compiled = client.host([quick("a"), gates.step("b"), quick("c")])
     subscriber = await client.submit(compiled, "run", listens=True)
-    await until(lambda: cluster.tally.count("b") == 1, "b")
+    await until(lambda: cluster.tally.count("b") == 1, "step b starts")
     zombie = cluster.freeze(COORDINATOR)
     cluster.replaced(COORDINATOR)
-    await until(lambda: cluster.tally.count("b") == 2, "the successor goes on")
+    await until(lambda: cluster.tally.count("b") == 2, "the new coordinator continues the run")
     cluster.thaw(zombie)
-    await until(lambda: cluster.left == [COORDINATOR], "the zombie's end")
+    await until(lambda: cluster.left == [COORDINATOR], "the replaced coordinator exits")
     gates.of("b").set()
     assert (await client.result(subscriber)).success
     assert_events_complete(client.events["run"], await logged_events(cluster, client, "run"), "run")
@@ -391,7 +393,7 @@ async def test_store_actor_outage_causes_no_takeovers(
     compiled = client.host([gates.step("a"), quick("b")])
     runs = [f"run{n}" for n in range(8)]
     followers = [await client.submit(compiled, run_id) for run_id in runs]
-    await until(lambda: cluster.tally.count("a") == len(runs), "a everywhere")
+    await until(lambda: cluster.tally.count("a") == len(runs), "step a starts in every run")
     store = cluster.freeze(STORE)
     # Wait until all leases have expired and every coordinator has checked the others many times.
     await asyncio.sleep(1.5)
@@ -414,7 +416,7 @@ async def test_adopted_runs_survive_crash_of_new_owner(
     client, gates = await cluster.client(), Gates()
     compiled = client.host([quick("a"), gates.step("b")])
     subscriber = await client.submit(compiled, "run")
-    await until(lambda: cluster.tally.count("b") == 1, "b")
+    await until(lambda: cluster.tally.count("b") == 1, "step b starts")
     first = cluster.coordinator_of("run")
     second = next(name for name in cluster.coordinators if name != first)
     await client.close()
@@ -422,7 +424,7 @@ async def test_adopted_runs_survive_crash_of_new_owner(
     await until(lambda: cluster.tally.count("b") == 2, "the other coordinator takes over")
     cluster.thaw(zombie)
     cluster.kill(second)
-    await until(lambda: cluster.tally.count("b") == 3, "the run goes on")
+    await until(lambda: cluster.tally.count("b") == 3, "the run continues")
     gates.of("b").set()
     assert subscriber.run_id == "run"
     while (await cluster.state("run")).finished is None:
@@ -443,17 +445,19 @@ async def test_runs_of_lost_cluster_resume_after_lease_expires(
     lost = await start(limits=limits)
     client, gates = await lost.client(), Gates()
     await client.submit(client.host([quick("a"), gates.step("b")]), "run")
-    await until(lambda: lost.tally.count("b") == 1, "b")
+    await until(lambda: lost.tally.count("b") == 1, "step b starts")
     await client.close()
     owner = lost.actor(COORDINATOR).owner.id
     for name in (COORDINATOR, *lost.workers):
         lost.kill(name, again=False)
     successor = await start(cluster_id="c2", limits=limits)
     successor.tally = lost.tally
-    assert await successor.resume_all(COORDINATOR) == 0, "its lease still stands"
-    await until(lambda: passes() > limits.lease_ttl_s, "a lease's time")
+    assert await successor.resume_all(COORDINATOR) == 0, (
+        "the lost cluster's lease has not expired yet"
+    )
+    await until(lambda: passes() > limits.lease_ttl_s, "one lease period has passed")
     await successor.actor(COORDINATOR).store.revoke_lease(owner)
-    await until(lambda: passes() and lost.tally.count("b") == 2, "the run goes on")
+    await until(lambda: passes() and lost.tally.count("b") == 2, "the run continues")
     gates.of("b").set()
     while (await successor.state("run")).finished is None:
         await asyncio.sleep(0.01)
@@ -494,11 +498,11 @@ async def test_other_cluster_does_not_steal_runs_during_restart(
     other = await start(name="other", cluster_id="c2")
     client, gates = await living.client(), Gates()
     subscriber = await client.submit(client.host([quick("a"), gates.step("b")]), "run")
-    await until(lambda: living.tally.count("b") == 1, "b")
+    await until(lambda: living.tally.count("b") == 1, "step b starts")
     assert await other.resume_all(other.coordinators[0]) == 0
     living.hung.add((living.workers[0], "disown"))  # This delays the restart.
     living.kill(living.coordinators[0])
-    await until(lambda: living.tally.count("b") == 2, "b again")
+    await until(lambda: living.tally.count("b") == 2, "step b starts again")
     gates.of("b").set()
     assert (await client.result(subscriber)).success
     assert {
@@ -518,11 +522,11 @@ async def test_queued_step_of_dead_coordinator_does_not_run_late(
     short = client.host([quick("a"), quick("b")])
     runs = [f"run{number}" for number in range(12)]
     followers = [await client.submit(held, "holder")]
-    await until(lambda: cluster.tally.count("hold") == 1, "one of the two workers is held")
+    await until(lambda: cluster.tally.count("hold") == 1, "a step blocks one of the two workers")
     followers += [await client.submit(short, run_id) for run_id in runs]
-    await until(lambda: cluster.tally.count("b") >= 1, "the other one works")
+    await until(lambda: cluster.tally.count("b") >= 1, "the other worker runs step b")
     cluster.kill(COORDINATOR)
-    await until(lambda: cluster.tally.count("hold") == 2, "the holder runs again")
+    await until(lambda: cluster.tally.count("hold") == 2, "the blocking step runs again")
     gates.of("hold").set()
     for subscriber in followers:
         assert (await client.result(subscriber)).success
@@ -542,17 +546,19 @@ async def test_queued_step_does_not_run_late_after_lost_call(
 
     holding, short = client.host([Step("hold", hold)]), client.host([quick("a")])
     followers = [await client.submit(holding, run_id) for run_id in ("one", "other")]
-    await until(lambda: len(cluster.tally.ran) == 2, "both workers are held")
+    await until(lambda: len(cluster.tally.ran) == 2, "both workers are blocked")
     [holder] = [ran.actor for ran in cluster.tally.ran if ran.run_id == "one"]
     runs = [f"run{number}" for number in range(4)]
     followers += [await client.submit(short, run_id) for run_id in runs]
-    await until(lambda: cluster.actor(holder)._jobs.queued, "some wait there")
+    await until(
+        lambda: cluster.actor(holder)._jobs.queued, "steps are queued at the blocked worker"
+    )
     cluster.faults.lose_after[holder, "channel"] = 1
     gates.of("other").set()
     for subscriber in followers:
         assert (await client.result(subscriber)).success
     gates.of("one").set()
-    await until(lambda: not cluster.actor(holder)._jobs.busy, "it has nothing to do")
+    await until(lambda: not cluster.actor(holder)._jobs.busy, "the worker is idle")
     await cluster.check("one", "other", *runs)
 
 
@@ -561,7 +567,7 @@ async def test_restart_cancels_old_requests_before_serving_clients(
 ) -> None:
     client, gates, was_open = await cluster.client(), Gates(), []
     subscriber = await client.submit(client.host([gates.step("a")]), "run")
-    await until(lambda: cluster.tally.count("a") == 1, "a")
+    await until(lambda: cluster.tally.count("a") == 1, "step a starts")
     cluster.faults.kill_at.append(
         (WORKER, "disown", "after", lambda: was_open.append(cluster.actor(COORDINATOR)._is_open))
     )
@@ -578,7 +584,7 @@ async def test_restart_recovers_runs_despite_same_named_cluster(
     cluster = await start(cluster_id="c1", limits=limits)
     client, gates = await cluster.client(), Gates()
     subscriber = await client.submit(client.host([gates.step("a")]), "run")
-    await until(lambda: cluster.tally.count("a") == 1, "a")
+    await until(lambda: cluster.tally.count("a") == 1, "step a starts")
     other = await start(cluster_id="c2", limits=limits)
     await other.resume_all(COORDINATOR)
     cluster.kill(COORDINATOR)

@@ -345,7 +345,7 @@ async def test_shadow_adapter_needs_no_new_server(fleet: LocalFleet, tmp_path: P
     assert events(base) == ["started", "loaded", "loaded"]
 
 
-async def test_redeploying_with_another_gpu_share_moves_the_requests(
+async def test_requests_go_to_the_new_server_after_gpu_share_changes(
     fleet: LocalFleet, rejecting: Callable
 ) -> None:
     await fleet.command("deploy", rejecting("apple"))

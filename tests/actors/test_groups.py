@@ -78,7 +78,7 @@ class FakeOperations:
             self.running_workers.add(name)
 
     async def stop_actor(self, name: str) -> None:
-        assert not self.work.get(name), "it had work"
+        assert not self.work.get(name), "a worker was stopped while it had open requests"
         self.running_workers.discard(name)
 
     async def answers(self, name: str) -> bool:
@@ -195,7 +195,7 @@ async def test_group_grows_and_publishes_started_workers() -> None:
     await groups.check_once()
     await groups.check_once()
     assert operations.published[group] == sorted(operations.running_workers), (
-        "nobody has come yet, and no more are asked for"
+        "a worker that has not started must not be published"
     )
     operations.can_start, operations.waiting[group] = True, 0
     operations.running_workers |= {operations.published[group][0][:-1] + number for number in "12"}
@@ -215,7 +215,7 @@ async def test_group_shrinks_without_stopping_busy_workers() -> None:
     await groups.check_once()
     clock.now_s = IDLE_S
     await groups.check_once()
-    assert operations.published[group] == [first], "the busy one gets nothing new"
+    assert operations.published[group] == [first], "the busy worker must receive no new requests"
     await groups.check_once()
     assert operations.running_workers == {first, third}
     operations.work[third] = 0

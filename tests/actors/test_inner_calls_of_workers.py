@@ -113,9 +113,12 @@ async def test_stalled_worker_runs_no_effect_after_step_moves(
     stood = cluster.freeze(cluster.tally.ran[-1].actor)
     assert (await client.result(subscriber)).success
     wakes.set()
-    await until(lambda: "awake" in started, "the first worker goes on")
+    await until(lambda: "awake" in started, "the first worker wakes up")
     cluster.thaw(stood)
-    await until(lambda: cluster.calls[COORDINATOR, "record"] > 2, "it wants to pay as well")
+    await until(
+        lambda: cluster.calls[COORDINATOR, "record"] > 2,
+        "the first worker also tries to record the payment",
+    )
     await asyncio.sleep(0.05)
     assert agent.executed == ["pay"]
     await cluster.check("run")

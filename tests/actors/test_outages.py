@@ -54,7 +54,7 @@ async def test_runs_wait_out_provider_outage_and_call_it_once(
         cluster.kill(names.coordinator(cluster.name, 0))
         await asyncio.sleep(0.5)
     tries = len(provider.refused)
-    assert tries <= 2 * len(runs) + 6, "one run at a time tries for all"
+    assert tries <= 2 * len(runs) + 6, "only one run at a time may probe the provider"
     provider.is_down = False
     for subscriber in followers:
         assert (await client.result(subscriber)).success

@@ -76,19 +76,19 @@ async def test_exclusive_request_gets_an_idle_peer() -> None:
     async with pooled(first, other) as (pool, seen):
         pool.send(work(1))
         pool.send(work(2))
-        await until(lambda: first.got and other.got, "both are at work")
+        await until(lambda: first.got and other.got, "both peers have requests")
         pool.send(work(3), alone=True)
         pool.send(work(4))
-        await until(lambda: 4 in other.got, "the other one takes more")
+        await until(lambda: 4 in other.got, "the other peer receives request 4")
         assert 3 not in first.got + other.got
         first.answer(returned(first.got[0], b""))
-        await until(lambda: 3 in first.got, "the free one takes it")
+        await until(lambda: 3 in first.got, "the idle peer receives request 3")
         pool.send(work(5))
-        await until(lambda: 5 in other.got, "nobody else joins it there")
+        await until(lambda: 5 in other.got, "request 5 goes to the other peer")
         first.answer(returned(3, b""))
-        await until(lambda: 3 in seen.replies, "its reply")
+        await until(lambda: 3 in seen.replies, "the reply arrives")
         pool.send(work(6))
-        await until(lambda: 6 in first.got, "then it takes others again")
+        await until(lambda: 6 in first.got, "the first peer receives requests again")
 
 
 async def test_cancel_removes_queued_and_stops_sent_requests() -> None:
@@ -97,11 +97,11 @@ async def test_cancel_removes_queued_and_stops_sent_requests() -> None:
         pool.send(work(1))
         assert pool.cancel(1)
         pool.send(work(2))
-        await until(lambda: 2 in peer.got, "it is sent")
+        await until(lambda: 2 in peer.got, "the request is sent")
         assert not pool.cancel(2)
-        await until(lambda: peer.cancelled == [2], "it is stopped")
+        await until(lambda: peer.cancelled == [2], "the peer receives the cancellation")
         peer.answer(Answered(2, StepRaised(CALL, FailureCause.RAISED, "called off")))
-        await until(lambda: 2 in seen.replies, "it is answered all the same")
+        await until(lambda: 2 in seen.replies, "the cancelled request still gets a reply")
         assert 1 not in peer.got
         assert pool.open == 0
 
@@ -110,10 +110,10 @@ async def test_cancelled_and_returned_request_is_not_resent() -> None:
     first, other = Scripted("one"), Scripted("other")
     async with pooled(first, other) as (pool, seen):
         pool.send(work(1))
-        await until(lambda: first.got + other.got, "it is sent")
+        await until(lambda: first.got + other.got, "the request is sent")
         pool.cancel(1)
         (first if first.got else other).answer(Returning(1))
-        await until(lambda: 1 in seen.replies, "whoever waits for it is told")
+        await until(lambda: 1 in seen.replies, "the sender of request 1 gets a reply")
         assert len(first.got + other.got) == 1
         assert pool.open == 0
 
@@ -123,17 +123,17 @@ async def test_removed_peer_gets_no_new_requests_but_still_replies() -> None:
     async with pooled(first, other) as (pool, seen):
         pool.send(work(1))
         pool.send(work(2))
-        await until(lambda: first.got and other.got, "both are at work")
+        await until(lambda: first.got and other.got, "both peers have requests")
         pool.replace_peers([other])
         assert pool.peers == ["other"]
         pool.send(work(3))
-        await until(lambda: 3 in other.got, "the other one gets what is new")
+        await until(lambda: 3 in other.got, "the new request goes to the other peer")
         first.answer(returned(first.got[0], b"done"))
-        await until(lambda: first.got[0] in seen.replies, "its reply")
+        await until(lambda: first.got[0] in seen.replies, "the reply arrives")
         assert len(pool._peers) == 1
         pool.replace_peers([first, other])
         pool.send(work(4))
-        await until(lambda: 4 in first.got, "it is a peer again")
+        await until(lambda: 4 in first.got, "the first peer receives requests again")
 
 
 async def test_requests_of_removed_peer_that_dies_are_lost_once() -> None:
@@ -141,10 +141,10 @@ async def test_requests_of_removed_peer_that_dies_are_lost_once() -> None:
     async with pooled(first, other) as (pool, seen):
         pool.send(work(1))
         pool.send(work(2))
-        await until(lambda: first.got and other.got, "both are at work")
+        await until(lambda: first.got and other.got, "both peers have requests")
         pool.replace_peers([other])
         first.die()
-        await until(lambda: seen.lost == first.got, "it is lost")
+        await until(lambda: seen.lost == first.got, "the request is reported as lost")
         assert [peer.name for peer in pool._peers] == ["other"]
 
 
@@ -156,7 +156,7 @@ async def test_peer_that_returns_requests_is_paused() -> None:
         await asyncio.sleep(0.2)
         assert 2 <= len(draining.got) <= 6
         draining.on_work = lambda request: returned(request.ticket, b"")
-        await until(lambda: 1 in seen.replies, "it is done in the end")
+        await until(lambda: 1 in seen.replies, "the request eventually gets a reply")
 
 
 async def test_failing_peer_is_logged_and_paused_with_backoff(
@@ -171,9 +171,9 @@ async def test_failing_peer_is_logged_and_paused_with_backoff(
             ticket += 1
             pool.send(work(ticket))
             await asyncio.sleep(0.001)
-        await until(lambda: len(seen.replies) == ticket, "all are done")
+        await until(lambda: len(seen.replies) == ticket, "all requests have replies")
         assert 2 <= len([batch for batch in cut_off.batches if batch]) <= 8, (
-            "after 10, 20, 40 ... ms"
+            "the failing peer must be retried with exponential backoff"
         )
         assert (
             "cut off cannot process requests, so they go to other actors: no store (paused "
@@ -182,7 +182,7 @@ async def test_failing_peer_is_logged_and_paused_with_backoff(
         cut_off.on_work = other.on_work
         pool.replace_peers([cut_off])
         pool.send(work(0))
-        await until(lambda: 0 in seen.replies, "it is asked at once when there is no other")
+        await until(lambda: 0 in seen.replies, "the only peer is used without a pause")
 
 
 async def test_missing_definition_is_loaded_and_request_resent() -> None:
@@ -192,7 +192,7 @@ async def test_missing_definition_is_loaded_and_request_resent() -> None:
     )
     async with pooled(peer) as (pool, seen):
         pool.send(work(1))
-        await until(lambda: 1 in seen.replies, "its reply")
+        await until(lambda: 1 in seen.replies, "the reply arrives")
         assert peer.got == [1, 1]
 
 
@@ -202,24 +202,24 @@ async def test_peer_is_reusable_after_load_failure() -> None:
     peer.loads = lambda: Loaded(b"", "InvalidPipeline", "no such module")
     async with pooled(peer) as (pool, seen):
         pool.send(work(1), alone=True)
-        await until(lambda: 1 in seen.replies, "its refusal")
+        await until(lambda: 1 in seen.replies, "the rejection arrives")
         assert isinstance(seen.replies[1].event, StepRaised)
         peer.on_work = lambda request: returned(request.ticket, b"")
         pool.send(work(2))
-        await until(lambda: 2 in seen.replies, "the next one is not refused for ever")
+        await until(lambda: 2 in seen.replies, "the next request gets a reply")
 
 
 async def test_requests_of_hung_peer_are_reported_lost() -> None:
     peer = Scripted("peer")
     async with pooled(peer, stall_s=0.02, ping_s=0.02) as (pool, seen):
         pool.send(work(1))
-        await until(lambda: 1 in peer.got, "it is sent")
+        await until(lambda: 1 in peer.got, "the request is sent")
         peer.is_hung = True
         pool.send(work(2))
-        await until(lambda: sorted(seen.lost) == [1, 2], "both are lost")
+        await until(lambda: sorted(seen.lost) == [1, 2], "both requests are reported as lost")
         pool.send(work(3))
         peer.is_hung = False
-        await until(lambda: 3 in peer.got, "it is asked again when it answers")
+        await until(lambda: 3 in peer.got, "the recovered peer receives requests again")
 
 
 async def test_slow_peer_that_responds_to_pings_keeps_requests() -> None:
@@ -229,7 +229,7 @@ async def test_slow_peer_that_responds_to_pings_keeps_requests() -> None:
         await asyncio.sleep(0.1)
         assert not seen.lost
         peer.answer(returned(1, b""))
-        await until(lambda: 1 in seen.replies, "its reply")
+        await until(lambda: 1 in seen.replies, "the reply arrives")
 
 
 async def test_idle_channel_is_reopened_without_a_loss() -> None:
@@ -237,10 +237,10 @@ async def test_idle_channel_is_reopened_without_a_loss() -> None:
     peer.on_work = lambda request: returned(request.ticket, b"")
     async with pooled(peer) as (pool, seen):
         pool.send(work(1))
-        await until(lambda: 1 in seen.replies, "its reply")
+        await until(lambda: 1 in seen.replies, "the reply arrives")
         peer.disconnect()
         pool.send(work(2))
-        await until(lambda: 2 in seen.replies, "its reply")
+        await until(lambda: 2 in seen.replies, "the reply arrives")
         assert (peer.channels, seen.lost) == (2, [])
 
 
@@ -249,7 +249,7 @@ async def test_requests_are_lost_when_the_channel_cannot_be_opened() -> None:
     peer.is_dead = True
     async with pooled(peer) as (pool, seen):
         pool.send(work(1))
-        await until(lambda: seen.lost == [1], "it is lost")
+        await until(lambda: seen.lost == [1], "the request is reported as lost")
         peer.is_dead = False
         pool.send(work(2))
         await until(lambda: peer.got == [2], "only the new request is sent")
@@ -273,11 +273,13 @@ async def test_blocked_peer_receives_at_most_two_batches() -> None:
     async with pooled(blocked, other) as (pool, _):
         for ticket in range(10):
             pool.send(work(ticket))
-            await until(lambda ticket=ticket: ticket in blocked.got + other.got, "it is sent")
+            await until(
+                lambda ticket=ticket: ticket in blocked.got + other.got, "the request is sent"
+            )
         assert len(blocked.batches) == 2
         blocked.answer()
         pool.send(work(10))
-        await until(lambda: 10 in blocked.got, "it receives requests again")
+        await until(lambda: 10 in blocked.got, "the blocked peer receives requests again")
 
 
 async def test_lost_requests_are_cancelled_at_peer_before_retry() -> None:
@@ -286,9 +288,9 @@ async def test_lost_requests_are_cancelled_at_peer_before_retry() -> None:
     async with pooled(peer) as (pool, _):
         pool.on_lost = lambda requests: ended_before.append(list(peer.cancelled))
         pool.send(work(1))
-        await until(lambda: 1 in peer.got, "it is sent")
+        await until(lambda: 1 in peer.got, "the request is sent")
         peer.disconnect()
-        await until(lambda: ended_before, "it is handed on")
+        await until(lambda: ended_before, "the request is reported as lost")
         assert ended_before == [[1]]
 
 
@@ -296,13 +298,13 @@ async def test_recovered_peer_gets_a_new_channel() -> None:
     peer = Scripted("peer")
     async with pooled(peer, stall_s=0.02, ping_s=0.02, disown_s=0.02) as (pool, seen):
         pool.send(work(1))
-        await until(lambda: 1 in peer.got, "it is sent")
+        await until(lambda: 1 in peer.got, "the request is sent")
         peer.is_hung = True
-        await until(lambda: seen.lost == [1], "it is given up")
+        await until(lambda: seen.lost == [1], "the request is reported as lost")
         peer.on_work = lambda request: returned(request.ticket, b"")
         pool.send(work(2))
         peer.is_hung = False
-        await until(lambda: 2 in seen.replies, "it works again")
+        await until(lambda: 2 in seen.replies, "the next request gets a reply")
         assert (peer.closed_channels, peer.channels) == (1, 2)
 
 
@@ -324,15 +326,15 @@ async def test_step_waiting_for_child_run_frees_its_slot() -> None:
         pool.max_credits = 1
         pool.send(work(1))
         pool.send(work(2))
-        await until(lambda: peer.got == [1], "there is room for one")
+        await until(lambda: peer.got == [1], "the first request takes the only slot")
         peer.answer(StepWaits(1, True))
-        await until(lambda: peer.got == [1, 2], "the place of the first one is free")
+        await until(lambda: peer.got == [1, 2], "the second request takes the freed slot")
         pool.send(work(3))
         peer.answer(StepWaits(1, False), returned(2, b""))
-        await until(lambda: 2 in seen.replies, "its reply")
-        assert peer.got == [1, 2], "the first one goes on"
+        await until(lambda: 2 in seen.replies, "the reply arrives")
+        assert peer.got == [1, 2], "the first step has resumed and holds the only slot again"
         peer.answer(returned(1, b""))
-        await until(lambda: peer.got == [1, 2, 3], "there is room again")
+        await until(lambda: peer.got == [1, 2, 3], "the third request gets a slot")
 
 
 async def test_replies_arrive_while_sending_is_paused() -> None:
@@ -341,13 +343,13 @@ async def test_replies_arrive_while_sending_is_paused() -> None:
         pool.max_credits = 2
         for ticket in (1, 2, 3):
             pool.send(work(ticket))
-        await until(lambda: peer.got == [1, 2], "there is no room for the third one")
+        await until(lambda: peer.got == [1, 2], "only two of the three requests are sent")
         # The lease becomes late just before request 3 is sent.
         pool._is_late = lambda: 3 in pool._peers[0].open
         peer.answer(returned(2, b""))
-        await until(lambda: pool.is_held, "it stays here")
+        await until(lambda: pool.is_held, "the pool holds the request back")
         peer.answer(returned(1, b""))
-        await until(lambda: 1 in seen.replies, "its reply")
+        await until(lambda: 1 in seen.replies, "the reply arrives")
         assert 3 not in peer.got
 
 
@@ -359,7 +361,7 @@ async def test_nothing_is_sent_while_pool_is_paused() -> None:
         await asyncio.sleep(0.02)
         assert not peer.got
         pool.hold(False)
-        await until(lambda: peer.got == [1], "it is sent")
+        await until(lambda: peer.got == [1], "the request is sent")
 
 
 @pytest.mark.parametrize(
@@ -372,7 +374,9 @@ async def test_few_quick_requests_share_one_message(
     async with pooled(*peers) as (pool, _):
         for ticket in range(slow + quick):
             pool.send(work(ticket), is_quick=ticket >= slow)
-        await until(lambda: sum(len(peer.got) for peer in peers) == slow + quick, "all are sent")
+        await until(
+            lambda: sum(len(peer.got) for peer in peers) == slow + quick, "all requests are sent"
+        )
         assert sorted(len(batch) for peer in peers for batch in peer.batches if batch) == sizes
 
 
@@ -402,8 +406,8 @@ async def test_replies_received_before_peer_died_are_kept() -> None:
     async with pooled(peer) as (pool, seen):
         for ticket in range(21):
             pool.send(work(ticket))
-        await until(lambda: len(peer.got) == 21, "all are sent")
+        await until(lambda: len(peer.got) == 21, "all requests are sent")
         peer.answer(*(returned(ticket, b"x") for ticket in range(20)))
         peer.die()
-        await until(lambda: bool(seen.lost), "the loss")
+        await until(lambda: bool(seen.lost), "a request is reported as lost")
     assert (list(seen.replies), seen.lost) == (list(range(20)), [20])

@@ -89,7 +89,7 @@ async def test_queued_request_waits_while_lease_renewal_is_overdue() -> None:
     for _ in range(20):
         await asyncio.sleep(0)
     assert peer.got == []
-    assert sender.cancel(1), "it was never sent, and can be called off"
+    assert sender.cancel(1), "an unsent request can be cancelled"
     sender.send(work(2))
     lease.late = False
     sender.hold(False)
@@ -102,10 +102,10 @@ async def test_request_is_not_resent_after_load_if_lease_renewal_is_overdue() ->
     peer, lease = answering(unknown=True), Lease()
     sender, replies = pool(peer, lease)
     sender.send(work(1))
-    await until(lambda: peer.loaded, "it is loaded")
+    await until(lambda: peer.loaded, "the peer has loaded the definition")
     lease.late = True
     peer.finishes_loading.set()
-    await until(lambda: len(sender.queue) == 1, "it is back in the queue")
+    await until(lambda: len(sender.queue) == 1, "the request is back in the queue")
     assert peer.got == [1]
     lease.late = False
     sender.hold(False)
@@ -119,10 +119,10 @@ async def test_lease_is_checked_after_the_channel_opens() -> None:
     peer.accepts.clear()
     sender, _ = pool(peer, lease)
     sender.send(work(1))
-    await until(lambda: not sender.waiting, "it is assigned to the peer")
+    await until(lambda: not sender.waiting, "the request is assigned to the peer")
     lease.late = True
     peer.accepts.set()
-    await until(lambda: sender.waiting == 1, "it is back in the queue")
+    await until(lambda: sender.waiting == 1, "the request is back in the queue")
     assert peer.got == []
     sender.close()
 
@@ -136,7 +136,7 @@ async def test_worker_returns_stale_requests() -> None:
 
 
 async def test_replaced_coordinator_checks_lease_before_resending() -> None:
-    """Check the case in which only the closed channel reveals that there is a successor."""
+    """The coordinator was replaced, and a closed channel is its only sign of that."""
     ran: list[str] = []
     gate = asyncio.Event()
 
@@ -165,9 +165,9 @@ async def test_replaced_coordinator_checks_lease_before_resending() -> None:
         timings=Timings(rest_s=0.01),
     )
     sender.send(Client(actor, of).work(run_id="its run"))
-    await until(lambda: ran == ["its run"], "it has begun")
+    await until(lambda: ran == ["its run"], "the step has started")
     await actor.disown("cluster/0:", "cluster/0:second")
-    await until(asked.is_set, "it asks whose runs these are")
+    await until(asked.is_set, "the coordinator checks its lease")
     for _ in range(10):
         await asyncio.sleep(0.01)
     assert ran == ["its run"]

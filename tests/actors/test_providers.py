@@ -107,10 +107,10 @@ async def test_waiting_runs_resume_after_one_probe_request(
     await until(lambda: len(model.requests) == 1, "the limit is hit")
     await until(
         lambda: (cluster.actor(names.breaker(cluster.name))._statistics()["scopes_open"]) == 1,
-        "everybody knows",
+        "the cluster's breaker for the model opens",
     )
     runs += [await client.submit(compiled, f"run{n}") for n in range(1, 20)]
-    await until(lambda: in_flight[0] == 1, "one tries")
+    await until(lambda: in_flight[0] == 1, "one request is in flight")
     await asyncio.sleep(0.3)
     assert most[0] == 1
     gate.set()
@@ -242,7 +242,7 @@ async def test_breaker_recovers_when_probing_verifier_dies(
     client = await cluster.client()
     compiled = client.host([draft()], verified_by(model, "limited", PROVIDER_LIMITS))
     run = await client.submit(compiled, "run")
-    await until(lambda: len(model.requests) == 2, "the probe is under way")
+    await until(lambda: len(model.requests) == 2, "the probe is in flight")
     cluster.kill(cluster.verifiers[0])
     assert (await client.result(run)).success
     gate.set()

@@ -116,7 +116,7 @@ async def test_parallel_steps_of_one_run_are_still_spread() -> None:
         pool.send(request(0, "run"))
         await until(lambda: first.got, "the first step")
         first.answer(returned(0, b""))
-        await until(lambda: not pool.open, "its reply")
+        await until(lambda: not pool.open, "the reply arrives")
         for ticket in range(1, 5):
             pool.send(request(ticket, "run"))
         await until(lambda: len(first.got + other.got) == 5, "all steps")

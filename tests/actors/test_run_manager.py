@@ -133,7 +133,7 @@ async def test_conflicting_run_id_is_rejected_after_run_ends(
     with pytest.raises(RunIdConflict, match="its goal differs"):
         await client.submit(compiled, "run", "another task")
     assert (await client.run(client.host([quick("b")]), "run", "one task")).steps[0].name == "a", (
-        "its log answers, whatever is there now"
+        "a finished run's result comes from its log, even if the pipeline has changed"
     )
 
 
@@ -152,7 +152,7 @@ async def test_every_subscriber_receives_events_and_result(
     clients = [await cluster.client() for _ in range(3)]
     compiled = clients[0].host([quick("a"), gated("b", gate), quick("c")])
     first = await clients[0].submit(compiled, "run")  # This client does not subscribe to events.
-    await until(lambda: cluster.tally.count("b"), "b")
+    await until(lambda: cluster.tally.count("b"), "step b starts")
     late = [await caller.submit(compiled, "run", None, listens=True) for caller in clients[1:]]
     gate.set()
     results = await asyncio.gather(
@@ -174,7 +174,7 @@ async def test_listener_attached_during_append_misses_no_events(
     client, gate = await cluster.client(), asyncio.Event()
     compiled = client.host([quick("a"), gated("b", gate), quick("c")])
     subscriber = await client.submit(compiled, "run")
-    await until(lambda: cluster.tally.count("b"), "b")
+    await until(lambda: cluster.tally.count("b"), "step b starts")
     answered = cluster.faults.held[SERVER, "append"] = asyncio.Event()
     gate.set()
     await until(
@@ -212,13 +212,13 @@ async def test_unsubscribing_leaves_no_state_behind(cluster: LocalCluster) -> No
     client, gate = await cluster.client(), asyncio.Event()
     compiled = client.host([gated("a", gate)])
     subscription = asyncio.create_task(client.run(compiled, "run", listens=True))
-    await until(lambda: cluster.tally.count("a"), "a")
+    await until(lambda: cluster.tally.count("a"), "step a starts")
     subscription.cancel()
     await asyncio.wait([subscription])
     assert not client.client_of("run")._subscriptions
     cluster.hung.add((COORDINATOR, "submit"))
     submitting = asyncio.create_task(client.submit(compiled, "other"))
-    await until(lambda: client.client_of("other")._subscriptions, "it is submitted")
+    await until(lambda: client.client_of("other")._subscriptions, "the run is submitted")
     submitting.cancel()
     await asyncio.wait([submitting])
     assert not client.client_of("other")._subscriptions
@@ -253,7 +253,7 @@ async def test_pipelines_differing_only_in_code_stay_separate(
     before, after = saying("before"), saying("after")
     assert before.plan.fingerprint == after.plan.fingerprint
     first = await client.submit(before, "first")
-    await until(lambda: cluster.tally.ran, "the first run is under way")
+    await until(lambda: cluster.tally.ran, "the first run has started")
     second, third = await client.submit(after, "second"), await other.submit(after, "third")
     gate.set()
     assert (await client.result(first)).output == "This is before. It is before."
@@ -357,7 +357,7 @@ async def test_pipeline_registered_during_recovery_is_used(
     monkeypatch.setattr(actor.store, "document", slow)
     await until(
         lambda: getattr(actor.manager.pending.get("run"), "hosted", None),
-        "its client brings the pipeline",
+        "the run's client registers the pipeline",
     )
     looked.set()
     await client.decide("run", "approve", "ask")
@@ -423,7 +423,10 @@ async def test_registration_waits_for_restarting_workers(cluster: LocalCluster) 
     for name in cluster.workers:
         cluster.kill(name, again=False)
     run = asyncio.create_task(client.run(compiled, "run"))
-    await until(lambda: cluster.calls[cluster.workers[0], "load"] > 1, "looks for a worker")
+    await until(
+        lambda: cluster.calls[cluster.workers[0], "load"] > 1,
+        "the coordinator retries loading the pipeline on the worker",
+    )
     for name in cluster.workers:
         cluster.begin(name)
     assert (await run).success
@@ -445,7 +448,7 @@ async def test_runs_survive_long_store_outage(start: Start, own_server: TestServ
     client, gate = await cluster.client(), asyncio.Event()
     compiled = client.host([quick("a"), gated("b", gate), quick("c")])
     followers = [await client.submit(compiled, f"run{n}", listens=True) for n in range(5)]
-    await until(lambda: cluster.tally.count("b") == 5, "b")
+    await until(lambda: cluster.tally.count("b") == 5, "step b has started five times")
     own_server.kill()
     gate.set()
     await until(
@@ -466,7 +469,7 @@ async def test_runs_survive_store_that_stays_full(start: Start, own_server: Test
     client, gate = await cluster.client(), asyncio.Event()
     compiled = client.host([quick("a"), gated("b", gate), quick("c")])
     followers = [await client.submit(compiled, f"run{n}") for n in range(5)]
-    await until(lambda: cluster.tally.count("b") == 5, "b")
+    await until(lambda: cluster.tally.count("b") == 5, "step b has started five times")
     with own_server.client() as server:
         server.config_set("maxmemory", 1)
         gate.set()
@@ -520,7 +523,7 @@ async def test_run_whose_log_lost_records_waits_for_operator(
     client, gate = await cluster.client(), asyncio.Event()
     compiled = client.host([quick("a"), quick("b"), gated("c", gate)])
     subscriber = await client.submit(compiled, "run", until_waiting=True)
-    await until(lambda: cluster.tally.count("c"), "c")
+    await until(lambda: cluster.tally.count("c"), "step c starts")
     reader = open_store(spec)
     await _rewind(reader, "run", 1)
     gate.set()
@@ -530,7 +533,7 @@ async def test_run_whose_log_lost_records_waits_for_operator(
     before = await cluster.records("run")
     cluster.kill(COORDINATOR)
     assert await cluster.resume_all(COORDINATOR) == 0
-    assert await cluster.records("run") == before, "it waits for somebody"
+    assert await cluster.records("run") == before, "the run must keep waiting for an operator"
     await client.client_of("run").call("resume", ["run"])
     assert (await client.run(compiled, "run", None)).success
     await reader.close()
@@ -586,7 +589,7 @@ async def test_run_claimed_during_recovery_stays_with_new_owner(
     actor.manager.restart("run")
     await until(
         lambda: is_watched(actor, "run") or clusters[0].tally.count("work") > 1,
-        "the first one goes on",
+        "the first coordinator watches the run or executes it again",
     )
     gate.set()
     for client, subscriber in zip(reversed(clients), followers, strict=True):
@@ -629,7 +632,7 @@ async def test_run_is_resubmitted_after_failover_loses_it(
     client, gate = await cluster.client(), asyncio.Event()
     compiled = client.host([quick("a"), gated("b", gate)])
     subscriber = await client.submit(compiled, "run")
-    await until(lambda: cluster.tally.count("b"), "b")
+    await until(lambda: cluster.tally.count("b"), "step b starts")
     reader = open_store(spec)
     pool = redis.ConnectionPool(
         connection_class=redis.UnixDomainSocketConnection, path=reader.url.removeprefix("unix://")
@@ -687,14 +690,14 @@ async def test_another_cluster_resumes_runs_of_drained_coordinator(
     asking = client.host([quick("ask", needs_approval=True)])
     followers = [await client.submit(compiled, f"run{n}", until_waiting=True) for n in range(5)]
     await client.run(asking, "waits", until_waiting=True)
-    await until(lambda: cluster.tally.count("b") == 5, "b")
+    await until(lambda: cluster.tally.count("b") == 5, "step b has started five times")
     assert await cluster.actor(COORDINATOR).shut_down() == 0
     for follower in followers:
         assert (await client.result(follower)).waiting_for == ("drained",)
     await client.close()
     await until(
         lambda: all(execution.is_over for execution in cluster.tally.ran),
-        "steps that were under way are called off",
+        "the steps in flight are cancelled",
     )
     gate.set()
     other = await start(cluster_id="c2")
@@ -723,9 +726,11 @@ async def test_run_submitted_during_drain_is_not_started(
 
     monkeypatch.setattr(actor.store, "admit_many", held_up)
     submitting = [asyncio.create_task(client.submit(compiled, f"run{n}")) for n in range(3)]
-    await until(lambda: len(actor.manager.admitting) == 3, "the admission")
+    await until(
+        lambda: len(actor.manager.admitting) == 3, "three submissions are waiting for the store"
+    )
     draining = asyncio.create_task(actor.shut_down())
-    await until(lambda: actor.scheduler.is_draining, "it drains")
+    await until(lambda: actor.scheduler.is_draining, "the coordinator starts to shut down")
     answers.set()
     assert await draining == 0
     for task in submitting:
@@ -751,7 +756,7 @@ async def test_subscribers_are_notified_when_drain_releases_run(
     here = cluster.actor(COORDINATOR).scheduler.runs
     await until(
         lambda: cluster.tally.count("a") and "waits" in here and here["waits"].state.parked,
-        "one runs, one waits",
+        "one run is executing and the other is waiting",
     )
     assert await cluster.actor(COORDINATOR).shut_down() == 0
     for follower in followers:
@@ -779,7 +784,9 @@ async def test_drain_notifies_subscribers_of_unloaded_runs(
         await actor.store.release_lease(actor.owner.id)
         await actor.manager.logs.claim("foreign", "successor", taken, 0)
     actor.manager._recover_again(foreign)
-    await until(lambda: is_watched(actor, "foreign"), "another owner works on it")
+    await until(
+        lambda: is_watched(actor, "foreign"), "the coordinator watches the other owner's run"
+    )
     meta = actor.store.meta
 
     async def slow(run_id: str, *note: object) -> object:
@@ -806,7 +813,7 @@ async def test_runs_continue_after_client_disappears(start: Start) -> None:
     subscriptions = cluster.actor(COORDINATOR).subscriptions
     assert len(subscriptions) == 1
     await client.coordinator_clients[0].close()
-    await until(lambda: len(subscriptions) == 0, "it is forgotten")
+    await until(lambda: len(subscriptions) == 0, "the client's subscription is removed")
     gate.set()
     while (await cluster.state("run")).finished is None:
         await asyncio.sleep(0.005)
@@ -823,9 +830,12 @@ async def test_silent_client_resubmits_after_disconnect(start: Start) -> None:
     # Simulate a suspended client program.
     awake = cluster.faults.held[COORDINATOR, "channel"] = asyncio.Event()
     subscriber = await client.submit(compiled, "run", listens=True)
-    await until(lambda: cluster.tally.ran, "a")
+    await until(lambda: cluster.tally.ran, "step a starts")
     now["s"] = 61.0
-    await until(lambda: len(cluster.actor(COORDINATOR).subscriptions) == 0, "it is forgotten")
+    await until(
+        lambda: len(cluster.actor(COORDINATOR).subscriptions) == 0,
+        "the client's subscription is removed",
+    )
     gate.set()
     while (await cluster.state("run")).finished is None:
         await asyncio.sleep(0.005)
@@ -840,10 +850,10 @@ async def test_overdue_lease_renewal_pauses_step_dispatch(start: Start) -> None:
     client, gate = await cluster.client(), asyncio.Event()
     compiled = client.host([gated("a", gate), quick("b")])
     subscriber = await client.submit(compiled, "run")
-    await until(lambda: cluster.tally.ran, "a")
+    await until(lambda: cluster.tally.ran, "step a starts")
     cluster.hung.add((STORE, "renew_lease"))
     actor = cluster.actor(COORDINATOR)
-    await until(lambda: actor.pools[""].is_held, "the lease is late")
+    await until(lambda: actor.pools[""].is_held, "the lease renewal is overdue")
     gate.set()
     await asyncio.sleep(0.1)
     assert cluster.tally.count("b") == 0
@@ -866,7 +876,10 @@ async def test_no_step_starts_if_run_is_claimed_elsewhere_during_creation(
             await logs.store.release_lease(actor.owner.id)
             await logs.claim("run", "successor", meta, 0)
         actor.owner.lapses += 1
-        await until(lambda: not actor.lease.is_late(), "it has looked which runs are still its own")
+        await until(
+            lambda: not actor.lease.is_late(),
+            "the coordinator has checked which runs it still owns",
+        )
         return answers
 
     async def work(ctx: StepContext) -> str:
@@ -875,5 +888,5 @@ async def test_no_step_starts_if_run_is_claimed_elsewhere_during_creation(
 
     monkeypatch.setattr(actor.store, "admit_many", answered_late)
     await client.submit(client.host([Step("work", work)]), "run")
-    await until(lambda: is_watched(actor, "run"), "it follows the run of the other owner")
+    await until(lambda: is_watched(actor, "run"), "the coordinator watches the other owner's run")
     assert not ran

@@ -41,7 +41,9 @@ def test_store_spec_round_trips_with_changed_limits() -> None:
     assert decode(encode(spec), StoreSpec) == spec
     assert spec.limits == {"retention_s": 7}
     assert limits_of(spec) == Limits(retention_s=7)
-    assert spec.location.startswith("/"), "another process has another working directory"
+    assert spec.location.startswith("/"), (
+        "the path must be absolute, because other processes use it"
+    )
     store = open_store(spec)
     assert (store.keys.prefix, store.durability, store.limits) == (
         "p",

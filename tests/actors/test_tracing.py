@@ -105,9 +105,9 @@ async def test_lost_worker_is_recorded_as_span_event(spans: Spans, cluster: Loca
     gate = asyncio.Event()
     client = await cluster.client()
     subscriber = await client.submit(client.host([held("a", gate)]), "run")
-    await until(lambda: cluster.tally.count("a") == 1, "a")
+    await until(lambda: cluster.tally.count("a") == 1, "step a starts")
     cluster.kill(cluster.tally.ran[0].actor)
-    await until(lambda: cluster.tally.count("a") == 2, "a again")
+    await until(lambda: cluster.tally.count("a") == 2, "step a starts again")
     gate.set()
     assert (await client.result(subscriber)).success
     attempt = spans.one("invoke_agent a")
@@ -122,16 +122,18 @@ async def test_takeover_keeps_trace_and_links_previous_epoch(spans: Spans, start
     client = await cluster.client()
     compiled = client.host([say("a", spans), held("b", gate), say("c", spans)])
     subscriber = await client.submit(compiled, "run")
-    await until(lambda: cluster.tally.count("b") == 1, "b")
+    await until(lambda: cluster.tally.count("b") == 1, "step b starts")
     cluster.kill(names.coordinator("local", 0))  # The coordinator's open spans are lost with it.
-    await until(lambda: cluster.tally.count("b") == 2, "b again")
+    await until(lambda: cluster.tally.count("b") == 2, "step b starts again")
     gate.set()
     assert (await client.result(subscriber)).success
     (after,) = spans.named(RUN)
     assert after.attributes["agentraft.run.epoch"] == 2
     (link,) = after.links
     before = spans.one("step a").parent
-    assert link.context.span_id == before.span_id, "the epoch before, whose span was never ended"
+    assert link.context.span_id == before.span_id, (
+        "the link must point to the previous owner's span, which never ended"
+    )
     assert {span.context.trace_id for span in spans.all()} == {after.context.trace_id}
     assert spans.path(after) == ["submit pipeline", RUN]
     assert spans.path(spans.one("chat c"))[:2] == ["submit pipeline", RUN]
@@ -143,7 +145,7 @@ async def test_drain_ends_spans_and_next_owner_links_to_them(spans: Spans, start
     client = await cluster.client()
     compiled = client.host([say("a", spans), held("b", gate)])
     await client.submit(compiled, "run")
-    await until(lambda: cluster.tally.count("b") == 1, "b")
+    await until(lambda: cluster.tally.count("b") == 1, "step b starts")
     await cluster.actor(names.coordinator("local", 0)).shut_down()
     (before,) = spans.named(RUN)
     assert before.attributes["agentraft.run.waiting_for"] == ("drained",)

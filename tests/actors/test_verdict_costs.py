@@ -207,7 +207,7 @@ async def test_verifier_crash_makes_cost_unknown(cluster: LocalCluster) -> None:
     subscriber = await client.submit(client.host([step("a")], judge(model)), "run")
     await until(lambda: model.asked == 1, "the verdict")
     cluster.kill(names.verifier("local", 0))
-    await until(lambda: model.asked == 2, "the verdict, once more")
+    await until(lambda: model.asked == 2, "the model is called again")
     assert model.gate is not None
     model.gate.set()
     result = await client.result(subscriber)

@@ -159,11 +159,11 @@ async def test_verifications_are_limited_and_cancellable() -> None:
     here = await client(FunctionVerifier(waits), slots=3)
     requests = [here.judge() for _ in range(5)]
     await here.exchange(*requests)
-    await until(lambda: started == 3, "three are asked")
+    await until(lambda: started == 3, "three verifications have started")
     await here.actor.cancel("client", [requests[0].ticket, requests[4].ticket])
     for cancelled_event in (requests[0], requests[4]):
         assert verdict(await here.reply(cancelled_event.ticket)).kind is VerdictKind.FAULT
-    await until(lambda: started == 4, "the fourth takes a place")
+    await until(lambda: started == 4, "the fourth verification gets a slot")
     await here.actor.drain()
     assert await here.ask(late := here.judge()) == Returning(late.ticket)
     opened.set()

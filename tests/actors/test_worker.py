@@ -129,7 +129,7 @@ async def test_step_waiting_for_child_run_releases_slot_and_thread() -> None:
         assert output(await client.reply(second.ticket)) == "done"
         gates = [client.work(2), client.work(2)]
         await client.exchange(*gates)
-        assert gate.started == 1, "its slot is taken again"
+        assert gate.started == 1, "the worker must again run only one step at a time"
         gate.opened.set()
         for request in gates:
             assert output(await client.reply(request.ticket)) == "through"
@@ -256,7 +256,7 @@ async def test_cancel_works_from_another_thread() -> None:
     async with running_worker(compiled([Step("a", gate.step)])) as client:
         request = client.work()
         reply = asyncio.create_task(client.ask(request))
-        await until(lambda: gate.started, "it runs")
+        await until(lambda: gate.started, "the step starts")
         await asyncio.to_thread(
             lambda: asyncio.run(client.actor.cancel("client", [request.ticket]))
         )
@@ -302,7 +302,8 @@ async def test_async_and_sync_steps_time_out() -> None:
             assert (reply.cause, reply.cost.tokens) == ("timed_out", 7 * step)
             assert reply.cost.seconds >= 0.05
         await until(
-            lambda: client.actor._statistics()["overdue_threads"] == 1, "the thread is given up"
+            lambda: client.actor._statistics()["overdue_threads"] == 1,
+            "the timed-out thread is abandoned",
         )
         assert gate.cancelled == 1
         opened.set()
@@ -491,5 +492,5 @@ async def test_thousands_of_mixed_steps_all_return() -> None:
         assert [output(await client.reply(request.ticket)) for request in requests] == list(
             range(2_000)
         )
-        await until(lambda: client.actor._jobs.busy == 0, "all lanes end")
+        await until(lambda: client.actor._jobs.busy == 0, "the worker is idle")
         assert client.actor._jobs.queued == 0

@@ -120,7 +120,7 @@ def test_missing_usage_is_unknown_unless_the_model_is_free() -> None:
         ("alias", "whatever-served-it"),
     ],
 )
-def test_user_price_matches(key: str, model: str) -> None:
+def test_user_price_applies_to_matching_model_names(key: str, model: str) -> None:
     assert cost_of(
         replace(GATEWAY, model=model, requested_model="alias"), {key: PRICE}
     ).usd == pytest.approx(1.1)

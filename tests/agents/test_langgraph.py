@@ -1043,7 +1043,7 @@ async def test_blocked_threads_do_not_prevent_suspension() -> None:
     assert result.output == {"log": ["A", "B", "C"]}
 
 
-async def test_breakpoint_before_tools(provider: Provider) -> None:
+async def test_breakpoint_before_tools_asks_a_human(provider: Provider) -> None:
     step = langgraph(
         create_agent(
             provider.model("main", calls("refund", {"amount": 1}), DONE),

@@ -354,7 +354,7 @@ class FrozenModel(pydantic.BaseModel, frozen=True):
         (str, False),
     ],
 )
-def test_is_mutable(source: Any, is_mutable: bool) -> None:
+def test_state_is_mutable_depending_on_its_source(source: Any, is_mutable: bool) -> None:
     state = create(source)
     assert (state.is_mutable, state.capture()) == (is_mutable, None)
 

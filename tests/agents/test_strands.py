@@ -791,7 +791,7 @@ async def test_retry_hint_is_inserted_after_approved_effect(provider: Provider, 
 @pytest.mark.parametrize(
     ("answer", "expected"), [("yes", ["enter", "enter", "delete"]), ("No", ["enter", "enter"])]
 )
-async def test_interrupt_in_tool(
+async def test_interrupt_in_tool_asks_a_human_and_is_replayed(
     provider: Provider, effects: tuple[str, ...], answer: str, expected: list[str]
 ) -> None:
     @tool(context=True)

@@ -73,7 +73,7 @@ def test_lazy_exports_match_typed_imports(package: ModuleType) -> None:
     }
     for name, module in typed.items():
         assert getattr(package, name) is getattr(import_module(module), name), name
-    assert set(package.__all__) <= set(dir(package)), "a name without a home"
+    assert set(package.__all__) <= set(dir(package)), "dir() must list every name in __all__"
     with pytest.raises(AttributeError, match="no attribute 'Nothing'"):
         _ = package.Nothing
 

@@ -1,4 +1,4 @@
-"""One server for the tests of this folder."""
+"""Fixtures that share one store server among the tests of this folder."""
 
 from __future__ import annotations
 

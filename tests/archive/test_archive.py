@@ -1,4 +1,4 @@
-"""Archived runs behave like stored ones, whatever interrupts or races with their move."""
+"""Tests that archived runs behave like stored runs, even after crashes and races."""
 
 from __future__ import annotations
 
@@ -297,7 +297,7 @@ async def test_crash_leaves_no_duplicates(
     [(Archiver, "_export"), (Archiver, "_complete"), (Catalog, "publish")],
     ids=lambda point: point[1],
 )
-async def test_retry_during_archiving(
+async def test_run_retried_during_archiving_can_be_resumed(
     store: RedisCheckpointStore, monkeypatch: pytest.MonkeyPatch, point: tuple[type, str]
 ) -> None:
     client = Client(store)
@@ -333,7 +333,7 @@ async def test_interrupted_retry_is_archived_again(
     assert rows(tmp_path / "archive") == ["bad"]
 
 
-async def test_two_archivers_without_the_lock(
+async def test_racing_archivers_archive_each_run_once(
     open_store: Open, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     first, second = open_store(), open_store()

@@ -1,4 +1,4 @@
-"""Lists, filters and totals read labels and index entries, and these expire with their runs."""
+"""Tests of run lists, filters and totals, and of the expiry of the index that they read."""
 
 from __future__ import annotations
 
@@ -97,7 +97,9 @@ async def test_parts_of_the_index_expire_together(
     await brief.close()
 
 
-def test_embedded_memory_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_embedded_memory_limit_follows_cgroup_or_environment(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     (tmp_path / "limited").write_text("600000000\n")
     (tmp_path / "unlimited").write_text("max\n")
     monkeypatch.setattr(

@@ -1,4 +1,4 @@
-"""A directory and an S3 prefix behave alike."""
+"""Tests that a local directory and an S3 prefix behave the same as archive locations."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def test_create_keeps_the_first_file(location: Location) -> None:
     assert (location.read("a/b", 1, 3), location.read("a/b", 2)) == (b"hir", b"ird")
 
 
-def test_list_and_delete(location: Location) -> None:
+def test_files_can_be_listed_and_deleted(location: Location) -> None:
     assert location.files() == []
     for name in ("b/2", "b/1", "bb/3"):
         location.create(name, b"xy")

@@ -1,4 +1,4 @@
-"""Retry, fork, cancel and approve by filter."""
+"""Tests of retrying, forking, cancelling and approving the batch rows that match a filter."""
 
 from __future__ import annotations
 

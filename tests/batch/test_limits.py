@@ -1,4 +1,4 @@
-"""The total budget, the failure rate, the canary, and rows that need a repair."""
+"""Tests of what pauses a batch: its budget, its failure rate, its canary and blocked rows."""
 
 from __future__ import annotations
 

@@ -40,7 +40,9 @@ class TestClusterStore(StoreConformance):
         self.peer = ActorPeer(self.spec)
         yield
         await self.peer.close()
-        assert EmbeddedServer(tmp_path).pid is None, "the last one to leave stops the server"
+        assert EmbeddedServer(tmp_path).pid is None, (
+            "the server must stop when its last user leaves"
+        )
 
     async def make_store(self) -> RunStore:
         return ClusterStore(self.spec, self.peer)
@@ -158,7 +160,9 @@ async def test_outage_leaves_outcome_of_each_append_unknown() -> None:
         for sending in (entries, claims):  # A claim first checks the owner's lease.
             values = await store.append_many(sending)
             assert [type(value) for value in values] == [StoreUnavailable] * 3
-            assert len({id(value) for value in values}) == 3, "to raise one is to change it"
+            assert len({id(value) for value in values}) == 3, (
+                "errors must be separate objects, because raising an exception mutates it"
+            )
         server.start()
         answers = await store.append_many(entries)
         assert [answer.kind for answer in answers if isinstance(answer, Answer)] == [

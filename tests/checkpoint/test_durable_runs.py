@@ -127,7 +127,7 @@ async def test_reading_result_after_close_leaves_no_server_running(
     server = EmbeddedServer(tmp_path / "home")
     await until(lambda: server.pid is None, "the server has ended with its last user")
     assert [step.name for step in await asyncio.to_thread(list, result.steps)] == ["a", "b", "c"]
-    await until(lambda: server.pid is None, "it has ended again")
+    await until(lambda: server.pid is None, "the server has stopped again")
 
 
 def test_run_sync_leaves_no_connections_open(server: TestServer) -> None:
@@ -313,7 +313,7 @@ async def test_unrelated_redis_key_produces_clear_error(server: TestServer) -> N
         for key in (f"{keys.prefix}:{{foreign}}:log", f"{keys.prefix}:{{foreign}}:meta"):
             client.set(key, "mine")
         assert client.exists(*keys.run("foreign")) == 2, (
-            "the names above are those that the store uses"
+            "the test must overwrite keys that the store really uses"
         )
     async with coordinator(server, chain([])) as runner:
         result = await runner.run(Task("t", id="foreign"))
@@ -375,7 +375,7 @@ async def test_log_shortened_by_failover_suspends_run_as_rewound(server: TestSer
         assert calls == ["a", "b"]
         async with asyncio.timeout(10):
             resumed = await runner.resume("r")
-        assert resumed.success, "a person who resumes it accepts what is left"
+        assert resumed.success, "a manual resume accepts the shortened log"
     assert calls == ["a", "b", "a", "b", "c"]
 
 
@@ -395,7 +395,7 @@ async def test_second_coordinator_waits_for_result_of_first(
         await until(lambda: "b" in calls, "b runs")
         other = asyncio.create_task(second.run(Task("t", id="r")))
         done, _ = await asyncio.wait([other], timeout=1.5)
-        assert not done, "the lease of the first, 1 s long, is renewed"
+        assert not done, "the first coordinator must keep renewing its one-second lease"
         gate.set()
         async with asyncio.timeout(10):
             results = await asyncio.gather(first_run, other)

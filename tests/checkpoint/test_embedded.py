@@ -103,7 +103,7 @@ def home(tmp_path: Path) -> Iterator[Path]:
 def until(true: Callable[[], bool], seconds: float = 10.0) -> None:
     deadline = time.monotonic() + seconds
     while not true():
-        assert time.monotonic() < deadline, "it did not happen in time"
+        assert time.monotonic() < deadline, "timed out waiting for the condition"
         time.sleep(0.01)
 
 
@@ -578,7 +578,7 @@ def test_log_is_repaired_only_after_crash(
     for _ in range(2):
         with EmbeddedServer(home) as url:
             call(url, "SET", "a", "1")
-    assert read == [home], "it may hold anything, the first time"
+    assert read == [home], "only the first start must check the append-only file"
     with EmbeddedServer(home) as url:
         pid = EmbeddedServer(home).pid
         assert pid

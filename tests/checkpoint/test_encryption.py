@@ -99,7 +99,9 @@ async def test_audit_detects_tampered_status_or_outcome(
 async def test_approve_and_cancel_require_the_key() -> None:
     store = await waiting()
     for command in (cancel_command("mallory"), Command("replayed", b"\xc1" * 80)):
-        assert await store.push_command("memo-1", command), "the store itself takes anything"
+        assert await store.push_command("memo-1", command), (
+            "the store does not authenticate commands"
+        )
     runner = coordinator(store)
     assert (await runner.resume("memo-1")).waiting_for == ("approval:publish",)
     with pytest.raises(LogCorrupted, match="Pass the encryption key"):

@@ -99,7 +99,7 @@ async def test_writes_to_stalled_server_are_applied_once(
     server.signal(signal.SIGCONT)
     *answers, admission, pushed = await asyncio.gather(*calls)
     assert {answer.kind for answer in answers} == {AnswerKind.APPENDED}
-    assert admission.created, "its own repetition does not make it somebody else's"
+    assert admission.created, "a resent request must still report that it created the run"
     assert pushed
     for writer in pens:
         assert (await store.read(writer.run_id))[2:] == [b"one", b"two"]
@@ -220,7 +220,9 @@ async def test_full_server_blocks_writers_then_raises_store_full(server: TestSer
         )
         with pytest.raises(StoreFull, match="prune"):
             await writer.send(entry)
-        assert len(await store.read(writer.run_id)) == 2, "reads go on, and nothing was written"
+        assert len(await store.read(writer.run_id)) == 2, (
+            "reads must still work, and the append must not have been written"
+        )
         waiting = asyncio.create_task(writer.send(entry))
         await asyncio.sleep(0.1)
         client.config_set("maxmemory", "0")
@@ -330,10 +332,12 @@ async def test_records_missing_on_promoted_replica_are_detected(
     after = store_on(replica)
     writer.store = new.store = claimed.store = after
     answer = await writer.write(b"next")
-    assert (answer.kind, answer.index) == (AnswerKind.MOVED, 3), "its own token, a shorter log"
+    assert (answer.kind, answer.index) == (AnswerKind.MOVED, 3), (
+        "the owner's token still matches, but the log is shorter"
+    )
     answer = await new.write(b"next")
     assert (answer.kind, answer.token) == (AnswerKind.FENCED, claimed.token), (
-        "the claim itself was lost"
+        "the failover lost the new owner's claim"
     )
     assert (await after.read(writer.run_id))[2:] == [b"kept"]
     await after.close()

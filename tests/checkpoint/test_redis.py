@@ -243,7 +243,7 @@ async def test_redis_key_of_wrong_type_affects_only_its_run(
         with pytest.raises(ForeignKey, match=name):
             await refused
         assert client.type(key) == (b"list" if kind != "list" else b"string"), (
-            "what is not ours stays as it was"
+            "another program's key must be left unchanged"
         )
 
 
@@ -444,7 +444,7 @@ async def test_old_dangling_index_entry_is_swept(server: TestServer) -> None:
         assert await store.open_runs() == []
         assert await store.open_runs() == []
         assert client.zrange(store.keys.open, 0, -1) == [b"young"], (
-            "a young one may belong to an admission under way"
+            "a recent entry must be kept, because its run may still be being created"
         )
     await store.close()
 
@@ -494,11 +494,13 @@ async def test_reused_run_id_is_indexed_by_latest_finish_time(
             log_writer = await create_run(store, run_id=run_id)
             await log_writer.write(b"end", status="finished")
             assert await store.finished_runs() == [run_id]
-            assert await store.finished_runs(1800) == [], "it has only just finished"
+            assert await store.finished_runs(1800) == [], (
+                "the run finished less than 30 minutes ago"
+            )
             client.zincrby(store.keys.finished, -3_600_000_000, run_id)
             assert not (await store.admit(run_id, b"d", b"first", b"h")).created
             assert await store.finished_runs(1800) == [run_id], (
-                "to ask for it again does not make it younger"
+                "resubmitting a finished run must not change its finish time"
             )
             # Simulate the expiry of the log and the tombstone.
             client.delete(*store.keys.run(run_id))
@@ -705,7 +707,9 @@ async def test_unreachable_server_is_named_in_error() -> None:
         *await store.admit_many([NewRun("run", b"d", b"r", b"h")]),
     ]
     assert [type(value) for value in values] == [StoreUnavailable] * 5
-    assert len({id(value) for value in values}) >= 3, "to raise one is to change it"
+    assert len({id(value) for value in values}) >= 3, (
+        "errors must be separate objects, because raising an exception mutates it"
+    )
     with pytest.raises(StoreUnavailable):
         store.read_blocking("run", 0)
     await store.close()

@@ -153,7 +153,7 @@ def test_cluster_up_status_run_and_down(directory: Path) -> None:
         if find_spec("uvicorn") is not None:
             run_through_server(directory, "two")
             assert call(directory, "cluster", "status")["actors"], (
-                "the server had joined it, and leaves it"
+                "stopping the server must not stop the cluster that it joined"
             )
     finally:
         assert call(directory, "cluster", "down")["is_down"]

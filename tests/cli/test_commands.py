@@ -216,12 +216,12 @@ def test_answer_command_answers_question(agentraft: Agentraft) -> None:
     ).partition("   (or ")
     assert others == "no)"
     assert re.search(r"waits for .*, for \d", agentraft("show", "question").out), (
-        "since when it asks"
+        "the output must show how long the run has been waiting"
     )
     assert "agentraft answer question ANSWER" in agentraft("approve", "question", code=2).err
     assert "one of 'yes', 'no'" in agentraft("answer", "question", "maybe", code=1).err
     assert "agentraft resume question" in agentraft(*shlex.split(command)[1:], "--by", "ann").err, (
-        "the command as it is shown"
+        "the suggested command must work exactly as printed"
     )
     assert agentraft("resume", "question").out == "paid: yes\n"
     assert "asked a human: " in agentraft("show", "question", "--log").out
@@ -912,7 +912,7 @@ def test_documented_commands_exit_as_documented(agentraft: Agentraft, project: P
     assert len(lines) > 20
 
 
-def test_completion_completes_commands(agentraft: Agentraft) -> None:
+def test_shell_completion_suggests_commands(agentraft: Agentraft) -> None:
     for shell in ("bash", "zsh", "fish"):
         assert "_AGENTRAFT_COMPLETE" in agentraft("completion", shell).out
     argv: dict[str, Any] = {

@@ -69,7 +69,9 @@ def test_progress_line_is_redrawn_only_on_terminal() -> None:
     assert changing.startswith("\r1/6 runs")
     assert LAST in changing
     for plain in (shown(TERM="xterm", NO_COLOR="1"), shown(TERM="dumb", NO_COLOR="")):
-        assert plain == f"{LAST}\r\n", "the terminal's own line end"
+        assert plain == f"{LAST}\r\n", (
+            "only the final line is printed, and the terminal ends it with CRLF"
+        )
     piped = subprocess.run(
         [sys.executable, "-c", SHOW],
         capture_output=True,

@@ -139,7 +139,7 @@ def test_constraints_pin_every_dependency() -> None:
 
 
 def test_vllm_requirements_include_project_dependencies() -> None:
-    """That environment is installed with --no-deps, so it must list every dependency."""
+    """The requirements are installed with --no-deps, so they must list every dependency."""
     lines = (ROOT / "benchmarks" / "verifiers" / "requirements.txt").read_text().splitlines()
     there = {line.split("==")[0].lower().replace("_", "-") for line in lines}
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]

@@ -174,7 +174,9 @@ def test_reservation_of_lost_worker_stays_charged() -> None:
         run.loses_worker()
     state = run.machine.state
     assert state.history(0).errors == 1
-    assert state.charged.tokens == 50, "four workers that were lost, and the next attempt"
+    assert state.charged.tokens == 50, (
+        "the reservations of four lost workers and of the next attempt are charged"
+    )
     run.returns("one", tokens=3).passes()
     assert state.charged.tokens == 43
 

@@ -138,7 +138,7 @@ async def test_whole_prompt_passes_with_any_tokenizer(
 async def test_untruncated_prompt_with_suspicious_count_passes(
     server: ModelServer, counts: tuple[int, ...]
 ) -> None:
-    """The counts are round, exclude cached tokens, are constant, or are very small."""
+    """The server's token counts are round, constant, very small, or exclude cached tokens."""
     replies = [Reply(verdict=PASS, tokens=(count, 30)) for count in counts]
     server.script = lambda asked: replies.pop(0)
     verdict = await verify(server, ENGLISH * 400)

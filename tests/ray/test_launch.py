@@ -209,7 +209,7 @@ def test_invalid_settings_are_named_in_error(
 ) -> None:
     with pytest.raises(InvalidConfig, match=pattern) as caught:
         Cluster.launch(**{"directory": tmp_path, "workers": 1, "worker_cpus": 0.1, **bad})
-    assert "short" not in str(caught.value), "a key is a secret"
+    assert "short" not in str(caught.value), "the error must not quote the encryption key"
     assert sorted({name.partition("/")[0] for name in actors()}) == ["default"]
 
 

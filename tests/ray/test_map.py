@@ -136,7 +136,7 @@ def test_map_ends_when_remaining_runs_wait_for_humans(cluster: Cluster) -> None:
         "succeeded",
         "waiting",
         "waiting",
-    ], "who waits comes last and keeps no room"
+    ], "waiting runs are yielded last and hold no concurrency slot"
     assert all(result.waiting_for[0].startswith("approval:pay") for result in results[2:])
     last = updates[-1]
     assert (last.done, last.failed, last.waiting, last.in_flight, last.total) == (2, 0, 2, 0, 4)

@@ -78,7 +78,7 @@ def test_steps_follow_their_resources_when_node_is_lost(
     nodes.remove_node(first, allow_graceful=False)
     deadline = time.monotonic() + 100
     while not has_ended(pid):  # The worker briefly outlives its raylet.
-        assert time.monotonic() < deadline, "the node's worker lives on"
+        assert time.monotonic() < deadline, "the removed node's worker did not exit"
         time.sleep(0.05)
     waiting = cluster.submit(ON_ACCELERATOR, Task("later", inputs))
     with pytest.raises(TimeoutError):
@@ -135,7 +135,7 @@ def test_worker_group_scales_up_and_down_with_demand(
         assert len({result.output for result in results}) == 3
         deadline = time.monotonic() + 1000
         while sum("seat" in name for name in cluster.stats()) > 1:
-            assert time.monotonic() < deadline, "the workers that nobody needs do not end"
+            assert time.monotonic() < deadline, "the idle workers were not stopped"
             time.sleep(0.1)
 
 
@@ -177,7 +177,7 @@ def test_hung_isolated_step_is_killed(cluster: Cluster, tmp_path: Path) -> None:
         time.sleep(0.5)
         if len(executions(tally)) == before:
             break
-        assert time.monotonic() < deadline, "the step still runs"
+        assert time.monotonic() < deadline, "the hung step is still running"
 
 
 def test_verifier_starts_on_full_nodes_and_stuck_worker_is_logged(

@@ -77,7 +77,7 @@ class Busy:
         deadline = time.monotonic() + 150
         while len(executions(self.tally)) < RUNS * 3:
             assert self.process.poll() is None, "".join(self.errors)
-            assert time.monotonic() < deadline, "it never got to work"
+            assert time.monotonic() < deadline, "the program did not execute enough steps in time"
             time.sleep(0.05)
 
     def end_when_busy(self, number: signal.Signals) -> int:
@@ -187,7 +187,7 @@ def test_signal_drains_runs_for_another_cluster(
         for program in (interrupted, terminated):
             check_all_end(cluster, program)
             assert len(executions(program.tally)) <= RUNS * (STEPS + 1), (
-                "more ran again than was under way"
+                "only steps that were in flight may run again"
             )
 
 
@@ -217,7 +217,7 @@ def test_another_cluster_recovers_runs_of_killed_program(
             len({(execution.run_id, execution.step) for execution in executions(lost.tally)})
             < RUNS * STEPS
         ):
-            assert time.monotonic() < deadline, "they were not resumed"
+            assert time.monotonic() < deadline, "the killed program's runs were not resumed"
             time.sleep(0.1)
         check_all_end(cluster, lost)
         tasks = [

@@ -208,7 +208,7 @@ def lease_ttl_s_of(cluster: Cluster) -> float:
 
 
 def server_of(cluster: Cluster) -> int:
-    """The pid of the server of its embedded store."""
+    """Return the pid of the embedded store's server."""
     directory = str(cluster._spec.store.location).encode()
     found = []
     for file in Path("/proc").glob("[0-9]*/cmdline"):
@@ -225,7 +225,7 @@ def server_of(cluster: Cluster) -> int:
 def eventually(holds: Callable[[], bool], timeout_s: float = 150.0) -> None:
     deadline = time.monotonic() + timeout_s
     while not holds():
-        assert time.monotonic() < deadline, "it never came to be"
+        assert time.monotonic() < deadline, "timed out waiting for the condition"
         time.sleep(0.05)
 
 

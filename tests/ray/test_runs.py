@@ -378,7 +378,7 @@ async def eventually(holds, timeout_s: float = 150.0) -> None:
     """Poll the blocking function `holds` in a thread until it returns True."""
     deadline = time.monotonic() + timeout_s
     while not await asyncio.to_thread(holds):
-        assert time.monotonic() < deadline, "it never came to be"
+        assert time.monotonic() < deadline, "timed out waiting for the condition"
         await asyncio.sleep(0.05)
 
 

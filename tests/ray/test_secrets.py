@@ -108,7 +108,7 @@ def test_secrets_appear_in_no_file_or_command_line(tmp_path: Path, short_directo
         assert next(reports, None) == {"isolated": [in_reach]}, errors.read_text()
         assert next(reports, None) == {"outputs": ["ONE", "TWO"]}, errors.read_text()
         assert "core_worker" not in errors.read_text(), (
-            "Ray complains about how actors get their arguments"
+            "Ray logged a warning about how the actors receive their arguments"
         )
         commands = [Path(f"/proc/{pid}/cmdline") for pid in descendants()]
         files = [
@@ -121,7 +121,7 @@ def test_secrets_appear_in_no_file_or_command_line(tmp_path: Path, short_directo
             b"CoordinatorActor" in path.read_bytes()
             for path in files
             if path.is_relative_to(of_ray.directory)
-        ), "Ray keeps no state"
+        ), "Ray's external server holds no actor state, so the search would prove nothing"
         assert found_in([*files, *commands]) == []
         program.stdin.write("end\n")
         program.stdin.flush()

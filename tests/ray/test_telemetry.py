@@ -117,7 +117,9 @@ def test_run_on_ray_exports_trace_metrics_and_logs(short_directory: Path) -> Non
             "invoke_agent collect",
             "evaluate collect",
         ]
-        assert len(list(folder().glob("*.jsonl"))) == 3, "the coordinator, a worker and a verifier"
+        assert len(list(folder().glob("*.jsonl"))) == 3, (
+            "the coordinator, a worker and a verifier must each write a file of spans"
+        )
 
         wanted = {
             "ray_agentraft_steps_committed_total",
@@ -137,7 +139,7 @@ def test_run_on_ray_exports_trace_metrics_and_logs(short_directory: Path) -> Non
         assert 0 < took_s <= result.steps[0].cost.seconds
         assert took_s not in [
             pytest.approx((low + high) / 2) for low, high in pairwise((0, *STEP_SECONDS.buckets))
-        ], "it is no estimate"
+        ], "the sum must be measured, not estimated from the midpoint of a bucket"
 
         (line,) = until(
             lambda: [line for line in logged() if line["logger"] == "theirs"], "line of the step"

@@ -144,7 +144,9 @@ async def test_approval_of_outdated_output_has_no_effect() -> None:
     still = await setup.here.resume("r")
     assert still.status == "waiting"
     assert "last" not in setup.calls
-    assert await setup.store.inbox("r") == [], "a command without effect leaves the inbox too"
+    assert await setup.store.inbox("r") == [], (
+        "an ignored command must also be removed from the inbox"
+    )
 
 
 async def test_approve_raises_when_step_is_not_waiting() -> None:

@@ -927,7 +927,7 @@ class _CancelCountingStore(InMemoryCheckpointStore):
 
 @pytest.mark.parametrize("end", ["succeeded", "failed", "cancelled"])
 async def test_children_are_cancelled_before_parent_ends(end: str) -> None:
-    """With this order, a crash leaves no orphans, because the next owner cancels them again."""
+    """If the owner crashes in between, the next owner cancels the children, so none is left."""
     tools, begun = Tools(), asyncio.Event()
     tools.store = _CancelCountingStore()
 

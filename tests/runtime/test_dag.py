@@ -336,7 +336,7 @@ async def test_rollback_removes_only_blamed_step_and_dependents() -> None:
         "accuser": 2,
     }
     assert hints == [None, "Only what was given."]
-    assert len(keys["suspect"]) == 2, "a new lineage gets a new idempotency key"
+    assert len(keys["suspect"]) == 2, "a step gets a new idempotency key after it is rolled back"
     assert {step_result.name: step_result.attempts for step_result in result.steps} == {
         "root": 1,
         "aside": 1,

@@ -220,7 +220,7 @@ async def test_fork_keeps_commits_made_after_manual_retry() -> None:
 
 @pytest.mark.parametrize("seed", range(40))
 async def test_fork_of_random_graph_reruns_only_step_and_dependents(seed: int) -> None:
-    """This also holds after failures. After blame, the fork may rerun more steps."""
+    """Earlier failures are allowed. If a verdict blamed a step, the fork may rerun more steps."""
     rng = Random(seed)
     names = [f"s{number}" for number in range(rng.randint(2, 7))]
     graph = {

@@ -167,7 +167,7 @@ async def test_wait_is_reported_when_the_inboxes_cannot_be_read(
     assert service.manager.runs["r"].is_reported
 
 
-async def test_inbox_that_was_read_in_an_earlier_epoch_is_ignored(
+async def test_inbox_read_before_the_run_was_claimed_again_is_ignored(
     service: Service, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     manager, inbox = service.manager, service.store.inbox

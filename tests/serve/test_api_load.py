@@ -69,7 +69,7 @@ async def test_runs_and_events_happen_exactly_once_under_load(
     assert sent.vanished > 0
     assert sum(follower.connections for follower in followed) > len(followed)
     assert sum(len(follower.events) for follower in followed) == 60 * 6, (
-        "a start, four steps and an end of each"
+        "each run has six events: its start, four steps and its end"
     )
 
 

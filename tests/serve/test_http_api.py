@@ -449,7 +449,7 @@ async def test_server_resumes_approved_run_started_by_script(
         await server.status("scripted", "succeeded")
         await asyncio.sleep(0.2)  # Give the server time to resume it by mistake.
         assert (await server.client.get("/v1/runs/other")).json()["status"] == "waiting", (
-            "it is another pipeline than the one served"
+            "the server must not resume a run of a pipeline that it does not serve"
         )
 
 
@@ -811,7 +811,7 @@ async def test_approvers_rule_can_require_two_reviewers() -> None:
         await server.status("large", "waiting")
         for _ in range(3):
             assert (await request_as("ann", "large")).json()["missing"] == 1, (
-                "one person, however often"
+                "repeated approvals by one reviewer count once"
             )
         refused(await request_as("bob", "large", digest="0" * 64), 409, "conflict")
         assert (await server.status("large", "waiting"))["committed"] == 0
@@ -914,7 +914,7 @@ async def test_proxy_header_identifies_user() -> None:
             refused(await server.client.get("/v1/me", headers=headers), 401, "no-user")
         reader = {"Authorization": f"Bearer {READER}", "X-Auth-User": "boss"}
         assert (await server.client.get("/v1/me", headers=reader)).json()["name"] == "reader", (
-            "only the proxy may say so"
+            "only the proxy's token may name a user in X-Auth-User"
         )
     with pytest.raises(InvalidConfig, match="proxy_token must be the name of one of"):
         create_app(ServeSettings(tokens=SecretStr(TOKENS), proxy_token="sso"), nullcontext)

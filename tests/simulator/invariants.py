@@ -221,7 +221,7 @@ def command_was_sent(log: LogModel, record: Record, tally: Tally) -> str | None:
 
 
 def retries_are_bounded(log: LogModel, record: Record, tally: Tally) -> str | None:
-    """Check invariant 5: a step never fails more often in a lineage than its retries allow."""
+    """Check invariant 5: between rollbacks, a step's failures stay within its retry limit."""
     if not isinstance(record, AttemptRejected | AttemptFailed):
         return None
     step = record.certificate.step if isinstance(record, AttemptRejected) else record.step
@@ -234,7 +234,7 @@ def retries_are_bounded(log: LogModel, record: Record, tally: Tally) -> str | No
 
 
 def waiting_costs_no_retries(log: LogModel, record: Record, tally: Tally) -> str | None:
-    """Check that harmless outages use no retry, and that only probes get free rejections."""
+    """Check that harmless outages use no retry, and only a probe's rejection is exempt too."""
     if (
         isinstance(record, AttemptFailed)
         and record.outage is not None

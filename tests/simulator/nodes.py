@@ -173,7 +173,7 @@ class Node:
         return self.loop.create_task(work)
 
     async def _serve(self, predecessor: str) -> None:
-        """Take a lease and adopt orphans."""
+        """Acquire a lease, and resume the runs whose owners have died."""
         manager = self.manager
         while not self.is_serving:
             try:
@@ -245,7 +245,7 @@ class Node:
     async def _follow(
         self, request: RunRequest[HostedPipeline], on_accepted: Callable[[bool], None]
     ) -> None:
-        """Follow a run while holding the lease. Some callers give up early, which drains it."""
+        """Follow a run while holding the lease. Some callers give up early, which suspends it."""
         manager, world = self.manager, self.world
         caller = request.follower = _Caller(world, until_waiting=request.restart)
         request.listening = world.rng.random() < 0.5

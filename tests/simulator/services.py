@@ -468,7 +468,7 @@ class Services:
             self.world.seen[f"breaker {moved.value}"] += 1
 
     def return_permit(self, event: PermitGranted) -> None:
-        """Release an unused permit that was granted to an earlier epoch."""
+        """Release an unused permit that was granted before the run was last claimed."""
         assert isinstance(event.permit, Permit)
         self.world.tally.permits.pop(event.permit.number, None)
         self.world.breakers.settle(event.permit, "released", self.world.now)

@@ -75,8 +75,8 @@ class EffectInFlight:
 class Judgement:
     """One verdict that a verifier really gave.
 
-    `lineage` is the step's lineage at the time of the request, or None if a stale owner requested
-    it.
+    `lineage` is the number of times that the step had been rolled back at the time of the request,
+    or None if a stale owner requested it.
     """
 
     id: str

@@ -285,7 +285,7 @@ async def test_unsampled_run_creates_no_spans() -> None:
     assert context is not None
     assert not context.trace_flags.sampled
     assert [span.trace_id for span in inner] == [context.trace_id], (
-        "what a step makes itself is left out with it, in the same trace"
+        "a step's own spans must stay in the run's unsampled trace"
     )
 
 

@@ -75,7 +75,7 @@ async def test_coordinator_must_use_the_given_store() -> None:
         await check_replay(lambda store: coordinator_for(shop([]))("memory"), TASK)
 
 
-async def test_encryption_is_rejected() -> None:
+async def test_check_replay_rejects_an_encrypted_coordinator() -> None:
     with pytest.raises(InvalidConfig, match="encryption_key"):
         await check_replay(coordinator_for(shop([]), encryption_key=bytes(range(32))), TASK)
 

@@ -428,11 +428,11 @@ class TestSchema:
                 await verify_output(SchemaVerifier(form), {"at": "2026-03-01T10:00:00Z"})
             ).passed, form
         assert (await verify_output(SchemaVerifier(model), {"at": "2026-03-01"})).passed, (
-            "pydantic reads a day as its midnight"
+            "pydantic accepts a date as a datetime at midnight"
         )
         for form in (struct, {"properties": {"at": {"format": "date-time"}}}):
             assert not (await verify_output(SchemaVerifier(form), {"at": "2026-03-01"})).passed, (
-                "RFC 3339 does not"
+                "an RFC 3339 date-time requires a time"
             )
 
     async def test_instance_validators_are_not_run_twice(self):

@@ -110,7 +110,7 @@ async def test_rules_abstain_when_long_output_exceeds_deadline() -> None:
 
 
 async def test_user_functions_run_on_caller_loop_for_long_output() -> None:
-    """A user's function may hold a client that is bound to that loop."""
+    """A user's function may hold a client that is bound to the caller's event loop."""
     here, seen = asyncio.get_running_loop(), []
 
     async def wanted(request: VerifyInput) -> list[str]:

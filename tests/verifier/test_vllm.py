@@ -168,7 +168,9 @@ def test_classifier_text_has_context_and_whole_output() -> None:
     assert all(any(f"w{number} " in f"{text} " for text in texts) for number in range(3_000))
     assert max(map(len, texts)) < 4 * 512
     assert len(classifier_texts(long, 8_192)) < len(texts) / 10
-    assert len(classifier_texts(long, 512, 2)) == 3, "enough to see that there are too many"
+    assert len(classifier_texts(long, 512, 2)) == 3, (
+        "one text beyond the limit is returned, so that the caller can detect the excess"
+    )
 
 
 @pytest.mark.parametrize(

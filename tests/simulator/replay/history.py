@@ -313,7 +313,7 @@ class History:
         )
 
     def _protected(self) -> Callable[[_Entry], bool]:
-        """Return a test for the entries up to the end of the turn of the last effect."""
+        """Return a predicate that selects the entries up to the end of the last effect's turn."""
         done = [
             key
             for key, item in self._entries.items()

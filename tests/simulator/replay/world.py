@@ -149,7 +149,7 @@ class World:
         return self._histories[run]
 
     def excuse_parent(self, step: Interpreter) -> None:
-        """Allow timeouts after a child's outage, which the parent's clock runs through at first."""
+        """Allow timeouts after a child's outage, which at first counts toward the parent's time."""
         self.has_hung |= step.ctx.run_id != _RUN
 
     def appended(self, run: str, records: Sequence[bytes]) -> None:
