@@ -25,7 +25,7 @@ help: ## List the targets
 	@sed -nE 's/^([a-z-]+):.*## /\1|/p' Makefile | awk -F'|' '{printf "  make %-20s %s\n", $$1, $$2}'
 
 $(VENV)/.ready-to-run: PACKAGES := --editable '.[cluster,grounding,serve]'
-$(VENV)/.ready-for-core: PACKAGES := --editable '.[cluster,grounding]' --group core-test
+$(VENV)/.ready-for-core: PACKAGES := --editable '.[anthropic,cluster,grounding,openai]' --group core-test
 $(DEV): PACKAGES := --editable . --group dev
 $(DEV) $(VENV)/.ready-to-run $(VENV)/.ready-for-core: pyproject.toml constraints.txt
 	@$(PYTHON) -c 'import sys; sys.version_info < (3, 11) and sys.exit("Python must be 3.11 or newer. Use make PYTHON=...")'

@@ -10,6 +10,7 @@ from __future__ import annotations
 import dataclasses
 import inspect
 import io
+import types
 import uuid
 from collections.abc import Callable
 from dataclasses import replace
@@ -76,10 +77,12 @@ def pickled(value: Any) -> bytes:
                         obj.__pydantic_core_schema__,  # type: ignore[attr-defined]
                         {},
                     )
-            if hasattr(obj, "__annotations__"):
-                for part in reduced[2]:
-                    if "__annotations__" in part:
-                        part["__annotations__"] = with_types(obj)
+                # Since Python 3.14, annotations are computed on demand and cached under this name.
+                reduced[2][0].pop("__annotations_cache__", None)
+                if annotations := with_types(obj):
+                    reduced[2][0]["__annotations__"] = annotations
+            elif isinstance(obj, types.FunctionType):
+                reduced[2][1]["__annotations__"] = with_types(obj)
             return reduced
 
     data = io.BytesIO()

@@ -35,6 +35,7 @@ from agentraft_ray._values.annotations import (
     UNIONS,
     classes_within,
     field_types,
+    is_routine,
     namespace_of,
     parts_of,
     return_type,
@@ -104,7 +105,7 @@ class OutputType:
         """Read the type from `fn`. With `votes`, a sample of the wrong type is discarded."""
         while isinstance(fn, functools.partial):
             fn = fn.func
-        self._fn: Any = inspect.unwrap(fn if inspect.isroutine(fn) else type(fn).__call__)
+        self._fn: Any = inspect.unwrap(fn if is_routine(fn) else type(fn).__call__)
         self.step = step
         self.votes = votes
         self.annotation, self.flaw = return_type(self._fn)

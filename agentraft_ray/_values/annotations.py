@@ -12,15 +12,19 @@ import types
 import typing
 from collections import abc
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any
+from typing import Any, TypeGuard
 
 from agentraft_ray._values.instances import family_of, is_data_class
+
+if sys.version_info >= (3, 14):
+    import annotationlib
 
 __all__ = [
     "UNIONS",
     "bare",
     "classes_within",
     "field_types",
+    "is_routine",
     "is_typed_dict",
     "namespace_of",
     "parts_of",
@@ -35,6 +39,11 @@ _UNKNOWN = Any
 _PARSE_TRIES = 10
 
 
+def is_routine(value: object) -> TypeGuard[Callable[..., Any]]:
+    """Return `inspect.isroutine(value)`, except for a partial, which Python 3.14 includes."""
+    return inspect.isroutine(value) and not isinstance(value, functools.partial)
+
+
 def namespace_of(fn: Any) -> dict[str, Any]:
     """Return the names visible in a function: its module's globals and its closure."""
     names = dict(getattr(fn, "__globals__", {}))
@@ -47,15 +56,20 @@ def namespace_of(fn: Any) -> dict[str, Any]:
     return names
 
 
+def _own_annotations(owner: Any) -> dict[str, Any]:
+    """Return the annotations of a function or class, without those of its base classes."""
+    if sys.version_info >= (3, 14):
+        # Annotations are evaluated on access. This format tolerates undefined names.
+        return annotationlib.get_annotations(owner, format=annotationlib.Format.FORWARDREF)
+    return inspect.get_annotations(owner)
+
+
 def return_type(fn: Any) -> tuple[Any, str]:
     """Return a function's declared return type, and an error message or "".
 
     The type is Any if the annotation is missing or cannot be resolved.
     """
-    try:
-        raw = getattr(fn, "__annotations__", {}).get("return", Any)
-    except NameError as error:  # since Python 3.14, annotations are evaluated on access
-        return _UNKNOWN, str(error)
+    raw = _own_annotations(fn).get("return", Any)
     found, flaw = _resolved(raw, namespace_of(fn), getattr(fn, "__module__", None))
     origin = typing.get_origin(found)
     # An awaitable result is awaited, so use the type that it produces.
@@ -74,7 +88,7 @@ def field_types(kind: Any, namespace: Mapping[str, Any]) -> tuple[dict[str, Any]
     family = family_of(kind)
     found: dict[str, tuple[Any, str]] = {}
     for base in reversed(kind.__mro__):
-        raw = vars(base).get("__annotations__")
+        raw = _own_annotations(base)
         if raw:
             module = sys.modules.get(base.__module__)
             names = {
@@ -252,7 +266,7 @@ def with_types(owner: Any) -> dict[str, Any]:
     module = sys.modules.get(owner.__module__)
     names = {**(vars(module) if module is not None else {}), **namespace_of(owner)}
     found = {}
-    for name, raw in owner.__annotations__.items():
+    for name, raw in _own_annotations(owner).items():
         read, flaw = (
             _resolved(raw, names, owner.__module__)
             if isinstance(raw, (str, typing.ForwardRef))

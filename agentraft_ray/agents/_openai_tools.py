@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import contextlib
 import copy
-import inspect
 import json
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
@@ -44,6 +43,7 @@ from agents.tool_context import ToolContext
 from agents.util._approvals import evaluate_function_tool_approval
 
 from agentraft_ray._runtime.journal.recording import ToolReport
+from agentraft_ray._values.annotations import is_routine
 from agentraft_ray._values.instances import TypeMismatch
 from agentraft_ray.agents._state import LoadedClasses
 from agentraft_ray.agents.adapter import awaited
@@ -258,7 +258,7 @@ class JournaledTool:
         tool = self.original
         function = getattr(tool, "__wrapped__", None)
         if function is not None and isinstance(arguments, dict):
-            plain = function if inspect.isroutine(function) else function.__call__
+            plain = function if is_routine(function) else function.__call__
             model = function_schema(
                 plain, use_docstring_info=False, strict_json_schema=False
             ).params_pydantic_model

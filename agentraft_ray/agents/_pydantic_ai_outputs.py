@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import inspect
 import types
 import typing
 from collections.abc import Iterator
@@ -18,7 +17,7 @@ from pydantic_ai.output import (
 )
 from pydantic_ai.tools import DeferredToolRequests
 
-from agentraft_ray._values.annotations import return_type
+from agentraft_ray._values.annotations import is_routine, return_type
 
 __all__ = ["annotation_of", "possible_outputs"]
 
@@ -41,7 +40,7 @@ def possible_outputs(spec: Any) -> Iterator[Any]:
         )
     elif isinstance(spec, functools.partial):
         yield from possible_outputs(spec.func)
-    elif inspect.isroutine(spec):
+    elif is_routine(spec):
         yield from possible_outputs(return_type(spec)[0])
     elif (
         isinstance(spec, type)

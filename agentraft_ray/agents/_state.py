@@ -29,6 +29,7 @@ from typing import Any, NoReturn, Self
 
 import msgspec
 
+from agentraft_ray._values.annotations import is_routine
 from agentraft_ray._values.instances import (
     OF_TEXT,
     TypeMismatch,
@@ -464,7 +465,7 @@ class _Graph:
     def __init__(self, root: Any, factory: Any, shared: Iterable[Any]) -> None:
         self._root = root
         function = factory.func if isinstance(factory, functools.partial) else factory
-        owners: list[Any] = [function] if inspect.isroutine(function) else []
+        owners: list[Any] = [function] if is_routine(function) else []
         owners += [type(root)] if family_of(type(root)) else []
         self._packages = {_package(owner) for owner in owners} - sys.stdlib_module_names
         self.shared = {id(value): value for value in shared}

@@ -35,6 +35,7 @@ from strands.types.agent import Limits
 from strands.types.exceptions import ContextWindowOverflowException, EventLoopException
 
 from agentraft_ray._blocking import user_threads
+from agentraft_ray._values.annotations import is_routine
 from agentraft_ray.agents._prompts import File, Prompt, prompt_parts
 from agentraft_ray.agents._state import AgentState, takes_context
 from agentraft_ray.agents._strands_conversation import Conversation, StrandsSettings, Team
@@ -123,9 +124,7 @@ def strands(
         InvalidConfig: `make_agent` is not a regular function, or `effects` or `repeatable` is not a
             collection of names.
     """
-    if isinstance(make_agent, Agent) or not inspect.isroutine(
-        getattr(make_agent, "func", make_agent)
-    ):
+    if isinstance(make_agent, Agent) or not is_routine(getattr(make_agent, "func", make_agent)):
         raise InvalidConfig(
             "make_agent must be a function that returns a new Agent, got "
             f"{type(make_agent).__name__}. A Strands agent holds its conversation, so runs cannot "

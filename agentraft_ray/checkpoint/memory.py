@@ -109,7 +109,11 @@ class LogTable:
         self.queues: dict[str, deque[tuple[int, str]]] = {}  # (position, run id) pairs by owner.
         self._queued = 0
         self.documents: dict[str, bytes] = {}
-        self._numbers = itertools.count(1)
+        self._last_number = 0  # not an itertools.count, which Python 3.14 cannot copy
+
+    def _next_number(self) -> int:
+        self._last_number += 1
+        return self._last_number
 
     # --- Writing ---
 
@@ -139,7 +143,7 @@ class LogTable:
             )
         size = len(record) + sum(len(data) for _, data in blobs)
         row = self.runs[run_id] = RunRow(
-            admission, head, [record], dict(blobs), size, nonce=nonce, number=next(self._numbers)
+            admission, head, [record], dict(blobs), size, nonce=nonce, number=self._next_number()
         )
         return Admission(True, row.meta())
 
@@ -231,13 +235,13 @@ class LogTable:
         )
         self.finished_at[run_id] = now
         self.outcomes[outcome] += 1
-        row.number = next(self._numbers)
+        row.number = self._next_number()
 
     def _reopen(self, run_id: str, row: RunRow) -> None:
         """Mark a finished run as unfinished again, undoing `_finish`."""
         del self.tombstones[run_id], self.finished_at[run_id]
         self.outcomes[row.outcome] -= 1
-        row.outcome, row.number = "", next(self._numbers)
+        row.outcome, row.number = "", self._next_number()
         row.inbox.clear()
         self.runs[run_id] = self.runs.pop(run_id)  # Make it the newest unfinished run.
 

@@ -12,6 +12,7 @@ from typing import Any, Literal, TypeVar, cast, overload
 from agentraft_ray._blocking import in_thread, is_async
 from agentraft_ray._outages import Outage, outage_of
 from agentraft_ray._tracebacks import brief, without_secrets
+from agentraft_ray._values.annotations import is_routine
 from agentraft_ray.errors import ActionBlocked, InvalidConfig
 from agentraft_ray.guard._context import GuardTrace, ReadLog
 from agentraft_ray.guard._permits import permitted, requiring_permit
@@ -96,9 +97,7 @@ class _Precondition:
         self._is_async = is_async(function)
         self.takes_all = len(named) < len(parameters)
         self._trace_parameters = [tool.name for tool in named if tool.name in _TRACE_PARAMETERS]
-        self._hint = (
-            " ".join((function.__doc__ or "").split()) if inspect.isroutine(function) else ""
-        )
+        self._hint = " ".join((function.__doc__ or "").split()) if is_routine(function) else ""
         self._passed = RuleVerdict(name, "pass")
 
     async def check(self, trace: GuardTrace, *, use_threads: bool) -> RuleVerdict:

@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from agentraft_ray._values.annotations import is_routine
 from agentraft_ray.errors import InvalidConfig
 
 __all__ = [
@@ -58,7 +59,7 @@ def name_of(tool: object) -> str | None:
 
 def function_of(tool: object) -> Callable[..., Any] | None:
     """Return the Python function of a tool, or None if it has none."""
-    if inspect.isroutine(tool) or inspect.isclass(tool):
+    if is_routine(tool) or inspect.isclass(tool):
         return tool
     inner = (
         ()

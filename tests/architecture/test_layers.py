@@ -317,7 +317,8 @@ def our_imports() -> list[Import]:
 
 
 def third_party() -> list[Import]:
-    known = {"agentraft_ray", "__future__", *sys.stdlib_module_names}
+    # annotationlib is new in Python 3.14.
+    known = {"agentraft_ray", "__future__", "annotationlib", *sys.stdlib_module_names}
     return [imported for imported in all_imports() if imported.module.split(".")[0] not in known]
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
@@ -258,7 +259,7 @@ class Connection:
 
     def __getattr__(self, name: str) -> Any:
         value = getattr(self._real, name)
-        if asyncio.iscoroutinefunction(value):
+        if inspect.iscoroutinefunction(value):
             value = partial(self._call, self._server.read, value)
         setattr(self, name, value)
         return value

@@ -692,6 +692,25 @@ async def test_sample_with_wrong_type_does_not_vote() -> None:
         declaring(int, votes=True).encode("three")
 
 
+@pytest.mark.skipif(sys.version_info < (3, 14), reason="annotations are evaluated at once")
+def test_deferred_annotations_are_validated() -> None:
+    source = """
+import dataclasses
+@dataclasses.dataclass
+class Order:
+    lines: list[Line]
+    note: Undefined
+@dataclasses.dataclass
+class Line:
+    price: float
+"""
+    names: dict[str, Any] = {"__name__": __name__}
+    exec(compile(source, "orders.py", "exec", dont_inherit=True), names)
+    types, flaws = annotations.field_types(names["Order"], {})
+    assert types == {"lines": list[names["Line"]], "note": Any}
+    assert "Undefined" in flaws[0]
+
+
 async def test_incompatible_class_change_error_names_step_and_class() -> None:
     def release(fields: list[Any]) -> OutputType:
         return declaring(dataclasses.make_dataclass("Offer", fields))

@@ -43,6 +43,7 @@ from agentraft_ray._runtime.journal.scopes import Scope, current_scope
 from agentraft_ray._runtime.outputs import OutputType, output_types
 from agentraft_ray._runtime.rate_limits import check_limit_name
 from agentraft_ray._runtime.sanitize import plain_text
+from agentraft_ray._values.annotations import is_routine
 from agentraft_ray.checkpoint._codec import Codec, encode_output
 from agentraft_ray.errors import (
     AgentRaftError,
@@ -536,7 +537,7 @@ def _name_of(fn: Callable[..., Any]) -> str:
     plain = inspect.unwrap(fn)
     name = str(getattr(plain, "__qualname__", ""))
     if (
-        not inspect.isroutine(plain)
+        not is_routine(plain)
         or inspect.ismethod(plain)
         or getattr(plain, "__closure__", None)
         or "<lambda>" in name
