@@ -31,7 +31,7 @@ def test_runs_continue_when_hosts_are_cut_off_or_lost(directory: Path) -> None:
         )
         with pytest.raises(
             RuntimeError,
-            match=r"This machine must be a node of the Ray cluster at .* ray job submit",
+            match=r"This machine must be a node of the Ray cluster at .*ray job submit",
         ):
             campaign.store.run("python", "-c", join, timeout_s=50)
         for fault in ("cut off for 5 s", "host lost, another joins"):

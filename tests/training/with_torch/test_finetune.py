@@ -108,7 +108,7 @@ def test_model_learns_which_sentence_is_wrong(
         == 0
     )
     report = capsys.readouterr().out
-    assert "of 12 documents" in report
+    assert "from 12 documents" in report
     assert "with the model: AUROC 1.00" in report
     assert len(training_documents(out)) == 48
     assert len({case.group for case in read_cases(holdout)} - training_documents(out)) == 12
