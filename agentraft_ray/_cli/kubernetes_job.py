@@ -15,7 +15,7 @@ from agentraft_ray._cli.options import client_of, store_options
 from agentraft_ray._cli.output import INTERRUPTED
 from agentraft_ray.extras import require_extra
 from agentraft_ray.kubernetes._job import BatchJob, ray_jobs, unfinished_executions
-from agentraft_ray.kubernetes._job_protocol import Schedule, batch_name
+from agentraft_ray.kubernetes._job_protocol import ScheduledBatch, batch_name
 
 if TYPE_CHECKING:
     from agentraft_ray.client import Client
@@ -67,7 +67,7 @@ def cancel_job(
     """Stop the Ray jobs of batches, and cancel their rows."""
 
     async def cancel(client: Client) -> None:
-        earlier = await unfinished_executions(client, Schedule(*schedule)) if schedule else []
+        earlier = await unfinished_executions(client, ScheduledBatch(*schedule)) if schedule else []
         for name in dict.fromkeys([*names, *earlier]):
             async with _job(client, name, ray_url) as job:
                 await job.cancel()

@@ -26,7 +26,7 @@ from agentraft_ray.batch import BatchStatus
 from agentraft_ray.batch._limits import LAST_FAILURE
 from agentraft_ray.client import Client
 from agentraft_ray.errors import AgentRaftError, BatchNotFound
-from agentraft_ray.kubernetes._job_protocol import FINAL_EXIT_CODE, JobReport, Schedule
+from agentraft_ray.kubernetes._job_protocol import FINAL_EXIT_CODE, JobReport, ScheduledBatch
 
 if TYPE_CHECKING:
     import aiohttp
@@ -271,7 +271,7 @@ class BatchJob:
         return status
 
 
-async def unfinished_executions(client: Client, schedule: Schedule) -> list[str]:
+async def unfinished_executions(client: Client, schedule: ScheduledBatch) -> list[str]:
     """Return the names of a schedule's batches that have rows left."""
     return [
         status.name

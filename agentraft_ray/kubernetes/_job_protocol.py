@@ -17,7 +17,7 @@ __all__ = [
     "FINAL_EXIT_CODE",
     "TERMINATION_GRACE_S",
     "JobReport",
-    "Schedule",
+    "ScheduledBatch",
     "batch_name",
     "cancel_command",
     "job_command",
@@ -58,7 +58,7 @@ class JobReport(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True)
     message: str = ""
 
 
-class Schedule(NamedTuple):
+class ScheduledBatch(NamedTuple):
     """The identity of a CronJob, used to find the batches that it has started.
 
     A CronJob deletes its old Jobs, although their batches may still have unfinished rows.
@@ -114,7 +114,7 @@ def job_command(
 
 
 def cancel_command(
-    *, names: Sequence[str], ray_url: str, schedule: Schedule | None = None
+    *, names: Sequence[str], ray_url: str, schedule: ScheduledBatch | None = None
 ) -> list[str]:
     """Return the command that cancels the named batches and all executions of a schedule."""
     options = [] if schedule is None else ["--schedule", *map(str, schedule)]

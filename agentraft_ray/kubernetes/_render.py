@@ -13,7 +13,7 @@ from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.kubernetes._job_protocol import (
     FINAL_EXIT_CODE,
     TERMINATION_GRACE_S,
-    Schedule,
+    ScheduledBatch,
     batch_name,
     cancel_command,
     job_command,
@@ -112,7 +112,7 @@ def render_cancel_job(
         suffix: Makes the name of the Job unique.
     """
     pod = _batch_pod(batch, cluster)
-    schedule = Schedule(batch.name, created_at) if batch.spec.schedule else None
+    schedule = ScheduledBatch(batch.name, created_at) if batch.spec.schedule else None
     command = cancel_command(names=names, ray_url=dashboard_url(cluster), schedule=schedule)
     pod["containers"][0]["command"] = command
     spec = {
