@@ -539,8 +539,8 @@ def _open_store(
         not isinstance(store, str | Path) or str(store) == "memory"
     ):
         raise InvalidConfig(
-            "archive requires store='embedded', a directory or a URL. For a store object, pass it "
-            "to the constructor."
+            "archive requires store='embedded', a directory or a URL. If you create the store "
+            "yourself, pass archive= to the store's constructor instead."
         )
     if isinstance(store, RunStore):
         if durability is not None and durability != store.durability:

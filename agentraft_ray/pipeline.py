@@ -279,8 +279,8 @@ class StepContext(_BaseContext):
         hint: The feedback on the previous attempt, or None.
         run_id: The id of the run.
         step_name: The name of the step.
-        lineage: The number of rollbacks that have removed this step.
-        sample: The number of this sample, if the step votes.
+        lineage: How often a rollback has discarded this step's work, starting at 0.
+        sample: The number of this execution, if the step runs several times for a `Vote`.
         cost: The usage charged so far.
     """
 

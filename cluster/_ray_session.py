@@ -152,7 +152,7 @@ def _use_local_token() -> None:
     """Authenticate with this user's token, unless RAY_AUTH_MODE is set.
 
     Ray 2.60 requires a token in clusters that a program starts, but sends one only to the address
-    "auto". Later releases send it by default and do not have this private function.
+    "auto". Later releases send it by default, and lack the private Ray function called here.
     """
     enable = getattr(authentication_token_setup, "maybe_enable_token_auth_if_token_available", None)
     if enable is not None:

@@ -629,6 +629,8 @@ def rows_command(
     )
     if len(rows) == limit:
         printer.note(f"For the next rows, add --start {rows[-1].position + 1}")
+    elif missing := set(filters.get("ids") or ()) - {row.id for row in rows}:
+        printer.note(f"No matching row has the id {', '.join(sorted(map(repr, missing)))}.")
     return OK
 
 

@@ -83,7 +83,7 @@ class Recovery:
         return Recovered(state, await self._logs.store.inbox(run_id), other)
 
     def remember(self, run: ActiveRun) -> None:
-        """Save the acknowledged state of a dropped run's log, to detect a later loss of records."""
+        """Remember how much of a run's log the store has confirmed, to detect lost records."""
         last = run.acknowledged
         self.known.remember(run.run_id, Acknowledged(last.token, last.index, last.head))
 

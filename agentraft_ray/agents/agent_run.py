@@ -517,10 +517,10 @@ class Turn:
                 `TraceSpec.result`.
             schema: The JSON Schema of the tool's parameters. It is used to recognize a repeated
                 effect whose arguments are formatted differently.
-            received: Returns the arguments for the guard, if the framework converts `arguments`
-                before the tool receives them.
-            passthrough: Exceptions that are not outcomes. The tool runs again in each replay until
-                it raises one.
+            received: A function that returns the arguments as the tool receives them, if the
+                framework converts `arguments`. The guard checks the converted arguments.
+            passthrough: Exception types that the framework uses for control flow. They are not
+                recorded as the tool's result, so a replay runs the tool again.
 
         Returns:
             The value that `call` returned, or `LOST_RESULT`.

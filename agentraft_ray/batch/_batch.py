@@ -593,7 +593,10 @@ class AsyncBatch:
         return count
 
     async def schema(self) -> pa.Schema:
-        """Return the Arrow schema of the results. With a pipeline, the batch need not exist yet."""
+        """Return the Arrow schema of the results.
+
+        A batch from `coordinator.batch` derives the schema from its pipeline, even before it runs.
+        """
 
         async def read(table: BatchTable) -> pa.Schema:
             head = Head(b"", 0.0)

@@ -198,7 +198,7 @@ class RowReader:
                     for name in record
                 }
                 if names:
-                    fix = "Pass goal=" if setting == "goal" else "Correct id_column="
+                    fix = "Pass goal=" if setting == "goal" else "Correct the id column"
                     raise InvalidConfig(
                         f"The rows must have a column {column!r}, got {list(names)!r:.500}. {fix}."
                     )

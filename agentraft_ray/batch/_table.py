@@ -417,7 +417,8 @@ class BatchTable:
     def _head_in(self, values: dict[str, bytes]) -> Head:
         if "head" not in values:
             raise BatchNotFound(
-                f"The store has no batch {self.name!r}. A batch is created when it first runs.",
+                f"The store has no batch {self.name!r}. A batch is created when it first runs. "
+                "`agentraft batch list` shows the batches of this store.",
                 batch=self.name,
             )
         return _decode_head(values["head"])

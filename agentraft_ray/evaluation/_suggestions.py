@@ -134,7 +134,7 @@ def _remedy(trial: Trial, present: Collection[str]) -> _Remedy:
         return _Remedy(
             "",
             f"@guard.before({trial.call})",
-            "compares every argument with the task and a fresh read before the effect runs",
+            "should compare every argument with the task and a fresh read before the effect runs",
         )
     options = _BY_FAULT.get(trial.fault) or _BY_CLASS.get(trial.error_type, ())
     return next(

@@ -223,6 +223,13 @@ def test_retry_by_cause_selects_waiting_rows(agentraft: Agentraft, project: Path
     assert agentraft("batch", "rows", "k", "--json").document["rows"][0]["attempts"] == 3
 
 
+def test_rows_reports_unknown_ids(agentraft: Agentraft, project: Path) -> None:
+    agentraft(*run_command(project, "i", 1))
+    [row] = agentraft("batch", "rows", "i", "--json").document["rows"]
+    outcome = agentraft("batch", "rows", "i", "--id", row["id"], "--id", "typo")
+    assert "No matching row has the id 'typo'." in outcome.err
+
+
 def test_budget_pauses_the_batch(agentraft: Agentraft, project: Path) -> None:
     command = [*run_command(project, "b", 5), "-o", "b.jsonl"]
     outcome = agentraft(*command, "--budget", "tokens=250", code=4)

@@ -44,7 +44,9 @@ def test_show_transcript(agentraft: Callable[..., CommandResult]) -> None:
     assert "--attempt requires --step" in agentraft("show", "desk-1", "--attempt", 0, code=2).err
 
 
-def test_show_explains_missing_rejected_output(agentraft: Callable[..., CommandResult]) -> None:
+def test_show_suggests_keep_rejected_when_output_was_not_stored(
+    agentraft: Callable[..., CommandResult],
+) -> None:
     agentraft(
         "run",
         f"{HERE}:forgetful",

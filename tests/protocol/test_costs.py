@@ -130,7 +130,7 @@ def test_open_attempt_is_charged_when_another_step_fails() -> None:
     assert run.machine.state.cost.tokens == 1_000
 
 
-def test_attempt_closed_by_rollback_is_charged() -> None:
+def test_attempt_interrupted_by_rollback_is_charged() -> None:
     steps = {"root": StepSpec("root", ()), "a": StepSpec("a", (0,)), "b": StepSpec("b", (0,))}
     run = ScriptedRun(policies(tokens=10_000), **steps).commits("root")
     run.returns("a?").rejects(blame="root")  # The root step is verified again.

@@ -125,8 +125,8 @@ class _Write:
 def _may_extend(batch: list[_Write], event: InnerCall) -> bool:
     """Return True if `event` can be sent in the same message as the events in `batch`.
 
-    A "began" event needs its own reply, so it ends the message. The exception is that the starts of
-    several child runs may share a message.
+    The step waits for the coordinator's reply to the start of a call (stage "began"), so no event
+    may follow it in a message. Only the starts of child runs can be sent together.
     """
     last = batch[-1].event
     return last.stage != "began" or (

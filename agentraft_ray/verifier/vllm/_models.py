@@ -220,8 +220,8 @@ def _pair_separator(path: Path, config: dict[str, Any]) -> str:
     ):
         raise InvalidConfig(
             f"{path} must have one label or use no token types, because vLLM passes token types "
-            "only to models with one label. Export a head with two labels as one label whose "
-            "weights are the difference of the two, or train without token types "
+            "only to models with one label. Replace the two labels with one label whose "
+            "weights are their difference, or train without token types "
             '(model_input_names=["input_ids", "attention_mask"] in the tokenizer).'
         )
     separator = tokenizer.get("sep_token")
