@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-import asyncio
 import fcntl
 import gc
-import inspect
 import os
 import secrets
 import shutil
 import signal
 import sys
-from collections.abc import AsyncIterator, Iterator
-from typing import Any
+from collections.abc import Iterator
 
 import pytest
 from hypothesis import HealthCheck, Phase, settings
@@ -50,34 +47,6 @@ RAY_GROUPS = {
     "tests/cli/test_cluster_commands.py": "own rays",
     "tests/examples/test_audit_documents.py": "own rays",
 }
-
-
-@pytest.fixture
-async def no_leftover_timers() -> AsyncIterator[None]:
-    """Cancel the timers and tasks of the coordinators and actors that a test has left open.
-
-    A timer that fires while the loop shuts down starts a task that never finishes. The warning
-    about its coroutine would fail whichever later test triggers a garbage collection.
-    """
-    yield
-    loop: Any = asyncio.get_running_loop()
-    while True:
-        for timer in (*loop._scheduled, *loop._ready):
-            if isinstance(timer, asyncio.TimerHandle):
-                timer.cancel()
-        tasks = asyncio.all_tasks() - {asyncio.current_task()}
-        if not tasks:
-            return
-        for task in tasks:
-            task.cancel()
-        await asyncio.wait(tasks)
-
-
-@pytest.fixture(autouse=True)
-def clean_event_loop(request: pytest.FixtureRequest) -> None:
-    """Apply `no_leftover_timers` to every async test."""
-    if inspect.iscoroutinefunction(getattr(request.node, "obj", None)):
-        request.getfixturevalue("no_leftover_timers")
 
 
 @pytest.fixture

@@ -190,7 +190,7 @@ class ServerCalls:
         async with state.leases if lease else state.reads:
             while True:
                 try:
-                    return await _await_cancellable(call(state.connections.client))
+                    return await _await_cancellable(call, state.connections.client)
                 except (RedisError, OSError) as error:
                     await state.connections.repair(
                         await retries.wait_out(error, key), (TRANSITION, INDEX)
@@ -207,7 +207,7 @@ class ServerCalls:
         while True:
             try:
                 reply = await _await_cancellable(
-                    queues.client.xread({key: cursor}, _QUEUE_BATCH, block_ms)
+                    queues.client.xread, {key: cursor}, _QUEUE_BATCH, block_ms
                 )
             except (RedisError, OSError) as error:
                 await queues.repair(await retries.wait_out(error, key))
@@ -261,7 +261,7 @@ class ServerCalls:
         while True:
             try:
                 reply = await _await_cancellable(
-                    state.connections.exchange(key, command, wait_ms, mark)
+                    state.connections.exchange, key, command, wait_ms, mark
                 )
                 if isinstance(reply, Exception):
                     raise reply
@@ -322,14 +322,20 @@ class ServerCalls:
             server.leave()
 
 
-async def _await_cancellable(work: Awaitable[T]) -> T:
-    """Await a redis-py call without letting it swallow a cancellation.
+async def _await_cancellable(call: Callable[..., Awaitable[T]], *args: Any) -> T:
+    """Make a redis-py call without letting it swallow a cancellation.
 
     redis-py uses `asyncio.wait_for`, which before Python 3.12 swallows a cancellation that arrives
     together with the reply (CPython issue 86296). The cancelling task would then wait forever. In a
     separate task, the call can swallow only that task's cancellation.
     """
-    task = asyncio.ensure_future(work)
+
+    # Make the call inside the task. `xread` creates two nested coroutines, and a task that is
+    # cancelled before it starts would leave the inner one unawaited.
+    async def run() -> T:
+        return await call(*args)
+
+    task = asyncio.create_task(run())
     try:
         return await asyncio.shield(task)
     except RuntimeError as error:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import os
 import random
 import re
@@ -77,6 +78,25 @@ async def test_cancellation_propagates_even_if_client_swallows_it(
             done, _ = await asyncio.wait([caller], timeout=1.0)
             assert not done or caller.cancelled()
         await store.close()
+
+
+async def test_cancelled_queue_read_leaves_no_unawaited_coroutine(
+    server: TestServer, recwarn: pytest.WarningsRecorder
+) -> None:
+    """Cancel all tasks at each early stage of a read, as `asyncio.run` does when it exits."""
+    store = store_on(server)
+    for iterations in range(5):
+        reader = asyncio.create_task(store.read_queue("owner", "", 60.0))
+        for _ in range(iterations):
+            await asyncio.sleep(0)
+        for task in asyncio.all_tasks() - {asyncio.current_task()}:
+            task.cancel()
+        await asyncio.wait([reader])
+        assert reader.cancelled()
+    del reader, task
+    await store.close()
+    gc.collect()
+    assert [str(warning.message) for warning in recwarn] == []
 
 
 # --- Unknown outcomes ---
