@@ -15,6 +15,7 @@ import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import SimpleNamespace
+from typing import Any
 
 import pytest
 import redis
@@ -119,7 +120,7 @@ def pid_of(server: EmbeddedServer) -> int:
     return server.pid
 
 
-def call(url: str, *words: object) -> object:
+def call(url: str, *words: object) -> Any:
     with redis.Redis.from_url(url) as client:
         return client.execute_command(*words)
 
@@ -149,6 +150,8 @@ def test_data_is_private_even_in_world_readable_directory(home: Path, is_there: 
     with EmbeddedServer(home) as url:
         call(url, "SET", "a", "1")
         call(url, "BGREWRITEAOF")
+        # The rewrite's temporary file could disappear between listing and inspecting it.
+        until(lambda: not call(url, "INFO", "persistence")["aof_rewrite_in_progress"])
         if not is_there:
             assert stat.S_IMODE(home.stat().st_mode) == 0o700
         data = [path for path in home.rglob("*") if path.name != ".gitignore"]
