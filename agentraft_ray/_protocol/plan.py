@@ -15,7 +15,7 @@ import msgspec
 from msgspec.structs import replace
 
 from agentraft_ray._identity import digest, digest_of_parts
-from agentraft_ray.errors import InvalidPipeline
+from agentraft_ray.errors import AgentRaftError, InvalidPipeline
 from agentraft_ray.limits import OnBreakerOpen, OnUndecided
 from agentraft_ray.taxonomy import APPROVAL_NOT_NEEDED, Cost
 
@@ -31,6 +31,7 @@ __all__ = [
 ]
 
 _PLAN_FORMAT = b"plan.2"
+_MAX_LISTED_STEPS = 10
 # Step names can come from models, and `int` rejects some Unicode digits and very long numbers.
 _END_OF_REPEAT = re.compile(r"[0-9]{1,18}]")
 
@@ -195,6 +196,24 @@ class Plan:
     def index_of(self, name: str) -> int | None:
         """Return the position of the step with this name, or None."""
         return self._index.get(name) if self.spec.repeats == 1 else self._index_of_repeat(name)
+
+    def require_index(self, name: str, run_id: str) -> int:
+        """Return the position of the step with this name, or raise an error about `run_id`."""
+        index = self.index_of(name)
+        if index is None:
+            raise AgentRaftError(
+                f"run {run_id}: {self.unknown_step(name)}", run_id=run_id, step=name
+            )
+        return index
+
+    def unknown_step(self, name: str) -> str:
+        """Return the error message for an unknown step name, with the first valid names."""
+        names = [self.name(index) for index in range(min(self.size, _MAX_LISTED_STEPS))]
+        more = f" and {self.size - len(names)} more" if self.size > len(names) else ""
+        return (
+            f"pipeline {self.spec.name!r} has no step {name!r}. "
+            f"Its steps are: {', '.join(names)}{more}"
+        )
 
     def goal(self, index: int) -> bytes:
         """Return the digest of the goal that the step's outputs are verified against."""

@@ -181,11 +181,7 @@ def approval_command(state: RunState, kind: str, step: str, by: str, note: str) 
     Raises:
         AgentRaftError: The step does not exist or is not waiting for approval.
     """
-    index = state.plan.index_of(step)
-    if index is None:
-        raise AgentRaftError(
-            f"run {state.run_id}: pipeline {state.plan.spec.name!r} has no step {step!r}", step=step
-        )
+    index = state.plan.require_index(step, state.run_id)
     by, note = plain_text(by, _MAX_TEXT_CHARS), plain_text(note, _MAX_TEXT_CHARS)
     lineage = state.history(index).lineage
     proposal = state.proposed.get(index)

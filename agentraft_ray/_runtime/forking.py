@@ -318,11 +318,7 @@ async def fork(
     plan = plan or origin.plan
     index = plan.index_of(step)
     if index is None:
-        raise FingerprintMismatch(
-            f"pipeline {plan.spec.name!r} has no step {step!r} to fork at",
-            run_id=run_id,
-            changed=step,
-        )
+        raise FingerprintMismatch(plan.unknown_step(step), run_id=run_id, changed=step)
     spans = tracing()
     span = (
         spans.admission(plan, new_id, current_trace(), forked_from=origin.trace)

@@ -784,12 +784,7 @@ class Client:
         await require_run(self.logs, check_run_id(run_id))
         if plan is None:
             plan = await self.logs.admitted_plan(run_id)
-            if plan.index_of(step) is None:
-                raise AgentRaftError(
-                    f"run {run_id}: pipeline {plan.spec.name!r} has no step {step!r} to fork at",
-                    run_id=run_id,
-                    step=step,
-                )
+            plan.require_index(step, run_id)
         wanted = check_run_id(new_id or f"{run_id[:115]}-{uuid.uuid4().hex[:12]}")
         async with Owner(self.store, self.lease_ttl_s, "client-") as owner:
             try:
@@ -878,14 +873,7 @@ def _check_digest(state: RunState, step: str, digest: str | None) -> None:
 
 
 def _index_of(state: RunState, step: str) -> int:
-    index = state.plan.index_of(step)
-    if index is None:
-        raise AgentRaftError(
-            f"run {state.run_id}: pipeline {state.plan.spec.name!r} has no step {step!r}",
-            run_id=state.run_id,
-            step=step,
-        )
-    return index
+    return state.plan.require_index(step, state.run_id)
 
 
 def _with_id(command: Command, command_id: str) -> Command:

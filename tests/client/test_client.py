@@ -336,7 +336,7 @@ async def test_decision_requires_matching_digest(
         await client.approve("r", "publish", digest="00" * 32)
     with pytest.raises(AgentRaftError, match="is not waiting for approval"):
         await client.approve("r", "read")
-    with pytest.raises(AgentRaftError, match="no step 'nothing'"):
+    with pytest.raises(AgentRaftError, match=r"no step 'nothing'\. Its steps are: read, "):
         await client.deny("r", "nothing")
     assert await store.inbox("r") == []
     for _ in range(2):  # Repeating the request with the same id has no further effect.
