@@ -23,6 +23,7 @@ VERSION = "v1alpha1"
 API_VERSION = f"{GROUP}/{VERSION}"
 
 _LABEL = r"^[a-z]([-a-z0-9]*[a-z0-9])?$"
+_UNNORMALIZED_PATH = r"^(/.*)?/([.][.]?(/|$)|/)"
 _MANAGED_VARIABLES = [
     "AGENTRAFT_ARCHIVE",
     "AGENTRAFT_DURABILITY",
@@ -280,9 +281,17 @@ class ClusterSpec(RayPods):
         *RayPods.rules,
         _not_in_env(_MANAGED_VARIABLES, "Use store, archive and api."),
         _not_in_env(_RESERVED_VARIABLES, "These names are reserved."),
+        # CEL cannot normalize a path, so the next rule needs one that is already normalized.
+        Rule(
+            f"!has(self.archive) || !self.archive.matches('{_UNNORMALIZED_PATH}')",
+            "archive must be a normalized path. Remove each //, /./ and /../ from it.",
+            lambda spec: spec.archive is None or not re.search(_UNNORMALIZED_PATH, spec.archive),
+        ),
         Rule(
             "!has(self.archive) || self.archive.startsWith('s3://') || self.volumes.exists(v, "
-            "!v.readOnly && (self.archive + '/').startsWith(v.mountPath + '/'))",
+            "!v.readOnly && (self.archive + '/').startsWith(v.mountPath + '/') && "
+            "!self.volumes.exists(w, w.readOnly && size(w.mountPath) > size(v.mountPath) && "
+            "(self.archive + '/').startsWith(w.mountPath + '/')))",
             "archive must be an s3:// URL or a path in a writable volume.",
             lambda spec: spec.archive is None or spec.is_durable(spec.archive),
         ),

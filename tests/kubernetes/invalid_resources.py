@@ -6,6 +6,7 @@ from tests.kubernetes.rendered import GPU_POOL, batch_document, cluster_document
 
 _READ_ONLY = [{"claimName": "data", "mountPath": "/data", "readOnly": True}]
 _WRITABLE = [{"claimName": "data", "mountPath": "/data"}]
+_NESTED = [*_WRITABLE, {"claimName": "input", "mountPath": "/data/input", "readOnly": True}]
 
 INVALID = {
     "long cluster name": (cluster_document("x" * 41), "at most 40 lowercase"),
@@ -27,6 +28,14 @@ INVALID = {
     "read-only archive": (cluster_document(archive="/data", volumes=_READ_ONLY), "writable volume"),
     "archive beside a volume": (
         cluster_document(archive="/database", volumes=_WRITABLE),
+        "writable volume",
+    ),
+    "archive outside its volume": (
+        cluster_document(archive="/data/../old", volumes=_WRITABLE),
+        "normalized path",
+    ),
+    "archive in a nested read-only volume": (
+        cluster_document(archive="/data/input/old", volumes=_NESTED),
         "writable volume",
     ),
     "durability": (
