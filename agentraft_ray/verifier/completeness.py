@@ -152,7 +152,7 @@ class CompletenessVerifier(Verifier):
         named = "; ".join(missing)
         return VerificationResult.fail(
             ErrorType.INCOMPLETE,
-            hint=f"The output is incomplete. Missing: {named}. Add it.",
+            hint=f"The output is incomplete. Add what is missing: {named}.",
             reasoning=f"missing: {named}",
             verifier=self.name,
             evidence=tuple(missing),

@@ -55,7 +55,7 @@ def counts_of(all_facts: list[Facts], findings: list[Finding]) -> dict[str, int]
     read = [document_facts for document_facts in all_facts if not document_facts["unread"]]
     counts = {
         "documents": len(all_facts),
-        "unread documents": len(all_facts) - len(read),
+        "unreadable documents": len(all_facts) - len(read),
         "bytes": sum(document_facts["size_bytes"] for document_facts in all_facts),
         "words": sum(document["words"] for document in read),
         "packages": sum(1 for document in read if "package" in document),

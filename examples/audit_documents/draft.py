@@ -202,10 +202,10 @@ def _summary(counts: dict[str, int], style: Style) -> list[Claim]:
         return _claim(text.format(*phrases), {name: counts[name] for name in names})
 
     return [
-        line("{}, among them {}.", "documents", "unread documents"),
+        line("{}, including {}.", "documents", "unreadable documents"),
         line("{} in {}.", "words", "bytes"),
         line("{} and {}.", "packages", "licence texts"),
-        line("{} to look at.", "findings"),
+        line("{} to review.", "findings"),
     ]
 
 

@@ -115,14 +115,14 @@ def review(ctx: StepContext) -> Review:
     quoted = {quote["source"]: "" for quote in quotes}
     recounted = {
         "documents": len(listed),
-        "unread documents": 0,
+        "unreadable documents": 0,
         "words": 0,
         "bytes": sum(entry["size_bytes"] for entry in listed),
     }
     for document in listed:
         text = read_text(document["path"])
         if text is None:
-            recounted["unread documents"] += 1
+            recounted["unreadable documents"] += 1
             continue
         recounted["words"] += word_count(text)
         if document["name"] in quoted:
