@@ -158,10 +158,9 @@ async def test_steps_wait_until_dedicated_workers_start(
         max_count=1,
         idle_s=60.0,
     )
-    await until(
-        lambda: any(pool.waiting for pool in cluster.actor(cluster.coordinators[0]).pools.values()),
-        "b waits",
-    )
+    pools = cluster.actor(cluster.coordinators[0]).pools
+    # Step a also waits briefly, in the pool of the default group.
+    await until(lambda: any(pool.waiting for group, pool in pools.items() if group), "b waits")
     await groups.check_once()
     assert (await client.result(subscriber)).success
     assert (
