@@ -100,8 +100,9 @@ class Groups:
     `plain` lists the fixed set of workers for steps without their own resources. Every other group
     starts with `min_count` workers and grows to `max_count` while requests are waiting.
 
-    Wrapping a pipeline in this program waits until its groups have started. Runs that arrive
-    another way, such as through `resume_all`, wait until the autoscaler sees their requests.
+    In this program, `wrap` starts a pipeline's groups and waits for them. For runs that arrive
+    another way, such as through `resume_all`, a group starts once the autoscaler sees their
+    requests.
     """
 
     def __init__(

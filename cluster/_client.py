@@ -90,9 +90,10 @@ class Subscription:
         on_attached: Called when the coordinator starts sending events.
         accepted: Resolves when the run is durably stored.
         is_submitted: Whether the run's notifications arrive on the current channel.
-        is_unknown: Whether the coordinator has requested the definition, even for an existing run.
-        is_attached: Whether the coordinator is sending the run's events. It then repeats any
-            earlier outcome.
+        is_unknown: Whether the coordinator does not know the pipeline, so its definition must be
+            sent even though the run already exists.
+        is_attached: Whether the coordinator has started to send the run's events. When it starts,
+            it resends any earlier outcome.
     """
 
     submission: RunSubmission
@@ -180,7 +181,10 @@ class CoordinatorClient:
         return await self._with_retries(lambda: self._peer.call(method, *args))
 
     async def register(self, identity: bytes, definition: bytes) -> Loaded:
-        """Load a definition on the coordinator and its workers, and check that they agree on it."""
+        """Load a pipeline definition on the coordinator and its workers.
+
+        The result holds an error if loading fails or yields a pipeline other than `identity`.
+        """
         loaded: Loaded = decode(await self.call("register", definition), Loaded)
         if loaded.error:
             return loaded
@@ -242,8 +246,8 @@ class CoordinatorClient:
     async def _with_definitions(self, batch: Sequence[Subscription]) -> Sequence[Subscription]:
         """Register any missing pipelines of a batch with the coordinator, and return the batch.
 
-        If a pipeline is rejected, its new tasks fail. Existing runs are submitted without a
-        definition.
+        If the coordinator rejects a pipeline, its new tasks fail, and its existing runs are
+        submitted without a definition.
         """
         wanted = {
             item.submission.definition: item.definition
@@ -293,7 +297,7 @@ class CoordinatorClient:
             await asyncio.sleep(self._pauses_s[0])
 
     async def _call_submit(self, data: bytes) -> tuple[Channel, list[SubmissionAccepted]]:
-        """Submit a batch, and return the channel that was open at the start with the responses."""
+        """Submit a batch, and return the notification channel used for it and the responses."""
         channel = self._channel
         if channel is None:
             channel = self._channel = await self._peer.open_channel(self, self._client)
@@ -424,10 +428,10 @@ _MAX_READ_RECORDS = 5_000
 
 
 class Subscriber:
-    """A follower of one run, used on the cluster's event loop.
+    """A receiver of one run's events and result, used on the cluster's event loop.
 
-    With `until_waiting`, a waiting run is reported to `on_waiting`, or produces a result if there
-    is no such callback.
+    If `until_waiting` is set and the run starts waiting, for example for a human, `on_waiting` is
+    called. Without that callback, `result` returns a waiting result.
     """
 
     def __init__(
@@ -470,7 +474,7 @@ class Subscriber:
             raise
 
     async def result(self, client: CoordinatorClient) -> RunResult:
-        """Wait until the run ends, or waits if `until_waiting` is set, and return its result.
+        """Return the run's result once it ends or, with `until_waiting`, starts waiting.
 
         Raises:
             AgentRaftError: The run cannot be followed, for example `RunIdConflict` or
@@ -620,7 +624,7 @@ class ClusterClient:
         return subscriber.subscription.accepted.result().created
 
     async def adopt(self, fingerprints: list[bytes]) -> int:
-        """Resume the orphaned runs of these pipelines, and return their number.
+        """Resume the runs of these pipelines that have no owner, and return their number.
 
         This method may be called on any event loop.
         """
@@ -635,7 +639,7 @@ class ClusterClient:
         return await subscriber.result(self._client_for(subscriber.run_id))
 
     async def restart(self, compiled: CompiledPipeline, run_id: str) -> None:
-        """Resume a waiting run under a new claim, with the code of this pipeline."""
+        """Make the coordinator resume a waiting run, using the code of `compiled`."""
         client = self._client_for(run_id)
         while not await client.call("resume", [run_id], compiled.identity):
             loaded = await client.register(compiled.identity, compiled.definition)

@@ -179,8 +179,9 @@ class Cluster(ClusterClient):
     def _apply_to_running(self, config: ClusterSettings) -> None:
         if differing := config.differing(self._spec.launched_with):
             raise InvalidConfig(
-                f"settings must match the running deployment {self.name!r}, got other values for "
-                f"{', '.join(differing)}. Omit them, restart the deployment, or use another name."
+                f"Deployment {self.name!r} is already running with other values for "
+                f"{', '.join(differing)}. Omit these settings, restart the deployment, or use "
+                "another name."
             )
         if config.resume_all:
             self.resume_all()
@@ -398,8 +399,9 @@ class Cluster(ClusterClient):
         """Resume every unfinished run in the store that has no owner.
 
         This includes runs that started on another cluster. A run whose pipeline has no import path
-        must be submitted again, and `stats` counts it as stuck until then. A run that is waiting as
-        rewound or poisoned must be resumed explicitly.
+        must be submitted again, and `stats` counts it as stuck until then. A run that is waiting
+        because its log lost records, or because it was taken over too often without progress, must
+        be resumed explicitly.
 
         Returns:
             The number of runs that were resumed.
@@ -427,7 +429,7 @@ class Cluster(ClusterClient):
         """
         if isinstance(pipeline, Coordinator) and settings:
             raise InvalidConfig(
-                f"settings must be omitted with a coordinator, got {', '.join(settings)}. Pass "
+                f"Cannot apply settings ({', '.join(settings)}) to an existing coordinator. Pass "
                 "them to wrap() instead."
             )
         coordinator = (
@@ -442,7 +444,7 @@ class Cluster(ClusterClient):
             )
         if coordinator.connection.cluster is not self:
             raise InvalidConfig(
-                "the coordinator must belong to this Cluster object, got a coordinator of another "
+                "This is a coordinator of another "
                 f"Cluster ({coordinator.connection.cluster.name!r}). Create it with wrap(..., "
                 "cluster=cluster)."
             )

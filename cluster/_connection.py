@@ -1,4 +1,4 @@
-"""The `ManagerConnection` of a coordinator whose runs execute on a cluster.
+"""The connection through which a `Coordinator` executes its runs on a cluster.
 
 Steps never run in the calling process.
 """
@@ -50,7 +50,7 @@ class _Relay:
             self._loop.call_soon_threadsafe(self._deliver)
 
     def take_over(self) -> None:
-        """Deliver events on the running event loop from now on, if the earlier loop stopped."""
+        """Switch event delivery to the current event loop if the previous loop has stopped."""
         if not self._loop.is_running():
             self._sink, self._loop = EventSink(self._hook), asyncio.get_running_loop()
             self._deliver()
@@ -208,7 +208,7 @@ class ClusterConnection:
         actors: int,
         max_concurrency: int,
     ) -> Any:
-        """Return a lazy Ray Dataset of the results of running a batch on each row."""
+        """Return a lazy Ray Dataset with the result of running the pipeline on each row."""
         from agentraft_ray.cluster._ray_data import DatasetStage  # noqa: PLC0415 - Ray Data is slow to import
 
         return DatasetStage(name, settings, keep_columns).apply(
@@ -220,7 +220,7 @@ class ClusterConnection:
         return run_id in self._followed
 
     async def changed(self, run_id: str, *, created: bool = False) -> None:
-        """Do nothing, because the run's owner is notified through its command queue."""
+        """Ignore a change to a run, because its owner learns of it from its command queue."""
 
     def block_on(self, work: Coroutine[Any, Any, T], *, may_block_loop: bool = False) -> T:
         """Run a coroutine on the cluster's event loop and block until it returns."""

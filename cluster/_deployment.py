@@ -117,13 +117,13 @@ class RayActorFactory:
     async def poll_stats(self, name: str) -> Statistics | None:
         """Return an actor's statistics over a direct connection, or None on failure.
 
-        This is much cheaper than `stats`, but requires a responsive work loop.
+        This is much cheaper than `stats`, but fails if the actor's main event loop is blocked.
         """
         found: Statistics | None = await _call_or_none(self.direct_peer(name), "stats")
         return found
 
     def direct_peer(self, name: str) -> ray_calls.RayPeer:
-        """Return a peer that also sends `stats` calls over its direct connection."""
+        """Return a client for an actor that sends `stats` calls over a direct connection."""
         return self._direct_peers.get(name) or self._direct_peers.setdefault(
             name, ray_calls.RayPeer(name, direct={"stats"})
         )
@@ -609,8 +609,8 @@ class Deployment:
     async def _watch_placement(self) -> None:
         """Warn about actors that have waited too long for a node.
 
-        A waiting verifier is restarted without its CPU reservation. Nothing can be committed
-        without verifiers, so workers that fill the nodes must not lock them out.
+        A verifier actor that is waiting is restarted without its CPU reservation, because no output
+        can be committed while workers occupy the CPUs that verifiers need.
         """
         since: dict[str, float] = {}
         while True:

@@ -109,7 +109,9 @@ def version_of(verifier: Verifier) -> Version:
     try:
         data = pickled(verifier)
     except Exception as error:
-        raise InvalidConfig(f"verifier must be picklable, got {brief(error)}.") from error
+        raise InvalidConfig(
+            f"The verifier cannot be deployed because pickling it failed: {brief(error)}."
+        ) from error
     return Version(
         hashlib.sha256(verifier.identity.encode()).hexdigest()[:8],
         verifier.identity,

@@ -1,8 +1,9 @@
 """The fleet controller, which scales model replicas and rolls out verifier versions.
 
-It runs in the program that launched the cluster. Once a second it polls every replica, sends its
-table to every verifier actor in exchange for a report, and starts, drains or stops replicas.
-Verdicts never pass through it. All Ray calls are behind `FleetOperations`.
+It runs in the program that launched the cluster. Once a second it polls every replica, sends the
+current routes and verifier versions to every verifier actor, collects their reports, and starts,
+drains or stops replicas. Verdicts never pass through it. All Ray calls are behind
+`FleetOperations`.
 """
 
 from __future__ import annotations
@@ -228,7 +229,7 @@ class FleetController:
                 self._assign(name, command.version, rollout.shadow if rollout else None)
         elif rollout is None:
             raise InvalidConfig(
-                f"name must refer to a deployed verifier, got {name!r}. Call fleet.deploy() first."
+                f"No verifier named {name!r} is deployed. Call fleet.deploy() first."
             )
         elif command.action == "shadow":
             assert command.version is not None
@@ -243,8 +244,7 @@ class FleetController:
             self._assign(name, rollout.live, None)
         elif rollout.shadow is None:
             raise InvalidConfig(
-                f"verifier {name!r} must have a shadow version to promote. Call fleet.shadow() "
-                "first."
+                f"Verifier {name!r} has no shadow version to promote. Call fleet.shadow() first."
             )
         else:
             # The shadow version's servers may have died or scaled to zero.
@@ -283,7 +283,7 @@ class FleetController:
 
     @contextlib.asynccontextmanager
     async def _started(self, engines: Sequence[EngineSettings]) -> AsyncIterator[None]:
-        """Hold at least one replica of each model, and wait until it has scored a request."""
+        """Start a replica of each model, wait until it is ready, and keep it during the block."""
         held = [
             replace(
                 engine,
@@ -416,7 +416,7 @@ class FleetController:
     # --- Replicas ---
 
     def _users(self) -> defaultdict[str, list[EngineSettings]]:
-        """Return the settings of everything that requires a server, by the server's key."""
+        """Return the engine settings that are in use, grouped by the server that they share."""
         users = defaultdict(list)
         for settings in (
             *self._required,

@@ -45,7 +45,10 @@ class DatasetStage:
     def apply(
         self, dataset: object, join: Callable[[], Coordinator], actors: int, max_concurrency: int
     ) -> ray.data.Dataset:
-        """Return the lazy dataset of results. Each actor calls `join` for its coordinator."""
+        """Add this stage to `dataset`, and return the lazy dataset of results.
+
+        Each Ray Data actor calls `join` to connect to the cluster and get a coordinator.
+        """
         if not isinstance(dataset, ray.data.Dataset):
             raise InvalidConfig(
                 f"dataset must be a Ray Dataset, got {type(dataset).__name__}. Pass other inputs "

@@ -138,13 +138,13 @@ def join(address: str | None, *, log_to_driver: bool = True) -> bool:
 def _check_logging(log_to_driver: bool) -> None:
     """Reject `log_to_driver=False` if the current Ray session already forwards output.
 
-    Only the private `logger_thread` of Ray's worker reveals that.
+    Ray has no public API for this, so the check reads its worker's private `logger_thread`.
     """
     forwarder = getattr(global_worker, "logger_thread", None)
     if not log_to_driver and forwarder is not None and forwarder.is_alive():
         raise InvalidConfig(
-            "log_to_driver must be left unset after ray.init() has enabled it, got False. Pass it "
-            "to ray.init() instead."
+            "log_to_driver=False has no effect, because ray.init() has already enabled log "
+            "forwarding. Pass it to ray.init() instead."
         )
 
 

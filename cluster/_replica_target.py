@@ -14,7 +14,8 @@ __all__ = ["ReplicaTarget", "merge_scaling", "rescale"]
 class ReplicaTarget(NamedTuple):
     """The desired number of replicas of a model, and any pending change.
 
-    `proposed` is the smallest change that the load has required continuously since `since_s`.
+    `proposed` is the pending replica count, or None. Of the counts that the load has required since
+    the time `since_s`, it is the closest to `replicas`.
     """
 
     replicas: int = 0
@@ -51,7 +52,7 @@ def rescale(
 
 
 def merge_scaling(rules: Collection[Scaling]) -> Scaling:
-    """Merge the rules of verifiers that share a server, favoring the most capacity."""
+    """Merge the scaling settings of verifiers that share a server, favoring more replicas."""
     return Scaling(
         min_replicas=max(rule.min_replicas for rule in rules),
         max_replicas=max(rule.max_replicas for rule in rules),

@@ -31,7 +31,7 @@ Runs wait longer (`Limits.store_wait_s`).
 
 
 def local_settings(**arguments: Any) -> ClusterSettings:
-    """Return the settings for work in this process, or raise `InvalidConfig`.
+    """Load `ClusterSettings` for a command or server, or raise `InvalidConfig`.
 
     As in `wrap`, `REDIS_URL` selects the store if no other source does.
     """
@@ -39,7 +39,7 @@ def local_settings(**arguments: Any) -> ClusterSettings:
 
 
 def explain_local_settings(**arguments: Any) -> list[Setting]:
-    """Return each setting for work in this process with its value and source."""
+    """Return the value and source of each setting that `local_settings` loads."""
     with_store = _with_store(arguments)
     found = explain(ClusterSettings, **with_store)
     if with_store == arguments:

@@ -123,8 +123,8 @@ class BedrockGuardrailsVerifier(Verifier):
         parsed = _GUARDRAIL_ID.fullmatch(guardrail_id) if isinstance(guardrail_id, str) else None
         if parsed is None:
             raise InvalidConfig(
-                f"guardrail_id must be the ID or ARN of a guardrail, got {guardrail_id!r}. Its "
-                "name is not accepted."
+                f"guardrail_id must be the ID or ARN of a guardrail, got {guardrail_id!r}. A "
+                "guardrail's name cannot be used instead."
             )
         if not _VERSION.fullmatch(str(version)):
             raise InvalidConfig(f"version must be a positive integer or 'DRAFT', got {version!r}.")
@@ -160,7 +160,7 @@ class BedrockGuardrailsVerifier(Verifier):
 
     @property
     def identity(self) -> str:
-        """The name and settings, as recorded in certificates."""
+        """A string that identifies this verifier by its name and settings."""
         sources, query = (
             getattr(option, "__qualname__", type(option).__name__) if option else None
             for option in (self._sources, self._query)
@@ -203,7 +203,10 @@ class BedrockGuardrailsVerifier(Verifier):
         )
 
     def _checks(self, request: VerifyInput) -> list[GroundingRequest]:
-        """Return one request per window of the output. May read earlier outputs from the store."""
+        """Split the output into overlapping parts, and return a Bedrock request for each.
+
+        This may read earlier outputs from the store.
+        """
         found = given_to(request) if self._sources is None else self._sources(listed(request))
         values = found if isinstance(found, (list, tuple, Iterator)) else [found]
         source = "\n\n".join(

@@ -96,7 +96,7 @@ def texts_in(value: Any) -> set[str]:
 
 @functools.lru_cache(maxsize=4096)
 def _item_reader(kind: Any) -> Callable[[Any], Iterable[Any]]:
-    """Return the function that lists the contents of an instance of this class."""
+    """Return a function that lists the items or field values of an instance of `kind`."""
     if issubclass(kind, _ATOMS):
         return (lambda item: (str.__str__(item),)) if issubclass(kind, str) else lambda _: ()
     if kind is dict:
@@ -133,8 +133,8 @@ def fields_of(item: Any) -> Mapping[Any, Any] | None:
 def _record_reader(kind: Any) -> _FieldReader | None:
     """Return a field reader for a named tuple or attrs class, or None for other classes.
 
-    `_fields` does not use this reader, because that would change the text from `render`, on which
-    the certificates of classifiers depend.
+    `_fields` does not use this reader, because that would change the text that `render` gives to
+    classifiers, and so their verdicts.
     """
     names = (
         getattr(kind, "_fields", ())
@@ -322,7 +322,7 @@ def windows(text: str, size: int, overlap: int) -> Iterator[str]:
 
 
 def pieces(text: str) -> Iterator[tuple[int, str]]:
-    """Yield ``(offset, piece)`` for pieces of `text` that can each be searched quickly.
+    """Split `text` into short pieces, and yield ``(offset, piece)`` for each.
 
     Searching piece by piece in a thread keeps the event loop responsive.
     """

@@ -182,7 +182,7 @@ class Evidence:
     def ranked(self, wanted: Iterable[str]) -> Iterator[int]:
         """Yield the positions of the lines that share stems with `wanted`, best first.
 
-        Each line is the one that adds the most to the lines already yielded.
+        Rare stems count more, and stems that an already yielded line contains count less.
         """
         weights = {term: self.weight(term) for term in wanted if term in self.postings}
         shared: dict[int, list[str]] = defaultdict(list)

@@ -67,9 +67,9 @@ class Calculation(NamedTuple):
     """An arithmetic expression found in a text, with its stated results.
 
     Attributes:
-        results: The numbers that the text says it equals.
-        is_certain: Whether a different result is an error, and cannot come from reading the
-            expression wrongly.
+        results: The results that the text gives for the expression.
+        is_certain: Whether the expression was parsed unambiguously, so that a mismatch with a
+            stated result is an error in the text.
         is_aside: The expression is in parentheses after its result, as in "75 (120 - 45)", and so
             may also mean something else.
     """
@@ -249,7 +249,7 @@ def _read_side(
 ) -> Calculation | None:
     """Add the calculations on one side of an equals sign to `found`.
 
-    Return the calculation that the next side is equal to, if any.
+    Return the calculation whose result may follow the next equals sign, or None.
     """
     runs = _runs(side)
     if not follows_equals and not any(isinstance(run.node, Operation) for run in runs):
@@ -348,7 +348,11 @@ def _last_group(tokens: list[_Token]) -> list[_Token]:
 
 
 def _runs(side: list[_Token]) -> list[_Run]:
-    """Split tokens into separate expressions at adjacent operands or long runs of words."""
+    """Split tokens into separate expressions.
+
+    A new expression starts at an operand that follows another without an operator, or after many
+    words.
+    """
     runs: list[_Run] = []
     run: list[_Token] = []
     words, is_certain = 0, True

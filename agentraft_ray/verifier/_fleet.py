@@ -26,22 +26,22 @@ def uses_fleet(verifier: Verifier) -> bool:
 
 @runtime_checkable
 class DeployedVerifiers(Protocol):
-    """A verifier actor's view of the deployed verifiers."""
+    """The interface through which a verifier actor uses the cluster's deployed verifiers."""
 
     async def live_version(self, name: str) -> tuple[str, Verifier] | VerifierFault:
-        """Return the id of the live version, and its verifier."""
+        """Return the id and verifier of the version of `name` that is in use, or a fault."""
 
     def shadow(
         self, name: str, live: str, request: VerifyInput, verdict: VerificationResult
     ) -> None:
-        """Compare the shadow version, if any, with a live verdict in the background."""
+        """Run the candidate (shadow) version, if any, in the background and compare verdicts."""
 
 
 class FleetVerifier(Verifier):
     """The live version of a verifier that was deployed with `cluster.fleet.deploy`.
 
     The pipeline's fingerprint contains only the name, so runs continue when the version changes.
-    Each certificate names the version that decided:
+    The verdict in the run's log names the version that gave it:
     ``fleet:<name>:<version id>:<name of the verifier>``.
 
     It verifies the outputs of steps on a cluster. Anywhere else, including guards and
@@ -68,7 +68,7 @@ class FleetVerifier(Verifier):
 
     @settable
     def has_score(self) -> bool:
-        """False, because the deployed version can change after a calibration."""
+        """Whether this verifier can be calibrated. False, because its version can change."""
         # A threshold belongs to one version, so calibrate the verifier before it is deployed.
         return False
 

@@ -251,7 +251,7 @@ class Index:
 
     @cached_property
     def neighbours(self) -> dict[Decimal, set[Decimal]]:
-        """The adjacent numbers of each number, by absolute value."""
+        """For each number in the source, the numbers just before and after it, all unsigned."""
         found: dict[Decimal, set[Decimal]] = {}
         values = (
             abs(max(mention.values))
@@ -265,7 +265,7 @@ class Index:
 
     @cached_property
     def counted(self) -> frozenset[str]:
-        """The stems of the nouns that follow a number other than one."""
+        """The stems of the nouns that follow a number other than 1, as in "3 rooms"."""
         return frozenset(
             counted_by(mention)
             for mention in self.mentions
@@ -292,7 +292,7 @@ class Index:
 
     @cached_property
     def written(self) -> frozenset[Decimal]:
-        """The numbers that have a size word, without the multiplier: 5 for "5 million"."""
+        """The numbers that precede a word such as "million": 5 for "5 million"."""
         return frozenset(
             value for mention in self.mentions if mention.size > 1 for value in mention.written
         )
@@ -313,12 +313,12 @@ class Index:
 
     @cached_property
     def scales(self) -> frozenset[Decimal]:
-        """The scales that the source declares for numbers without a size word."""
+        """The multipliers that the source declares, such as 1000 for "(in thousands)"."""
         return declared_scales(self.text)
 
     @cached_property
     def stated_days(self) -> frozenset[Day]:
-        """The dates as they are written."""
+        """The dates in the source, with only the parts (year, month, day) that it states."""
         return frozenset(day for mention in self.mentions for day in mention.days)
 
     @cached_property
@@ -329,7 +329,7 @@ class Index:
 
     @cached_property
     def minutes(self) -> frozenset[int]:
-        """The times of day, in minutes."""
+        """The times of day in the source, in minutes since midnight."""
         found = {
             mention.minute: mention.text for mention in self.mentions if mention.minute is not None
         }
@@ -349,7 +349,7 @@ class Index:
 
     @cached_property
     def codes(self) -> frozenset[str]:
-        """The codes, their parts, and abbreviations such as "R12" for "room 12"."""
+        """The source's IDs and codes, their parts, and short forms ("R12" for "room 12")."""
         codes: set[str] = set()
         for entry in self.mentions:
             if entry.code:
@@ -379,7 +379,7 @@ class Index:
 
     @cached_property
     def code_shapes(self) -> frozenset[str]:
-        """The codes with each letter replaced by "A" and each number by "0"."""
+        """The patterns of the source's codes, such as "AA0" for "DE222"."""
         return frozenset(
             re.sub(r"\d+", "0", re.sub(r"[^\W\d]", "A", mention.code)) for mention in self.mentions
         )
@@ -407,7 +407,7 @@ class Index:
         return "".join(self.words), [0, *accumulate(map(len, self.words))]
 
     def find(self, letters: str, first_word: int = 0) -> Iterator[tuple[int, int]]:
-        """Yield the ranges of `words` that spell `letters`, ignoring word boundaries."""
+        """Yield the index range of each run of `words` that spells `letters` when joined."""
         text, starts = self._joined
         at = text.find(letters, starts[first_word]) if letters else -1
         while at >= 0:
@@ -420,7 +420,10 @@ class Index:
 
     @cached_property
     def capitalised(self) -> dict[str, set[bool]]:
-        """For each capitalised word, whether its occurrences precede another such word."""
+        """A map from each capitalised word to whether another capitalised word follows it.
+
+        The set holds both True and False if the word occurs both ways.
+        """
         found: dict[str, set[bool]] = {}
         for word, follower in (
             pair
@@ -467,7 +470,10 @@ def _expanded(items: Sequence[tuple[str, Any]]) -> Iterator[tuple[str, Any]]:
 
 
 def _numbers_of(mention: Mention) -> Iterator[tuple[Decimal, Mention]]:
-    """Yield each number contained in a mention, with a mention that carries its unit."""
+    """Yield ``(number, mention with its unit)`` for each number that a value contains.
+
+    For example, a date contains its year, and 5% contains both 5 and 0.05.
+    """
     yield from (
         (value, mention)
         for value in mention.values | mention.fields

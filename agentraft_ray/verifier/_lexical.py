@@ -297,9 +297,9 @@ def _share(flags: Sequence[bool]) -> float:
 
 
 def edit_risk(text: str, evidence: Evidence) -> float:
-    """Return how much a sentence resembles a source line with a small change of meaning.
+    """Score how much a sentence looks like a source line whose meaning was altered.
 
-    The regression misses such changes.
+    Examples are a dropped "not" or a swapped name, which the word overlap regression misses.
     """
     content = content_terms(text)
     line = next((evidence.lines[at] for at in evidence.ranked(content)), "")

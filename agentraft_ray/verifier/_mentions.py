@@ -246,12 +246,12 @@ class Mention(NamedTuple):
 
     @property
     def after(self) -> str:
-        """The text that follows the value, or the range that the value opens."""
+        """The text after the value, or after the whole range if the value starts a range."""
         return self.context[self.span[1] : self.span[1] + _CONTEXT_CHARS]
 
     @property
     def is_field(self) -> bool:
-        """Whether the value is a whole field of data."""
+        """Whether the value is a numeric field of structured data, not part of a text."""
         return bool(self.context) and self.span[0] == self.span[1]
 
     @property
@@ -261,7 +261,7 @@ class Mention(NamedTuple):
 
     @property
     def values(self) -> frozenset[Decimal]:
-        """The possible numeric values, including the size word: 5000000 for "5 million"."""
+        """The possible numeric values, with any multiplier applied: 5000000 for "5 million"."""
         return (
             self.written
             if self.size == 1
@@ -470,7 +470,7 @@ def _compound(first: Mention, last: Mention, *, in_words: bool) -> Mention | Non
 
 
 def _first_of_range(first: Mention, last: Mention) -> Mention:
-    """Complete the start of a range with the month, unit and size word of its end."""
+    """Copy the month, unit and multiplier from a range's end to its start ("3-5 million")."""
     # A date range, such as "3 to 10 October".
     if last.days and first.text.isdecimal() and len(first.text) <= 2:
         days = frozenset((year, month, int(first.text)) for year, month, _ in last.days)
@@ -665,7 +665,7 @@ def _number(found: re.Match[str], text: str, language: str, decimal_mark: str) -
 def _quantity(
     found: re.Match[str], text: str, values: frozenset[Decimal], language: str, decimal_mark: str
 ) -> Mention:
-    """Read the sign, size word and unit around a number."""
+    """Parse the sign, multiplier (such as "million") and unit around a number."""
     start, end, digits = found.start(), found.end(), found["digits"] or "0"
     lead = text[max(0, start - 32) : start]
     size, units, following = _counted(text, end, _currency_before(found, text), language)
@@ -878,8 +878,8 @@ _NUMBER_BEFORE = re.compile(r"\d ?\Z")
 def declared_scales(text: str) -> frozenset[Decimal]:
     """Return the scales that a text declares for a table, as in "(in millions)".
 
-    A size word that belongs to a number, or to a vague amount such as "millions of people",
-    declares nothing.
+    A word such as "million" that belongs to a number, or to a vague amount such as "millions of
+    people", declares nothing.
     """
     scales = set()
     for piece, found in (

@@ -136,7 +136,7 @@ def _has_umlauts(sources: Sources) -> bool:
 
 
 def _is_alias(words: list[str], sources: Sources) -> bool:
-    """Return whether the sources have a name's initials ("NY") or a place's other name."""
+    """Return whether the sources have this name as initials ("NY") or another place name."""
     others = {
         *names_of_place(" ".join(words)),
         *(["".join(word[0] for word in words)] if len(words) > 1 else []),
@@ -190,7 +190,7 @@ def _is_recombined(first: str, second: str, sources: Sources) -> bool:
 
 
 def _is_bound(word: str, sources: Sources) -> bool:
-    """Return whether a word appears in the sources only as part of longer names."""
+    """Return whether the sources always follow `word` with another capitalised word."""
     return {
         candidate
         for index in sources.indexes
@@ -359,7 +359,7 @@ _MIN_QUOTED_CHARS = 8
 def unsupported_quotations(text: str, sources: Sources) -> Iterator[tuple[str, int, Support]]:
     """Yield ``(quotation, position, support)`` for each quotation not found verbatim.
 
-    A quoted title or row label is treated as a name, so it is doubtful instead of wrong.
+    `support` is DOUBTFUL if the quotation looks like a title or row label, and NONE otherwise.
     """
     for quoted, start in _quotations(text):
         is_phrase = (

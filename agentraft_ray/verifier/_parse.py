@@ -119,7 +119,7 @@ class ParseFailure(NamedTuple):
 
 
 class _Found(NamedTuple):
-    """An object with a verdict, and its position in the reply.
+    """A JSON object with a "verdict" key, and its position in the model's reply.
 
     `is_strict` is True if the object is valid, top-level JSON with the requested keys.
     """
@@ -165,7 +165,10 @@ def parse_reply(reply: object) -> Judgement | ParseFailure:
 def _parse_objects(
     answer: str, found: list[_Found], *, has_thought: bool
 ) -> Judgement | ParseFailure:
-    """Parse the verdict objects in `answer`, and append them to `found`."""
+    """Return the verdict that the JSON objects in `answer` give, or a parse failure.
+
+    Each object with a "verdict" key is also appended to `found`.
+    """
     for start, end in _objects(answer):
         text = answer[start:end]
         try:
@@ -376,9 +379,9 @@ def _contradiction_of_pass(
 ) -> ParseFailure | None:
     """Return a failure if any part of the reply contradicts its pass, or else None.
 
-    Escaped text counts too. If the model quotes a closing reasoning tag from the output, the
-    apparent answer is still reasoning. More text then follows the verdict, which is why such text
-    is not accepted.
+    Escaped text is searched too. If the reply has reasoning, only a polite phrase may follow the
+    verdict. Other text suggests that the model quoted a tag such as ``</think>`` from the output,
+    and that the apparent verdict is still part of its reasoning.
     """
     before, after = _prose(answer[: found.start]), _prose(answer[found.end :])
     text = _unescaped(answer)

@@ -101,7 +101,8 @@ def checked_prices(prices: PriceTable | None) -> dict[str, Price]:
 def usd_of(usage: ModelUsage, *tables: PriceTable) -> float | None:
     """Return the cost of a call in US dollars, or None if it is unknown.
 
-    The first table that has the model wins, for every service tier. List prices come last.
+    The price comes from the first of `tables` that lists the model, whatever the service tier. If
+    no table lists the model, the provider's list price is used.
     """
     models = [name for name in dict.fromkeys((usage.model, usage.requested_model)) if name]
     own = next(

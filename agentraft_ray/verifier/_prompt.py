@@ -1,8 +1,8 @@
 """Builds the prompts of LLM verifiers and the input texts of classifiers.
 
 Classifiers receive the same texts in training and at run time. If you change the prompt or `Fence`,
-change PROMPT_VERSION, which every certificate records. If you change the classifier texts, change
-RENDERING_VERSION.
+change PROMPT_VERSION, which is logged with every verdict. If you change the classifier texts,
+change RENDERING_VERSION.
 """
 
 from __future__ import annotations
@@ -99,7 +99,7 @@ _ABOUT_CALLS = (
 def system_prompt(rubric: str = "") -> str:
     """Return the system prompt, with an optional rubric.
 
-    The rubric comes from the pipeline's author, so it is not fenced as untrusted data.
+    The rubric comes from the pipeline's author, so it is not marked as untrusted data.
     """
     return (
         f"{SYSTEM}\n\nThe output must also satisfy this rubric. Reject it if it does not:\n{rubric}"

@@ -102,7 +102,7 @@ def escaped(path: str) -> str:
 
 
 def evidence_line(problem: str, quoted_value: str) -> str:
-    """Return a line of evidence from which `offending_values` reads the value."""
+    """Return the evidence line ``problem: value``, which `offending_values` can parse."""
     return f"{problem}: {quoted_value}"
 
 

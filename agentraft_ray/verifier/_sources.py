@@ -81,9 +81,9 @@ class Sources:
         return frozenset(scale for index in self.indexes for scale in index.scales)
 
     def support(self, claim: Mention, scales: Iterable[Decimal] = ()) -> Support:
-        """Return the best support for any interpretation of a value.
+        """Return how well the sources support a value, under its best interpretation.
 
-        `scales` are the scales declared in the text that contains the value.
+        `scales` are the multipliers that the value's text declares, as in "(in millions)".
         """
         best = Support.NONE
         for support in self._supports(claim, frozenset(scales)):
@@ -162,9 +162,10 @@ class Sources:
             )
 
     def _between(self, low: Decimal, high: Decimal) -> Iterator[Mention]:
-        """Yield the numbers in a range, taking declared scales into account.
+        """Yield the numbers in the sources that lie from `low` to `high`.
 
-        A scale applies to its own source, and to the tables of sources that declare none.
+        A declared scale such as "(in millions)" multiplies the numbers of its own source, and the
+        table cells of sources that declare no scale.
         """
         for index in self.indexes:
             yield from (mention for _, mention in index.between(low, high))
@@ -209,7 +210,7 @@ class Sources:
         return frozenset[Decimal]().union(*tables)
 
     def has_unsized(self, number: Mention) -> bool:
-        """Return whether the sources have this number with a multiplier, as in "5 million"."""
+        """Return whether a bare number, such as 5, has a multiplier in a source ("5 million")."""
         return number.size == 1 and any(
             abs(value) in index.written for index in self.indexes for value in number.written
         )
@@ -224,7 +225,10 @@ class Sources:
         )
 
     def counts_differently(self, number: Mention) -> bool:
-        """Return whether the sources count the same things, but never with this number."""
+        """Return whether the sources give only other counts for the noun after `number`.
+
+        An example is "3 rooms" if the sources have "5 rooms" and no 3.
+        """
         noun = counted_by(number)
         return (
             bool(noun)
@@ -233,7 +237,7 @@ class Sources:
         )
 
     def has_length(self, number: Decimal) -> bool:
-        """Return whether a list has this number of items."""
+        """Return whether any list in the sources has exactly `number` items."""
         return any(number in index.lengths for index in self.indexes)
 
     def has_whole(self, value: int | float | Decimal) -> bool:
@@ -260,7 +264,7 @@ class Sources:
     # --- dates and times ---
 
     def day_support(self, day: Day) -> Support:
-        """Return the support for a date. It is doubtful if only its year is in no source."""
+        """Return how well the sources support a date: DOUBTFUL if they lack only its year."""
         year, month, number = day
         if any(day in index.days for index in self.indexes):
             return Support.FULL
@@ -290,7 +294,7 @@ class Sources:
         return {month for index in self.indexes for _, month, _ in index.stated_days}
 
     def _has_era(self, claim: Mention) -> bool:
-        """Return whether the claim is a decade or century that contains a source's year."""
+        """Return whether `claim` names a decade or century that includes a year in a source."""
         if decade := re.fullmatch(r"(1[89]|20)?(\d0)s", claim.text):
             first, length = int((decade[1] or "19") + decade[2]), 10
         elif (
@@ -502,7 +506,8 @@ def _kind(unit: str) -> str:
 def rounded_from(claim: Mention, written: Decimal) -> tuple[Decimal, Decimal]:
     """Return the range of values that a written number may stand for.
 
-    The range is a single value unless the number is marked as approximate or has a size word.
+    The range is a single value unless the number is marked as approximate or has a multiplier such
+    as "million".
     """
     if not claim.is_rough and claim.size == 1:
         return written, written

@@ -23,7 +23,7 @@ __all__ = [
 
 
 class Support(IntEnum):
-    """How well the sources support a claim."""
+    """How well the sources support a value, name or quotation in an output."""
 
     NONE = 0
     DOUBTFUL = 1
@@ -123,7 +123,7 @@ def stems_of(text: str) -> set[str]:
 
 
 def sign_support(claim: Mention, stated: Mention, *, is_negative: bool) -> Support:
-    """Return the support that a source number with the opposite sign gives a claim."""
+    """Return how well source number `stated` supports `claim`, which has the opposite sign."""
     if is_decrease(stated if is_negative else claim):
         return Support.FULL
     if (
@@ -141,7 +141,7 @@ def sign_support(claim: Mention, stated: Mention, *, is_negative: bool) -> Suppo
 
 
 def unit_support(claim: Mention, stated: Mention) -> Support:
-    """Return the support that an equal number gives a claim, based on their units.
+    """Return how well the units of two equal numbers, in the output and a source, agree.
 
     A number without a unit or noun agrees with any unit.
     """

@@ -1,4 +1,4 @@
-"""Selects the parts of a step's trace that count as sources.
+"""Selects the parts of a step's recorded calls that an output may be checked against.
 
 Text that a model generated never counts as a source.
 """
@@ -102,7 +102,7 @@ def messages_of(call: TracedCall) -> Iterator[tuple[str, str]]:
 
 
 def without_hints(text: str) -> str:
-    """Return `text` without the hints about earlier attempts, which quote rejected values."""
+    """Remove retry hints from `text`, because they quote values that were rejected."""
     return _HINT.sub(_GAP, text)
 
 

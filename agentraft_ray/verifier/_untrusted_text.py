@@ -91,7 +91,7 @@ def coded(char: str, times: int = 1) -> str:
 
 
 class Fence:
-    """The delimiters of one prompt, with a tag that none of its texts contains.
+    """The delimiters around a prompt's untrusted texts, with a tag that no text contains.
 
     The texts must have been sanitized with `visible`.
     """
@@ -120,7 +120,7 @@ def _is_hidden(char: str) -> bool:
 
 
 def _is_needed(found: re.Match[str]) -> bool:
-    """Return whether a joiner is needed by the characters around it."""
+    """Return whether the script or emoji around an invisible joiner character needs it."""
     text, at, char = found.string, found.start(), found.group()
     before, after = text[at - 1 : at], text[at + 1 : at + 2]
     if char in "\ufe0e\ufe0f":  # variation selectors choose how a symbol is displayed

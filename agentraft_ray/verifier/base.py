@@ -246,7 +246,7 @@ class CalibrationSummary(Protocol):
         """The name of the verifier."""
 
     def flaw(self, wanted: FreshCalibration, step: str, now: float) -> str | None:
-        """Return the requirement that the calibration of `step` fails to meet, or None.
+        """Describe how the calibration of `step` falls short of `wanted`, or return None.
 
         Args:
             wanted: The required age, number of cases and recall.
@@ -319,7 +319,7 @@ class settable(Generic[T_co]):  # noqa: N801 - lower case, like `property`
 
 
 class _Listed(VerifyInput):
-    """A request that converts its history to a list on first use, unless that is slow."""
+    """A request whose `history` becomes a list on first use, unless it is slow to load."""
 
     @property
     def history(self) -> Sequence[tuple[str, Any]]:
@@ -510,7 +510,8 @@ class Verifier(ABC):
     def identity(self) -> str:
         """The name and settings on one line. Must not contain secrets.
 
-        The identity is part of the pipeline's fingerprint and of every certificate.
+        The identity is part of the pipeline's fingerprint, so changing it makes a different
+        pipeline.
         """
         return self.name
 
@@ -583,7 +584,7 @@ class Verifier(ABC):
     def has_score(self) -> bool:
         """Whether a calibrated threshold may override this verifier's verdicts.
 
-        This is False for panels, which skip members after a rejection.
+        This is False for combinations of verifiers, which skip members after a rejection.
         """
         return True
 

@@ -50,7 +50,8 @@ class CallableVerifier(Verifier):
     ) -> None:
         if not callable(fn) or error_type is ErrorType.NONE:
             raise InvalidConfig(
-                f"fn must be callable and error_type must not be NONE, got {fn!r} and {error_type}."
+                f"fn must be callable and error_type must not be NONE, got fn={fn!r}, "
+                f"error_type={error_type}."
             )
         self._fn = fn
         self._name = name or str(getattr(fn, "__name__", type(fn).__name__))
@@ -65,7 +66,7 @@ class CallableVerifier(Verifier):
 
     @property
     def identity(self) -> str:
-        """The name and settings, as recorded in certificates."""
+        """A string that identifies this verifier by its name and settings."""
         return f"{self._name}(callable, error_type={self._error_type}, version={self._version!r})"
 
     def is_cheap(self, criticality: Criticality) -> bool:

@@ -123,7 +123,7 @@ class CompletenessVerifier(Verifier):
 
     @property
     def identity(self) -> str:
-        """The name and settings, as recorded in certificates."""
+        """A string that identifies this verifier by its name and settings."""
         listed = {
             kind: "fn" if callable(wanted) else list(wanted)
             for kind, wanted in self._wanted.items()

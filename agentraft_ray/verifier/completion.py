@@ -1,4 +1,4 @@
-"""Checks that an agent finished its task, using its final report and its effects."""
+"""Checks that an agent finished its task, using its final report and its side effects."""
 
 from __future__ import annotations
 
@@ -115,7 +115,7 @@ class CompletionVerifier(Verifier):
 
     @property
     def identity(self) -> str:
-        """The name and settings, as recorded in certificates."""
+        """A string that identifies this verifier by its name and settings."""
         return "completion(rules=1)"
 
     def uses_model(self, criticality: Criticality) -> bool:
@@ -192,7 +192,7 @@ def _problems(output: Any, calls: Sequence[TracedCall]) -> Iterator[_Problem]:
 
 
 def _report(output: Any) -> str:
-    """Return the text of a report. In structured output, a false field counts as a denial."""
+    """Return the strings in an output as one text, with "not" for each False field."""
     texts = (
         "not" if leaf is False else str(leaf)
         for _, leaf in leaves(output)

@@ -117,7 +117,7 @@ class QuorumVerifier(Verifier):
 
     @property
     def identity(self) -> str:
-        """The name and settings, as recorded in certificates."""
+        """A string that identifies this verifier by its name and settings."""
         return (
             f"{self._name}({self._rule}, k={self._k}, "
             f"[{', '.join(member.identity for member in self._members)}])"
@@ -125,7 +125,7 @@ class QuorumVerifier(Verifier):
 
     @property
     def has_score(self) -> bool:
-        """False, because a calibrated threshold cannot override a combined verdict."""
+        """Whether a threshold can be calibrated. False, because verdicts are combined."""
         return False
 
     def uses_model(self, criticality: Criticality) -> bool:
@@ -137,7 +137,7 @@ class QuorumVerifier(Verifier):
         return all(member.is_cheap(criticality) for member in self._members)
 
     def calibrations(self, criticality: Criticality) -> tuple[CalibrationSummary | None, ...]:
-        """Return the calibration of each model that may decide, or None if it has none."""
+        """Return the calibration of each model that may be used (None if uncalibrated)."""
         return tuple(
             calibration
             for member in self._members
@@ -397,13 +397,13 @@ class StepVerifier(Verifier):
 
     @property
     def identity(self) -> str:
-        """The name and settings, as recorded in certificates."""
+        """A string that identifies this verifier by its name and settings."""
         general, own = self._both
         return f"{general.identity}+{_OWN}{own.identity}"
 
     @property
     def has_score(self) -> bool:
-        """False, because a calibrated threshold cannot override a combined verdict."""
+        """Whether a threshold can be calibrated. False, because verdicts are combined."""
         return False
 
     def uses_model(self, criticality: Criticality) -> bool:
@@ -415,7 +415,7 @@ class StepVerifier(Verifier):
         return all(verifier.is_cheap(criticality) for verifier in self._both)
 
     def calibrations(self, criticality: Criticality) -> tuple[CalibrationSummary | None, ...]:
-        """Return the calibration of each model that may decide, or None if it has none."""
+        """Return the calibration of each model that may be used (None if uncalibrated)."""
         return tuple(
             found for verifier in self._both for found in verifier.calibrations(criticality)
         )
@@ -449,14 +449,14 @@ class StepVerifier(Verifier):
     async def second_opinion(
         self, request: VerifyInput, previous: str
     ) -> VerificationResult | None:
-        """Get a second opinion from the verifier that decided, and rerun the other one.
+        """Get a second opinion from each verifier named in `previous`, and rerun any other.
 
-        A suspect output was passed by both verifiers. If one of them has no second mechanism, it
-        verifies that output again itself.
+        If a committed output is being checked again (`request.is_suspect`), a verifier that offers
+        no second opinion is rerun too.
 
         Args:
             request: The output and its context.
-            previous: The name in the first verdict.
+            previous: The verifier name in the first verdict.
         """
         general, _, own = previous.partition(_OWN)
         decided = (general.removesuffix("+") if own else general, own)
@@ -599,8 +599,9 @@ class CachedVerifier(Verifier):
             )
         if uses_fleet(verifier):
             raise InvalidConfig(
-                f"verifier must not contain a FleetVerifier, got {verifier.identity}. Its "
-                "verdicts would outlive their version. Deploy the CachedVerifier instead."
+                f"Cannot cache {verifier.identity}: it contains a FleetVerifier, so cached "
+                "verdicts would be reused after a new version is deployed. Deploy the "
+                "CachedVerifier instead."
             )
         self._verifier = verifier
         self._across_runs = across_runs
@@ -614,7 +615,7 @@ class CachedVerifier(Verifier):
 
     @property
     def identity(self) -> str:
-        """The name and settings, as recorded in certificates."""
+        """A string that identifies this verifier by its name and settings."""
         return f"cached({self._verifier.identity}{', across runs' if self._across_runs else ''})"
 
     @property
@@ -640,7 +641,7 @@ class CachedVerifier(Verifier):
         return self._verifier.has_score
 
     def calibrations(self, criticality: Criticality) -> tuple[CalibrationSummary | None, ...]:
-        """Return the calibration of each model that may decide, or None if it has none."""
+        """Return the calibration of each model that may be used (None if uncalibrated)."""
         return self._verifier.calibrations(criticality)
 
     def missing(self) -> tuple[str, ...]:

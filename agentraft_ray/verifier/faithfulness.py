@@ -71,7 +71,7 @@ _LABELS = {
 
 
 class _Reading(NamedTuple):
-    """The result of the first stage.
+    """The sentence scores from the first stage, which compares words without a model.
 
     `pairs` holds the model's input for each selected sentence, and `paths` maps each sentence to
     its path in a record.
@@ -141,7 +141,7 @@ class FaithfulnessVerifier(ThresholdVerifier):
 
     @property
     def identity(self) -> str:
-        """The name and settings, as recorded in certificates."""
+        """A string that identifies this verifier by its name and settings."""
         weights = ",".join(f"{weight:g}" for weight in (*WEIGHTS, BIAS))
         model = (
             f", model={self._model.identity}, max_sentences={self._max_sentences}"
@@ -155,7 +155,7 @@ class FaithfulnessVerifier(ThresholdVerifier):
         return self._model is not None
 
     def calibrations(self, criticality: Criticality) -> tuple[CalibrationSummary | None, ...]:
-        """Return the calibration of each model that may decide, or None if it has none."""
+        """Return ``(None,)``, which marks this verifier as uncalibrated."""
         # Even without a model, the first stage is statistical and needs a calibration.
         return (None,)
 

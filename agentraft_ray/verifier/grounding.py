@@ -182,7 +182,7 @@ class GroundingVerifier(Verifier):
 
     @property
     def identity(self) -> str:
-        """The name and settings, as recorded in certificates."""
+        """A string that identifies this verifier by its name and settings."""
         checks = "+".join(kind for kind, wanted in self._checks.items() if wanted)
         slots = ",".join(
             f"{path}={slot_source if isinstance(slot_source, str) else 'fn'}"

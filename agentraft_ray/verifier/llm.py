@@ -164,8 +164,9 @@ class LLMVerifier(ThresholdVerifier):
         ):
             raise InvalidConfig(
                 "pass_threshold must be from 0 to 1, max_tokens and max_windows must be positive, "
-                f"and context_chars must not be negative, got {pass_threshold}, {max_tokens}, "
-                f"{max_windows} and {context_chars}."
+                f"and context_chars must not be negative, got pass_threshold={pass_threshold}, "
+                f"max_tokens={max_tokens}, max_windows={max_windows}, "
+                f"context_chars={context_chars}."
             )
         if not 0 <= window_overlap_chars < window_chars // 2:
             raise InvalidConfig(
@@ -238,7 +239,7 @@ class LLMVerifier(ThresholdVerifier):
 
     @property
     def identity(self) -> str:
-        """The name and settings, as recorded in certificates."""
+        """A string that identifies this verifier by its name and settings."""
         return (
             f"{self.name}(prompt={PROMPT_VERSION}, temperature={self._temperature}, "
             f"max_tokens={self._max_tokens}, pass_threshold={self._threshold}, "
@@ -504,9 +505,10 @@ class LLMVerifier(ThresholdVerifier):
         return f"{self.provider}:{self.model}"
 
     def _time_left(self, request: VerifyInput, started: float) -> float:
-        """Return the seconds left for a window, including time spent waiting for capacity.
+        """Return the timeout of the next model call in seconds, including any queueing.
 
-        This ends just before the deadline, so that a fault can name the cause of the wait.
+        The timeout expires just before the verdict's deadline, so that the resulting fault can
+        report why the call was slow.
         """
         return max(0.001, self._time_of(request) - (time.perf_counter() - started))
 

@@ -95,5 +95,5 @@ class MockVerifier(Verifier):
 
 
 def _fact(verdict: VerificationResult) -> VerificationResult:
-    """Mark a scripted rejection as a fact."""
+    """Mark a rejection as objective (`is_fact`). Return other verdicts unchanged."""
     return replace(verdict, is_fact=True) if verdict.kind is VerdictKind.REJECT else verdict

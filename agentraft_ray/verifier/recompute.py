@@ -87,7 +87,7 @@ class RecomputeVerifier(Verifier):
 
     @property
     def identity(self) -> str:
-        """The name and settings, as recorded in certificates."""
+        """A string that identifies this verifier by its name and settings."""
         fn = getattr(self._fn, "__name__", type(self._fn).__name__)
         return f"{self._name}({fn}, version={self._version!r})"
 

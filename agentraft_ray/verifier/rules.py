@@ -218,7 +218,7 @@ _MAX_NO_VALUE_CHARS = 100
 
 
 class _Failure(NamedTuple):
-    """A sign that an output is not a result, and the quoted text that shows it, if any."""
+    """A sign of failure in an output, such as an error message, with an optional quote."""
 
     what: str
     value: str = ""
@@ -228,7 +228,10 @@ class _Failure(NamedTuple):
 
 
 def failure_in(request: VerifyInput) -> _Failure | None:
-    """Return a sign that the output is a failure, unless the goal asks for such text."""
+    """Detect an output that is an error message, a refusal or an unfilled template.
+
+    Return None if there is no such sign, or if the goal asks for such text.
+    """
     output = request.output
     if isinstance(output, str):
         return _failed_head(output, request) or _remnant(output, request)
@@ -328,7 +331,7 @@ def _explains_traceback(text: str) -> bool:
 
 
 def _excuse(text: str) -> re.Match[str] | None:
-    """Match `_EXCUSE`, ignoring case.
+    """Match an apology or refusal at the start of `text`, ignoring case.
 
     Lowercasing first is faster, but is equivalent only for ASCII: ``"İ".lower()`` has two
     characters.
@@ -361,7 +364,7 @@ def _remnant(text: str, request: VerifyInput) -> _Failure | None:
 
 
 def _may_have_blank(text: str) -> bool:
-    """Return whether the slow `_BLANK` pattern could match. Few texts pass this filter."""
+    """Return whether `text` may have an unfilled placeholder, as a fast check before `_BLANK`."""
     has_bracket = "{" in text or "[" in text or "<" in text
     return (
         has_bracket
@@ -468,7 +471,7 @@ class RulesVerifier(Verifier):
 
     @property
     def identity(self) -> str:
-        """The name and settings, as recorded in certificates."""
+        """A string that identifies this verifier by its name and settings."""
         keywords = [keyword for keyword, _ in self._keywords]
         return (
             f"rules-l1(min_length={self._min_length}, max_length={self._max_length}, "
@@ -478,7 +481,7 @@ class RulesVerifier(Verifier):
 
     @cached_property
     def _pass(self) -> VerificationResult:
-        """The shared passing verdict. It has no reasoning, which every commit would store."""
+        """The verdict shared by all passes. It omits the reasoning to keep the log small."""
         return VerificationResult.ok(verifier=self.name)
 
     @nonblocking

@@ -108,7 +108,7 @@ class SchemaVerifier(Verifier):
 
     @property
     def identity(self) -> str:
-        """The name and settings, as recorded in certificates."""
+        """A string that identifies this verifier by its name and settings."""
         return self._identity
 
     def uses_model(self, criticality: Criticality) -> bool:

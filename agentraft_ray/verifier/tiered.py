@@ -77,7 +77,7 @@ class TieredVerifier(Verifier):
         if not 0.0 <= borderline_below <= 1.0 or on_fault not in ("closed", "l1"):
             raise InvalidConfig(
                 "borderline_below must be from 0 to 1 and on_fault must be 'closed' or 'l1', got "
-                f"{borderline_below} and {on_fault!r}."
+                f"borderline_below={borderline_below}, on_fault={on_fault!r}."
             )
         self.l1 = l1 if l1 is not None else RulesVerifier()
         self.l2 = l2
@@ -92,7 +92,7 @@ class TieredVerifier(Verifier):
 
     @property
     def identity(self) -> str:
-        """The name and settings, as recorded in certificates."""
+        """A string that identifies this verifier by its name and settings."""
         tiers = ", ".join(
             f"{level}={tier.identity if tier else None}"
             for level, tier in (("l1", self.l1), ("l2", self.l2), ("l3", self.l3))
@@ -103,7 +103,7 @@ class TieredVerifier(Verifier):
 
     @property
     def has_score(self) -> bool:
-        """False, because a calibrated threshold cannot override a combined verdict."""
+        """Whether a threshold can be calibrated. False, because verdicts are combined."""
         return False
 
     def uses_model(self, criticality: Criticality) -> bool:
@@ -115,7 +115,7 @@ class TieredVerifier(Verifier):
         return all(tier.is_cheap(criticality) for tier in (self.l1, *self._above(criticality)))
 
     def calibrations(self, criticality: Criticality) -> tuple[CalibrationSummary | None, ...]:
-        """Return the calibration of each model that may decide, or None if it has none."""
+        """Return the calibration of each model that may be used (None if uncalibrated)."""
         # HIGH steps need all tiers, because a second opinion comes from the tier that did not
         # decide.
         above = (self.l2, self.l3) if criticality is Criticality.HIGH else self._above(criticality)
@@ -169,8 +169,8 @@ class TieredVerifier(Verifier):
     ) -> VerificationResult | None:
         """Verify again with L1 and the strongest tier other than `previous`.
 
-        A lower tier may not pass an output that a higher tier rejected. A suspect output was passed
-        before, so any other tier may verify it.
+        A lower tier may not pass an output that a higher tier rejected. If a committed output is
+        being checked again (`request.is_suspect`), any other tier may verify it.
 
         Args:
             request: The output and its context.
@@ -208,8 +208,8 @@ class TieredVerifier(Verifier):
     ) -> VerificationResult:
         """Run L1, then as many of the tiers `above` as needed to reach a verdict.
 
-        With `goes_above`, an L1 pass is not sufficient. With `was_rejected`, an L1 pass also cannot
-        replace a tier that fails.
+        With `goes_above`, the next tier runs even if L1 passes the output. With `was_rejected`,
+        there is no fallback to a lower tier's verdict if a higher tier gives none.
         """
         started, was_evaded = time.monotonic(), False
         below = verdict = await ask(self.l1, request, bounded=False)

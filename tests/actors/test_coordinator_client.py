@@ -366,6 +366,6 @@ def test_auto_cluster_rejects_settings_that_differ_from_deployment(
         assert resumed
     monkeypatch.setenv("AGENTRAFT_MAX_RUNS", "8")
     with pytest.raises(
-        InvalidConfig, match=r"got other values for encryption_key, max_runs, store\."
+        InvalidConfig, match=r"with other values for encryption_key, max_runs, store\."
     ):
         Cluster.auto(workers=2, store="redis://:other@store:1", encryption_key="A" * 43 + "=")

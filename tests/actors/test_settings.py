@@ -344,7 +344,9 @@ SETTINGS: dict[str, dict[str, Runs | Reaches | ShownBy]] = {
         "outage_timeout_s": ShownBy(
             "actors/test_providers.py", "test_run_reports_waiting_when_short_retries_never_end"
         ),
-        "prices": ShownBy("ray/test_prices.py", "test_workers_and_child_runs_use_the_prices"),
+        "prices": ShownBy(
+            "ray/test_prices.py", "test_custom_prices_apply_on_workers_and_in_child_runs"
+        ),
         "rate_limits": ShownBy(
             "actors/test_rate_limits.py", "test_workers_and_verifiers_share_a_limit"
         ),
@@ -427,7 +429,8 @@ SETTINGS: dict[str, dict[str, Runs | Reaches | ShownBy]] = {
             pauses_after_a_fault, limits(verifier_retry_delay_s=0.6), True, None
         ),
         "max_step_blocks": ShownBy(
-            "runtime/journal/test_guards.py", "test_blocks_are_limited_across_attempts"
+            "runtime/journal/test_guards.py",
+            "test_limit_on_blocked_calls_counts_all_attempts_of_a_step",
         ),
         "max_step_threads": ShownBy(
             "actors/test_worker.py", "test_worker_applies_max_step_threads_of_the_pipeline"
@@ -896,7 +899,7 @@ def test_log_to_driver_applies_to_a_joined_ray_or_is_rejected(
         threading.current_thread(),
         raising=False,
     )
-    with pytest.raises(InvalidConfig, match="log_to_driver must be left unset"):
+    with pytest.raises(InvalidConfig, match="log_to_driver=False has no effect"):
         ray_session.start_or_join(settings_of(log_to_driver=False), None)
 
 

@@ -961,7 +961,7 @@ async def test_verifier_list_includes_calibrated_recall(
     assert (score["recall"]["rate"], score["recall"]["cases"]) == (0.5, 4)
     assert score["recall"]["low"] < 0.5 < score["recall"]["high"]
     assert score["false_positives"]["rate"] == 0.0
-    with pytest.raises(InvalidConfig, match="must be a calibration file"):
+    with pytest.raises(InvalidConfig, match="Cannot read .* as a calibration file"):
         async with served(calibrations=(tmp_path / "none.json",)):
             pass
 

@@ -127,7 +127,7 @@ async def test_approval_of_child_resumes_parent() -> None:
         assert await output(server, "send") == "a letter"
 
 
-async def test_equal_questions_of_two_children_are_answered_by_child_id() -> None:
+async def test_child_run_id_selects_between_identical_questions() -> None:
     async with served(pipelines=PIPELINES, **SETTINGS) as server:
         waits = await waiting(server, "parallel", 2)
         ambiguous = await server.client.post("/v1/runs/r/answer", json={"answer": "book"})
@@ -138,7 +138,7 @@ async def test_equal_questions_of_two_children_are_answered_by_child_id() -> Non
         assert sorted(await output(server, "two_trips")) == ["booked: book", "booked: wait"]
 
 
-async def test_repeated_request_does_not_answer_the_next_child() -> None:
+async def test_resent_answer_is_not_applied_to_the_next_child_run() -> None:
     async with served(pipelines=PIPELINES, **SETTINGS) as server:
         [first] = await waiting(server, "serial")
         request = {"json": {"answer": "book"}, "headers": {"Idempotency-Key": "one"}}
@@ -151,7 +151,7 @@ async def test_repeated_request_does_not_answer_the_next_child() -> None:
         assert await output(server, "both") == ["booked: book", "booked: wait"]
 
 
-async def test_answer_through_parent_obeys_rules_of_child() -> None:
+async def test_answer_sent_to_parent_run_needs_permission_for_child_run() -> None:
     tokens = {name: new_token(name) for name in ("ann", "bob", "eve", "restricted")}
     lines = ";".join(
         line + (" trips" if name == "restricted" else "") for name, (_, line) in tokens.items()

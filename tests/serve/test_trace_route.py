@@ -128,7 +128,7 @@ async def test_trace_rejects_unauthorized_and_invalid_requests() -> None:
             ).status_code == status, path
 
 
-async def test_repeated_view_does_not_read_unchanged_children(
+async def test_viewing_run_again_skips_logs_of_unchanged_child_runs(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with served(pipelines=PIPELINES) as server:

@@ -73,7 +73,7 @@ async def test_run_has_one_trace_with_nested_spans(spans: Spans) -> None:
     assert verdict.attributes["gen_ai.evaluation.score.label"] == "pass"
 
 
-async def test_call_spans_are_children_of_attempt_without_data(
+async def test_call_spans_nest_under_attempt_and_omit_user_data(
     spans: Spans,
 ) -> None:
     async def agent(ctx: StepContext) -> str:
@@ -125,7 +125,7 @@ async def test_trace_context_propagates_from_caller_to_step(
     ]
 
 
-async def test_retry_spans_share_step_and_record_errors(spans: Spans) -> None:
+async def test_attempt_spans_share_one_step_span_and_record_errors(spans: Spans) -> None:
     def flaky(ctx: StepContext) -> str:
         if ctx.attempt == 0:
             raise ValueError("secret")

@@ -80,7 +80,7 @@ async def test_check_replay_rejects_an_encrypted_coordinator() -> None:
         await check_replay(coordinator_for(shop([]), encryption_key=bytes(range(32))), TASK)
 
 
-async def test_check_covers_sync_steps_questions_and_child_runs() -> None:
+async def test_check_replay_covers_sync_steps_questions_and_child_runs() -> None:
     paid: list[int] = []
 
     def pay(ctx: StepContext) -> str:
@@ -97,7 +97,7 @@ async def test_check_covers_sync_steps_questions_and_child_runs() -> None:
     assert (len(run.calls), run.result.output, paid) == (5, "paid", [7])
 
 
-async def test_check_does_not_crash_while_an_effect_is_running() -> None:
+async def test_check_replay_injects_no_crash_inside_a_side_effect() -> None:
     paid: list[str] = []
 
     async def order(ctx: StepContext) -> str:
@@ -113,7 +113,7 @@ async def test_check_does_not_crash_while_an_effect_is_running() -> None:
     )
 
 
-async def test_check_finds_an_effect_outside_the_journal() -> None:
+async def test_check_replay_detects_unrecorded_side_effect() -> None:
     log: list[str] = []
     with pytest.raises(
         AssertionError, match=r"at call 1 \(price\):\n  extra side effects: 'start'$"
@@ -121,7 +121,7 @@ async def test_check_finds_an_effect_outside_the_journal() -> None:
         await check_replay(coordinator_for(shop(log)), TASK, side_effects=log)
 
 
-async def test_check_finds_an_argument_that_changes_on_replay() -> None:
+async def test_check_replay_detects_argument_that_changes_on_replay() -> None:
     counter = itertools.count()
 
     async def look_up(ctx: StepContext) -> str:
@@ -132,7 +132,7 @@ async def test_check_finds_an_argument_that_changes_on_replay() -> None:
         await check_replay(coordinator_for(look_up, limits=Limits(replay_idle_s=0.05)), TASK)
 
 
-async def test_check_finds_state_that_a_call_changes() -> None:
+async def test_check_replay_detects_call_that_mutates_step_state() -> None:
     async def fill(ctx: StepContext) -> str:
         cart: list[str] = []
         await ctx.call(cart.append, "lamp", name="add")
@@ -142,7 +142,7 @@ async def test_check_finds_state_that_a_call_changes() -> None:
         await check_replay(coordinator_for(fill), TASK)
 
 
-async def test_check_needs_a_successful_run_with_calls() -> None:
+async def test_check_replay_requires_a_successful_run_with_calls() -> None:
     async def ask(ctx: StepContext) -> str:
         return await ctx.ask("Which lamp?")
 

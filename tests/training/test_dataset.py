@@ -62,7 +62,7 @@ def test_spans_label_the_sentences_they_overlap(row: dict[str, Any], tmp_path: P
     assert "The shop is in Oslo." in examples[0].pairs[0].evidence
 
 
-def test_wrong_output_without_spans_is_one_example(tmp_path: Path) -> None:
+def test_wrong_output_without_error_spans_becomes_one_example(tmp_path: Path) -> None:
     (example,) = examples_of(read_outputs(write(tmp_path, [ROW]))[0])
     assert example.is_unsupported
     assert [pair.sentence for pair in example.pairs] == [

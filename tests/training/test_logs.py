@@ -51,7 +51,7 @@ def reject_rome(request: VerifyInput) -> VerificationResult:
 
 @pytest.mark.parametrize("size", [1, 100_000])
 @pytest.mark.parametrize("kept", [True, False])
-async def test_rejected_output_is_a_case_only_with_keep_rejected(kept: bool, size: int) -> None:
+async def test_rejected_output_is_exported_only_with_keep_rejected(kept: bool, size: int) -> None:
     store = InMemoryCheckpointStore()
     wrong, right = "in Rome " * size, "in Oslo " * size
     drafts = iter([wrong, right, wrong, right])

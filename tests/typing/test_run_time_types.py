@@ -52,7 +52,7 @@ async def run(fn: Any) -> RunResult:
         return result
 
 
-async def test_sync_step_receives_values_live_and_on_replay() -> None:
+async def test_sync_step_gets_same_call_results_on_first_run_and_replay() -> None:
     seen = []
 
     def step(ctx: SyncStepContext) -> list[int]:
@@ -110,7 +110,7 @@ async def test_returns_option_must_be_a_storable_type() -> None:
     assert "returns must be a type that a step can return" in str(result.error)
 
 
-def test_unknown_keyword_points_to_kwargs() -> None:
+def test_unknown_keyword_error_suggests_kwargs_option() -> None:
     ctx: Any = StepContext(Task("goal"))
     with pytest.raises(
         TypeError, match=r"ctx.call\(\) has no option 'limit'.*kwargs=\{'limit': ...\}"
@@ -122,7 +122,7 @@ def test_unknown_keyword_points_to_kwargs() -> None:
         ctx.once("get", get, "url", name="ann")
 
 
-async def test_sync_current_step_requires_a_thread() -> None:
+async def test_current_step_with_sync_raises_on_the_event_loop() -> None:
     ctx = StepContext(Task("goal"))
     with within(ctx):
         assert await asyncio.to_thread(lambda: current_step(sync=True).call(len, "abc")) == 3

@@ -517,7 +517,7 @@ def test_type_checking_imports_are_resolved(
 
 
 @pytest.mark.parametrize("is_durable", [False, True])
-async def test_verifier_later_steps_and_result_get_returned_value(
+async def test_step_output_reaches_verifier_later_steps_and_result_intact(
     is_durable: bool, tmp_path: Path
 ) -> None:
     judged: list[Any] = []
@@ -577,7 +577,7 @@ async def test_type_mismatch_is_rejected_and_hint_names_the_path() -> None:
     assert "items[0].total" in str(hints[1])
 
 
-def test_task_inputs_that_lose_their_class_are_logged(
+def test_task_input_converted_to_plain_data_logs_a_warning(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     task = Task("t", {"status": Status.PAID, "line": Line("a", Decimal("1.10"))})

@@ -74,5 +74,5 @@ async def test_coincidental_sum_of_source_numbers_is_rejected() -> None:
 
 
 @pytest.mark.parametrize("output", ["It is rated 4.6/5.", "So I've found it: 4.6 out of 5."])
-async def test_rating_scales_and_contractions_are_not_claims(output: str) -> None:
+async def test_rating_scales_and_contractions_need_no_source(output: str) -> None:
     assert await passes(output)

@@ -159,7 +159,7 @@ def test_simulated_false_alarm_rate_matches_theory(
     assert rates[1_800] == pytest.approx(ninth_decile, abs=0.015)
 
 
-async def test_simulated_workflow_keeps_the_rate_with_repeated_requests() -> None:
+async def test_false_alarm_rate_holds_with_grouped_duplicate_cases() -> None:
     generator, stopped = random.Random(0), []
     for _ in range(150):
         some = [
@@ -282,7 +282,7 @@ def test_unusable_cases_are_rejected(some: list[LabelledCase], message: str) -> 
         measure(some)
 
 
-def test_equal_scores_in_one_group_are_not_a_tie() -> None:
+def test_top_score_repeated_within_one_group_can_be_the_threshold() -> None:
     assert measure(cases(LOW[:8]) + cases([0.9] * 3, group="same")).steps["step"].threshold == 0.9
 
 
@@ -307,7 +307,7 @@ def test_skipped_steps_make_no_model_calls() -> None:
     assert "$0.9900" in found.report()
 
 
-def test_concurrency_limit_and_progress() -> None:
+def test_measure_limits_concurrency_and_reports_progress() -> None:
     busy = most = 0
     reports: list[tuple[int, int]] = []
 
@@ -345,7 +345,7 @@ async def test_unsure_llm_rejection_scores_above_its_passes() -> None:
     assert scores == pytest.approx([0.5, 0.6, MAX_SCORE])
 
 
-async def test_llm_rejection_with_unread_windows_is_final() -> None:
+async def test_llm_rejection_of_partly_read_output_gets_max_score() -> None:
     verifier = judge(
         Model(verdict_json("GOAL_DRIFT", 0.6)), window_chars=100, window_overlap_chars=0
     )

@@ -168,7 +168,7 @@ async def test_window_calls_stop_when_budget_runs_out() -> None:
     assert (verdict.short_of, model.asked, verdict.cost.tokens) == ("tokens", 2, 2_020)
 
 
-async def test_unpriced_model_needs_reserve_under_dollar_budget() -> None:
+async def test_dollar_budget_blocks_unpriced_model_unless_reserve_is_set() -> None:
     model = Model()
     verifier = judge(model, prices={})
     refused = await verifier.verify(request(spending=Spending(Allowance(usd=5.0))))

@@ -131,7 +131,7 @@ def test_long_faithful_output_passes() -> None:
         ({"pool": True}, {"pool": False}),
     ],
 )
-def test_contradicting_a_field_raises_the_score(right: Any, wrong: Any) -> None:
+def test_contradicting_a_source_field_makes_output_more_suspect(right: Any, wrong: Any) -> None:
     assert score(wrong, HOTEL) > 5 * score(right, HOTEL)
 
 
@@ -192,7 +192,7 @@ def test_output_without_words_does_not_pass() -> None:
 @pytest.mark.parametrize(
     "edited", ["The ferry will run in winter.", "Work starts in spring and takes 8 years."]
 )
-def test_model_reads_added_and_edited_sentences(edited: str) -> None:
+def test_invented_and_altered_sentences_are_sent_to_the_model(edited: str) -> None:
     model = FixedClassifier()
     paraphrases = (
         "Locals were thanked warmly by their mayor. Councillors backed a crossing. Construction "

@@ -71,7 +71,7 @@ class TestCompleteness:
             )
         ).passed
 
-    async def test_required_matches_keys_sections_or_words(self):
+    async def test_required_items_are_found_as_keys_sections_or_words(self):
         verifier = CompletenessVerifier(["city", "people"])
         assert (await verify_output(verifier, {"city": "Rome", "people": 0})).passed
         assert (await verify_output(verifier, '{"city": "Rome", "people": 0}')).passed
@@ -102,7 +102,7 @@ class TestCompleteness:
         )
         assert verdict.evidence == ("value rome",)
 
-    def test_verifier_without_requirements_is_rejected(self):
+    def test_completeness_verifier_needs_at_least_one_requirement(self):
         with pytest.raises(InvalidConfig):
             CompletenessVerifier()
 
@@ -543,7 +543,7 @@ class TestRecompute:
         assert not (await verify_output(RecomputeVerifier(lambda request: [1]), [1, 1])).passed
         assert not (await verify_output(RecomputeVerifier(lambda request: 1.0), 10**400)).passed
 
-    async def test_custom_equality_and_not_computable(self):
+    async def test_recompute_uses_custom_equality_and_abstains_if_not_computable(self):
         folded = RecomputeVerifier(
             lambda request: "ROME", lambda expected, output: expected == output.upper()
         )

@@ -202,7 +202,7 @@ async def test_generator_of_sources_is_reusable_across_verdicts():
     assert [(await verifier.verify(request)).passed for _ in range(2)] == [True, True]
 
 
-async def test_source_value_in_wrong_slot_is_rejected():
+async def test_source_value_in_wrong_output_field_is_rejected():
     sources = {"name": "Eva", "city": "Rome", "n": 5, "m": 6}
     slots = {"city": lambda request: "Rome", "n": lambda request: [5]}
     assert (await verify_output({"city": "Rome", "n": 5}, sources, slots=slots)).passed
@@ -330,7 +330,7 @@ async def test_json_text_in_sources_is_read_as_data():
         ("Alice wrote line_751 of v2", "see line_751 and _v2_", True),
     ],
 )
-async def test_claims_match_across_spellings(source, output, should_pass):
+async def test_values_match_sources_despite_different_spelling(source, output, should_pass):
     verdict = await verify_output(output, source)
     assert verdict.passed is should_pass, verdict.evidence
 
@@ -437,7 +437,7 @@ def test_extreme_numbers_do_not_cause_a_fault(amount: str, verifier: Verifier) -
         assert asyncio.run(verifier.verify(request)).kind in {VerdictKind.REJECT, VerdictKind.PASS}
 
 
-async def test_text_is_not_searched_again_for_each_divisor(monkeypatch):
+async def test_output_with_many_divisions_is_searched_for_averages_once(monkeypatch):
     pattern = mock.Mock(wraps=_arithmetic._AVERAGE)
     monkeypatch.setattr(_arithmetic, "_AVERAGE", pattern)
     output = "amount / 2 " * 100

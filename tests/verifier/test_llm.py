@@ -362,7 +362,7 @@ def test_newer_models_are_not_sent_a_temperature(provider, model, accepted):
     assert accepts_temperature(provider, model) is accepted
 
 
-async def test_slow_windows_abstain_but_slow_model_is_a_fault():
+async def test_timeout_is_a_fault_in_first_window_and_abstention_later():
     late = VerifierFault(FaultKind.TIMEOUT, "late", "model")
 
     class Slow(Model):

@@ -47,7 +47,7 @@ def test_wrappers_implement_every_verifier_method() -> None:
 # --- panels ---
 
 
-async def test_decided_panel_cancels_and_charges_remaining_calls() -> None:
+async def test_panel_cancels_and_charges_pending_calls_once_vote_is_decided() -> None:
     slow = Model(gate=asyncio.Event())
     panel = QuorumVerifier(
         [judge(Model()), judge(Model(), name="dear"), judge(slow)], rule="k_of_n"
@@ -267,7 +267,7 @@ async def test_cache_contents_are_not_pickled() -> None:
     assert (cached.remembered, pickle.loads(pickle.dumps(cached)).remembered) == (1, 0)
 
 
-async def test_panel_verdict_is_cached_if_all_votes_are() -> None:
+async def test_panel_verdict_is_marked_cached_only_if_every_vote_was_cached() -> None:
     members = [CachedVerifier(judge(Model())) for _ in range(2)]
     panel = QuorumVerifier(members)
     first, again = await panel.verify(request()), await panel.verify(request())

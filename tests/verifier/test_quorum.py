@@ -124,7 +124,7 @@ async def test_veto_panel_needs_k_passes():
     assert (await QuorumVerifier(panel(PASS, ABSTAIN, REJECT), k=1).verify(REQUEST)).kind is REJECT
 
 
-async def test_panel_abstains_if_retry_cannot_pass():
+async def test_panel_abstains_if_retrying_failed_members_cannot_reach_quorum():
     """A retry of the failed member cannot reach the quorum, because the other abstained."""
     assert (
         await QuorumVerifier(panel(ABSTAIN, FAULT), rule="k_of_n", k=2).verify(REQUEST)

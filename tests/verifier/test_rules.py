@@ -258,7 +258,7 @@ async def test_empty_list_passes_if_schema_allows_it():
     ).passed
 
 
-async def test_length_limits_and_required_keywords():
+async def test_length_limits_and_required_keywords_are_enforced():
     assert (await verify_output("abc", min_length=4)).error_type is ErrorType.INCOMPLETE
     assert (await verify_output("abc   ", min_length=4)).error_type is ErrorType.INCOMPLETE
     assert (await verify_output("abcd", min_length=4, max_length=4)).passed

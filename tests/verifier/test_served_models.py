@@ -266,7 +266,7 @@ def test_model_defaults_to_environment_variable(
         ({"gpus": 0}, "gpus must be positive"),
         ({"gpus": 1.5}, "a fraction of one GPU or a whole number"),
         ({"command": "vllm"}, "command must be a list"),
-        ({"nonsense": 1}, "options must be among revision, max_prompt_tokens"),
+        ({"nonsense": 1}, "nonsense. Valid options are revision, max_prompt_tokens"),
         ({"pass_threshold": 1.5}, "pass_threshold must be .* got 1.5"),
         ({"max_windows": 0}, "max_windows must be at least 1, got 0"),
         ({"base_url": "localhost:8000"}, "must be an http:// or https:// address"),
@@ -288,7 +288,7 @@ def test_engine_identity_covers_settings_that_affect_scores() -> None:
     )
 
 
-def test_scaling_and_number_type_do_not_change_the_server_key() -> None:
+def test_server_key_ignores_scaling_and_int_versus_float() -> None:
     assert (
         EngineSettings(model="m", gpus=1, scaling=Scaling(max_replicas=3)).key
         == EngineSettings(model="m").key

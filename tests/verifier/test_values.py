@@ -243,7 +243,7 @@ async def test_changed_data_is_indexed_again() -> None:
         "*24* rooms",
     ],
 )
-async def test_rate_or_markdown_does_not_make_a_number_a_constant(output: str) -> None:
+async def test_unsupported_number_next_to_slash_or_asterisk_is_rejected(output: str) -> None:
     assert await kind_of("The hotel is small.", output) is VerdictKind.REJECT
 
 

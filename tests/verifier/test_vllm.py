@@ -132,7 +132,7 @@ def test_threshold_changes_verdict_and_identity(judge: VLLMVerifier) -> None:
     assert strict.engines() == judge.engines()  # the threshold does not need another engine
 
 
-def test_worst_window_decides_the_verdict(judge: VLLMVerifier) -> None:
+def test_worst_scoring_part_of_long_output_decides_the_verdict(judge: VLLMVerifier) -> None:
     verdict = ask(
         judge,
         lambda texts: scores(*[shares(0.9 if at else 0.2) for at in range(len(texts))]),

@@ -156,7 +156,7 @@ class Calibration:
 
     @cached_property
     def version(self) -> str:
-        """A digest of the calibration. Certificates record it."""
+        """A digest of the calibration, which is logged with the verdicts that use it."""
         return hashlib.sha256(msgspec.json.encode(self, order="sorted")).hexdigest()[:12]
 
     def flaw(self, wanted: FreshCalibration, step: str, now: float) -> str | None:
@@ -232,8 +232,8 @@ class Calibration:
             found = msgspec.convert(contents, cls)
         except (OSError, msgspec.MsgspecError) as error:
             raise InvalidConfig(
-                f"{path} must be a calibration file: {error}. Create one with `agentraft verifier "
-                "calibrate`."
+                f"Cannot read {path} as a calibration file: {error}. Create one with `agentraft "
+                "verifier calibrate`."
             ) from error
         if contents.get("version") != found.version:
             raise InvalidConfig(
@@ -264,7 +264,7 @@ def _block_name(step: str) -> str:
 
 
 def _by_step(cases: Iterable[LabelledCase]) -> dict[str, list[LabelledCase]]:
-    """Return the cases of each step. A case without a group gets its own."""
+    """Return the cases by step name. Each case without a `group` is put in a new group."""
     steps = defaultdict(list)
     for position, case in enumerate(cases):
         steps[_block_name(case.request.step.name)].append(

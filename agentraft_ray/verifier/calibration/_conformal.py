@@ -20,9 +20,10 @@ MAX_SCORE = 1.0
 
 
 def score_of(verdict: VerificationResult) -> float:
-    """Return how suspect a verdict finds the output, from 0 to 1.
+    """Convert a verdict to a score from 0 to 1. Higher means more likely to be wrong.
 
-    Factual rejections, faults and abstentions without a confidence score `MAX_SCORE`.
+    The score is `MAX_SCORE` for an objective rejection (`is_fact`), a verifier fault, or an
+    abstention that has no confidence.
     """
     if verdict.is_fact or verdict.kind is VerdictKind.FAULT:
         return MAX_SCORE

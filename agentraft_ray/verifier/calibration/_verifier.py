@@ -31,8 +31,8 @@ class CalibratedVerifier(Verifier):
     """A verifier that passes an output if its score is within the calibrated threshold.
 
     The threshold can be stricter or more lenient than the verifier's own. It never overrides a
-    fault, a rejection that is a fact or has confidence 1, or an abstention without a confidence. On
-    steps without a threshold, the verifier's own verdict is used.
+    fault, a rejection that is objective (`is_fact`) or has confidence 1, or an abstention without a
+    confidence. On steps without a threshold, the verifier's own verdict is used.
 
     Args:
         verifier: The verifier that was calibrated.
@@ -79,7 +79,7 @@ class CalibratedVerifier(Verifier):
 
     @property
     def has_score(self) -> bool:
-        """False, because a calibrated verifier cannot be calibrated again."""
+        """Whether this verifier can be calibrated. False, because it already is."""
         return False
 
     def uses_model(self, criticality: Criticality) -> bool:

@@ -105,7 +105,7 @@ def serve_environment(settings: EngineSettings, folder: Path) -> dict[str, str]:
 
 
 def describe(settings: EngineSettings, path: str, version: str) -> str:
-    """Return the description of a server that certificates record."""
+    """Return a one-line description of a server's vLLM version, dtype and settings."""
     parts = [
         "vllm",
         version.partition("+")[0],

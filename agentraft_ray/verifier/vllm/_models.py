@@ -55,7 +55,7 @@ class ModelFiles:
 
     Attributes:
         model: The directory or hub id. For an adapter, that of its base model.
-        name: The name of the model or adapter in certificates.
+        name: The name of the model or adapter in verdicts.
         digest: The digest of `model`'s files, or "" if only a remote server has them.
         labels: The label of each output of the model.
         max_prompt_tokens: The default limit on the length of a prompt.
@@ -209,7 +209,7 @@ def _plain(path: Path, name: str, model: str, kind: Kind) -> ModelFiles:
 
 
 def _pair_separator(path: Path, config: dict[str, Any]) -> str:
-    """Return the text that makes one string tokenize like a pair.
+    """Return the separator that joins two texts so that they tokenize like a text pair.
 
     vLLM accepts pairs only for models with one label. Other models receive a single text, in which
     all token types are 0.
@@ -367,7 +367,7 @@ def _digest_of_file(file: str, _size: int, _changed_at: int) -> str:
 
 
 def _fetched(name: str, revision: str) -> Path:
-    """Return a model's directory in the Hugging Face cache, whose layout is documented.
+    """Return a model's directory in the local Hugging Face cache.
 
     Raises:
         InvalidConfig: The model has not been downloaded.

@@ -60,7 +60,8 @@ def without_specials(text: str) -> str:
 def label_shares(seen: Iterable[tuple[str, float]]) -> list[float]:
     """Return the probability of each label, given ``(token, log probability)`` pairs.
 
-    Whitespace around a letter is ignored. A letter that does not appear has probability 0.
+    The model answers with one letter per label. Whitespace around a letter is ignored, and a letter
+    that does not appear has probability 0.
     """
     shares = dict.fromkeys(LETTERS, 0.0)
     for token, logprob in seen:

@@ -149,7 +149,7 @@ class ServedModel:
     async def _score_remotely(
         self, scope: VerdictScope, inputs: Sequence[Input], timeout_s: float
     ) -> Scores | VerifierFault:
-        """Send the request through the rate limits and the breaker that every provider has."""
+        """Score the inputs on the user's server, with rate limits and a circuit breaker."""
         connections, started, endpoint = (
             scope.connections,
             time.monotonic(),
@@ -267,8 +267,8 @@ class VLLMPairClassifier(ServedModel):
 def _settings(files: ModelFiles, kind: Kind, options: EngineOptions) -> EngineSettings:
     if unknown := options.keys() - EngineOptions.__annotations__.keys():
         raise InvalidConfig(
-            f"options must be among {', '.join(EngineOptions.__annotations__)}, got "
-            f"{', '.join(sorted(unknown))}."
+            f"Unknown options: {', '.join(sorted(unknown))}. Valid options are "
+            f"{', '.join(EngineOptions.__annotations__)}."
         )
     values: dict[str, Any] = {"max_prompt_tokens": files.max_prompt_tokens, **options}
     for name in {"command", "server_args"} & values.keys():

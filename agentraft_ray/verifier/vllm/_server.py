@@ -86,7 +86,7 @@ class _ServerError(AgentRaftError):
 
 
 def probe_inputs(settings: EngineSettings) -> list[Input]:
-    """Return a request that every working model can score."""
+    """Return the inputs of a health check, which every working model can score."""
     return [
         ("Numbers: 3 and 8.", "8 is larger.")
         if settings.mode == "score"

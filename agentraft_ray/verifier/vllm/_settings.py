@@ -91,7 +91,7 @@ class EngineSettings(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         model: A directory, or the id of a model in the local Hugging Face cache. For an adapter,
             its base model.
-        mode: See `Mode`.
+        mode: "classify" for texts, "score" for pairs of texts, or "generate" for an instruct model.
         revision: The revision of a model from the hub.
         digest: The digest of the model's files. A server that finds other files does not start. ""
             accepts any.
@@ -161,7 +161,7 @@ class EngineSettings(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def details(self) -> list[str]:
-        """The parts of `flags` other than the mode and the dtype."""
+        """The settings that can change a score, other than the mode and dtype, as strings."""
         parallel = f"{self.whole_gpus} GPUs" if self.gpus > 1 else ""
         parts = [
             f"{self.max_prompt_tokens} tokens",
@@ -178,7 +178,7 @@ class EngineSettings(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def key(self) -> str:
-        """A short name for the server."""
+        """A short hash of the settings that identify the server."""
         # Normalize the numbers, so that gpus=1 and gpus=1.0 name the same server.
         canonical = msgspec.convert(msgspec.to_builtins(self.server), EngineSettings)
         return hashlib.sha256(msgspec.msgpack.encode(canonical)).hexdigest()[:12]

@@ -45,7 +45,7 @@ class _Question(NamedTuple):
 
 
 class _WorstWindow(NamedTuple):
-    """The scores of an output's worst window.
+    """The scores of the part (window) of an output that is least likely to be correct.
 
     Attributes:
         right: The probability that the output is correct.

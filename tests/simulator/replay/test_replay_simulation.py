@@ -65,7 +65,7 @@ def test_regression_seed_passes(seed: int) -> None:
     assert not outcome.invariant, outcome.what
 
 
-def test_smoke_seeds_cover_all_faults_and_entries(smoke: list[Outcome]) -> None:
+def test_smoke_seeds_cover_all_faults_and_call_kinds(smoke: list[Outcome]) -> None:
     seen = sum((outcome.seen for outcome in smoke), Counter[str]())
     expected = {field.name for field in fields(Faults)}
     expected |= {

@@ -9,7 +9,7 @@ from pathlib import Path
 from tests.docs.pages import DOCS, ENVIRONMENT, blocks_of, follow_tutorial
 
 
-def test_fine_tuning_tutorial(tmp_path: Path) -> None:
+def test_fine_tuning_tutorial_runs_and_writes_a_calibration(tmp_path: Path) -> None:
     blocks = [
         replace(block, skip_reason="") if Path(__file__).name in block.skip_reason else block
         for block in blocks_of(DOCS / "tutorials" / "fine-tuned-verifier.md")
