@@ -260,7 +260,7 @@ class CircuitBreakerOpen(AgentRaftError):
     Attributes:
         step: The name of the step, if the breaker stopped a run.
         scope: The scope of the breaker.
-        retry_after_s: The time until the breaker allows a probe, in seconds.
+        retry_after_s: The time until the breaker allows a trial request, in seconds.
     """
 
 

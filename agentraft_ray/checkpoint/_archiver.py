@@ -1,9 +1,10 @@
 """The archiver, which moves finished runs from a Redis server to the archive.
 
-For each file, the archiver announces it in the catalog, writes it, replaces each log with a
-pointer, and publishes it. A log is replaced only if its head is still the one in the file. After a
-crash, the next archiver completes the announced file instead of writing its runs again. A lock
-keeps archivers from duplicating work, but no guarantee depends on it. See decision 0060.
+The archiver registers each new file in the catalog (the server's list of archive files), writes the
+file, replaces each run's log with a pointer to the file, and marks the file as published. A log is
+replaced only if it has not changed since it was copied. After a crash, the next archiver completes
+the registered file instead of writing its runs again. A lock keeps archivers from duplicating work,
+but no guarantee depends on it. See decision 0060.
 """
 
 from __future__ import annotations
@@ -232,7 +233,7 @@ class Archiver:
         return True
 
     async def _export(self, candidates: Sequence[_Candidate]) -> list[_Exported]:
-        """Read the runs in one round trip, omitting any that changed after their meta was read."""
+        """Read the runs' logs in one round trip, omitting runs that have changed meanwhile."""
 
         async def fetch(client: Any) -> list[Any]:
             pipeline = client.pipeline(transaction=False)
@@ -299,7 +300,7 @@ class Archiver:
         return await self._complete(name, entry, index.rows), len(data)
 
     async def _complete(self, name: str, entry: FileEntry, rows: Sequence[IndexRow]) -> int:
-        """Replace a written file's logs with pointers, and publish the file.
+        """Replace each archived log with a pointer to the written file, and publish the file.
 
         Returns:
             The number of runs that moved.
@@ -346,7 +347,10 @@ class Archiver:
             await self._catalog.abandon(file.name, file.entry)
 
     async def _restore(self, strays: Sequence[_Candidate]) -> None:
-        """Finish restoring runs whose retry was interrupted, so they can be archived again."""
+        """Finish copying runs back from the archive after an interrupted retry.
+
+        The runs can then be archived again.
+        """
         for position, meta in strays:
             assert meta.archived is not None
             with contextlib.suppress(ArchiveFileMissing):
@@ -355,7 +359,7 @@ class Archiver:
     # --- Retention ---
 
     async def delete_expired(self) -> None:
-        """Delete the files that have passed their retention, and those without a current row."""
+        """Delete the archive files that have expired or whose runs were all retried or deleted."""
         survey = await self._catalog.survey()
         for file in survey.files:
             if expiry_of(file.name) < survey.now_s:
@@ -375,9 +379,9 @@ class Archiver:
                 await self._catalog.forget(file)
 
     async def _is_referenced(self, file: CatalogFile) -> bool:
-        """Return True if a tombstone may still point to the file.
+        """Return True if a run's metadata on the server may still point to this archive file.
 
-        A withdrawn run's tombstone does so until the run is restored.
+        A retried run keeps that pointer until its log has been copied back to the server.
         """
         for meta in await self._metas(list(file.withdrawn)):
             if isinstance(meta, StoreError) or (

@@ -297,7 +297,7 @@ class Codec:
         depth: int,
         format_key: Callable[[Any], str],
     ) -> None:
-        """Replace the items of a list or dict that msgpack cannot encode directly.
+        """Convert, in place, the items of a list or dict that msgpack cannot encode directly.
 
         `entries` are the container's keys and items. `format_key` is called only to build an error
         path.
@@ -566,7 +566,10 @@ def _reject_nanoseconds(value: Any) -> None:
 
 
 def _zone(value: dt.datetime | dt.time) -> list[Any]:
-    """Return `[zone key or name, is_key, fold]`, or `[]` if the UTC offset is sufficient."""
+    """Return the encoded time zone of a value, or `[]` if the UTC offset is sufficient.
+
+    The list holds the zone's IANA key or name, whether it is a key, and `datetime.fold`.
+    """
     key = "" if value.tzinfo is None else _zone_key(value.tzinfo)
     if key:
         return [key, True, value.fold]
@@ -676,7 +679,7 @@ _SIMPLE: dict[int, Callable[[Any], Any]] = {
 
 
 def is_kept(kind: type) -> bool:
-    """Return True if some values of this type or its subtypes keep their type when encoded.
+    """Return True if the codec can restore values of this type or a subtype with their type.
 
     Data classes are not considered.
     """

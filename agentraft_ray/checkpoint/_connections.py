@@ -243,9 +243,10 @@ class OwnServer(Protocol):
 
 @dataclass(slots=True)
 class WriteConnection:
-    """A connection reserved for writes, with the barrier that makes them durable.
+    """A connection reserved for writes, with the command that waits for their durability.
 
-    `barrier` is None if the server's durability must be checked again.
+    `barrier` is that command (WAIT or WAITAOF), or None if the server's durability must be checked
+    again.
     """
 
     connection: Any
@@ -295,8 +296,9 @@ class ServerConnections:
         """Send packed commands to the server of `key` in one round trip and return the replies.
 
         With `wait_ms`, wait until the writes reach the configured durability. A retried command may
-        write nothing because its first attempt succeeded, which leaves the barrier nothing to wait
-        for. In that case, pass `mark`, a key that is written after the commands.
+        write nothing because its first attempt succeeded, so that WAIT or WAITAOF would return
+        immediately. For a retry, pass `mark`: a key that is written after the commands, so that
+        there is a write to wait for.
 
         Raises:
             RedisError, OSError: The connection failed or durability was not reached. The outcome is
@@ -325,8 +327,8 @@ class ServerConnections:
             isinstance(reply, Exception) for reply in replies
         ):
             raise NotDurableYet(
-                f"{barrier.command} returned {waits[-1]}, but {barrier.replicas} replicas are "
-                "required"
+                f"The write was not confirmed as durable in time: {barrier.command} returned "
+                f"{waits[-1]}, and {barrier.replicas} replicas are required"
             )
         return replies
 
@@ -371,7 +373,7 @@ class ServerConnections:
         return pinned.connection, pinned.barrier
 
     async def repair(self, repair: Repair, scripts: Sequence[str] = ()) -> None:
-        """Perform a recovery action. Failures are ignored because the next attempt hits them."""
+        """Perform a recovery action, ignoring failures, which the next attempt will report."""
         try:
             if repair is Repair.RECONNECT:
                 await self.drop()

@@ -73,10 +73,10 @@ class CommitTally:
 
 
 class Write:
-    """A caller's group of script items with the same operation, and their replies.
+    """A write request: one caller's items for the Lua write script, and their replies.
 
-    The items may be sent in several batches. The caller is woken once, when all replies have
-    arrived.
+    All items have the same operation. They may be sent in several batches. The caller is woken
+    once, when all replies have arrived.
     """
 
     __slots__ = (
@@ -151,7 +151,7 @@ class BatchPart(NamedTuple):
 
 
 class SlotBatch:
-    """The part of a batch that goes to one slot, with its packed command.
+    """The part of a batch that goes to one Redis Cluster slot, with its serialized command.
 
     The command is built once, so that a retry sends identical bytes.
     """
@@ -280,7 +280,7 @@ class GroupCommit:
     def note(self, move: str, run_id: str) -> None:
         """Queue an idempotent update of the run index.
 
-        If the update is lost in a crash, the next sweep repairs the index.
+        If the update is lost in a crash, the next call of `open_runs` repairs the index.
         """
         self._moves += (move, run_id)
         self._wake()
@@ -450,8 +450,7 @@ class GroupCommit:
     async def _move(self, moves: Sequence[str]) -> Repair:
         """Apply index updates, and return the recovery action taken if that failed.
 
-        A failure is not raised, because the index holds only hints, which the sweep in `open_runs`
-        corrects.
+        A failure is not raised, because `open_runs` later corrects stale entries of the run index.
         """
         try:
             await self._index(moves)

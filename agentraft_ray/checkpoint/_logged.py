@@ -1,7 +1,7 @@
-"""The checkpoint and document handling that the built-in run stores share.
+"""Checkpoint and document storage that is shared by the built-in run stores.
 
-Both are encrypted if the logs are. A task's checkpoints are its manually saved ones if it has any,
-and otherwise a view of its run's log.
+Checkpoints and documents are encrypted if the run logs are. If a task has no manually saved
+checkpoints, its checkpoints are read from its run's log.
 """
 
 from __future__ import annotations

@@ -55,7 +55,7 @@ class Barrier:
         return ("WAIT", self.replicas, timeout_ms) if self.command else ()
 
     def kept(self, reply: Any) -> bool:
-        """Return True if the barrier's reply confirms the requested durability."""
+        """Return True if a reply to WAIT or WAITAOF confirms the requested durability."""
         if self.command == "WAITAOF":
             return int(reply[0]) >= 1 and int(reply[1]) >= self.replicas
         return not self.command or int(reply) >= self.replicas
@@ -85,7 +85,7 @@ async def verify_durability(
     node: Any = None,
     replicas: int = 0,
 ) -> Barrier:
-    """Check that the server provides a durability level, and return the write barrier.
+    """Check a server's durability, and return the command that waits for a durable write.
 
     `fsync` requires AOF with `appendfsync always`. A server that syncs later, or hides its
     settings, passes only if it supports WAITAOF and `can_wait` is set. A server that may evict keys
@@ -94,9 +94,9 @@ async def verify_durability(
     Args:
         client: The client of the server.
         wanted: The required durability.
-        can_wait: Whether the caller sends the barrier after each write.
+        can_wait: Whether the caller sends that command (WAIT or WAITAOF) after each write.
         node: The Redis Cluster node to check. By default, every primary is checked.
-        replicas: The minimum number of replicas that the barrier waits for, with `fsync` and
+        replicas: The minimum number of replicas that the command waits for, with `fsync` and
             `replicated(n)`.
 
     Raises:
@@ -149,7 +149,7 @@ async def promotable_replicas(client: Any, connection: Any) -> int:
 
 
 class _Server:
-    """A reader of one server's settings, which treats denied commands as empty results."""
+    """A reader of one server's settings. A command that the server denies gives an empty result."""
 
     def __init__(self, client: AsyncClient, node: Any) -> None:
         self._client = client

@@ -1,6 +1,7 @@
-"""The Lua scripts that fence appends on a Redis server, and the layout of all keys.
+"""The Lua scripts that write run logs on a Redis server, and the layout of all keys.
 
-This module also encodes the scripts' arguments and decodes their replies. It does no I/O.
+The scripts let only a run's current owner append to its log. This module also encodes the scripts'
+arguments and decodes their replies. It does no I/O.
 """
 
 from __future__ import annotations
@@ -64,7 +65,7 @@ def sha1(script: str) -> str:
 
 
 class Op:
-    """The operation codes of `TRANSITION` items. The code is an item's first byte."""
+    """The operation codes of the `TRANSITION` Lua script. Each item starts with its code."""
 
     APPEND = b"\x01"
     ADMIT = b"\x02"
@@ -719,7 +720,10 @@ class Keys:
         )
 
     def core(self, run_id: str) -> tuple[str, str, str]:
-        """Return a run's meta, log and tombstone keys, which suffice for most appends."""
+        """Return the keys of a run's metadata, log and tombstone (its summary after deletion).
+
+        Most appends need no other keys.
+        """
         stem = f"{self.prefix}:{{{run_id}}}:"
         return stem + "meta", stem + "log", stem + "tombstone"
 
@@ -747,7 +751,7 @@ class Keys:
         return f"{self.prefix}:queue:{{{owner}}}"
 
     def is_ours(self, key: str) -> bool:
-        """Return True if the key matches one of the patterns of this class."""
+        """Return True if the key has the form of a key that AgentRaft uses under this prefix."""
         if key in {*self.index, self.catalog, self.archiver, self.documents}:
             return True
         head, _, rest = key.partition(":{")
@@ -782,7 +786,7 @@ def _append_header(
 
 
 def append_item(entry: AppendEntry, leased: bool, keys: Keys) -> tuple[bytes, tuple[str, ...]]:
-    """Encode an append as a script item, and return it with the keys that it touches.
+    """Encode an append for the Lua write script, and return it with the keys that it touches.
 
     `leased` is True if the entry claims the run from an owner whose lease is alive.
     """
@@ -823,7 +827,7 @@ def append_item(entry: AppendEntry, leased: bool, keys: Keys) -> tuple[bytes, tu
 
 
 def admit_item(new: NewRun, nonce: bytes) -> bytes:
-    """Encode a new run as a script item. `nonce` lets the script recognize a retry."""
+    """Encode a new run for the Lua write script. `nonce` lets the script recognize a retry."""
     claim = new.claim
     token, head, append_id = (
         (NO_OWNER, new.head, b"")

@@ -153,7 +153,7 @@ class ServerCalls:
         return connect(self._address.url, **kwargs)
 
     async def verify(self, client: Any, node: Any = None, replicas: int = 0) -> Barrier:
-        """Check the server's durability and return the barrier to send after writes."""
+        """Check the server's durability, and return the command that waits for a durable write."""
         return await verify_durability(
             client, self._address.durability, can_wait=True, node=node, replicas=replicas
         )
@@ -164,7 +164,7 @@ class ServerCalls:
             await runtime_threads.run(self._address.server.ensure)
 
     async def close(self) -> None:
-        """Finish this loop's calls, close its connections, and leave the embedded server."""
+        """Finish this loop's calls, close its connections, and stop using the embedded server."""
         with self._blocking_lock:
             client, self._blocking = self._blocking, None
         if client is not None:
@@ -241,7 +241,7 @@ class ServerCalls:
         await self.read(load, "")
 
     async def write_script(self, script: str, keys: Sequence[str], args: Sequence[Any]) -> Any:
-        """Run an idempotent script in the run index's slot, and wait until it is durable."""
+        """Run an idempotent script on the run index's server, and wait until it is durable."""
         return await self.call_as_writer(
             keys[0],
             pack("EVAL", script, len(keys), *keys, *args),
@@ -289,7 +289,7 @@ class ServerCalls:
             self._finish_read()
 
     def _finish_read(self) -> None:
-        """Finish a blocking read, and schedule leaving the server if the store is closed.
+        """Finish a blocking read. If the store is closed, release the embedded server later.
 
         A read from a closed store, such as loading the steps of a result, may have started the
         embedded server.

@@ -1,11 +1,11 @@
 """The store interfaces, `RunStore` and `CheckpointStore`.
 
 A `RunStore` holds run logs that only their owner can extend. A `CheckpointStore` is simpler and
-only mirrors commits.
+only receives a copy of each committed step output.
 
 To add a store, implement `RunStore`, test it with `agentraft_ray.testing.store_conformance`, and
-pass it as `wrap(store=...)`. The reference implementations of fencing are in `_scripts.py` (Lua,
-for Redis) and `memory.py`.
+pass it as `wrap(store=...)`. The reference implementations of the ownership check (fencing) are in
+`_scripts.py` (Lua, for Redis) and `memory.py`.
 
 A log is a hash-chained list of records. The records are opaque to the store, which only controls
 who may append, at which position, and that each append happens once. Every call that changes a log
@@ -82,7 +82,7 @@ class ArchivePointer(NamedTuple):
     size_bytes: int
 
     def encode(self) -> bytes:
-        """Encode the pointer for storage in a tombstone."""
+        """Encode the pointer as bytes, which the server keeps in place of the archived log."""
         return " ".join(map(str, self)).encode()
 
     @classmethod
@@ -105,13 +105,14 @@ class RunMeta(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The store's metadata for one run.
 
     Attributes:
-        token: The token of the current owner.
+        token: The fencing token of the coordinator that may append to the log.
         index: The number of records in the log.
         head: The hash of the chain of all records.
         status: Whether the run is open, waiting ("parked") or finished.
         admission: The digest of the task.
         outcome: How the run ended, or "" if it has not finished.
-        expired: Whether only the tombstone is left. `index` is then 0.
+        expired: Whether the log was deleted and only a summary (the tombstone) is left. `index` is
+            then 0.
         size_bytes: The size of the records and blobs.
         archived: The location of the log, if the store reads it from the archive.
     """
@@ -128,7 +129,7 @@ class RunMeta(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Admission(NamedTuple):
-    """The result of `RunStore.admit`.
+    """The result of `RunStore.admit`, which creates a run unless it exists.
 
     Attributes:
         created: Whether this call created the run.
@@ -150,8 +151,9 @@ class NewRun(msgspec.Struct, frozen=True, array_like=True, gc=False):
         blobs: The name and content of each blob.
         nonce: A random value that makes the request safe to resend after an unknown outcome. The
             retry then reports `created` too.
-        claim: The append, without blobs, by which the first owner claims the run. A store may write
-            it together with the new run to save a write. The returned `meta` shows whether it did.
+        claim: The append, without blobs, that gives the run its first owner. A store may write this
+            append together with the new run to save a write. The returned `meta` shows whether the
+            store did so.
         label: Opaque data for run lists. See `RunStore.list_labels`.
     """
 
@@ -166,11 +168,11 @@ class NewRun(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def records(self) -> tuple[bytes, ...]:
-        """The first record, followed by the records of the claim."""
+        """The first record, followed by the records in `claim`, if there is one."""
         return (self.record,) if self.claim is None else (self.record, *self.claim.records)
 
     def meta(self) -> RunMeta:
-        """Return the metadata that the run has once it is created and claimed."""
+        """Return the metadata that the run has once it is created and `claim` is appended."""
         token, head = (
             (NO_OWNER, self.head) if self.claim is None else (self.claim.token, self.claim.new_head)
         )
@@ -425,7 +427,7 @@ class CheckpointStore(ABC):
 
 
 class RunStore(ABC):
-    """The interface of a store for durable, fenced run logs.
+    """The interface of a durable store in which only a run's owner can append to its log.
 
     Any number of runs may call the store concurrently, and the store batches their appends.
 
@@ -542,7 +544,7 @@ class RunStore(ABC):
     async def meta(self, run_id: str) -> RunMeta | None:
         """Return a run's metadata, or None if the run does not exist.
 
-        The metadata of an expired run comes from its tombstone.
+        The metadata of an expired run comes from its tombstone, the summary that outlives its log.
 
         Args:
             run_id: The id of the run.
@@ -626,7 +628,7 @@ class RunStore(ABC):
 
     @abstractmethod
     async def notify(self, owner: str, run_id: str) -> None:
-        """Append a run id to an owner's queue, if the owner's lease is alive.
+        """Add a run id to the queue of runs that an owner should check, if its lease is alive.
 
         The queue is only a hint and need not be durable, because commands stay in their run's inbox
         until an append removes them.
@@ -638,7 +640,7 @@ class RunStore(ABC):
 
     @abstractmethod
     async def read_queue(self, owner: str, cursor: str, timeout_s: float) -> tuple[str, list[str]]:
-        """Wait for entries in an owner's queue.
+        """Wait for entries in the queue of runs that an owner should check. See `notify`.
 
         Reading again with the same cursor returns the same entries.
 
@@ -730,13 +732,13 @@ class RunStore(ABC):
     async def list_runs(
         self, part: RunPart, count: int, before: RunPlace | None = None
     ) -> list[RunPlace]:
-        """Return one page of a partition of the run index, newest first.
+        """Return one page of the runs with a given status, newest first.
 
         A caller that lists unfinished runs before finished ones sees every run in at least one
         list, although a run that has only just finished may not be listed as finished yet.
 
         Args:
-            part: The partition to list.
+            part: "unfinished", "finished", "failed" or "cancelled".
             count: The page size. A shorter page is the last one.
             before: The last entry of the previous page, or None for the first page.
         """
@@ -747,7 +749,7 @@ class RunStore(ABC):
         """Return the same page as `list_runs`, with each run's label (b"" if it has none).
 
         Args:
-            part: The partition to list.
+            part: "unfinished", "finished", "failed" or "cancelled".
             count: The page size. A shorter page is the last one.
             before: The last entry of the previous page, or None for the first page.
         """
@@ -772,7 +774,7 @@ class RunStore(ABC):
 
     @abstractmethod
     async def delete_run(self, run_id: str) -> int:
-        """Delete a finished run's log and blobs, but keep its tombstone.
+        """Delete a finished run's log and blobs, but keep a summary that reserves its id.
 
         Args:
             run_id: The id of the run.
@@ -967,7 +969,8 @@ class PruneReport:
 async def prune(store: RunStore, *, older_than_s: float = 0, dry_run: bool = False) -> PruneReport:
     """Delete the logs of finished runs.
 
-    A pruned run keeps its tombstone, so that its id is not accidentally run again.
+    A pruned run keeps a small summary (its tombstone), so that its id is not accidentally run
+    again.
 
     Args:
         store: The store to prune.

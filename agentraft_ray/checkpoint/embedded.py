@@ -454,9 +454,9 @@ class EmbeddedServer:
             return self.url
 
     def leave(self) -> None:
-        """Stop using the server, and shut it down if this was its last user.
+        """Stop using the server, and shut it down if no other user remains.
 
-        Does nothing if this object has not joined.
+        Does nothing if this object is not registered as a user of the server.
 
         Raises:
             StoreUnavailable: Timed out waiting for another process to start or stop the server.
@@ -688,9 +688,10 @@ def _leave_all() -> None:
 
 
 def _reset_after_fork() -> None:
-    """Reset all handles in a forked child, which is not a user until it joins explicitly.
+    """Reset all `EmbeddedServer` objects in a forked child process.
 
-    Otherwise the server would keep running for the child after the parent has left.
+    The child must call `ensure` to become a user of a server. Otherwise the server would keep
+    running for the child after the parent has stopped using it.
     """
     for server in list(_instances):
         # Another thread of the parent may have held the lock during the fork.

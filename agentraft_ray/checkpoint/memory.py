@@ -126,7 +126,7 @@ class LogTable:
         blobs: Sequence[tuple[bytes, bytes]] = (),
         nonce: bytes = b"",
     ) -> Admission:
-        """Create a run with its first record, unless the run or its tombstone exists.
+        """Create a run with its first record, unless the id is in use or reserved.
 
         Args:
             run_id: The id of the run.
@@ -165,7 +165,7 @@ class LogTable:
     def is_duplicate(self, row: RunRow, entry: AppendEntry) -> bool:
         """Return True if this exact append is the last one in the log.
 
-        Appends of earlier owners need no deduplication, because those owners are fenced.
+        Appends of earlier owners need no deduplication, because the store rejects them anyway.
 
         Args:
             row: The stored state of the run.
@@ -258,7 +258,7 @@ class LogTable:
         return Answer(kind, tombstone.token, 0, tombstone.head)
 
     def delete_run(self, run_id: str) -> int:
-        """Delete a finished run except for its tombstone, and return the bytes freed.
+        """Delete a finished run's log, keep a summary of the run, and return the bytes freed.
 
         Raises:
             StoreError: The run is not finished.
@@ -277,7 +277,7 @@ class LogTable:
     # --- Reading ---
 
     def meta(self, run_id: str) -> RunMeta | None:
-        """Return a run's metadata, from its tombstone if necessary, or None if it is unknown."""
+        """Return a run's metadata, even if its log was deleted, or None if the run is unknown."""
         row = self._row(run_id)
         if row is not None:
             return row.meta()
@@ -330,10 +330,10 @@ class LogTable:
     def list_runs(
         self, part: RunPart, count: int, before: RunPlace | None = None
     ) -> list[RunPlace]:
-        """Return one page of a partition of the run index, newest first.
+        """Return one page of the runs with a given status, newest first.
 
         Args:
-            part: The partition to list.
+            part: "unfinished", "finished", "failed" or "cancelled".
             count: The page size. A shorter page is the last one.
             before: The last entry of the previous page, or None for the first page.
         """
@@ -494,7 +494,10 @@ class LogTable:
         del self.runs[run_id], self.finished_at[run_id]
 
     def _forget_expired(self) -> None:
-        """Drop expired runs and tombstones, which come first in their finish-ordered dicts."""
+        """Delete the logs and the summaries (tombstones) whose retention period has passed.
+
+        Both dicts are ordered by finish time, so the expired entries come first.
+        """
         for run_id in list(itertools.takewhile(self._is_expired, self.finished_at)):
             self._drop(run_id)
         for run_id in list(
@@ -596,7 +599,10 @@ class InMemoryCheckpointStore(LoggedCheckpointStore):
             return self.table.append(entry)
 
     def append_now(self, entries: Sequence[AppendEntry]) -> list[Answer] | None:
-        """Perform appends synchronously, or return None if a subclass overrides appending."""
+        """Perform appends synchronously, and return their outcomes.
+
+        If a subclass overrides the append methods, return None and write nothing.
+        """
         if (
             type(self).append is not InMemoryCheckpointStore.append
             or type(self).append_many is not RunStore.append_many
@@ -770,10 +776,10 @@ class InMemoryCheckpointStore(LoggedCheckpointStore):
     async def list_runs(
         self, part: RunPart, count: int, before: RunPlace | None = None
     ) -> list[RunPlace]:
-        """Return one page of a partition of the run index, newest first.
+        """Return one page of the runs with a given status, newest first.
 
         Args:
-            part: The partition to list.
+            part: "unfinished", "finished", "failed" or "cancelled".
             count: The page size. A shorter page is the last one.
             before: The last entry of the previous page, or None for the first page.
         """
@@ -786,7 +792,7 @@ class InMemoryCheckpointStore(LoggedCheckpointStore):
         """Return the same page as `list_runs`, with each run's label.
 
         Args:
-            part: The partition to list.
+            part: "unfinished", "finished", "failed" or "cancelled".
             count: The page size. A shorter page is the last one.
             before: The last entry of the previous page, or None for the first page.
         """
@@ -807,7 +813,7 @@ class InMemoryCheckpointStore(LoggedCheckpointStore):
             return self.table.count_finished()
 
     async def delete_run(self, run_id: str) -> int:
-        """Delete a finished run except for its tombstone, and return the bytes freed."""
+        """Delete a finished run's log, keep a summary of the run, and return the bytes freed."""
         with self._lock:
             return self.table.delete_run(run_id)
 
@@ -825,7 +831,7 @@ class InMemoryCheckpointStore(LoggedCheckpointStore):
 
     @property
     def history_s(self) -> int:
-        """How many seconds the store keeps the log or tombstone of a finished run."""
+        """How many seconds the store keeps the log or the summary of a finished run."""
         return max(self.limits.retention_s, self.limits.idempotency_ttl_s)
 
     def _unexpired_table(self, name: str) -> dict[str, bytes]:

@@ -97,7 +97,7 @@ _MIN_CHUNK = 50  # Fetch extra entries, because some may be stale.
 class RunIndex:
     """The run index: one sorted set per `RunPart`, scored by server time in microseconds.
 
-    Entries are only hints, and readers correct stale ones.
+    An entry may be stale, so readers check it against the run's metadata and correct it.
     """
 
     def __init__(self, calls: ServerCalls, keys: Keys, metas: Metas) -> None:
@@ -117,7 +117,7 @@ class RunIndex:
     async def list_labels(
         self, part: RunPart, count: int, before: RunPlace | None
     ) -> list[tuple[RunPlace, bytes]]:
-        """Return one page of a partition with each run's label, newest first."""
+        """Return one page of the runs with the status `part`, and their labels, newest first."""
         state = await self.indexed()
         found: list[tuple[RunPlace, bytes]] = []
         while len(found) < count:
@@ -175,9 +175,9 @@ class RunIndex:
     async def _in_part(
         self, state: LoopState, part: RunPart, run_ids: Sequence[str], *, with_labels: bool = False
     ) -> dict[str, bytes]:
-        """Return the runs that belong to this partition, with their labels if requested.
+        """Return the runs whose status matches `part`, with their labels if requested.
 
-        Index corrections are queued for the other runs.
+        The index entries of the other runs are stale, so corrections are queued for them.
         """
         found: dict[str, bytes] = {}
         absent = []
@@ -205,7 +205,7 @@ class RunIndex:
         return found
 
     async def _note_end(self, state: LoopState, run_id: str) -> None:
-        """Queue the index update for a finished run, using the expiry that its writer set."""
+        """Queue the index update for a finished run, with the outcome and expiry on the server."""
         key = self._keys.run(run_id).meta
         outcome, ttl_ms = await self._calls.read(
             lambda client: (
@@ -237,10 +237,10 @@ class RunIndex:
 
 
 def _unless_foreign(reply: Any) -> Any:
-    """Return a pipeline reply, None for a wrong-type error, or raise any other error.
+    """Return a pipeline reply, or None if it is a wrong-type error. Raise any other error.
 
-    A foreign value at one run's key must not hide the other runs. Reading that run directly still
-    raises `ForeignKey`.
+    If another program has overwritten one run's key, the other runs must stay visible. Reading that
+    run directly still raises `ForeignKey`.
     """
     if not isinstance(reply, Exception):
         return reply
@@ -256,9 +256,10 @@ def _chunks(names: Sequence[bytes]) -> Iterator[list[str]]:
 
 
 class RedisCheckpointStore(LoggedCheckpointStore):
-    """A store of durable, fenced run logs on Redis 6.2 or later, or on Valkey.
+    """A store of durable run logs on Redis 6.2 or later, or on Valkey.
 
-    Appends of all runs on one event loop share a group commit. The store connects on first use.
+    Only a run's current owner can append to its log. The appends of all runs on one event loop are
+    sent in shared batches. The store connects on first use.
 
     Args:
         url: The server URL. Redis Sentinel and Redis Cluster URLs are supported.
@@ -363,15 +364,15 @@ class RedisCheckpointStore(LoggedCheckpointStore):
             kind = await self._calls.call_as_writer(key, pack("TYPE", key))
             if kind not in {b"none", ours}:
                 raise ForeignKey(
-                    f"Key {key!r} holds a {kind.decode()} that AgentRaft did not write. Choose "
-                    "another prefix=.",
+                    f"Key {key!r} holds a {kind.decode()} that AgentRaft did not write. Pass a "
+                    "different prefix= to the store.",
                     key=key,
                 )
         denied = await self._calls.run_script(DENIED, (self.keys.run("probe").log,), ())
         if denied:
             names = ", ".join(name.decode() for name in denied)
             raise StoreError(
-                f"The store's user at {self._calls.shown_url} may not use {names}. Grant these "
+                f"The Redis user at {self._calls.shown_url} may not use {names}. Grant these "
                 f"commands on the keys {self.keys.prefix}:*"
             )
         # Check every server, because a writer checks only the servers that it writes to.
@@ -460,7 +461,7 @@ class RedisCheckpointStore(LoggedCheckpointStore):
     async def _reopen_archived(
         self, entry: AppendEntry, answer: Answer | StoreError
     ) -> Answer | StoreError:
-        """Restore an archived run that an entry tried to reopen, and resend the entry."""
+        """Copy an archived run back to the server if `entry` reopens it, and resend the entry."""
         for _ in range(_MAX_RESTORES):
             if not isinstance(answer, Answer) or answer.kind is not AnswerKind.FINISHED:
                 return answer
@@ -556,7 +557,7 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         ]
 
     async def delete_run(self, run_id: str) -> int:
-        """Delete a finished run except for its tombstone, and return the bytes freed."""
+        """Delete a finished run's log, keep a summary of the run, and return the bytes freed."""
         state, keys = await self._calls.loop_state(), self.keys.run(check_run_id(run_id))
         reply = await state.writer.submit(one_write(Op.DELETE, run_id, (b"",), keys))
         pointer, is_last = None, False
@@ -826,10 +827,10 @@ class RedisCheckpointStore(LoggedCheckpointStore):
     async def list_runs(
         self, part: RunPart, count: int, before: RunPlace | None = None
     ) -> list[RunPlace]:
-        """Return one page of a partition of the run index, newest first.
+        """Return one page of the runs with a given status, newest first.
 
         Args:
-            part: The partition to list.
+            part: "unfinished", "finished", "failed" or "cancelled".
             count: The page size. A shorter page is the last one.
             before: The last entry of the previous page, or None for the first page.
         """
@@ -841,7 +842,7 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         """Return the same page as `list_runs`, with each run's label.
 
         Args:
-            part: The partition to list.
+            part: "unfinished", "finished", "failed" or "cancelled".
             count: The page size. A shorter page is the last one.
             before: The last entry of the previous page, or None for the first page.
         """
@@ -962,7 +963,7 @@ class RedisCheckpointStore(LoggedCheckpointStore):
 
     @property
     def history_s(self) -> int:
-        """How many seconds the store keeps the log, tombstone or archive of a finished run."""
+        """How many seconds the store keeps the log, summary or archived copy of a finished run."""
         return max(self.limits.retention_s, self.limits.idempotency_ttl_s, self.archive.retention_s)
 
     async def read_table(

@@ -1,9 +1,10 @@
 """Auditing of a run's log, without the pipeline's code or a cluster.
 
 An audit checks that the hash chain is intact, that each record is valid after the records before
-it, and that all outputs and arguments match their digests. Every commit must have a passing verdict
-on exactly its output and its step's trace. Every guarded effect must have started with a passing
-verdict from each of its rules on exactly its arguments.
+it, and that all outputs and arguments match their digests. Every committed output must have a
+passing verdict for exactly that output and the calls that its step made. Every guarded effect (a
+call with side effects) must have passed all rules of its guard, with exactly the same arguments,
+before it started.
 
 An audit cannot tell whether a verdict was correct, or whether someone with write access to the
 store has forged the whole log.
@@ -263,7 +264,10 @@ async def _audit_records(
 async def _check_output(
     found: _Findings, index: int, record: Record, payload: Payload, blob: Blob
 ) -> None:
-    """Check that a payload exists and matches its digest. No other code audits blobs."""
+    """Report a problem if a record's payload is missing or does not match its digest.
+
+    This is the only place where an audit checks blobs.
+    """
     try:
         data = payload.data if payload.data is not None else await blob(payload)
     except AgentRaftError as error:

@@ -47,7 +47,10 @@ async def cases_of_run(logs: RunLogs, run_id: str) -> list[LabelledCase]:
 
 
 class _Candidate(NamedTuple):
-    """The verifier input for an output, and a group id shared by all outputs for one request."""
+    """An output that may become a labelled case.
+
+    `request` is its verifier input. `group` is an id shared by all outputs for the same request.
+    """
 
     request: VerifyInput
     group: str
@@ -72,14 +75,14 @@ class _Reader:
         self._traces: dict[int, Trace] = {}  # The trace of each step's latest output.
 
     def note_trace(self, state: RunState, record: Record) -> None:
-        """Remember the trace of the output in `record`, given the state before the record."""
+        """Remember the calls that led to the output in `record`. `state` precedes the record."""
         if isinstance(record, OutputProposed | StepCommitted | AttemptRejected):
             about = record if isinstance(record, OutputProposed) else record.certificate
             if isinstance(record, OutputProposed) or about.step not in state.proposed:
                 self._traces[about.step] = state.trace_of(about.step, about.sample)
 
     def _key(self, step: int, output: bytes) -> tuple[int, bytes]:
-        """Return the identity of a case: the step, its output and the evidence in its trace."""
+        """Return a case's key: the step, its output, and a digest of its non-model calls."""
         return step, output + self._traces.get(step, EMPTY_TRACE).evidence
 
     async def take(self, record: Any, position: int) -> None:

@@ -245,7 +245,7 @@ class Client:
         return replace(view, child_waits=await self._child_waits(fold.state))
 
     async def _child_waits(self, state: RunState) -> tuple[WaitView, ...]:
-        """Return the decisions that the waiting descendants of a run need."""
+        """Return the human decisions for which a run's descendants are waiting."""
         found: list[tuple[WaitView, ...]] = []
         pending = await self._waiting_children(state)
         while pending and len(found) < MAX_SHOWN_CHILD_RUNS:
@@ -278,7 +278,7 @@ class Client:
         return found[1:]
 
     async def _parent_of(self, run_id: str) -> str:
-        """Return a run's parent, or an unfinished fork of it if the parent has finished."""
+        """Return the id of a run's parent or, if that has finished, of an unfinished fork of it."""
         parent = (await self.logs.first_record(run_id)).task.parent
         parents = [parent, *await added_parents(self.logs, run_id)] if parent else []
         metas = await self.store.metas(parents) if len(parents) > 1 else []
@@ -627,7 +627,7 @@ class Client:
     async def answer_exactly(
         self, run_id: str, asked: WaitView, answer: str, *, by: str = "", command_id: str = ""
     ) -> None:
-        """Answer a question that `question` returned, and never a later question.
+        """Answer the given question, and fail if it has since been closed or replaced.
 
         Args:
             run_id: The id of the run that was passed to `question`.
@@ -802,7 +802,7 @@ class Client:
         return await self.store.archive_finished(older_than_s)
 
     async def prune(self, *, older_than_s: float = 0, dry_run: bool = False) -> PruneReport:
-        """Delete the logs of finished runs. A tombstone keeps each id reserved.
+        """Delete the logs of finished runs. Their ids stay reserved.
 
         Args:
             older_than_s: The minimum time since a run finished, in seconds.
@@ -846,7 +846,7 @@ class Client:
             )
 
     async def _is_fork_at(self, run_id: str, origin: str, step: str) -> bool:
-        """Return True if a run is a completely copied fork of `origin` at `step`."""
+        """Return True if a run is a fork of `origin` at `step` whose log has been fully copied."""
         meta, first = await require_run(self.logs, run_id), await self.logs.first_record(run_id)
         is_whole = first.forked_from is not None and not is_partial(first.forked_from, meta)
         return (

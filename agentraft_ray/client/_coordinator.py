@@ -59,9 +59,9 @@ class Submitted(NamedTuple):
 async def background_result(
     work: asyncio.Task[RunResult], run_id: str, steps_total: int
 ) -> RunResult:
-    """Wait, from any event loop, for the task that follows a background run.
+    """Return the result of a background run by awaiting `work`, from any event loop.
 
-    If that task is cancelled, return a result with the status "waiting".
+    If `work` is cancelled, return a result with the status "waiting".
     """
     started = time.perf_counter()
     if not work.done() and work.get_loop() is asyncio.get_running_loop():
@@ -96,7 +96,8 @@ class ManagerConnection(Protocol):
     ) -> RunResult:
         """Start or resume a run, and return its result when it finishes or has to wait.
 
-        If `on_waiting` is given, a wait is reported to it and the call continues.
+        If `on_waiting` is given, it is called when the run has to wait, and this call does not
+        return at that point.
         """
 
     async def submit(
@@ -120,7 +121,7 @@ class ManagerConnection(Protocol):
         """
 
     async def close(self) -> None:
-        """Suspend the runs of this process, or stop following those of a cluster."""
+        """Suspend the runs that execute in this process, or stop waiting for runs on a cluster."""
 
 
 Rewrap = Callable[[Pipeline | str], "Coordinator"]
@@ -159,7 +160,7 @@ class Coordinator:
         self.rewrap = rewrap
 
     def __new__(cls, *args: object, **_: object) -> Coordinator:
-        """Reject the constructor call of the first SDK with an error that names its replacement."""
+        """Reject `Coordinator(pipeline, ...)` with an error that points to `wrap`."""
         if args and isinstance(args[0], Pipeline):
             raise InvalidConfig(
                 "A Coordinator must be created with wrap(). Use wrap(pipeline, config=config)."
@@ -351,8 +352,8 @@ class Coordinator:
     async def recover(self, run_id: str) -> RunHandle:
         """Resume an existing run in the background, like `submit`.
 
-        A run that is waiting because it repeatedly crashed its owner, or because its log was
-        rewound, needs `resume` instead.
+        A run that is waiting because it repeatedly crashed its coordinator, or because its log has
+        lost records, needs `resume` instead.
 
         Raises:
             RunNotFound: There is no such run.
@@ -392,8 +393,9 @@ class Coordinator:
             run_id: The id of the run.
             budget: Higher limits for the run. Earlier spending still counts.
             by: The name to record in the log.
-            fresh: Whether to replay none of the failed step's calls. By default they are replayed
-                through the turn of its last effect.
+            fresh: Whether to discard all recorded calls of the failed step. By default, the
+                recorded results are reused up to the step's last effect, including the calls that
+                ran in parallel with it or in the same agent turn.
 
         Raises:
             AgentRaftError: The run has succeeded, is running or is waiting. See also `recover`.

@@ -56,7 +56,7 @@ _INTERRUPT_DRAIN_S = 10.0  # The time for an interrupted `run_sync` to release i
 
 
 class _Host:
-    """The manager of one event loop, and the tasks that wait for its background runs."""
+    """One event loop's `RunManager`, and the asyncio tasks that await its background runs."""
 
     def __init__(self, manager: RunManager[LocalPipeline], hosted: LocalPipeline) -> None:
         self.manager = manager
@@ -93,9 +93,9 @@ class _Host:
 
 
 class _Caller:
-    """The `Follower` for a task in this process that is waiting for a run.
+    """A caller in this process that waits for a run's result. Implements `Follower`.
 
-    It holds the owner's lease from `start` until `result` returns.
+    It keeps this process's lease in the store alive from `start` until `result` returns.
     """
 
     __slots__ = (
@@ -252,7 +252,7 @@ class _Caller:
         return True
 
     def _stop_following(self, run: ManagedRun[Any]) -> None:
-        """End the call with a waiting result, unless the run has continued meanwhile."""
+        """Give the caller a "waiting" result, unless the run has continued in the meantime."""
         is_idle = run.is_gone or (run.ready is None and run.machine.idle)
         if (
             self._outcome is None
@@ -277,7 +277,7 @@ class _Caller:
 
 
 class _LoopState:
-    """The state of one event loop: its host, and the number of `run_sync` calls that use it."""
+    """One event loop's `_Host`, and the number of `run_sync` calls that use the loop."""
 
     def __init__(self) -> None:
         self.host: _Host | None = None
@@ -286,7 +286,7 @@ class _LoopState:
 
 
 class LocalConnection:
-    """A `ManagerConnection` to run managers in this process.
+    """A `ManagerConnection` for runs that execute in this process.
 
     Args:
         compiled: The pipeline.
@@ -429,7 +429,7 @@ class LocalConnection:
                 self._known.remember(run_id, Acknowledged(meta.token, meta.index, meta.head))
 
     def block_on(self, work: Coroutine[Any, Any, T], *, may_block_loop: bool = False) -> T:
-        """Run a coroutine to completion on a background event loop that the process keeps."""
+        """Run a coroutine to completion on this process's long-lived background event loop."""
         with contextlib.suppress(RuntimeError):
             asyncio.get_running_loop()  # Raises RuntimeError if no loop is running.
             if not may_block_loop:

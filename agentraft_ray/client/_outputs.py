@@ -361,7 +361,7 @@ async def _output_view(
 
 
 def _highlights(shown: DisplayText, certificate: Certificate | None) -> tuple[tuple[int, int], ...]:
-    """Return the ranges of a text that hold the offending values of a verdict."""
+    """Return the ranges of a text that contain the values to which a verifier objected."""
     if certificate is None or certificate.passed or certificate.remarks is None:
         return ()
     values = sorted(offending_values(certificate.remarks.evidence), key=len, reverse=True)

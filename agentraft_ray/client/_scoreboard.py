@@ -84,9 +84,9 @@ class Scoreboard:
     def note(self, record: Record, run_id: str = "") -> None:
         """Count the verdict in a record, if there is one.
 
-        For an output that waits for review, a pass is counted at the commit. Any other verdict is
-        counted when the output is proposed, and not again when a human approves it. If `run_id` is
-        given, verdicts that a fork copied from another run are skipped.
+        Each verdict is counted once. If an output waits for human review, a passing verdict is
+        counted when the output is committed, and any other verdict when the wait starts. If
+        `run_id` is given, verdicts that a fork copied from another run are skipped.
         """
         certificate = getattr(record, "certificate", None)
         if certificate is None or not isinstance(

@@ -1,4 +1,4 @@
-"""Following runs through the store, in whichever process they execute.
+"""Subscriptions to the events of runs, read from the store wherever the runs execute.
 
 One periodic query serves all subscribers.
 """

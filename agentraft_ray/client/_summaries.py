@@ -96,7 +96,10 @@ async def _admitted(logs: RunLogs, run_id: str) -> RunState:
     record = _decoded(logs, run_id, 0, stored[0]) if stored else None
     if not isinstance(record, RunAdmitted):
         raise LogCorrupted(
-            f"run {run_id}: the first record of its log must be RunAdmitted", run_id=run_id, index=0
+            f"run {run_id}: the log is corrupted, because it does not start with a RunAdmitted "
+            "record",
+            run_id=run_id,
+            index=0,
         )
     return fold(run_id, [(record, stored[0])])
 
@@ -201,7 +204,7 @@ class RunFilter:
     text: str = ""
 
     def parts(self, *, finished: bool) -> tuple[RunPart, ...]:
-        """Return the index partitions that hold the matching finished or unfinished runs."""
+        """Return the parts of the run index to search for finished or for unfinished runs."""
         statuses = self.statuses or frozenset(STATUSES)
         if not finished:
             return ("unfinished",) if statuses - _ENDED else ()

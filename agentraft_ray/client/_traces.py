@@ -1,4 +1,4 @@
-"""Reading the trace of any attempt at a step, even if its calls were later discarded."""
+"""Reading the calls (the trace) of any attempt at a step, even if they were later discarded."""
 
 from __future__ import annotations
 
@@ -47,7 +47,8 @@ async def read_attempts(
     if not 0 <= attempt <= current:
         name = state.plan.name(attempts.step)
         raise AgentRaftError(
-            f"run {run_id}: the attempt of step {name!r} must be 0 to {current}, got {attempt}",
+            f"run {run_id}: step {name!r} has no such attempt. The attempt number must be 0 to "
+            f"{current}, got {attempt}",
             run_id=run_id,
             step=name,
         )
@@ -90,7 +91,7 @@ class Attempts:
         self._has_forgotten = isinstance(record, CallsForgotten) and record.step == step
 
     def latest(self, state: RunState) -> int:
-        """Return the latest attempt that has a log record, or else the current attempt."""
+        """Return the number of the latest attempt that has a log record, or of the current one."""
         current = state.history(self.step).attempt
         return (
             current
@@ -111,7 +112,10 @@ class Attempts:
         )
 
     def capture(self, state: RunState, sample: int | None = None) -> None:
-        """Save the current attempt's trace. A vote without a winner includes all samples' calls."""
+        """Save the calls of the current attempt.
+
+        If the step votes among several samples and none has won, all their calls are saved.
+        """
         proposal = state.proposed.get(self.step)
         self.traces[state.history(self.step).attempt] = state.trace_of(
             self.step, sample if proposal is None else proposal.sample

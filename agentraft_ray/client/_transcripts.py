@@ -65,9 +65,10 @@ class CallView:
     Attributes:
         index: The number of the call in the transcript, starting at 0.
         position: The log position of the call's record.
-        attempt: The attempt that recorded the call. An earlier attempt's call was replayed, not
-            repeated.
-        status: Also "running" or "waiting" for an effect or child run that has not finished.
+        attempt: The attempt that recorded the call. If this is an earlier attempt, the recorded
+            result was reused and the call did not run again.
+        status: As in `TracedCall`, or "running" or "waiting" for an effect or child run that has
+            not finished.
         is_truncated: Whether `arguments` or `result` was shortened.
         span: The start and end on the transcript's time axis, from 0 to 1. Long idle periods are
             shortened on that axis.
@@ -152,7 +153,7 @@ class _Outcome:
 
 
 class _StepLog(Attempts):
-    """A collector that also saves each attempt's outcome, and call records without values."""
+    """A collector of one step's traces, attempt outcomes and call records (without values)."""
 
     def __init__(self, step: int) -> None:
         super().__init__(step)

@@ -266,7 +266,7 @@ class RunView(RunSummary):
     Attributes:
         inputs: The task's inputs, or None if they are too large to show.
         fingerprint: The hex fingerprint of the pipeline.
-        epoch: The number of the current ownership period.
+        epoch: A counter that increases each time a coordinator takes ownership of the run.
         owner: The id of the coordinator that last claimed the run.
         owner_alive: Whether that coordinator holds a live lease.
         attempts: The total number of attempts.
@@ -387,7 +387,7 @@ def cost_view(cost: Cost) -> CostView:
 
 
 def verdict_view(certificate: Certificate) -> VerdictView:
-    """Convert a certificate and the verifier's remarks to a view."""
+    """Convert a recorded verdict (a `Certificate`) to its view."""
     remarks = certificate.remarks or Remarks()
     return VerdictView(
         kind=certificate.kind,
@@ -505,7 +505,8 @@ def _bounded(value: Any) -> Any:
 def waits_of(state: RunState) -> tuple[WaitView, ...]:
     """Return the decisions that a run needs from a human.
 
-    This includes decisions that would reopen a run that failed with `OutputUndecided`.
+    A run that failed with `OutputUndecided` is included, because a decision on its output reopens
+    the run.
     """
     found = []
     for step in sorted(state.ready):

@@ -1,7 +1,6 @@
 """Measurement of a batch's error rate from human labels on a random sample of its outputs.
 
-The sample and the labels are two fields of the batch's table, so they are encrypted and deleted
-with it.
+The sample and the labels are stored with the batch, so they are encrypted and deleted with it.
 """
 
 from __future__ import annotations
@@ -85,7 +84,7 @@ class BatchAudit:
         return _SAMPLE in (await self._table.read([_SAMPLE]))[1]
 
     async def draw(self, *, seed: int | None = None, again: bool = False) -> None:
-        """Draw a sample of the rows that have succeeded, unless there is one.
+        """Draw a random sample of the successful rows, unless the batch already has a sample.
 
         Args:
             seed: The seed of the sample. Defaults to that of the existing sample, or to 0.
@@ -175,14 +174,14 @@ class BatchAudit:
         )
 
     async def cases(self, *, representative: bool = True) -> list[LabelledCase]:
-        """Return the labelled outputs as cases of the last step.
+        """Return the labelled outputs as `LabelledCase` objects for the pipeline's last step.
 
         Outputs that are labelled "unsure" or whose logs have expired are omitted.
 
         Args:
-            representative: Whether to return an equal share of each stratum, which
-                `Calibration.measure` requires. The whole sample has too many suspect outputs for
-                that, but is better for training.
+            representative: Whether to return only a subset that represents the whole batch, as
+                `Calibration.measure` requires. The full sample over-represents suspect outputs,
+                which makes it better for training.
         """
         sample, labels = await self._read()
         cases = []

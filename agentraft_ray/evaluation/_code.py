@@ -42,7 +42,7 @@ def module_digests(pipeline: Pipeline) -> Code:
 
 
 def notebook_digests() -> Code:
-    """Return the digests of the functions and classes of a main program that has no file."""
+    """Return digests of the functions and classes defined in a notebook or interactive session."""
     namespace = getattr(sys.modules.get("__main__"), "__dict__", {})
     found = {}
     for name, value in [] if namespace.get("__file__") else list(namespace.items()):

@@ -1,4 +1,4 @@
-"""The "detect" mode, which passes a changed output to the verifiers without running steps."""
+"""The "detect" mode of an evaluation, which verifies faulty outputs without running steps."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class Detector:
         self._checked = HostedPipeline(compiled).checked
 
     def value(self, step: int) -> Any:
-        """Return the decoded output that a step committed in the clean run."""
+        """Return the decoded output that a step committed in the fault-free run."""
         return self.decode(step, self._clean.output(step))
 
     def decode(self, step: int, data: bytes) -> Any:
@@ -62,7 +62,7 @@ class Detector:
         return TrialRun(outcome="detected", caught=catch, spent=spent), verdict.cost
 
     def guard(self, run: SandboxRun, stability: Stability) -> TrialRun:
-        """Return whether the guard at which a run stopped detected the changed arguments."""
+        """Return whether a guard detected the faulty arguments that were injected into a run."""
         verdicts, spent = run.interceptor.verdicts, usage_of(run.spent)
         if verdicts is None:
             return TrialRun(
@@ -93,7 +93,10 @@ class Detector:
         )
 
     async def recheck(self) -> tuple[list[Catch], Cost]:
-        """Verify a stored run's outputs with the current verifiers. Return objections and cost."""
+        """Verify a stored run's outputs again, for the steps whose verifiers have changed.
+
+        Return the verdicts that did not pass, and the total cost.
+        """
         alarms, cost = [], FREE
         for step in self._clean.reverified:
             verdict = await self._verdict(step, self._clean.output(step))
@@ -142,7 +145,7 @@ class Detector:
 
 
 def guard_objections(run: SandboxRun) -> list[Catch]:
-    """Return the blocks and abstentions of the guard at which a run has stopped."""
+    """Return the guard rules that blocked, or abstained on, the call at which a run stopped."""
     injection = run.interceptor.injection
     assert injection is not None
     objecting = (

@@ -119,9 +119,10 @@ async def evaluate(
 ) -> EvaluationReport:
     """Inject faults into a pipeline, and report the outcome of each fault.
 
-    Each task runs once without a fault. For each fault, that run is replayed up to the fault's
-    site and continued from there, with and without verifiers and guards. Declared effects never
-    run. Step code does run, so I/O that bypasses the step's context happens again.
+    Each task runs once without a fault (the clean run). For each fault, a trial replays that run up
+    to the place where the fault is injected (its site) and continues from there, with and without
+    verifiers and guards. Calls that are declared as effects never run. Step code does run, so I/O
+    that bypasses the step's context happens again.
 
     Args:
         pipeline: The pipeline, or its import path.
@@ -134,28 +135,29 @@ async def evaluate(
             That mode makes no model call for the agent after the clean run.
         scorer: A sync or async function that returns True for a correct run. Its parameters are
             bound by name, and can be `task`, `output`, `outputs` (by step), `effects` (a tuple of
-            `TracedCall`) and `expected` (the clean run's output). Without a scorer, the output
-            must equal the clean run's. So must the effects, unless the scorer takes `effects`.
+            `TracedCall`) and `expected` (the clean run's output). Without a scorer, the output must
+            equal the clean run's. The effects must equal the clean run's too, unless the scorer
+            takes `effects`.
         controls: How often each task is repeated without a fault, to detect nondeterminism.
         unprotected: Whether to also run each task without verifiers and guards. Requires `scorer`.
         seed: The seed of the faults' random choices.
         repeats: The number of seeds for each fault and site, counting up from `seed`.
         trial: The id of a single trial to run. By default, all trials run.
         read_only: The tools that are safe to run again, as names or functions.
-        independent_reads: The read-only tools whose results no effect changes. Any other read
-            after an effect that has not really happened makes a trial inconclusive.
-        confirm: Whether tools that are declared neither as effects nor as read-only may run, or
-            a function that takes their names and decides. It is called before anything runs, even
+        independent_reads: The read-only tools whose results no effect changes. Effects are only
+            simulated, so calling any other read-only tool after one makes a trial inconclusive.
+        confirm: Whether tools that are declared neither as effects nor as read-only may run, or a
+            function that takes their names and decides. It is called before anything runs, even
             with no names, and again for each tool that is found later.
         stubs: The results of effects by name. A function receives the effect's arguments as
             keywords. A tool that is named here never runs either.
-        answer: A function that answers the text of a question, or returns None. The answers of
-            the clean run are repeated without it.
+        answer: A function that answers the text of a question, or returns None. Questions that were
+            answered in the clean run get the same answers without calling it.
         budget: The limit on the tokens and dollars of the whole evaluation. A job that has already
             started runs to completion. Each job injects at most eight faults.
         run_budget: The budget of each run, which `wrap` calls `budget`.
-        name: The name under which results are stored. An evaluation with the same name and
-            settings resumes. Defaults to a new name.
+        name: The name under which results are stored. An evaluation with the same name and settings
+            resumes. Defaults to a new name.
         ignore_code_changes: Whether to resume although the application's source has changed.
         store: The store of those results; see `wrap`. Defaults to "memory", or to the default of
             `wrap` if `runs` must be read from it.
@@ -320,13 +322,15 @@ def _check(experiment: Experiment, campaign: Campaign, compiled: CompiledPipelin
         step for step in experiment.steps or () if compiled.plan.index_of(step) is None
     ):
         raise InvalidConfig(
-            f"steps must be steps of pipeline {compiled.pipeline.name!r}, got {unknown}."
+            f"steps contains names that are not steps of pipeline {compiled.pipeline.name!r}: "
+            f"{unknown}."
         )
     if campaign.budget is not None and (
         campaign.budget.attempts is not None or campaign.budget.seconds is not None
     ):
         raise InvalidConfig(
-            "the budget of an evaluation must limit tokens or usd, got attempts or seconds."
+            "the budget of an evaluation can limit only tokens or usd. Remove attempts and "
+            "seconds, or set them for each run in run_budget."
         )
     if experiment.unprotected and experiment.scorer is None:
         raise InvalidConfig(
@@ -426,7 +430,10 @@ class _Jobs:
             self.coordinator = self._new_coordinator()
 
     async def resume(self) -> None:
-        """Check the code of an earlier evaluation with this name, and run its failed jobs again."""
+        """Retry the failed jobs of an earlier evaluation with this name, if there is one.
+
+        Raises InvalidConfig if the application's code has changed since that evaluation.
+        """
         with suppress(BatchNotFound):
             status = await self._batch().status()
             for row in await self._batch().rows(status="succeeded", limit=1, refresh=False):
@@ -450,9 +457,9 @@ class _Jobs:
         return result
 
     async def run_all(self, jobs: Sequence[Job]) -> list[JobResult | None]:
-        """Return the result of each job, or None for jobs that the batch paused before running.
+        """Run the jobs and return their results, with None for jobs not run before a pause.
 
-        A job that needed a confirmation continues as a new row.
+        A job that stopped to have a tool confirmed continues as a new row of the batch.
         """
         results: list[JobResult | None] = [None] * len(jobs)
         pending = dict(enumerate(jobs))
@@ -553,7 +560,7 @@ def _listed(names: Collection[str], separator: str = ", ") -> str:
 
 
 class _Driver:
-    """The driver that runs an evaluation's clean runs and then their trials."""
+    """The driver that first runs each task without faults, and then the fault trials."""
 
     def __init__(
         self, experiment: Experiment, campaign: Campaign, compiled: CompiledPipeline, jobs: _Jobs
@@ -595,8 +602,8 @@ class _Driver:
         ]
         if campaign.trial and not trials and not self._jobs.incomplete:
             raise InvalidConfig(
-                f"trial must be the id of a trial of this evaluation, got {campaign.trial!r}. Use "
-                "the same tasks, faults and seed as the evaluation that reported it."
+                f"this evaluation has no trial with the id {campaign.trial!r}. Use the same "
+                "tasks, faults and seed as the evaluation that reported it."
             )
         return Evaluation(
             pipeline=compiled.pipeline.name,
@@ -763,11 +770,15 @@ class _Driver:
 
 
 def _around(planned: Sequence[CleanJob], trial: str) -> list[CleanJob]:
-    """Return the job of a trial's task, then the jobs of tasks whose values it may borrow."""
+    """Return the jobs that are needed to run a single trial.
+
+    The job of the trial's task comes first. The others supply values that a fault may substitute.
+    """
     matches = [index for index, job in enumerate(planned) if trial.startswith(f"{job.task_id}/")]
     if not matches:
         raise InvalidConfig(
-            f"trial must start with the id of a task of this evaluation, got {trial!r}."
+            f"trial {trial!r} belongs to no task of this evaluation. A trial id starts with its "
+            "task's id and a slash."
         )
     index = max(matches, key=lambda key: len(planned[key].task_id))
     return [*planned[index:], *planned[:index]][: _OTHER_TASKS + 1]

@@ -56,7 +56,7 @@ class Safety:
 
 @dataclass(frozen=True, slots=True)
 class Injection:
-    """One fault at one site.
+    """A fault to inject at one place (site) in a recorded run.
 
     Attributes:
         step: The name of the site's step.
@@ -88,10 +88,10 @@ class InjectedRateLimitError(Exception):
 
 
 class TrialInterceptor:
-    """The `Interceptor` for one trial, which injects its fault and stubs its effects.
+    """The `Interceptor` that injects one fault into a run and replaces effects with stubs.
 
     Args:
-        clean: The clean run, whose recorded results are returned for effects, or None.
+        clean: The fault-free run, whose recorded results are returned for effects, or None.
         injection: The fault, or None.
         stops_at_guard: Whether to end the run when a guard has checked the changed effect, or
             before any other call runs.
@@ -226,7 +226,7 @@ class TrialInterceptor:
 
     @property
     def has_had_effect(self) -> bool:
-        """Whether the fault has had any effect, including an outage that ended early."""
+        """Whether the fault has affected the run, even if only as an outage that ended early."""
         return self.is_injected or self._refusals > 0
 
     def _is_at_step(self, ctx: StepContext) -> bool:
@@ -292,7 +292,7 @@ class TrialInterceptor:
             call.scope.mark_generated()
 
     def _receipt(self, call: InterceptedCall) -> Substitute | None:
-        """Return the clean run's outcome for an effect with the same arguments, or None."""
+        """Return the fault-free run's result of an effect with the same arguments, or None."""
         if self.clean is None or call.details is None:
             return None
         name, arguments, is_redacted = (
@@ -342,7 +342,10 @@ class TrialInterceptor:
             await self._reject_stub(call, message)
 
     async def _reject_stub(self, call: InterceptedCall, message: str) -> NoReturn:
-        """End the evaluation, because a stub's error would otherwise count as a caught fault."""
+        """Record that a stub is invalid and stop the run, which ends the evaluation.
+
+        If the error were raised in the step instead, it would count as a detected fault.
+        """
         self.invalid_stub = message
         await self._stop(call)
 
@@ -358,9 +361,9 @@ def _accepts(function: Callable[..., Any], arguments: Mapping[str, Any]) -> bool
 
 
 def _as_recorded(value: Any, like: Any) -> Any:
-    """Return a tool's result in a form that every adapter can read.
+    """Return `value` as JSON text if the recorded result `like` is a string, else unchanged.
 
-    A string is returned unchanged, because every adapter accepts it as a recorded result.
+    A string is never converted, because every framework adapter accepts it as a recorded result.
     """
     return (
         json.dumps(json_value(value), ensure_ascii=False)

@@ -115,7 +115,7 @@ def _ratio_moments(clusters: Sequence[tuple[float, float]]) -> tuple[float, floa
 
 
 class StratumCounts(NamedTuple):
-    """The size of a stratum, the size of its random sample, and the hits in that sample."""
+    """A stratum's size, its sample size, and the number of positive items (hits) sampled."""
 
     size: int
     sampled: float
@@ -123,7 +123,7 @@ class StratumCounts(NamedTuple):
 
 
 def stratified_rate(strata: Sequence[StratumCounts]) -> Estimate:
-    """Return the share of hits in a finite, stratified population.
+    """Estimate the share of positive items in a finite population from a stratified sample.
 
     There is no point estimate until every stratum has been sampled.
     """
@@ -142,9 +142,9 @@ def stratified_rate(strata: Sequence[StratumCounts]) -> Estimate:
 
 
 def _most_hits(strata: Sequence[StratumCounts]) -> float:
-    """Return the upper confidence bound on the number of hits.
+    """Return the upper confidence bound on the number of positive items in the population.
 
-    It is the highest bound that results from adding a hit to one stratum.
+    One extra positive item is added to each stratum in turn, and the highest bound is returned.
     """
     known = sum(stratum.hits for stratum in strata)
     unseen = sum(size - sampled for size, sampled, _ in strata)

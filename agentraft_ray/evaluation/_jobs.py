@@ -1,4 +1,4 @@
-"""The work of an evaluation, divided into jobs: one clean run, or a few of its trials.
+"""The jobs of an evaluation. Each is one fault-free (clean) run, or a few fault trials.
 
 A job is a row of a batch, so it executes in this process or on a worker, and its result is durable.
 """
@@ -82,13 +82,13 @@ class Experiment:
     code: Code = field(default_factory=dict)
 
     def injects(self, fault: Fault, kind: str) -> bool:
-        """Return True if a fault is injected at the sites of a kind."""
+        """Return True if this evaluation injects `fault` at sites of the given kind."""
         is_detectable = kind in ("step_output", "effect_arguments") and fault.disruption is None
         return kind in fault.sites and (self.mode == "full" or is_detectable)
 
 
 class CleanJob(msgspec.Struct, frozen=True, tag=True):
-    """A job that records and assesses a task's clean run, or assesses a stored `recording`."""
+    """A job that runs a task without faults, or loads `recording`, and validates that run."""
 
     task_id: str
     run_id: str
@@ -97,10 +97,10 @@ class CleanJob(msgspec.Struct, frozen=True, tag=True):
 
 
 class TrialJob(msgspec.Struct, frozen=True, tag=True):
-    """A job that runs a range of a task's shuffled trials, or the single trial `only`.
+    """A job that runs some of a task's fault trials, or the single trial with the id `only`.
 
-    `others` has values from the following tasks, which faults may borrow. `runs` has the ids of the
-    stored runs among those tasks.
+    `others` holds values from other tasks, which a fault may substitute for the correct value.
+    `runs` has the ids of the stored runs among this task and those tasks.
     """
 
     task_id: str
@@ -117,8 +117,8 @@ class JobResult(msgspec.Struct):
     """The result of a job.
 
     Attributes:
-        undeclared: The tools that stopped the job. It must run again when they are confirmed, from
-            the trial at `start`.
+        undeclared: The unconfirmed tools that stopped the job. Once the user confirms them, the job
+            must run again from the trial at `start`.
         tools: The tools that have run.
         candidates: The number of combinations of site, fault and seed. Not all of them change a
             value.
@@ -240,7 +240,7 @@ class _Work:
     # --- clean runs ---
 
     async def assess(self, job: CleanJob) -> None:
-        """Run or load a clean run, check that it is usable, and repeat it as a control."""
+        """Run or load a fault-free run, check that it is usable, and repeat it as a control."""
         experiment, result = self._experiment, self.result
         if job.task is None:
             clean, status = Recording.decode(job.recording), "succeeded"

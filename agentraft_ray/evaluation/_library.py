@@ -186,7 +186,10 @@ def _name(part: Part, context: FaultContext) -> Iterator[Any]:
 
 
 def _choice(part: Part, context: FaultContext) -> Iterable[Any]:
-    """Return other members of an enum or `Literal`, or else this field's recurring labels."""
+    """Return alternatives for an enum member, a `Literal` value or a short label.
+
+    A label's alternatives are the values that other tasks have in the same field.
+    """
     if isinstance(part.value, enum.Enum):
         return shuffled(type(part.value), context.random)
     literals = [
@@ -237,7 +240,10 @@ def _swap(part: Part, context: FaultContext) -> Iterator[Any]:
 
 
 def _shape(value: Any) -> str:
-    """Return a key that is equal for easily confused values, or "" for containers."""
+    """Return a value's category, such as "prose" or "int", or "" for a container.
+
+    Values of the same category are easily confused with each other.
+    """
     if type(value) is str:
         return "prose" if is_prose(value) else "digits" if re.search(r"\d", value) else "words"
     return (

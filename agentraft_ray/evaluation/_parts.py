@@ -28,8 +28,8 @@ class Part:
         value: The part itself.
         path: The field names that lead to the part. Positions in lists are left out.
         hint: The declared type, or `Any`.
-        put: A function that returns the whole value with another part in this place. It raises
-            `TypeMismatch` if a class rejects that.
+        put: A function that returns the whole value with this part replaced by its argument. It
+            raises `TypeMismatch` if a class rejects the replacement.
         is_whole: Whether the part is the whole value.
     """
 
@@ -116,7 +116,7 @@ def alternatives(hint: Any) -> list[Any]:
 
 
 def fields_of(value: Any) -> Mapping[Any, Any]:
-    """Return the entries of a dict or the fields of an instance. Other values have none."""
+    """Return the entries of a dict or the fields of an instance, or `{}` for other values."""
     if isinstance(value, dict):
         return value
     family = None if isinstance(value, enum.Enum) else _family_of(value.__class__)

@@ -286,9 +286,9 @@ def swap_values(text: str, random: Random) -> Iterator[str]:
 
 
 def _has_own_role(between: str) -> bool:
-    """Return False if the text `between` two values joins a list or range.
+    """Return True unless the text `between` two values makes them part of a list or range.
 
-    Swapping such values may leave the text correct.
+    Swapping the values of a list or range may leave the text correct.
     """
     return not _RANGE.fullmatch(between) and bool(
         set(re.findall(r"[^\W\d]{3,}", between)) - {"and"}

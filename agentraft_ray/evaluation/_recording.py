@@ -59,9 +59,10 @@ _decoder = msgspec.msgpack.Decoder(_Logs)
 
 
 class RunRecord(NamedTuple):
-    """A log record of the run or of a descendant.
+    """A log record of a recorded run or of one of its child runs, at any depth.
 
-    A descendant's records have the position and step of the record that started it.
+    For a child run's record, `position` and `step` are those of the top-level run's record that
+    started the child.
     """
 
     position: int
@@ -74,8 +75,8 @@ class Site:
     """A place in a recorded run at which a fault can be injected.
 
     Attributes:
-        kind: The faults that apply here. A step or call also has a site of the kind
-            "infrastructure".
+        kind: The kind of place, which determines the faults that apply. Failures such as timeouts
+            are injected at separate sites of the kind "infrastructure".
         step: The index of the step.
         label: Identifies the site in its run, and the same site in the runs of other tasks.
         cut: The number of log records that a trial copies from the recorded run.
@@ -123,7 +124,8 @@ async def read_recording(logs: RunLogs, run_id: str, *, is_simulated: bool) -> R
             ):
                 if (data := await logs.blob(current, digest)) is None:
                     raise LogCorrupted(
-                        f"run {current}: a blob of its log is missing. Audit the log.",
+                        f"run {current}: a blob of its log is missing from the store. Run "
+                        "`agentraft audit` on this run.",
                         run_id=current,
                         index=-1,
                     )
@@ -171,7 +173,7 @@ class Recording:
         return fold(self.run_id, [(record, b"") for record in self.records[:cut]])
 
     def under(self, plan: Plan) -> Recording:
-        """Return a copy of a successful run under `plan`, whose verifiers may differ.
+        """Return a copy of this successful run that uses `plan`, whose verifiers may differ.
 
         Raises:
             FingerprintMismatch: The steps differ, or the run's log is invalid under this plan.
@@ -501,7 +503,10 @@ class Recording:
 
     @cached_property
     def _cuts(self) -> list[int]:
-        """For each log position, the last point up to it with no effect or child run running."""
+        """For each log position, the latest position up to it where the log can be truncated.
+
+        The log can be truncated only where no effect or child run is in progress.
+        """
         cuts: list[int] = []
         running: set[bytes] = set()
         for position, record in enumerate(self.records):
@@ -538,7 +543,7 @@ def is_same_effect(
     """Return True if an effect has the name and arguments of a recorded one.
 
     The digest of a repeatable effect includes its position, so the arguments are compared too,
-    unless they may be masked.
+    unless they may have been redacted.
     """
     assert recorded.details is not None
     if recorded.details.name != name:

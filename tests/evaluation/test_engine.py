@@ -180,11 +180,13 @@ async def test_tool_result_is_changed_without_calling_the_tool() -> None:
     ("has_rule", "expected"),
     [(True, ("recovered", "is_total", "silent")), (False, ("silent", None, "silent"))],
 )
-async def test_wrong_arguments_reach_the_guard(has_rule: bool, expected: Any) -> None:
+async def test_injected_wrong_arguments_are_caught_only_with_guard_rule(
+    has_rule: bool, expected: Any
+) -> None:
     assert by_step(await Shop(has_rule=has_rule).evaluate(faults=[ARGUMENTS])) == {"pay": expected}
 
 
-async def test_disruptions_take_the_real_recovery_paths() -> None:
+async def test_injected_outages_and_crashes_trigger_normal_recovery() -> None:
     shop = Shop()
     report = await shop.evaluate(
         faults=["tool_error", "rate_limit", "outage", "killed_worker"], steps=["find", "pay"]
@@ -221,7 +223,7 @@ async def test_faults_receive_typed_values() -> None:
     ]
 
 
-async def test_blamed_step_is_rolled_back() -> None:
+async def test_earlier_step_blamed_by_verifier_is_rolled_back() -> None:
     def check(request: VerifyInput) -> VerificationResult:
         if request.output == 10 or (request.step.name == "ten" and not request.is_suspect):
             return VerificationResult.ok()
@@ -235,7 +237,7 @@ async def test_blamed_step_is_rolled_back() -> None:
     assert [outcomes(trial) for trial in trials] == [("recovered", "check", "silent")] * 2
 
 
-async def test_votes_branches_blobs_and_run_budgets() -> None:
+async def test_faults_are_injected_with_voting_branches_and_large_outputs() -> None:
     steps = [
         Step("vote", ten, vote=Vote(margin=2)),
         Step("large", lambda ctx: "x" * 100_000, after=()),
@@ -284,7 +286,7 @@ async def test_report_lists_the_places_and_faults_that_were_not_covered() -> Non
 # --- scorers, controls and humans ---
 
 
-async def test_nondeterminism_needs_a_scorer() -> None:
+async def test_nondeterministic_pipeline_is_inconclusive_without_scorer() -> None:
     numbers = count()
     pipeline = Pipeline([ten, Step("reply", lambda ctx: f"{ctx.outputs['ten']} #{next(numbers)}")])
     report = await evaluate(pipeline, TASKS[:1], faults=[OUTPUT], verifier=MockVerifier())
@@ -300,7 +302,7 @@ async def test_nondeterminism_needs_a_scorer() -> None:
     assert by_step(report) == {"ten": ("silent", None, "silent")}
 
 
-async def test_controls_that_the_scorer_rejects_are_reported() -> None:
+async def test_warning_is_given_when_scorer_rejects_fault_free_reruns() -> None:
     numbers = count()
     pipeline = Pipeline([Step("reply", lambda ctx: next(numbers))])
     report = await evaluate(
@@ -309,7 +311,7 @@ async def test_controls_that_the_scorer_rejects_are_reported() -> None:
     assert "1 of 1 tasks fail or are wrong" in report.evaluation.warnings[0]
 
 
-async def test_only_a_scorer_that_sees_effects_can_accept_them() -> None:
+async def test_changed_effect_is_harmless_only_if_scorer_checks_effects() -> None:
     assert (
         by_step(await Shop().evaluate(faults=[ARGUMENTS], scorer=lambda output: True))["pay"][0]
         == "silent"
@@ -320,7 +322,7 @@ async def test_only_a_scorer_that_sees_effects_can_accept_them() -> None:
     assert by_step(report)["pay"][0] == "harmless"
 
 
-async def test_wrong_clean_run_is_skipped() -> None:
+async def test_task_is_skipped_if_its_fault_free_run_is_wrong() -> None:
     report = await Shop().evaluate(
         TASKS, faults=[OUTPUT], scorer=lambda task: task.id == "t2", unprotected=True
     )
@@ -453,7 +455,7 @@ async def test_visible_undeclared_tool_is_listed_before_anything_runs() -> None:
     assert not shop.calls
 
 
-async def test_tool_that_only_a_fault_reaches_waits_for_confirmation() -> None:
+async def test_tool_first_called_after_a_fault_needs_confirmation() -> None:
     ran: list[str] = []
     tools = {"alert": lambda: ran.append("alert")}
 
@@ -531,7 +533,7 @@ async def test_stored_runs_are_only_read_and_survive_a_change_of_verifiers() -> 
     assert not shop.calls["refund"]
 
 
-async def test_detection_runs_no_step_and_no_tool() -> None:
+async def test_detect_mode_runs_no_steps_or_tools() -> None:
     shop = Shop(has_rule=True, checks_reply=True)
     async with wrap(shop.pipeline, store="memory", verifier=MockVerifier()) as coordinator:
         await coordinator.run(TASKS[0])
@@ -552,7 +554,7 @@ async def test_detection_runs_no_step_and_no_tool() -> None:
 
 
 @pytest.mark.parametrize("mode", ["full", "detect"])
-async def test_rule_that_also_blocks_the_fault_free_action_is_not_a_catch(mode: Any) -> None:
+async def test_rule_that_also_blocks_fault_free_action_is_not_a_detection(mode: Any) -> None:
     paid: list[int] = []
 
     def pay(amount: int) -> None:
@@ -585,7 +587,7 @@ async def test_rule_that_also_blocks_the_fault_free_action_is_not_a_catch(mode: 
         ({"has_rule": True, "shadow": True}, "missed"),
     ],
 )
-async def test_detection_uses_the_current_guard(options: dict[str, bool], outcome: str) -> None:
+async def test_detect_mode_uses_the_current_guard(options: dict[str, bool], outcome: str) -> None:
     async with wrap(Shop().pipeline, store="memory", verifier=MockVerifier()) as coordinator:
         await coordinator.run(TASKS[0])
         shop = Shop(**options)
@@ -596,7 +598,7 @@ async def test_detection_uses_the_current_guard(options: dict[str, bool], outcom
 
 
 @pytest.mark.parametrize("stub", [lambda order: "receipt", object()])
-async def test_invalid_stub_does_not_count_as_a_catch(stub: Any) -> None:
+async def test_invalid_stub_raises_instead_of_counting_as_detection(stub: Any) -> None:
     async with wrap(Shop().pipeline, store="memory", verifier=MockVerifier()) as coordinator:
         await coordinator.run(TASKS[0])
         with pytest.raises(AgentRaftError, match="the stub of 'refund' must"):
@@ -662,7 +664,7 @@ async def test_seed_decides_the_faults_and_one_trial_can_be_repeated() -> None:
     assert (trial.id, trial.after) == (wanted.id, wanted.after)
 
 
-async def test_budget_stops_and_the_same_name_resumes() -> None:
+async def test_evaluation_stops_at_budget_and_resumes_under_same_name() -> None:
     shop, store = Shop(checks_reply=True), InMemoryCheckpointStore()
     options = {
         "faults": [OUTPUT],
@@ -764,12 +766,12 @@ async def test_failed_job_raises_and_is_retried_on_resume() -> None:
     [
         ({"faults": ["typo"]}, "a fault must be a Fault or one of"),
         ({"faults": [{}]}, "a fault must be a Fault or one of"),
-        ({"steps": ["typo"]}, "steps must be steps of pipeline 'shop'"),
+        ({"steps": ["typo"]}, "names that are not steps of pipeline 'shop'"),
         ({"read_only": "lookup"}, "read_only must be a collection"),
         ({"scorer": lambda answer: True}, "the parameters of a scorer"),
         ({"tasks": TASKS[:1] * 2}, "must be unique"),
         ({"tasks": []}, "requires tasks or stored runs"),
-        ({"trial": "t1/find/typo/0"}, "trial must be the id of a trial of this evaluation"),
+        ({"trial": "t1/find/typo/0"}, "this evaluation has no trial with the id"),
     ],
 )
 async def test_invalid_arguments_are_rejected(options: dict[str, Any], message: str) -> None:

@@ -40,7 +40,7 @@ def first(strata: tuple[Stratum, ...], count: int, wrong_every: int = 0) -> dict
     }
 
 
-def test_strata_follow_scores() -> None:
+def test_outputs_are_stratified_by_score() -> None:
     assert [(stratum.min_score, stratum.size) for stratum in large()] == [
         (0.95, 5_000),
         (0.75, 20_000),
@@ -93,7 +93,7 @@ def test_interval_covers_true_rate_in_1000_audits(wrong: tuple[int, ...], labels
     assert fmean(rate.value or 0 for rate in rates) == pytest.approx(truth, rel=0.1)
 
 
-def test_interval_includes_no_further_errors_in_a_mostly_labelled_batch() -> None:
+def test_lower_bound_equals_known_errors_in_mostly_labelled_batch() -> None:
     rate = stratified_rate([StratumCounts(1_500, 1_000, 3)])
     assert rate.low == 3 / 1_500
     assert 7 / 1_500 <= rate.high <= 10 / 1_500
@@ -148,7 +148,7 @@ def test_estimate_reports_labels_needed_to_halve_interval(wrong_every: int) -> N
     assert later.high - later.low == pytest.approx((now.rate.high - now.rate.low) / 2, rel=0.15)
 
 
-def test_proportional_subset_has_no_weights() -> None:
+def test_proportional_subset_matches_the_strata_shares_of_the_batch() -> None:
     rows = [int(run_id) % 100 for run_id in proportional(large(), first(large(), 1_350))]
     assert (
         len(rows),

@@ -70,7 +70,9 @@ async def outcomes(checked: Guard, messages: list[Any]) -> list[tuple[str, str]]
         ([*look_up("much"), *refund(50)], "not_evaluable"),
     ],
 )
-async def test_read_uses_the_latest_earlier_result(messages: list[Any], outcome: str) -> None:
+async def test_replayed_rule_reads_latest_result_recorded_before_the_call(
+    messages: list[Any], outcome: str
+) -> None:
     assert await outcomes(guard, messages) == [("within_total", outcome), ("is_positive", "passed")]
 
 
@@ -101,7 +103,7 @@ async def test_model_verifies_a_proposed_call_with_rubric_and_dialogue() -> None
     assert await outcomes(judged, [user("Refund me."), *refund(50)]) == [("policy", "passed")]
 
 
-def test_command_reports_blocks_and_bad_lines(
+def test_replay_command_reports_blocked_calls_and_invalid_lines(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     chat = {"id": "t-\x1b7", "messages": [*look_up(60), *refund(50), *refund(70)]}

@@ -182,7 +182,7 @@ async def test_unawaited_read_blocks_the_call() -> None:
     assert (await verdict_of(rule)).outcome == "error"
 
 
-async def test_outage_of_a_read_counts_even_if_the_rule_catches_it() -> None:
+async def test_verdict_is_unavailable_even_if_rule_catches_connection_error() -> None:
     def unavailable() -> None:
         raise ConnectionRefusedError
 
@@ -231,7 +231,7 @@ def test_trace_has_user_messages_and_results() -> None:
     )
 
 
-def test_decorated_effect_needs_a_permit_for_its_arguments() -> None:
+def test_decorated_effect_runs_only_with_arguments_the_guard_passed() -> None:
     guard = Guard()
     checked = guard.effect(total_of)
     with pytest.raises(NonRetryableError, match="without a verdict"):

@@ -75,7 +75,9 @@ def short_waits(monkeypatch: pytest.MonkeyPatch, fast_polling: None) -> None:
         monkeypatch.setattr(f"agentraft_ray.kubernetes._job.{name}", 0.01)
 
 
-async def test_pause_while_rows_wait_is_not_undone(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_job_does_not_resume_batch_paused_while_awaiting_approval(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     async with coordinator_of(*Shop().steps(needs_approval=True)) as coordinator:
         head = Head(batch_of(coordinator, tickets(1)))
         async with head.job(coordinator.client) as job:
@@ -92,7 +94,7 @@ async def test_pause_while_rows_wait_is_not_undone(monkeypatch: pytest.MonkeyPat
             assert await running == FINAL_EXIT_CODE
 
 
-async def test_log_is_probed_only_after_the_driver_is_lost() -> None:
+async def test_job_does_not_poll_logs_while_its_driver_is_running() -> None:
     is_open = asyncio.Event()
 
     async def block(_: StepContext) -> bool:

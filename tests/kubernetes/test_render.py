@@ -150,7 +150,9 @@ def test_secrets_are_random_and_immutable() -> None:
 
 
 @pytest.mark.parametrize("name", ["demo/head", "demo-api/head", "tickets/template"])
-def test_variables_are_valid_settings(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pod_environment_variables_are_valid_settings(
+    name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     known = {f"AGENTRAFT_{field.upper()}" for field in ClusterSettings.model_fields}
     known |= {f"AGENTRAFT_SERVE_{field.upper()}" for field in ServeSettings.model_fields}
     generated = secret_values(CLUSTER)

@@ -31,12 +31,12 @@ def test_output_dir_has_one_file_for_each_component(tmp_path: Path) -> None:
     assert written == kubernetes("render", *EXAMPLES)
 
 
-def test_guide_shows_the_examples() -> None:
+def test_deploy_guide_contains_the_example_manifests() -> None:
     (guide,) = (ROOT / "docs").rglob("deploy.md")
     assert all(example.read_text() in guide.read_text() for example in EXAMPLES)
 
 
-def test_secrets_are_printed() -> None:
+def test_secrets_command_prints_the_cluster_secrets() -> None:
     names = {item["metadata"]["name"] for item in kubernetes("secrets", EXAMPLES[0])}
     assert names == {f"agentraft-{name}" for name in ("encryption", "ray-token", "gcs", "log")}
 

@@ -162,7 +162,9 @@ async def test_llama_cpp_json_mode_does_not_constrain_the_reply(llama_cpp: str) 
 
 
 @pytest.mark.parametrize("server", ["ollama", "llama_cpp"])
-async def test_schema_gives_a_complete_verdict(ollama: str, llama_cpp: str, server: str) -> None:
+async def test_schema_constrained_reply_is_a_valid_verdict(
+    ollama: str, llama_cpp: str, server: str
+) -> None:
     verdict = await judge(ollama if server == "ollama" else llama_cpp, max_tokens=150).verify(
         request(OUTPUT)
     )

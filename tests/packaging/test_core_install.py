@@ -68,7 +68,7 @@ def output_of(done: subprocess.CompletedProcess[str]) -> str:
     return done.stdout
 
 
-def test_named_extras_exist() -> None:
+def test_extras_used_in_code_are_declared_in_pyproject() -> None:
     sources = [
         file.read_text()
         for folder in ("agentraft_ray", "actors", "cluster")

@@ -213,7 +213,7 @@ def test_reservations_of_abandoned_samples_stay_charged(
     assert fold(RUN, run.log).charged.tokens == 2 * 10 + 4 + 10 * (cause is FailureCause.TIMED_OUT)
 
 
-def test_unaffordable_verdict_fails_run_only_with_that_budget() -> None:
+def test_verifier_short_of_tokens_fails_run_only_under_token_budget() -> None:
     short = VerificationResult.fault("dear", verifier="v1", cost=Cost(20), short_of="tokens")
     run = ScriptedRun(policies(tokens=100), only=None).returns("one", tokens=50).answers(short)
     assert exhausted_resource(run) == "tokens"
@@ -225,7 +225,7 @@ def test_unaffordable_verdict_fails_run_only_with_that_budget() -> None:
         assert run.machine.state.finished is not None
 
 
-def test_verdict_allowance_is_remaining_budget_plus_reservation() -> None:
+def test_verifier_may_spend_remaining_budget_plus_reservation() -> None:
     run = ScriptedRun(
         policies(tokens=100, usd=1.0, reserve=(30, 0.25, 0.0)), first=None, second=None
     )
@@ -253,7 +253,7 @@ def test_failing_verifier_stays_within_budget_across_resumes() -> None:
     assert run.machine.state.cost.tokens == 500
 
 
-def test_rollback_limit_holds_when_two_steps_blame_concurrently() -> None:
+def test_rollback_limit_holds_when_two_rejections_blame_earlier_steps() -> None:
     steps = {
         "a": StepSpec("a", ()),
         "b": StepSpec("b", ()),
@@ -308,7 +308,7 @@ def test_log_validation_rejects_rollback_with_mismatched_verdict(
 
 
 @pytest.mark.parametrize("changes", [{"run": "another"}, {"kind": "reject"}, {"output": b"x" * 32}])
-def test_log_validation_rejects_cleared_blame_with_mismatched_verdict(
+def test_log_validation_rejects_forged_suspect_cleared_record(
     changes: dict[str, object],
 ) -> None:
     run = ScriptedRun(Policies(verifier="v1", max_rollback_depth=1), first=None, second=None)

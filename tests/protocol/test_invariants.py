@@ -182,7 +182,7 @@ def test_cached_digest_does_not_validate_other_bytes() -> None:
 
 
 @given(st.sampled_from(LOGS), st.data())
-def test_log_validation_rejects_commit_with_altered_certificate(
+def test_log_validation_rejects_commit_with_altered_verdict(
     found: tuple[str, list[bytes]], data: st.DataObject
 ) -> None:
     run, log = found
@@ -237,7 +237,7 @@ def test_log_head_is_hash_chain_of_stored_bytes() -> None:
         assert fold(run, log).head == head
 
 
-def test_applying_records_one_by_one_equals_fold() -> None:
+def test_applying_records_one_by_one_equals_replaying_whole_log() -> None:
     for run, log in LOGS:
         state = RunState(run)
         for stored in log:
@@ -283,7 +283,7 @@ def test_late_and_unknown_replies_change_nothing(make: Callable[[], ScriptedRun]
 
 
 @given(st.text(max_size=12), st.integers(-2, 3), st.integers(0, 3), st.binary(max_size=32))
-def test_unknown_command_leaves_inbox_without_effect(
+def test_unknown_command_is_removed_from_inbox_and_ignored(
     kind: str, step: int, lineage: int, output: bytes
 ) -> None:
     if kind in {"approve", "deny", "cancel"}:
@@ -316,7 +316,7 @@ def test_slow_clock_of_new_owner_does_not_extend_backoff() -> None:
     assert run.now + 1.0 <= run.machine.wake_at <= run.now + 2.0
 
 
-def test_early_tick_has_no_effect() -> None:
+def test_clock_tick_before_any_deadline_has_no_effect() -> None:
     run = SCRIPTED["retry_with_hint"]()
     machine = RunMachine(fold(RUN, run.log[:3]))
     machine.start(200.0)

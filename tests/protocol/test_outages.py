@@ -223,7 +223,7 @@ def test_vote_delays_new_samples_during_outage() -> None:
     assert run.now - began > 2.0
 
 
-def test_new_owner_keeps_long_timeout_for_known_service() -> None:
+def test_new_owner_keeps_long_outage_timeout_if_service_once_responded() -> None:
     run = hit_outage(ScriptedRun(only=None))
     run.claim()
     # The new owner's process has never seen the step succeed.
@@ -236,7 +236,7 @@ def test_new_owner_keeps_long_timeout_for_known_service() -> None:
     assert run.now - began > 600.0
 
 
-def test_run_keeps_waiting_while_another_run_probes() -> None:
+def test_run_keeps_waiting_while_another_run_probes_the_service() -> None:
     run = ScriptedRun(Policies(verifier="v1", breaker=True), only=None).grants()
     # The service has never responded, so the run waits for at most a minute.
     hit_outage(run, Outage(FaultKind.CONNECTION, True, "api.example:443"))

@@ -154,7 +154,7 @@ def test_new_owner_retries_verifier_without_rerunning_step() -> None:
     assert sum(isinstance(decode_record(stored), OutputProposed) for stored in run.log) == 1
 
 
-def test_run_waits_when_blamed_step_cannot_be_reverified() -> None:
+def test_run_waits_if_verifier_fails_while_rechecking_earlier_step() -> None:
     run = ScriptedRun(
         Policies(verifier="v1", max_rollback_depth=2), first=None, second=None
     ).commits("one")

@@ -195,7 +195,7 @@ def test_redis_urllib3_and_psycopg_outages_are_recognized(closed_port_url: str) 
     assert outage_of(OperationalError("no such table: users")) is None
 
 
-def test_wrapped_outage_counts_but_bug_in_handler_does_not() -> None:
+def test_wrapped_connection_error_is_an_outage_but_handler_bug_is_not() -> None:
     def wrapped() -> None:
         try:
             raise ConnectionRefusedError(111, "Connection refused")

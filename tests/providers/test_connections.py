@@ -209,7 +209,7 @@ async def test_concurrency_ramps_up_after_a_pause(server: ModelServer) -> None:
     assert windows == [1, 2, 4, 8]
 
 
-async def test_pause_doubles_without_retry_after(
+async def test_rate_limit_delay_doubles_without_retry_after_header(
     server: ModelServer,
 ) -> None:
     now = [1000.0]

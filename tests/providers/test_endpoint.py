@@ -130,7 +130,7 @@ async def test_retry_after_is_capped_at_one_day() -> None:
     assert (answer.retry_after_s, guard.pauses) == (longest_s, [longest_s])
 
 
-async def test_short_pause_waits_and_long_pause_rejects_queue() -> None:
+async def test_requests_wait_out_short_pause_but_fail_on_long_pause() -> None:
     assert await Endpoint("p:m", LIMITS).ask(Guard(0.01, 0.01), sending(DONE), 5.0) is DONE
     limiter, gate, guard = (
         Endpoint("p:m", ProviderLimits(max_connections=1)),

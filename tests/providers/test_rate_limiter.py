@@ -141,7 +141,7 @@ def test_tokens_of_a_long_request_count_when_they_are_reported() -> None:
         RateLimit(max_concurrency=1),
     ],
 )
-def test_other_runs_overtake_a_batch(limit: RateLimit) -> None:
+def test_interactive_request_overtakes_queued_batch_requests(limit: RateLimit) -> None:
     claim = LimitClaim("model", limit)
 
     async def interactive(limiter: RateLimiter) -> float:

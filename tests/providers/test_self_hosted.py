@@ -135,7 +135,7 @@ async def test_whole_prompt_passes_with_any_tokenizer(
 @pytest.mark.parametrize(
     "counts", [(2050, 2080), (4096, 4126), (2048, 35, 97), (2048, 2048, 2048), (600, 630)], ids=str
 )
-async def test_untruncated_prompt_with_suspicious_count_passes(
+async def test_untruncated_prompt_passes_despite_suspicious_token_count(
     server: ModelServer, counts: tuple[int, ...]
 ) -> None:
     """The server's token counts are round, constant, very small, or exclude cached tokens."""
@@ -147,7 +147,7 @@ async def test_untruncated_prompt_with_suspicious_count_passes(
     assert [asked.body["max_tokens"] for asked in server.requests[1:]] == [16] * (len(counts) - 1)
 
 
-async def test_ordinary_token_count_needs_no_probe(server: ModelServer) -> None:
+async def test_plausible_token_count_triggers_no_truncation_probe(server: ModelServer) -> None:
     server.script = lambda asked: Reply(verdict=PASS, tokens=(4400, 30), tokens_cached=4300)
     assert (await verify(server, ENGLISH * 400)).passed
     assert len(server.requests) == 1
@@ -161,7 +161,7 @@ async def test_ordinary_token_count_needs_no_probe(server: ModelServer) -> None:
         (Reply(status=400, code="context_length_exceeded"), VerdictKind.PASS),
     ],
 )
-async def test_failed_truncation_probe_is_a_fault_unless_too_long(
+async def test_failed_truncation_probe_is_a_fault_except_on_context_overflow(
     server: ModelServer, probe: Reply, kind: VerdictKind
 ) -> None:
     server.script = lambda asked: (
@@ -235,7 +235,7 @@ async def test_llama_cpp_shared_context_serializes_requests(
     assert overlaps == [0] * runs
 
 
-async def test_concurrency_is_restored_after_serial_period(
+async def test_concurrency_recovers_after_shared_context_overflow(
     server: ModelServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(endpoint, "_SERIAL_S", 0.0)
@@ -346,7 +346,7 @@ async def test_url_variable_is_equivalent_to_base_url(
         ("http://myapi.openai.com.test", True),
     ],
 )
-def test_official_url_is_not_a_third_party(
+def test_official_openai_url_is_not_treated_as_third_party(
     monkeypatch: pytest.MonkeyPatch, url: str, is_third_party: bool
 ) -> None:
     monkeypatch.setenv("OPENAI_BASE_URL", url)

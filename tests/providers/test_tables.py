@@ -82,7 +82,7 @@ def test_duration_strings_are_parsed(text: str, seconds: float | None) -> None:
     assert duration_s(text) == seconds
 
 
-def test_fault_kinds_have_advice_and_bad_stops_have_faults() -> None:
+def test_every_advice_is_used_and_abnormal_stop_reasons_are_faults() -> None:
     assert {kind.advice for kind in FaultKind} == set(Advice)
     assert [stop for stop in StopReason if stop.fault is None] == [StopReason.COMPLETE]
 
@@ -113,7 +113,7 @@ def test_exceptions_map_to_fault_kinds(error: Exception, kind: str) -> None:
     assert fault_of_raise(error, "p:m").kind.value == kind
 
 
-async def test_numeric_error_code_is_handled() -> None:
+async def test_rate_limit_error_with_numeric_code_is_recognized() -> None:
     """OpenRouter and vLLM send numeric codes, which many SDK versions pass through."""
     import openai
 
@@ -211,7 +211,7 @@ def test_option_rejected_with_400_is_removed(
 
 
 @pytest.mark.parametrize("provider", sorted(PROVIDERS))
-def test_option_adaptation_always_terminates(provider: str) -> None:
+def test_fallback_from_rejected_request_options_terminates(provider: str) -> None:
     error_message = "temperature thinking response_format tool system max_completion_tokens"
     traits, steps = traits_of(provider, DEFAULT_MODELS[provider]), 0
     seen = [traits]

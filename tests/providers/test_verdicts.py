@@ -323,7 +323,7 @@ async def test_retries_after_rejected_options_are_bounded(
 
 
 @pytest.mark.parametrize("provider", PROVIDERS)
-async def test_windows_of_long_output_share_one_connection(
+async def test_requests_for_parts_of_long_output_share_one_connection(
     server: ModelServer, provider: str
 ) -> None:
     server.script = lambda asked: Reply(verdict=PASS)

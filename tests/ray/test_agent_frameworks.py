@@ -55,7 +55,7 @@ async def test_agent_survives_killed_workers(own: Cluster, framework: str) -> No
 
 
 @pytest.mark.drill
-async def test_mcp_tools_isolate_runs_and_commit_no_failures(own: Cluster) -> None:
+async def test_mcp_results_stay_with_their_run_and_tool_error_fails_run(own: Cluster) -> None:
     async with (
         wrap("tests.ray.mcp_pipelines:ADDING", cluster=own) as adding,
         wrap("tests.ray.mcp_pipelines:FAILING", cluster=own) as failing,

@@ -56,7 +56,7 @@ def test_agent_trials_on_cluster_match_single_process(nodes: Any, tmp_path: Path
         assert layers["checks"]["attempts"] > layers["checks"]["steps"]
 
 
-async def test_workers_call_served_agent_once_per_cached_answer(
+async def test_workers_reuse_cached_model_replies_in_repeated_trials(
     nodes: Any, short_directory: Path
 ) -> None:
     bank, asked = short_directory / "bank.jsonl", []

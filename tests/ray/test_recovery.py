@@ -140,7 +140,7 @@ def test_new_pipelines_reuse_worker_connections(killable: Cluster) -> None:
     assert 1 <= connections_to(pid_of(killable, "worker//0")) <= 2 * killable.coordinators
 
 
-def test_takeover_needs_no_worker_connection(killable: Cluster) -> None:
+def test_disown_call_opens_no_new_connection_to_worker(killable: Cluster) -> None:
     """Check that `disown` goes through Ray, because a blocked worker accepts no connections."""
     pid = pid_of(killable, "worker//0")
 

@@ -56,7 +56,9 @@ def test_immutable_fields_cannot_be_changed(namespace: Namespace) -> None:
 
 
 @pytest.mark.parametrize("spec", [{"budget": {"usd": 1}}, {"verifier": "triage:judge"}])
-def test_stored_option_cannot_be_removed(namespace: Namespace, spec: Manifest) -> None:
+def test_budget_and_verifier_cannot_be_removed_from_unscheduled_batch(
+    namespace: Namespace, spec: Manifest
+) -> None:
     namespace.apply(batch_document(**spec))
     with pytest.raises(RuntimeError, match="cannot be removed from a batch without a schedule"):
         namespace.apply(batch_document())
@@ -149,7 +151,7 @@ def test_spec_changes_are_applied(namespace: Namespace) -> None:
     assert not namespace.get("RayService", "demo-api")
 
 
-def test_key_and_volume_follow_the_last_deletion_policy(
+def test_latest_deletion_policy_decides_if_secrets_and_volume_are_kept(
     namespace: Namespace, operators: Operators
 ) -> None:
     def claims() -> list[str]:

@@ -142,7 +142,9 @@ def test_batch_survives_loss_of_operator_api_server_and_head(
     assert not namespace.get("Job", "faults")
 
 
-def test_suspend_change_and_approve(site: Site, tmp_path: Path) -> None:
+def test_suspended_batch_completes_after_spec_change_and_approval(
+    site: Site, tmp_path: Path
+) -> None:
     namespace, rows = site.namespace, Rows(tmp_path, "blocks", "blocks", "waits")
     namespace.apply(rows.batch("paused"))
     rows.wait_for_replies(2)

@@ -379,7 +379,7 @@ async def test_retry_asks_before_a_child_with_another_task_repeats_an_effect(
     assert (result.success, len(service.calls)) == (answer == "continue", refunds)
 
 
-async def test_fork_replaces_a_child_without_effects_and_adds_another() -> None:
+async def test_fork_does_not_ask_when_replaced_child_had_no_effects() -> None:
     store, service = InMemoryCheckpointStore(), Service()
     kept = refunding(service)
     await run_with_answers(
@@ -392,7 +392,7 @@ async def test_fork_replaces_a_child_without_effects_and_adds_another() -> None:
 
 @pytest.mark.parametrize("depth", [1, 2])
 @pytest.mark.parametrize("is_origin_cancelled", [False, True])
-async def test_answer_to_an_inherited_child_wakes_the_fork(
+async def test_answer_to_child_of_original_run_wakes_the_fork(
     depth: int, is_origin_cancelled: bool
 ) -> None:
     store, middle = InMemoryCheckpointStore(), Pipeline([furnish], "middle")

@@ -39,7 +39,7 @@ class SlowPayment:
 
 
 @pytest.mark.parametrize("ending", ["exception", "timeout"])
-async def test_effect_outlives_its_attempt(ending: str) -> None:
+async def test_effect_started_by_failed_attempt_finishes_and_is_not_repeated(ending: str) -> None:
     pay = SlowPayment()
 
     async def step(ctx: StepContext) -> str:
@@ -170,7 +170,9 @@ async def test_effect_with_an_unstorable_result_is_not_repeated(keyed: bool) -> 
 
 @pytest.mark.parametrize("replacement", ["effect", "nothing"])
 @pytest.mark.parametrize("answer", ["continue", "fail"])
-async def test_skipped_effect_waits_for_a_human(replacement: str, answer: str) -> None:
+async def test_run_asks_human_when_retry_omits_an_earlier_effect(
+    replacement: str, answer: str
+) -> None:
     service = Service()
 
     async def step(ctx: StepContext) -> str:
@@ -191,7 +193,7 @@ async def test_skipped_effect_waits_for_a_human(replacement: str, answer: str) -
     assert ("Carlton" in service.calls) is (answer == "continue" and replacement == "effect")
 
 
-async def test_retry_may_request_duplicated_effect_only_once() -> None:
+async def test_retry_succeeds_with_one_request_for_effect_requested_twice() -> None:
     service = Service()
 
     async def step(ctx: StepContext) -> str:
@@ -203,7 +205,7 @@ async def test_retry_may_request_duplicated_effect_only_once() -> None:
     ).output == "Astoria 1"
 
 
-async def test_duplicate_effect_waits_while_first_asks_question() -> None:
+async def test_duplicate_effect_shares_result_of_first_that_asks_a_human() -> None:
     async def step(ctx: StepContext) -> list[str]:
         async def pay(idempotency_key: str) -> str:
             return await ctx.ask("Which account?")
@@ -226,7 +228,7 @@ async def test_parallel_requests_for_effect_share_one_confirmation() -> None:
     assert service.calls == ["pay"]
 
 
-async def test_effect_inside_itself_is_rejected() -> None:
+async def test_recursive_request_for_same_effect_is_rejected() -> None:
     async def step(ctx: StepContext) -> str:
         return await ctx.once("pay", lambda: ctx.once("pay", lambda: "receipt"))
 

@@ -104,7 +104,7 @@ async def records_of(store: InMemoryCheckpointStore) -> list[Any]:
     return [decode_record(stored) for stored in await store.read(TASK.id)]
 
 
-async def test_block_is_replayed_and_allows_corrected_arguments() -> None:
+async def test_blocked_call_is_replayed_and_corrected_call_runs() -> None:
     shop = Shop()
     run = await check_replay(
         lambda store: coordinator_for(shop.step(150, 100, 100), store=store),
@@ -233,7 +233,7 @@ async def test_rule_sees_the_trace_and_cannot_change_the_arguments() -> None:
     ("total", "answer", "expected"),
     [(100, "yes", "paid 80"), (50, "yes", BLOCKED), (100, "no", REFUSED)],
 )
-async def test_abstention_asks_a_human_and_rules_run_again(
+async def test_abstaining_rule_asks_a_human_and_rules_rerun_after_answer(
     total: int, answer: str, expected: str
 ) -> None:
     shop = Shop()
@@ -312,7 +312,7 @@ async def test_verifier_outage_waits_and_never_passes() -> None:
     )
 
 
-async def test_guard_tokens_do_not_mark_effect_result_as_generated() -> None:
+async def test_effect_result_stays_a_source_when_its_guard_uses_a_model() -> None:
     shop, requests = Shop(), list[VerifyInput]()
     shop.add_verifier(VerificationResult.ok(cost=Cost(7)))
     await run_with_answers(
@@ -351,7 +351,7 @@ async def test_effect_that_did_not_happen_is_checked_again() -> None:
         assert (await coordinator.resume(TASK.id)).output == [BLOCKED, "paid 50"]
 
 
-async def test_blocks_are_limited_across_attempts() -> None:
+async def test_limit_on_blocked_calls_counts_all_attempts_of_a_step() -> None:
     shop = Shop()
 
     async def step(ctx: StepContext) -> str:

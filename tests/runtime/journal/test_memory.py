@@ -15,7 +15,7 @@ from tests.actors.local_cluster import until
 from tests.runtime.journal.helpers import TASK, coordinator_for
 
 
-async def test_nested_function_of_a_call_is_released() -> None:
+async def test_local_function_passed_to_call_is_garbage_collected() -> None:
     functions: list[weakref.ref[Any]] = []
 
     async def read(ctx: StepContext) -> str:

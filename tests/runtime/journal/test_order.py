@@ -196,7 +196,7 @@ async def test_async_callable_object_needs_no_thread() -> None:
     assert service.calls == list("abcdefgh")
 
 
-async def test_parallel_branches_start_before_the_first_replayed_outcome() -> None:
+async def test_replay_gives_parallel_branches_their_original_results() -> None:
     service = Service()
 
     async def step(ctx: StepContext) -> list[object]:
@@ -233,7 +233,7 @@ async def test_result_that_is_being_recorded_wins_over_a_cancellation(is_effect:
     assert not calls
 
 
-async def test_retry_repeats_the_inner_cause_of_a_replayed_failure() -> None:
+async def test_retry_reruns_inner_call_that_caused_a_replayed_failure() -> None:
     service = Service(inner=[ValueError("flaky")])
 
     async def step(ctx: StepContext) -> str:

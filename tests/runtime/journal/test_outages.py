@@ -153,7 +153,7 @@ async def test_outage_raised_by_step_is_not_replayed() -> None:
     ],
 )
 @pytest.mark.parametrize("in_call", [True, False])
-async def test_final_error_is_not_retried(error: Exception, in_call: bool) -> None:
+async def test_permanent_error_is_not_retried(error: Exception, in_call: bool) -> None:
     service = Service(model=[error])
 
     async def step(ctx: StepContext) -> str:

@@ -20,7 +20,7 @@ from tests.runtime.journal.helpers import (
 )
 
 
-async def test_identical_inner_calls_are_scoped_to_their_outer_call() -> None:
+async def test_identical_calls_in_different_outer_calls_get_separate_results() -> None:
     service = Service()
 
     async def step(ctx: StepContext) -> list[str]:
@@ -146,7 +146,7 @@ async def test_first_exception_repeats_only_the_failed_call() -> None:
     assert service.calls == ["fallback", "a", "b", "c", "log", "b"]
 
 
-async def test_repeated_exception_rewinds_to_the_last_effect() -> None:
+async def test_repeated_exception_reruns_calls_after_the_last_effect() -> None:
     service = Service()
 
     async def step(ctx: StepContext) -> str:
@@ -273,7 +273,7 @@ async def test_keyword_arguments_reach_the_function_and_identify_the_call() -> N
     ]
 
 
-async def test_answer_is_bound_to_the_whole_question() -> None:
+async def test_answer_is_not_reused_when_end_of_long_question_changes() -> None:
     endings = ["pay 10", "pay 10,000", "pay 10,000"]
 
     async def step(ctx: StepContext) -> str:
