@@ -106,7 +106,10 @@ class ThreadPool(concurrent.futures.ThreadPoolExecutor):
     def submit(
         self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
     ) -> concurrent.futures.Future[T]:
-        """Schedule a call and return its future. Raises RuntimeError as `start` does."""
+        """Schedule a call and return its future.
+
+        Raises RuntimeError if the pool has no thread and the operating system cannot start one.
+        """
         future: concurrent.futures.Future[T] = concurrent.futures.Future()
         self.start(
             lambda: fn(*args, **kwargs) if future.set_running_or_notify_cancel() else None,

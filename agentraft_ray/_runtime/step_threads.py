@@ -82,7 +82,11 @@ class StepThreads:
         return self._active
 
     async def acquire_slot(self) -> None:
-        """Wait for a free slot. `call` must follow immediately, and releases the slot when done."""
+        """Wait for a free thread slot.
+
+        The caller must invoke `call` immediately afterwards, which releases the slot when the step
+        function returns.
+        """
         if self._slots.locked():
             self._queueing.log(
                 "Sync steps are waiting for a thread: this process runs at most %d at a time for "
@@ -96,11 +100,11 @@ class StepThreads:
             await self._slots.acquire()
 
     def release_slot(self) -> None:
-        """Release the slot of a function that is only waiting, so that another can start."""
+        """Release the thread slot of a waiting step, so that another step can start."""
         self._slots.release()
 
     def reclaim_slot(self) -> None:
-        """Take back the next free slot for a function that has already resumed running."""
+        """Queue for a thread slot after `release_slot`, without blocking the resumed step."""
         task = asyncio.get_running_loop().create_task(self._slots.acquire())
         self._reclaiming.add(task)
         task.add_done_callback(self._reclaiming.discard)

@@ -1,4 +1,7 @@
-"""Construction of an attempt's trace from the records that `_protocol.trace` selects."""
+"""Builds the trace of a step attempt (its model and tool calls) from log records.
+
+`_protocol.trace` selects the records.
+"""
 
 from __future__ import annotations
 

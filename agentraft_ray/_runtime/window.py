@@ -38,7 +38,7 @@ _RECHECK_S = 0.5  # the interval between checks of the waiting runs
 
 
 class RunWait(NamedTuple):
-    """A long wait of a followed run.
+    """A notice that a run is paused for a long wait, such as for a human's decision.
 
     Attributes:
         waits: The conditions that the run waits for.
@@ -99,12 +99,12 @@ class RunWindow:
 
     @property
     def waiting(self) -> int:
-        """The number of runs that wait for a human and have not been returned."""
+        """The number of runs that wait for a human and whose results have not been yielded."""
         return max(0, len(self._waiting) - self._decided)
 
     @property
     def running(self) -> int:
-        """The number of unreturned runs that are not waiting for a human."""
+        """The number of runs whose results have not been yielded, excluding `waiting` runs."""
         return self._unreturned - self.waiting
 
     # --- the consumer ---
@@ -252,9 +252,10 @@ class RunWindow:
             self._check = asyncio.create_task(self._return_undecided())
 
     async def _return_undecided(self) -> None:
-        """Stop following the runs that are still waiting for a decision.
+        """Stop following the runs that still wait for a human, so their results are yielded.
 
-        While decided runs are continuing, the others are kept until the limit is reached.
+        Nothing is stopped if any waiting run has received a decision, unless `_MAX_WAITING` runs
+        are waiting.
         """
         waiting = [(task, _run_id(self._tasks[task]), stop) for task, stop in self._waiting.items()]
         run_ids = [run_id for _, run_id, _ in waiting]
@@ -290,7 +291,7 @@ def refused(item: Task | str, error: AgentRaftError) -> RunResult:
 
 
 async def undecided(store: RunStore, run_ids: Sequence[str]) -> set[str]:
-    """Return the given waiting runs that still wait and have not received a decision."""
+    """Return the ids in `run_ids` whose runs are still waiting for a human's decision."""
     inboxes = await store.inboxes(run_ids)
     silent = [run_id for run_id in run_ids if not inboxes.get(run_id)]
     # Read the inbox before the log, because a command moves from the inbox to the log.

@@ -1,4 +1,7 @@
-"""The commands that export, list, review and relabel cases. They never modify a log."""
+"""The commands that export, list, review and relabel cases (labelled step outputs).
+
+These commands never modify a run's log.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +37,10 @@ _ANSWERS = {
 
 
 def write_logged_cases(arguments: Namespace) -> None:
-    """Run ``logs``: export cases from a store, keeping the file's reviewer labels."""
+    """Run the ``logs`` command, which exports labelled step outputs from a store to a file.
+
+    Labels that reviewers have already saved in that file are kept.
+    """
     count = save_cases(arguments.out, asyncio.run(logged_cases(arguments)))
     print(f"{count} labelled cases written to {arguments.out}")
 
@@ -138,7 +144,10 @@ def label_case(arguments: Namespace) -> None:
 
 
 def review(arguments: Namespace) -> None:
-    """Run ``review``: prompt for a label for each doubtful output, saving it immediately."""
+    """Run the ``review`` command, which prompts for a label for each output flagged for review.
+
+    Each label is saved immediately.
+    """
     cases = read_cases(arguments.cases)
     doubtful = [
         case for case in cases if is_in_doubt(case) or (arguments.all and case.origin != PERSON)

@@ -62,9 +62,7 @@ def read_chats(path: Path, effects: Collection[str] = ()) -> Iterator[Chat | Bad
                 if line.strip():
                     yield _chat(number, line, effects)
         except (EOFError, zlib.error, gzip.BadGzipFile) as error:
-            raise InvalidConfig(
-                f"{path} must be a complete gzip file, got damaged data: {error}."
-            ) from None
+            raise InvalidConfig(f"{path} is not a valid, complete gzip file: {error}.") from None
 
 
 def _chat(number: int, line: bytes, effects: Collection[str]) -> Chat | BadLine:
@@ -143,7 +141,8 @@ def trace_of_chat(
             )
             if entry is None:
                 raise ValueError(
-                    f"message {number} must answer a tool call of the preceding assistant message"
+                    f"message {number} is a tool result, but its tool_call_id matches no "
+                    "unanswered tool call of the preceding assistant message"
                 )
             unanswered.remove(entry)
             calls[entry[1]] = _answered(calls[entry[1]], message)

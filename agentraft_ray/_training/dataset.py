@@ -72,7 +72,11 @@ class Pair(NamedTuple):
 
 
 class Example(NamedTuple):
-    """A training example: one supported pair, or pairs of which at least one is unsupported."""
+    """A training example: a group of (evidence, sentence) pairs with one label.
+
+    A supported example has a single pair. In an unsupported example, at least one sentence is not
+    supported by its evidence.
+    """
 
     pairs: tuple[Pair, ...]
     is_unsupported: bool
@@ -101,9 +105,7 @@ def read_outputs(path: Path) -> list[LabelledOutput]:
     try:
         lines = (gzip.decompress(data) if data.startswith(b"\x1f\x8b") else data).splitlines()
     except (EOFError, zlib.error, gzip.BadGzipFile) as error:
-        raise InvalidConfig(
-            f"{path} must be a complete gzip file, got damaged data: {error}."
-        ) from None
+        raise InvalidConfig(f"{path} is not a valid, complete gzip file: {error}.") from None
     outputs = []
     for number, line in enumerate(lines, 1):
         try:
@@ -189,7 +191,10 @@ def split(
 
 
 def examples_of(output: LabelledOutput) -> list[Example]:
-    """Return an example for each sentence, or a single example for a wrong output without spans."""
+    """Convert a labelled output to training examples, one for each sentence.
+
+    An output that is labelled as wrong, but has no marked sentence, becomes a single example.
+    """
     request = output.case.request
     evidence, found = Evidence.of(request), sentences(request.output)
     pairs = [Pair(evidence.select(sentence.text), sentence.text) for sentence in found]

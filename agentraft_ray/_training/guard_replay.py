@@ -83,9 +83,10 @@ class Report:
 
 
 class _RecordedReads:
-    """A reader that serves a rule's reads from the calls recorded before the proposed one.
+    """A source of recorded tool results for the lookups that a guard rule makes.
 
-    Later results are not used, because they already reflect the proposed call.
+    Only results from before the call being checked are used, because later results already reflect
+    that call.
     """
 
     def __init__(self, calls: Sequence[TracedCall]) -> None:

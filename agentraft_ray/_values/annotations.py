@@ -40,7 +40,10 @@ _PARSE_TRIES = 10
 
 
 def is_routine(value: object) -> TypeGuard[Callable[..., Any]]:
-    """Return `inspect.isroutine(value)`, except for a partial, which Python 3.14 includes."""
+    """Return whether a value is a function or method, excluding `functools.partial` objects.
+
+    `inspect.isroutine` accepts partial objects from Python 3.14 on.
+    """
     return inspect.isroutine(value) and not isinstance(value, functools.partial)
 
 
@@ -136,7 +139,7 @@ def _resolved(raw: Any, namespace: dict[str, Any], module: str | None) -> tuple[
 
 @functools.lru_cache(maxsize=256)
 def _imported_for_checkers(module: str | None) -> dict[str, Callable[[], Any]]:
-    """Map each name that a module imports under ``TYPE_CHECKING`` to its importer."""
+    """Map each name that a module imports under ``TYPE_CHECKING`` to a function that imports it."""
     source = sys.modules.get(module or "")
     try:
         tree = _parsed(inspect.getsource(source)) if source is not None else ast.Module([], [])

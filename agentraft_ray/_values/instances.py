@@ -111,7 +111,7 @@ No constructor, hook or validator runs. Raises TypeMismatch if the class has cha
 
 
 def _cached_by_class(about: Callable[[Any], T]) -> Callable[[Any], T]:
-    """Cache a function of a class, because it is called often for the same few classes."""
+    """Add an LRU cache to a function whose only argument is a class."""
     return functools.lru_cache(maxsize=4096)(about)
 
 
@@ -159,7 +159,7 @@ class Family:
         return self.constant(kind, name) if make is MISSING else make()
 
     def splitter(self, kind: type) -> Splitter:
-        """Create the splitter of a class. Use `splitter_of`, which caches it."""
+        """Create a function that splits instances into fields. `splitter_of` caches it."""
         names, slots, cached = self.names(kind), _slots(kind), _cached_attributes(kind)
         declared = frozenset(names)
 
@@ -187,7 +187,7 @@ class Family:
         return split
 
     def builder(self, kind: type) -> Builder:
-        """Create the builder of a class. Use `builder_of`, which caches it."""
+        """Create a function that rebuilds instances from fields. `builder_of` caches it."""
         declared, slots = frozenset(self.names(kind)), _slots(kind)
         caches_hash, has_only_dict = _HASH_CACHE in slots, not slots and bool(kind.__dictoffset__)
 
@@ -436,7 +436,7 @@ class _Pydantic(Family):
 
 
 def _private_of(kind: Any, known: Mapping[str, Any] | None) -> dict[str, Any]:
-    """Return the private attributes, with defaults for any that the model has gained."""
+    """Return a pydantic model's private attributes: `known`, plus defaults for missing names."""
     added = {
         name: attribute.get_default()
         for name, attribute in kind.__private_attributes__.items()
@@ -477,7 +477,7 @@ def _flaw(error: Mapping[str, Any]) -> Flaw:
 
 
 def _is_day(error: Mapping[str, Any]) -> bool:
-    """Return whether an error is about a date given for a datetime, which lax mode accepts."""
+    """Return whether a pydantic error is about a datetime field that received only a date."""
     try:
         return error["type"].startswith("datetime") and bool(dt.date.fromisoformat(error["input"]))
     except (TypeError, ValueError):

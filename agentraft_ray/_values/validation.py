@@ -135,8 +135,8 @@ class TypeValidator:
     def _converter_for(self, annotation: Any, is_data: bool = False) -> Converter:
         """Return the cached validation function for an annotation.
 
-        `is_data` marks a value in a dict that is converted to a class, where a bool is not accepted
-        as a number.
+        Set `is_data` for a value inside a dict that is being converted to a class. A bool is then
+        not accepted as a number.
         """
         # Include the repr, because `A | B == B | A` although the order matters here.
         key = (annotation, "" if type(annotation) is type else repr(annotation), is_data)
@@ -520,7 +520,7 @@ def _entry(key: Any) -> str:
 
 
 def _accepting(kinds: abc.Iterable[type], validate: Converter) -> Converter:
-    """Mark a validator as accepting these exact classes, so containers can skip the call."""
+    """Mark `kinds` as always valid for a validator, so that container items skip the call."""
     vars(validate)["accepted"] = frozenset(kinds)
     return validate
 

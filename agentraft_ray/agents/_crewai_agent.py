@@ -1,4 +1,4 @@
-"""CrewAI: a crew as a whole-agent step.
+"""The adapter that runs a CrewAI crew as a step, without recording its individual calls.
 
 The adapter uses CrewAI's event bus and hooks. Both are global, so the handlers do nothing unless a
 step of this adapter is running. One private member is read, if it exists: an LLM's `_client`, for a

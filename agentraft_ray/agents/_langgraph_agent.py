@@ -336,9 +336,10 @@ def _check_options(
 def _checked_tool_names(
     graph: _Graph, effects: Collection[str], repeatable: Collection[str], guard: Guard | None
 ) -> set[str]:
-    """Return the tool names that are known to be spelled correctly.
+    """Check the tool names in the arguments, and return the names of the graph's known tools.
 
-    Tool calls do not add names, because a replay skips the calls of finished nodes.
+    The names come from the graph and the guard. They are not collected from tool calls at run time,
+    because a replay skips the calls of finished nodes.
     """
     tools = {
         name: tool for subgraph in graphs_within(graph) for name, tool in tools_of(subgraph).items()

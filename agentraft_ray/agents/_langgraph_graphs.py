@@ -237,7 +237,7 @@ class _Invocation:
         self._lock = threading.Lock()  # a sync graph runs its nodes in threads
 
     def turn(self, step: int) -> Scope:
-        """Return the journal scope of a superstep.
+        """Return the journal scope that groups the calls of LangGraph superstep number `step`.
 
         If a retry repeats a failed node and that node succeeds, later supersteps are not replayed.
         """
@@ -252,7 +252,7 @@ class _Invocation:
             return self._turn[1]
 
     def frame(self, *, may_receive_hints: bool) -> Frame:
-        """Return the frame for a node or a router."""
+        """Return the `Frame` (the calling context) in which a node or a router runs."""
         lock, hints = (
             asyncio.Lock() if self.run.is_serial else None,
             self._frame.receives_hints and may_receive_hints,
@@ -477,7 +477,7 @@ def _runs_in_thread(node: Any) -> bool:
 
 
 def _reporting_start(node: Any) -> Any:
-    """Return a copy of a sync node that reports when it has received a thread."""
+    """Return a copy of a sync node that calls `note_started` when it starts in its thread."""
 
     def started(*args: Any, **kwargs: Any) -> Any:
         note_started()

@@ -74,7 +74,10 @@ class _InvalidAnswer(GraphBubbleUp):  # type: ignore[misc]
 
 @contextlib.contextmanager
 def invalid_answers_escaping() -> Iterator[None]:
-    """Keep an invalid answer from being recorded as the failure of a call."""
+    """Re-raise the validation error for a human's answer as `_InvalidAnswer`.
+
+    This keeps the error from being recorded as the failure of the enclosing call.
+    """
     try:
         yield
     except Exception as error:
@@ -249,7 +252,7 @@ def _untyped(answer: str) -> Any:
 
 
 class _SchemaForm(AnswerForm):
-    """The form of an answer for which only the JSON Schema is known."""
+    """A parser and validator for a human's answer whose type is given only as a JSON Schema."""
 
     def __init__(self, schema: dict[str, Any]) -> None:
         from jsonschema import Draft202012Validator  # noqa: PLC0415 - slow to import

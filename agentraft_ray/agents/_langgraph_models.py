@@ -221,7 +221,10 @@ def _identity(frame: Frame, messages: Conversation) -> bytes:
 
 
 def _with_hints(frame: Frame, messages: Conversation) -> tuple[list[BaseMessage], dict[str, str]]:
-    """Return the conversation with all hints inserted, and the hints that are new."""
+    """Insert the hints (feedback on rejected attempts) into a conversation.
+
+    Return the resulting messages, and the hints that the model has not seen before.
+    """
     if not frame.receives_hints or not frame.run.hints:
         return list(messages), {}
     hinted: list[BaseMessage] = []

@@ -1,4 +1,4 @@
-"""The run of a graph inside a step, and the position of the calling code in that run.
+"""The shared state of a graph that runs as a step, and the context of each call within it.
 
 LangChain has a sync and an async version of everything. Both use the same coroutines here: in a
 thread without an event loop the journal blocks, so such a coroutine never suspends and
@@ -97,14 +97,15 @@ class GraphRun:
     def model_trace(self, name: str, view: ModelView) -> TraceSpec:
         """Return the trace description of a model call; see `ConversationRecorder.model_trace`.
 
-        A replay skips finished nodes, so only their records show whether they have called a model.
+        A replay skips finished nodes, so their journal records are used to find out whether the run
+        has already called a model.
         """
         transcript = self.agent.transcript
         transcript.has_begun |= self._scope.is_generated and not self._was_generated
         return transcript.model_trace(name, view)
 
     def _watching_context(self, scope: Scope, work: Original) -> Original:
-        """Wrap `work` to reject context changes while a node's concurrent calls overlap."""
+        """Wrap `work` to fail the step if the graph's context changes during concurrent calls."""
 
         def check(*, is_start: bool) -> None:
             running = set(self._running)
@@ -157,7 +158,7 @@ class GraphRun:
 
 @dataclass(frozen=True, slots=True)
 class Frame:
-    """The position of the calling code in a run.
+    """The context in which a node, router, model call or tool of a graph is running.
 
     Attributes:
         approved: The `call_key` of each tool call that a human has approved in the innermost graph.
@@ -206,7 +207,7 @@ def current_frame() -> Frame | None:
 
 
 def note_started() -> None:
-    """Note that the enclosing calls are no longer waiting for a thread."""
+    """Mark the current call and its enclosing calls as no longer waiting for a thread."""
     scope = current_scope.get()
     for outer in scope.lineage() if scope is not None else ():
         outer.is_queued = False

@@ -49,7 +49,7 @@ class _Unrecordable(GraphBubbleUp):  # type: ignore[misc]
 
 
 class _ToolReportedError(ToolReport):
-    """An effect returned an error message, so the model may call it again.
+    """Raised when a tool with side effects returns an error message, so the model may retry it.
 
     The exception's argument is the content of that message.
     """
@@ -240,7 +240,8 @@ def _result_view(result: Any) -> Any:
 def _encode(frame: Frame, tool: str, result: Any, *, is_effect: bool) -> Any:
     """Return a tool's result as plain data.
 
-    A simple message is stored as its text, which is how the model and humans see a receipt.
+    A `ToolMessage` that holds only text is stored as that text, so that the model and humans can
+    read the recorded result.
     """
     if isinstance(result, ToolMessage):
         if is_effect and result.status == "error":
@@ -271,7 +272,10 @@ def _decode(frame: Frame, tool: str, recorded: str | bytes, call_id: str | None)
 
 
 def _readdressed(result: Any, call_id: str) -> Any:
-    """Return an effect's result, possibly from an earlier call, addressed to `call_id`."""
+    """Return a tool result with its `tool_call_id` set to `call_id`.
+
+    A repeated effect returns the result of its first call, which has another id.
+    """
     if isinstance(result, ToolMessage) and result.tool_call_id != call_id:
         return result.model_copy(update={"tool_call_id": call_id, "id": None})
     if (

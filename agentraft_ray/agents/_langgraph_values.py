@@ -86,7 +86,10 @@ class _Artifact:
 
 
 class _Classes(LoadedClasses):
-    """A class lookup that prefers classes encoded here, because local classes can share a name."""
+    """A class lookup by name that prefers the classes whose instances it has helped to encode.
+
+    This matters because classes defined inside functions can share a name.
+    """
 
     def name_of(self, kind: type) -> str | None:
         name = super().name_of(kind)
@@ -113,9 +116,10 @@ class GraphCodec(Codec):
         return super()._special(value, type(value), depth)
 
     def _recordable(self, artifact: Any) -> Any:
-        """Return the artifact if it can be recorded, or else a reference for this execution only.
+        """Return a tool artifact if it can be encoded, or else an in-memory reference to it.
 
-        The model never reads an artifact.
+        The reference does not survive a restart. The model is unaffected, because it never reads
+        artifacts.
         """
         try:
             self.encode(artifact)
@@ -210,7 +214,7 @@ def with_stable_ids(
 
 
 def with_ids(update: Any, channels: Mapping[str, Any], new_id: _NewId) -> Any:
-    """Return a graph input or node output whose merged messages have ids from `new_id`."""
+    """Return a graph input or node output with its message ids assigned by `new_id`."""
     if isinstance(update, Command):
         return dataclasses.replace(update, update=with_ids(update.update, channels, new_id))
     if isinstance(update, (list, tuple)) and any(isinstance(part, Command) for part in update):
@@ -259,9 +263,10 @@ def _merges_messages(channel: Any) -> bool:
 
 
 def _identified(value: Any, channel: BaseChannel[Any, Any, Any] | None, new_id: _NewId) -> Any:
-    """Return a channel write whose messages have new ids.
+    """Return a value written to a state channel, with its message ids assigned by `new_id`.
 
-    This includes message objects for a custom reducer, which may call `add_messages`.
+    Message objects for a channel with a custom reducer get ids too, because that reducer may call
+    `add_messages`.
     """
     if isinstance(value, Overwrite):
         return Overwrite(_identified(value.value, channel, new_id))

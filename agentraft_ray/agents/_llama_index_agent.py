@@ -1,4 +1,4 @@
-"""LlamaIndex: a workflow or an agent as a whole-agent step.
+"""The adapter that runs a LlamaIndex workflow or agent as a step, without recording its calls.
 
 The adapter uses LlamaIndex's instrumentation. The dispatcher is global, so the handlers do nothing
 outside a step of this adapter.
@@ -86,13 +86,13 @@ def llama_index(
         options.get("early_stopping_method") or getattr(workflow, "early_stopping_method", None)
     ) == "generate":
         raise InvalidConfig(
-            "early_stopping_method must be 'force', got 'generate'. An unfinished agent must fail "
-            "its step."
+            "early_stopping_method must be 'force', got 'generate'. With 'generate', an agent "
+            "that reaches its iteration limit guesses an answer instead of failing the step."
         )
     if shared := sorted(options.keys() & {"ctx", "memory"}):
         raise InvalidConfig(
-            f"{shared[0]}= would be shared by all runs and attempts. Create it in prompt=, which "
-            "can return all fields."
+            f"{shared[0]}= would be shared by all runs and attempts. Create it in the prompt= "
+            "function instead, which can return a dict of all fields of the start event."
         )
     stop_event = workflow.stop_event_class
     returns: Any = getattr(workflow, "output_cls", None) or (

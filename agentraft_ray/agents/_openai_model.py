@@ -48,7 +48,7 @@ class _Journal(Protocol):
 class _Receipt:
     """The details of a model response that the SDK discards.
 
-    If the protocol has no finish reasons, `finish_reason` keeps its default.
+    `finish_reason` stays "stop" for APIs that do not report finish reasons.
     """
 
     model: str | None = None
@@ -81,7 +81,7 @@ _receipt: ContextVar[_Receipt] = ContextVar("agentraft_openai_receipt")
 
 
 class _ObservedStream:
-    """A stream of chat completion chunks that are also read into a receipt."""
+    """A stream wrapper that copies the details of each chat completion chunk to a `_Receipt`."""
 
     def __init__(self, stream: Any, receipt: _Receipt) -> None:
         self._stream = stream

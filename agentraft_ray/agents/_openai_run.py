@@ -106,7 +106,7 @@ def check_agent(agent: Agent[Any]) -> None:
 
 @contextlib.contextmanager
 def _as_final_error() -> Iterator[None]:
-    """Fail the step without a retry if a check fails while the agent runs."""
+    """Convert InvalidConfig to NonRetryableError, so that the step fails without a retry."""
     try:
         yield
     except InvalidConfig as error:
@@ -170,7 +170,7 @@ class StepSettings:
 
 @dataclass(slots=True)
 class _Hint:
-    """A hint in the conversation, with the item that precedes it."""
+    """A feedback message (hint) inserted into the conversation, and the item that precedes it."""
 
     message: dict[str, str]
     position: int
@@ -340,9 +340,9 @@ class SdkRun:
 
     @contextlib.contextmanager
     def _live_trace(self) -> Iterator[ModelTracing | None]:
-        """Give a live model call its own trace if the run is untraced because it is a replay.
+        """Open an SDK trace for a new call in a resumed run, whose own tracing is disabled.
 
-        In that case, yield the tracing setting for the model. Otherwise yield None.
+        Yield the tracing setting for the model, or None if no separate trace is needed.
         """
         config = self._settings.live_trace
         if config is None:

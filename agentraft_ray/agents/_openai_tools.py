@@ -110,7 +110,7 @@ class _Interrupted(Exception):
 
 
 class _McpError(ToolReport):
-    """An MCP server reported that an effect failed, so the model may call it again.
+    """Raised when an MCP server reports that an effect failed, so the model may retry the call.
 
     The SDK would return that report as a normal result.
     """
@@ -423,7 +423,10 @@ def dump_value(value: Any) -> bytes | None:
 
 
 def load_value(data: bytes | None, default: Any) -> Any:
-    """Decode the result of `dump_value`, or return `default` if it or a class is missing."""
+    """Decode the result of `dump_value`.
+
+    Return `default` if `data` is None or refers to a class that is not loaded.
+    """
     try:
         return default if data is None else Codec(LoadedClasses(())).decode(data)
     except TypeMismatch:

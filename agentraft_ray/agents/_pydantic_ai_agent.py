@@ -248,7 +248,7 @@ def _function_tools(toolsets: Sequence[AbstractToolset[Any]]) -> dict[str, objec
 
 
 def _is_fixed(toolset: AbstractToolset[Any]) -> bool:
-    """Return True if a run's first request reveals all remaining tool names of a toolset."""
+    """Return True if all tool names of a toolset are known by the run's first model request."""
     if isinstance(toolset, (PrefixedToolset, RenamedToolset)):
         return type(toolset.wrapped).__name__ == "MCPToolset"
     # Compare by name, because importing the class requires an optional package.

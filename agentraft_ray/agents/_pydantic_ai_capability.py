@@ -162,7 +162,10 @@ class Journaled(AbstractCapability[Any]):  # type: ignore[misc]
         request_context: ModelRequestContext,
         handler: Callable[[ModelRequestContext], Awaitable[ModelResponse]],
     ) -> ModelResponse:
-        """Start a turn, and add its hint to the request, which is already in the history."""
+        """Start a turn, and append any feedback on a rejected attempt to the model request.
+
+        The request is already part of the message history, so the feedback stays there.
+        """
         self._current_turn = self._run.next_turn()
         request = request_context.messages[-1]
         if (
@@ -173,7 +176,10 @@ class Journaled(AbstractCapability[Any]):  # type: ignore[misc]
         return await handler(request_context)
 
     def get_wrapper_model(self, model: Model) -> Model:
-        """Journal only the request, so history processors and model hooks rerun on replay."""
+        """Wrap the model so that its requests are journaled.
+
+        History processors and model hooks are outside the wrapper, so they run again on replay.
+        """
         return JournaledModel(model, self._turn, waits_for_outage=not self._has_fallback)
 
     # --- tool calls ---

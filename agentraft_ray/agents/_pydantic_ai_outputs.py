@@ -25,7 +25,8 @@ __all__ = ["annotation_of", "possible_outputs"]
 def possible_outputs(spec: Any) -> Iterator[Any]:
     """Yield the types in an `output_type` argument.
 
-    Markers are removed, and each output function is replaced by its return type.
+    Wrappers such as `ToolOutput` are removed, and each output function is replaced by its return
+    type.
     """
     if isinstance(spec, (list, tuple)):
         for member in spec:

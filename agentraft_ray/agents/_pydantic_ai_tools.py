@@ -1,6 +1,7 @@
 """Journal records of PydanticAI tool calls.
 
-A record holds the tool's result or signal, and its changes to the run's usage and message queue.
+A record holds the tool's result or control-flow exception (such as `ModelRetry`), and its changes
+to the run's usage and message queue.
 
 Private extension point: `PendingMessage`, the type of the entries of the public
 `RunContext.pending_messages`.
@@ -86,7 +87,7 @@ class RunChanges:
     checked_arguments: Any = None
 
     def encode(self) -> dict[str, Any]:
-        """Return the fields for the call's record, which are empty for an ordinary tool call."""
+        """Return the changes as journal record fields, or {} if the call only counted itself."""
         record: dict[str, Any] = {}
         if self.usage != RunUsage(tool_calls=1):
             record["usage"] = _USAGE.dump_python(self.usage, mode="json", exclude_defaults=True)
@@ -95,7 +96,7 @@ class RunChanges:
         return record
 
     def apply(self, record: dict[str, Any], ctx: RunContext[Any]) -> None:
-        """Apply the changes in a record to the run, and add them to this total."""
+        """Apply a record's usage and queued messages to the run, and add them to this object."""
         usage = (
             _USAGE.validate_python(record["usage"]) if "usage" in record else RunUsage(tool_calls=1)
         )
@@ -107,9 +108,10 @@ class RunChanges:
 
     @contextlib.contextmanager
     def collecting(self, ctx: RunContext[Any], applied: RunChanges) -> Iterator[None]:
-        """Move the changes that the enclosed code makes from the run into this object.
+        """Move the usage and messages that the `with` block adds to the run into this object.
 
-        `applied` is the total of the other calls, which may finish in the meantime.
+        `applied` holds the changes of other calls, which may finish during the block. Their changes
+        stay in the run.
         """
         usage, queued = ctx.usage - applied.usage, list(ctx.pending_messages)
         try:
@@ -252,14 +254,17 @@ def result_view(record: dict[str, Any]) -> Any:
 
 
 class ToolSignal(ToolReport):
-    """One of `SIGNALS` in a form that replays exactly. Its text is its record as JSON."""
+    """A recordable form of a tool's control-flow exception, such as `ModelRetry`.
+
+    `SIGNALS` lists these exceptions. The message of a `ToolSignal` is its journal record as JSON.
+    """
 
     @classmethod
     def of(cls, error: Exception, changes: RunChanges, *, is_effect: bool) -> ToolSignal:
-        """Return the signal for an exception.
+        """Convert a tool's control-flow exception, such as `ModelRetry`, to a `ToolSignal`.
 
-        A tool that turns an outage or a timeout into a signal has handled it, so the cause is
-        dropped. An effect keeps the cause, because its outcome may be unknown.
+        The exception's cause, such as a timeout, is dropped because the tool has handled it. The
+        cause is kept for an effect, whose outcome may be unknown.
         """
         if isinstance(error, (ToolRetryError, ToolFailedError)) and isinstance(
             error.__cause__, SIGNALS

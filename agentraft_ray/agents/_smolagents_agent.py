@@ -1,4 +1,4 @@
-"""smolagents: an agent as a whole-agent step.
+"""The adapter that runs a smolagents agent as a step, without recording its individual calls.
 
 smolagents has no hooks for model calls, so the adapter runs shallow copies of the agents with these
 members replaced: the model's `generate`, `generate_stream` and `retryer` (the only place where the

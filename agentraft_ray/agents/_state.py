@@ -156,8 +156,9 @@ class AgentState:
         """
         if not self.is_mutable:
             raise NonRetryableError(
-                f"This run has recorded changes to {self._option}, so {self._option} must be a "
-                "factory that returns a mutable object."
+                f"This run has recorded changes to {self._option}, but they cannot be restored "
+                f"to a shared or immutable object. Pass {self._option}= a factory that returns a "
+                "mutable object."
             )
         try:
             _Reader(self._graph).apply(self._codec.decode(data))
@@ -372,7 +373,10 @@ def _items(value: Any) -> dict[Any, Any] | list[Any]:
 
 
 def _standard_type(value: Any) -> Any:
-    """Return a value's built-in container class, whose methods bypass subclass overrides."""
+    """Return the standard container class, such as `dict`, that a value is an instance of.
+
+    Calling the methods of that class bypasses any overrides in a subclass.
+    """
     return next(
         base for base in type(value).__mro__ if base.__module__ in {"builtins", "collections"}
     )

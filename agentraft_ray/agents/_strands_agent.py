@@ -203,7 +203,7 @@ def _output(result: AgentResult, conversation: Conversation) -> Any:
     reason, text = result.stop_reason, str(result).removesuffix("\n")
     if reason.startswith("limit_"):
         raise NonRetryableError(
-            f"The agent reached its limit on {reason.removeprefix('limit_')}. Raise it with "
+            f"The agent reached its limit on {reason.removeprefix('limit_')}. Increase it with "
             "strands(limits=...)."
         )
     if conversation.was_denied or (

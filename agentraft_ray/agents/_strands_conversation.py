@@ -97,7 +97,10 @@ class _ToolCall:
 
 @dataclass(slots=True)
 class _Member:
-    """The record of an agent that was created in the step, inside the tool calls `origin`."""
+    """The bookkeeping for one agent that was created in the step.
+
+    `origin` holds the tool calls inside which the agent was created.
+    """
 
     origin: tuple[_ToolCall, ...]
     has_hooks: bool = False
@@ -140,7 +143,7 @@ class ToolInterrupted(ToolReport):
 
 
 class _Refusal(str):
-    """A negative answer that is falsy, so that `if event.interrupt(...)` does not approve."""
+    """A human's negative answer, as a falsy string so that `if event.interrupt(...)` fails."""
 
     __slots__ = ()
 
@@ -223,9 +226,10 @@ class Team:
 
     @contextlib.contextmanager
     def running(self, call: _ToolCall) -> Iterator[None]:
-        """Mark a tool as running.
+        """Mark a tool call as running for the duration of the block.
 
-        An effect can outlive its attempt. The last one to finish then releases the tool providers.
+        A tool with side effects can keep running after its attempt has ended. In that case, the
+        last tool to finish releases the agents' tool providers, such as MCP clients.
         """
         token = _open_calls.set((*_open_calls.get(), call))
         self._running_tools.add(call)
@@ -315,7 +319,10 @@ class Team:
         return self._members[agent]
 
     def _check_invocation(self, agent: Agent, member: _Member, options: dict[str, Any]) -> None:
-        """Reject an invocation whose state would be lost if a replay skipped the enclosing tool."""
+        """Fail the step if an agent invocation could not be restored on replay.
+
+        A replay skips finished tools, and with them any agent that they invoked.
+        """
         if "handoff_to_agent" in agent.tool_registry.registry:
             self.reject(
                 "Swarm is not supported in a step, because its handoffs cannot be restored on "
@@ -362,7 +369,10 @@ class Team:
 
 
 def _add_hooks(agent: Agent, member: _Member) -> None:
-    """Connect an agent to its current conversation. Added last, the middleware is innermost."""
+    """Register hooks and middleware that forward an agent's events to its `Conversation`.
+
+    The middleware is added last, so it is the innermost.
+    """
 
     def hook(method: Callable[[Conversation, Any], None]) -> Callable[[Any], None]:
         return lambda event: (
@@ -388,9 +398,10 @@ def _add_hooks(agent: Agent, member: _Member) -> None:
 
 
 async def _keep_cancellation(context: ExecuteToolContext, proceed: _Next) -> AsyncIterator[Any]:
-    """Propagate a cancellation while an effect keeps running.
+    """Re-raise a CancelledError that Strands has replaced with a RuntimeError.
 
-    Otherwise Strands would fail to close its generator, and report that as a tool error.
+    If a call is cancelled while its effect keeps running, Strands fails to close its generator and
+    would report that as a tool error.
     """
     try:
         async for event in proceed(context):
@@ -540,7 +551,10 @@ class Conversation:
     async def _run_sub_agent(
         self, call: _ToolCall, context: ExecuteToolContext, proceed: _Next
     ) -> list[Any]:
-        """Run a sub-agent, also in a replay, to rebuild its conversation and its usage counts."""
+        """Run a sub-agent tool, and return its events.
+
+        The sub-agent runs during a replay too, to rebuild its conversation and its usage counts.
+        """
         assert self._turn is not None
         shares_values = own_values(context.invocation_state).keys() - {"request_state"}
         async with self._state_lock.held() if shares_values else contextlib.nullcontext():
@@ -730,7 +744,10 @@ def _is_stack_nearly_full() -> bool:
 
 
 def _call_label() -> str:
-    """Return a label that distinguishes work started by the hooks of parallel tool calls."""
+    """Return the index of the current tool call as text, or "" outside a tool call.
+
+    The index distinguishes work that the hooks of parallel tool calls start.
+    """
     call = _handled_call.get()
     return "" if call is None else str(call.index)
 

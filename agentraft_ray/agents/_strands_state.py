@@ -71,7 +71,7 @@ class ConversationState:
         vars(self._agent).pop("cancel", None)
 
     def mark(self) -> None:
-        """Record the state before a tool runs, so that changes by hooks are not captured."""
+        """Save the state just before a tool runs, so that `capture` sees only its changes."""
         self._untouchable = (list(self._agent.messages), self._tool_names())
         self._before = self._snapshot()
 
@@ -148,7 +148,10 @@ class ConversationState:
         return data, objects
 
     def _collect_values(self) -> None:
-        """Copy assignments and removals to the tracked dict, or reject them if runs share it."""
+        """Copy changes to the initial `invocation_state` keys into the dict that is snapshotted.
+
+        Raises NonRetryableError if a key has changed and all runs share that dict.
+        """
         for key in self._initial_keys:
             value = self._live.get(key, _MISSING)
             if value is self._values.value.get(key, _MISSING):

@@ -83,7 +83,10 @@ def human_input_error(feature: str) -> NonRetryableError:
 
 
 def limit_error(agent: str, setting: str) -> NonRetryableError:
-    """Return the error for an exhausted turn limit, which is final because retries are costly."""
+    """Return the non-retryable error for an agent that has reached its turn limit.
+
+    The step is not retried, because running the whole agent again is costly.
+    """
     return NonRetryableError(
         f"{agent} reached its limit on turns. Raise {setting} if it needs more."
     )
@@ -164,9 +167,10 @@ def _warn_not_limited(step: str) -> None:
 
 @contextmanager
 def attempt_of(ctx: StepContext) -> Iterator[AgentAttempt]:
-    """Run an agent as an attempt of the step.
+    """Make `ctx` the current step while an agent runs, and yield a new `AgentAttempt`.
 
-    On exit, a recorded failure replaces the framework's own result or exception.
+    On exit, an error passed to `AgentAttempt.fail` is raised in place of the framework's own result
+    or exception.
     """
     attempt, scope = AgentAttempt(), current_limits.get()
     if scope is not None and scope.limits:
@@ -250,7 +254,7 @@ class ModelCall:
         cache_read_tokens: int = 0,
         cache_write_tokens: int = 0,
     ) -> None:
-        """Use the framework's own counts if no raw response had any."""
+        """Set the token counts from the framework, unless the provider's response had counts."""
         if not self.has_usage:
             self._counts |= {
                 "input": input_tokens,

@@ -105,16 +105,16 @@ async def awaited(result: Any) -> Any:
 
 
 def correction(ctx: StepContext) -> str | None:
-    """Return the message about the step's latest rejection, or None.
+    """Return feedback for the agent on the step's latest rejected output, or None.
 
-    Errors and timeouts do not change this message.
+    Later attempts that end in an error or a timeout do not change this feedback.
     """
     feedback = None if ctx.host is None else journal_of(ctx).feedback
     return None if feedback is None else describe_rejection(feedback[1])
 
 
 def describe_rejection(hint: str) -> str:
-    """Return the message that tells an agent why its answer was rejected, without quoting it."""
+    """Return the message that tells an agent its answer was rejected, followed by `hint`."""
     return f"{REJECTION_NOTICE} Do better this time: {hint}"
 
 

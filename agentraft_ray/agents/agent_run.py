@@ -104,9 +104,9 @@ class _Shared:
 
 
 class _StateOfCall:
-    """A state tracker that records the state with a tool call if the call changed it.
+    """A tracker that snapshots the agent's state after a tool call, if the call changed it.
 
-    This includes changes by the tools of a sub-agent.
+    Changes made by the tools of a sub-agent are included.
     """
 
     def __init__(self, shared: _Shared, state: StateOfRun) -> None:
@@ -225,7 +225,10 @@ class AgentRun:
         )
 
     def exclusive(self) -> contextlib.AbstractAsyncContextManager[Any]:
-        """Return a context manager that blocks this run's tools if its state is mutable."""
+        """Return a context manager that keeps this run's tools from running while it is held.
+
+        It does nothing unless the run's state is mutable.
+        """
         state = self._shared.state
         return (
             self._tool_lock.held()
@@ -348,7 +351,10 @@ class AgentRun:
         return label(f"{tool} {as_json(self.transcript.masked(tool, arguments))}"), effect
 
     def track_state(self) -> TrackedState | None:
-        """Return the `CallSpec.state` of a call that starts now and may change the run's state."""
+        """Return a tracker of the state changes of a call that starts now, for `CallSpec.state`.
+
+        The result is None if the run has no state.
+        """
         shared = self._shared
         return None if shared.state is None else _StateOfCall(shared, shared.state)
 
@@ -468,7 +474,7 @@ class Turn:
         """Ask a human whether a tool call may run, and return True if it may.
 
         The question shows all arguments, and the answer covers one execution. A repeat of an effect
-        needs no approval, because it only returns the first receipt.
+        needs no approval, because it only returns the result of the first call.
 
         Args:
             index: The position of the call in the model's response.
@@ -741,6 +747,6 @@ def _as_async(fn: Callable[[], Awaitable[T]]) -> Callable[[], Awaitable[T]]:
 
 
 def label(text: str) -> str:
-    """Return `text` as a valid name of a call."""
+    """Return `text` as a call name: valid UTF-8, truncated to `MAX_NAME_CHARS` characters."""
     name = text.encode("utf-8", "replace").decode()
     return name if len(name) <= MAX_NAME_CHARS else name[: MAX_NAME_CHARS - 3] + "..."

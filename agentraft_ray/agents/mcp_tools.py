@@ -116,7 +116,10 @@ def _block(tool: str, part: Any) -> dict[str, Any]:
 
 
 def _repeats(texts: list[str], structured: Any) -> bool:
-    """Return True if the texts only repeat the structured content, for older clients."""
+    """Return True if a result's text blocks only duplicate its structured content.
+
+    MCP servers send such duplicates for older clients.
+    """
     result = (
         structured["result"]
         if isinstance(structured, dict) and list(structured) == ["result"]

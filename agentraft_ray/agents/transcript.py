@@ -80,7 +80,7 @@ class ConversationRecorder:
         return TraceSpec("model", name, lambda: {"messages": messages}, result)
 
     def masked(self, tool: str, arguments: Any) -> dict[str, Any]:
-        """Return a tool call's arguments by parameter name, masked as they may be recorded.
+        """Return a tool call's arguments by parameter name, redacted for recording in the log.
 
         Args:
             tool: The name of the tool.

@@ -59,7 +59,7 @@ class IndexRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class FileIndex(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The size of a Parquet file and its rows, oldest first."""
+    """The index of an archive file: its size in bytes, and one row per run, oldest first."""
 
     file_bytes: int
     rows: list[IndexRow]
@@ -101,7 +101,10 @@ def _index_row(run: FinishedRun, group: int) -> IndexRow:
 
 
 class ArchiveFiles:
-    """The files of the store with this key prefix. All methods block and raise `OSError`."""
+    """The archive files of one store, which is identified by its key prefix.
+
+    All methods block, and raise `OSError` on failure.
+    """
 
     def __init__(self, location: Location, prefix: str) -> None:
         self.location = location

@@ -22,8 +22,8 @@ _LOG_COLUMNS = ["run_id", "records", "blobs"]
 class FinishedRun(NamedTuple):
     """A finished run in its stored form.
 
-    `finished_us` is the store's time in microseconds. `restored` is the pointer from which the run
-    was last restored, or empty.
+    `finished_us` is the finish time on the store's clock, in microseconds. `restored` is the
+    archive location from which the run was last restored, or empty if it never was.
     """
 
     run_id: str

@@ -331,8 +331,8 @@ class AsyncBatch:
             taken
         ):
             raise InvalidConfig(
-                f"keep_columns must be a list of names other than {taken}, got {keep_columns!r}. "
-                "Rename those columns."
+                f"keep_columns must be a list of names that are unique and differ from the result "
+                f"columns {taken}, got {keep_columns!r}. Rename any conflicting input columns."
             )
 
         async def start(table: BatchTable) -> Head:
@@ -406,7 +406,8 @@ class AsyncBatch:
         if stored is not None and stored.size and settings.id_column != stored.settings.id_column:
             raise InvalidConfig(
                 f"id_column must stay {stored.settings.id_column!r} for batch {self.name!r}, got "
-                f"{settings.id_column!r}. Every row would run again. Use another batch name."
+                f"{settings.id_column!r}. Changing it would run every row again. Use another "
+                "batch name."
             )
         return settings
 
@@ -830,7 +831,7 @@ class AsyncBatch:
     async def approve(
         self, step: str | None = None, *, by: str = "", note: str = "", **filters: Unpack[RowFilter]
     ) -> int:
-        """Approve the outputs and step starts that the selected rows wait for.
+        """Approve the selected rows that wait for approval of an output or of starting a step.
 
         Questions, including the approval of a tool call, are not answered. The rows continue
         automatically on a cluster or while the batch is running, and otherwise with the next `run`.

@@ -190,7 +190,10 @@ class BatchDriver:
                 yield pair
 
     async def _check_ids(self, row: InputRow) -> None:
-        """Reject tasks that were created again with random ids, which would all run twice."""
+        """Raise InvalidConfig if the batch's first task reappears with a new random id.
+
+        The input was then created again without fixed ids, so every task would run twice.
+        """
         if _GENERATED_ID.fullmatch(row.id or "") and not await self._table.positions_of([row.key]):
             for first in await self._table.entries([0]):
                 if first.content == row.content and _GENERATED_ID.fullmatch(first.id or ""):
@@ -252,7 +255,10 @@ class BatchDriver:
         return [entry for entry, meta in zip(entries, metas, strict=True) if meta is None]
 
     def _may_be_new(self, entry: Entry) -> bool:
-        """Return True if a missing run was certainly never created, rather than expired."""
+        """Return True if a row started recently and no run has been recorded for it.
+
+        If its run is missing from the store, the run was then never created, rather than expired.
+        """
         limits: Limits = getattr(self._client.store, "limits", Limits())
         remembered_s = max(limits.retention_s, limits.idempotency_ttl_s)
         return (
@@ -470,7 +476,11 @@ class BatchDriver:
         )
 
     def _is_stuck(self, wait: RunWait) -> bool:
-        """Return True if a run needs an operator, waits for a deadline, or delays a pause."""
+        """Return True if the driver should stop waiting for a run.
+
+        That is the case if the run needs an operator, waits for a human until a deadline, or would
+        delay pausing the batch.
+        """
         return (
             wait.stop is None
             if waits_only_for_humans(wait.waits)
@@ -525,7 +535,10 @@ class BatchDriver:
                 self._on_head(self._head)
 
     async def _parked(self) -> tuple[list[_Work], bool]:
-        """Return the running rows whose runs are waiting, and whether all running rows are."""
+        """Return the rows marked as running whose runs are in fact waiting.
+
+        The second value is True if that applies to every running row.
+        """
         works = [
             work
             for work in self._rows.values()
@@ -608,7 +621,10 @@ def _unstarted(_: Head, entry: Entry) -> Entry | None:
 
 
 def _rejected(cause: str, reason: str, head: Head, entry: Entry) -> Entry | None:
-    """Return the entry for a row whose run could not be created, such as on an import error."""
+    """Return a row reset to pending because its run could not be created.
+
+    An import error is one such cause. Return None if the row is not running or already has a run.
+    """
     if entry.status != "running" or entry.log_index:
         return None
     new = replace(entry, status="pending", limit=NOTHING, cause=cause, reason=reason)

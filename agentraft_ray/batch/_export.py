@@ -49,7 +49,10 @@ def _suffix(destination: str | os.PathLike[str]) -> str:
 
 
 def check_destination(destination: str | os.PathLike[str], source: object = None) -> None:
-    """Raise InvalidConfig or MissingExtra if the results of `source` cannot be written there."""
+    """Raise InvalidConfig or MissingExtra if results cannot be exported to `destination`.
+
+    The destination must not overlap `source`, the input of the batch.
+    """
     if isinstance(source, (str, os.PathLike)) and _overlaps(destination, source):
         raise InvalidConfig(
             f"The output must be outside the input {os.fspath(source)!r}, got "

@@ -106,7 +106,7 @@ def text_of_id(value: object) -> str | None:
     value = _cell(value)
     if isinstance(value, float) and abs(value) >= _MAX_EXACT_FLOAT:
         raise InvalidConfig(
-            f"An id that is a float must be below 2**53, got {value!r}. Read the column as text "
+            f"The row id {value!r} is a float too large to be exact. Read the id column as text "
             "or as nullable integers."
         )
     if (
@@ -539,8 +539,7 @@ def _csv_records(lines: Iterable[str], file: _File) -> Iterator[Any]:
         header = next(reader, [])
     except csv.Error as error:
         raise InvalidConfig(
-            f"The header of {file.name} must be valid CSV, got the error: {error}. Correct its "
-            "quotes."
+            f"The header of {file.name} is not valid CSV: {error}. Correct its quotes."
         ) from error
     if len(set(header)) < len(header):
         raise InvalidConfig(f"The columns of {file.name} must be unique, got {header!r:.500}.")

@@ -1,6 +1,7 @@
 """The rules that decide whether a row may start: the budget, the canary and the failure rate.
 
-They run inside transactions on the batch's counters, so they hold across processes and restarts.
+The canary is a trial of the first few rows, which must pass before the other rows start. The rules
+run inside transactions on the batch's counters, so they hold across processes and restarts.
 """
 
 from __future__ import annotations
@@ -73,7 +74,7 @@ class RowBudget:
         )
 
     def least(self, head: Head) -> Amount:
-        """Return the amount that a row may need if it is never retried."""
+        """Return the budget that one row may need if none of its steps is retried."""
         return self._or_estimate(self._clean, head)
 
     def _or_estimate(self, bound: Amount, head: Head) -> Amount:
@@ -149,7 +150,7 @@ def _budget_reason(head: Head, needed: Amount) -> str:
 
 
 def note_end(head: Head, old: Entry, new: Entry, *, is_blocked: bool) -> None:
-    """Count a row that has stopped running or has ended, and pause the batch if needed."""
+    """Update the counters for a row that has stopped running, and pause the batch if needed."""
     head.ended += old.status == "running"
     charged = new.charged - old.charged
     head.largest |= new.charged - (NOTHING if new.earlier is None else new.earlier[1])
@@ -218,7 +219,11 @@ def pause(head: Head, kind: PauseKind, reason: str) -> None:
 
 
 def unpause(head: Head) -> None:
-    """Let rows start again. The failure rate is reset, and a failed canary is repeated."""
+    """End a batch's pause, so that rows can start again.
+
+    The failure rate is reset. If the trial of the first rows (the canary) has not passed, it starts
+    over.
+    """
     if head.pause is not None:
         head.pause, head.recent, head.blocked = None, b"", 0
         if head.canary_started is not None:

@@ -45,7 +45,7 @@ _MAX_READS = 32
 
 @dataclass(frozen=True)
 class RunOutcome:
-    """The state of a run. For a finished run, that is only its result.
+    """The result of a run so far and, if the run is unfinished, the reasons why it waits.
 
     Attributes:
         waits: The conditions that an unfinished run waits for.

@@ -126,7 +126,7 @@ def _is_before(plan: Plan, step: str, other: str) -> bool:
 
 
 async def _is_complete(coordinator: CoordinatorPort, run_id: str) -> bool:
-    """Return True if a fork exists and was copied to its end."""
+    """Return True if a forked run exists and its log was copied completely."""
     logs = coordinator.client.logs
     meta = await logs.store.meta(run_id)
     return meta is not None and not is_partial((await logs.first_record(run_id)).forked_from, meta)

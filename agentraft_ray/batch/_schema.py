@@ -93,7 +93,7 @@ def merged(old: Mapping[str, str], annotation: Any) -> dict[str, str]:
         and list(columns)[: len(new)] != list(new)
     ):
         raise InvalidConfig(
-            f"The fields of a NamedTuple must start with the batch's fields {list(old)[1:]} in "
+            f"A NamedTuple output must start with the batch's existing fields {list(old)[1:]} in "
             f"the same order, got {list(new)[1:]}. Return a dataclass instead."
         )
     return columns

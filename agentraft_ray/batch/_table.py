@@ -122,7 +122,10 @@ class BatchSettings(msgspec.Struct, frozen=True):
 
 
 def checked_settings(*, budget: Budget | None, **given: str | float | None) -> dict[str, Any]:
-    """Return the fields of `BatchSettings` that were given. Raises InvalidConfig."""
+    """Validate batch settings, and return those that are not None as `BatchSettings` fields.
+
+    Raises InvalidConfig if a setting is invalid.
+    """
     rules: dict[str, tuple[str, Callable[[Any], bool]]] = {
         "id_column": ("a column name", lambda value: isinstance(value, str) and value != ""),
         "goal": ("a string", lambda value: isinstance(value, str)),
@@ -377,7 +380,10 @@ class _Queued(NamedTuple):
 
 
 class BatchTable:
-    """The stored form of one batch, for one event loop. Values are encrypted as the logs are."""
+    """The reader and writer of one batch's table in the store, for use on one event loop.
+
+    Values are encrypted in the same way as the run logs.
+    """
 
     def __init__(self, logs: RunLogs, name: str) -> None:
         if not isinstance(name, str) or not _NAME.fullmatch(name):

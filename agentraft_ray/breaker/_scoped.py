@@ -138,9 +138,10 @@ class Permit(msgspec.Struct, frozen=True, gc=False):
 
 
 class LocalPermit(msgspec.Struct, frozen=True, gc=False):
-    """Permission for one attempt in a closed scope, which the breakers do not track.
+    """Permission for one attempt while a breaker is closed, issued without calling `acquire`.
 
-    Report its outcome with `ScopedBreakers.observe`.
+    `ScopedBreakers` keeps no record of this permit. Report the attempt's outcome with
+    `ScopedBreakers.observe`.
     """
 
     scope: str
@@ -173,7 +174,7 @@ class ScopeStatus(msgspec.Struct, frozen=True, gc=False):
 
 @dataclass(slots=True)
 class Window:
-    """The consecutive failures and recent outcomes of a closed scope."""
+    """The consecutive failures and recent outcomes that a closed breaker has counted."""
 
     in_a_row: int = 0
     runs_in_a_row: set[str] = field(default_factory=set)  # Holds at most min_runs runs.
@@ -255,12 +256,15 @@ class ScopedBreakers:
 
     @property
     def generations(self) -> int:
-        """The highest generation used so far."""
+        """The highest generation number that any breaker has used so far.
+
+        A breaker gets a new number whenever it opens, closes or grants a probe.
+        """
         return self._generations
 
     @property
     def first_generation(self) -> int:
-        """The generation of any scope that is not tracked."""
+        """The generation (state version number) assumed for a scope that has no stored state."""
         return self._first_generation
 
     def state(self, scope: str, now_s: float) -> BreakerState:
@@ -405,7 +409,9 @@ class ScopedBreakers:
         self._scopes[scope] = _Scope(self._next_generation(), tripped_at_s=now_s, open_s=for_s)
 
     def status(self, scope: str, now_s: float) -> ScopeStatus:
-        """Return a scope's status, for a remote host that issues permits while it is closed.
+        """Return the state of a scope's breaker, and the earliest time for a new permit.
+
+        A remote host uses this status to issue permits itself while the breaker is closed.
 
         Args:
             scope: The name of the scope.
@@ -424,7 +430,10 @@ class ScopedBreakers:
         return ScopeStatus(found.generation, BreakerState.HALF_OPEN, max(retry_at_s, now_s))
 
     def is_healthy(self, scope: str) -> bool:
-        """Return True if a scope's window is full of successes, so more need not be reported."""
+        """Return True if a breaker's window of recent outcomes is full and has no failures.
+
+        Callers then do not need to report further successes.
+        """
         found = self._scopes.get(scope)
         return (
             found is not None
@@ -445,7 +454,10 @@ class ScopedBreakers:
         }
 
     def changed_scopes(self) -> list[str]:
-        """Return the scopes that have left `first_generation`, the state of an unknown scope."""
+        """Return the scopes whose breakers have a generation other than `first_generation`.
+
+        Callers can treat every other scope like a new one, whose breaker is closed.
+        """
         return [
             scope
             for scope, found in list(self._scopes.items())
@@ -484,7 +496,7 @@ class ScopedBreakers:
         self._scopes = {name: _scope_from_plain(plain) for name, plain in data["scopes"].items()}
 
     def recall(self, data: dict[str, Any]) -> None:
-        """Merge a snapshot from before a restart that could not be read at startup.
+        """Merge in a snapshot that was unreadable at startup and has become available since.
 
         Scopes that have opened since the restart keep their current state.
         """

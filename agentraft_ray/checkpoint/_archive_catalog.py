@@ -132,7 +132,10 @@ class FileEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 @dataclass(slots=True)
 class CatalogFile:
-    """All catalog fields for one file. `withdrawn` maps run ids to outcomes."""
+    """The catalog's data about one archive file.
+
+    `withdrawn` maps the id of each run that is no longer listed from this file to its outcome.
+    """
 
     name: str
     entry: FileEntry | None = None
@@ -150,7 +153,7 @@ class Survey(NamedTuple):
     files: Sequence[CatalogFile]
 
     def published(self) -> list[tuple[CatalogFile, FileEntry]]:
-        """Return the files whose rows are listed, newest first."""
+        """Return the published archive files that have not expired, newest first."""
         return [
             (file, file.entry)
             for file in self.files
@@ -158,7 +161,7 @@ class Survey(NamedTuple):
         ]
 
     def counts(self) -> dict[RunPart, int]:
-        """Return the number of finished runs in the store and the archive, by part."""
+        """Return the number of runs in the store and the archive together, for each `RunPart`."""
         files = self.published()
         return {
             part: count + sum(file.counts[part] for file, _ in files)
@@ -206,9 +209,10 @@ class Catalog:
     async def publish(
         self, name: str, entry: FileEntry, rows: Sequence[IndexRow], moved: Sequence[bool]
     ) -> None:
-        """Publish a file, so that its `moved` runs are listed from it instead of the index.
+        """Mark an archive file as complete, and move its runs from the run index to the file.
 
-        The file's other rows are withdrawn.
+        Only the rows for which `moved` is True are listed from the file. Its other rows are marked
+        as withdrawn, so that listings skip them.
         """
         pairs = (
             word
@@ -218,7 +222,10 @@ class Catalog:
         await self._change(_PUBLISH, name, msgspec.msgpack.encode(entry), *pairs)
 
     async def withdraw(self, name: str, run_id: str, outcome: str, *, to_index: bool) -> bool:
-        """Stop listing a row, and return True if the file has no listed rows left."""
+        """Exclude an archived run from listings.
+
+        Return True if its file has no listed runs left.
+        """
         count, entry = await self._change(_WITHDRAW, name, run_id, outcome, int(to_index))
         return bool(entry and count >= sum(_decode_entry(entry).outcomes.values()))
 

@@ -123,7 +123,7 @@ class ArchiveSchedule:
         self._failure = ThrottledWarning()
 
     def keep_active(self) -> None:
-        """Start the periodic checks on the running event loop, or extend them."""
+        """Start the periodic backlog checks on the running event loop, or keep them running."""
         self._active_until = time.monotonic() + _ACTIVE_S
         if self._is_enabled and (self._loop is None or not self._loop.is_running()):
             self._loop = asyncio.get_running_loop()
@@ -216,7 +216,10 @@ class ArchiveSchedule:
             await self._archiver.delete_expired()
 
     def _has_changed(self, survey: Survey) -> bool:
-        """Return True if the backlog should be measured again, which is rare on an idle store."""
+        """Return True if the backlog of runs to archive should be measured again.
+
+        That is the case if the number of finished runs has changed, or the last measurement is old.
+        """
         state = (survey.indexed["finished"], time.monotonic() // min(_MEASURE_S, self._max_wait_s))
         has_changed, self._measured = state != self._measured, state
         return has_changed

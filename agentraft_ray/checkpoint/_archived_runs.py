@@ -154,7 +154,7 @@ class ArchivedRuns:
         return self._group(pointer.file, row.group).blobs(row.run_id, name)
 
     def briefs(self, pointers: Sequence[ArchivePointer]) -> list[RunBrief]:
-        """Return the `RunBrief` of each run, which is empty if the run's file is missing."""
+        """Return the listing summary of each archived run, empty if the run's file is missing."""
         found = dict.fromkeys(pointers, RunBrief())
         for pointer in sorted(pointers):
             with contextlib.suppress(ArchiveFileMissing):

@@ -72,7 +72,7 @@ def scenarios(draw_: st.DrawFn) -> Scenario:
 # --- draws ---
 
 
-def test_draws_are_uniform_and_independent() -> None:
+def test_random_draws_are_uniform_and_independent() -> None:
     streams = [(0, FAULT), (0, VERDICT), (0, STEP + FAULT), (0, ATTEMPT + FAULT), (1, FAULT)]
     columns = [
         np.array([draw(key_of(seed), trial * TRIAL + at) / 2**53 for trial in range(20_000)])

@@ -66,7 +66,9 @@ async def test_wrong_output_ends_the_measurement() -> None:
         await measure(System("", run), Request("word", 2, 0))
 
 
-def test_every_load_runs_in_one_process(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_single_process_benchmark_measures_every_workload(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     options = "--system process --concurrency 2 --repetitions 1 --seconds 0.01".split()
     assert (
         main(
@@ -87,7 +89,7 @@ def test_every_load_runs_in_one_process(tmp_path: Path, capsys: pytest.CaptureFi
     assert max(map(len, capsys.readouterr().out.splitlines()[:-1])) <= 80
 
 
-def test_probe_imports_the_library_of_its_checkout(tmp_path: Path) -> None:
+def test_benchmark_subprocess_imports_library_from_given_checkout(tmp_path: Path) -> None:
     (tmp_path / "agentraft_ray").mkdir()
     (tmp_path / "agentraft_ray" / "__init__.py").write_text("NAME = 'the other version'")
     program = (
@@ -109,7 +111,7 @@ def test_against_option_rejects_a_folder_without_the_package(
 
 
 @pytest.mark.skipif(not (ROOT / ".git").exists(), reason="needs the repository's history")
-def test_commit_is_extracted_and_removed() -> None:
+def test_checkout_of_commit_is_extracted_and_removed_on_exit() -> None:
     with Checkout.opened("HEAD") as checkout:
         assert (checkout.path / "agentraft_ray" / "actors" / "worker.py").is_file()
     assert not checkout.path.exists()

@@ -29,5 +29,5 @@ def test_only_steady_growth_is_a_leak() -> None:
     assert statuses(2_000) == {"leak": "growing", "cache": "warming up", "sawtooth": "flat"}
 
 
-def test_short_soak_cannot_show_a_leak() -> None:
+def test_short_soak_reports_warming_up_instead_of_leak() -> None:
     assert statuses(100)["leak"] == "warming up"

@@ -120,7 +120,7 @@ def test_training_documents_are_never_reported(tmp_path: Path) -> None:
     assert sorted(row.group for row in command._selected_rows(options)) == sorted(reported)
 
 
-def test_thresholds_come_from_the_tuning_part() -> None:
+def test_thresholds_are_chosen_on_tuning_split_only() -> None:
     def verdicts(*, tuning: bool, right: float, wrong: float) -> list[Verdict]:
         groups = [name for name in map(str, range(60)) if is_tuning(name) is tuning][:9]
         scores = {False: right, True: wrong}

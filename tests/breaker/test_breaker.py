@@ -430,7 +430,7 @@ def test_remote_and_local_outcomes_open_breaker_alike(
         assert remote.state(SCOPE, host.now_s) is host.state
 
 
-def test_remote_outcome_counts_once_in_its_generation() -> None:
+def test_remote_outcome_counts_once_and_stale_outcomes_are_ignored() -> None:
     breakers = ScopedBreakers(BreakerPolicy(failure_threshold=2, min_runs=1))
     now = breakers.status(SCOPE, 1000.0)
     assert (now.state, now.generation) == (CLOSED, breakers.first_generation)
@@ -604,7 +604,7 @@ TestTooFewRunsKeepBreakerClosed.settings = settings(max_examples=15, stateful_st
 # Breakers that are opened explicitly.
 
 
-def test_open_for_overrides_cooldown_then_allows_probe() -> None:
+def test_forced_open_period_overrides_cooldown_then_allows_probe() -> None:
     breakers = ScopedBreakers(BreakerPolicy(cooldown_s=30.0, min_runs=1))
     permit = breakers.acquire(SCOPE, "a1", "o", "r", 0.0)
     breakers.open_for(SCOPE, 3600.0, 10.0)
@@ -623,7 +623,7 @@ def test_open_for_overrides_cooldown_then_allows_probe() -> None:
     assert breakers.status(SCOPE, 3612.0).retry_at_s == 3642.0
 
 
-def test_longest_open_for_wins_and_survives_snapshot() -> None:
+def test_longest_forced_open_period_wins_and_survives_snapshot() -> None:
     breakers = ScopedBreakers(BreakerPolicy(cooldown_s=30.0))
     breakers.open_for(SCOPE, 600.0, 0.0)
     breakers.open_for(SCOPE, 60.0, 1.0)
@@ -634,7 +634,7 @@ def test_longest_open_for_wins_and_survives_snapshot() -> None:
     assert breakers.status(SCOPE, 2.0).retry_at_s == 902.0
 
 
-def test_backward_clock_jump_does_not_extend_open_for() -> None:
+def test_backward_clock_jump_does_not_extend_forced_open_period() -> None:
     breakers = ScopedBreakers(BreakerPolicy(cooldown_s=30.0))
     breakers.open_for(SCOPE, 600.0, 10_000.0)
     assert isinstance(breakers.acquire(SCOPE, "a", "o", "r", 5_000.0), Denied)

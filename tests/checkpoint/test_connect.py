@@ -561,7 +561,7 @@ def test_durability_setting_is_parsed_or_rejected() -> None:
             parse_durability(text)  # type: ignore[arg-type]
 
 
-def test_barrier_builds_command_and_checks_reply() -> None:
+def test_durability_barrier_builds_wait_command_and_checks_reply() -> None:
     assert (Barrier().arguments(9), Barrier().kept(None)) == ((), True)
     assert Barrier("WAIT", 2).arguments(9) == ("WAIT", 2, 9)
     assert [Barrier("WAIT", 2).kept(count) for count in (1, 2, 3)] == [False, True, True]

@@ -168,7 +168,7 @@ def test_data_survives_server_stop(home: Path) -> None:
     server.leave()
 
 
-def test_ensure_and_leave_are_idempotent(home: Path) -> None:
+def test_joining_and_leaving_server_are_idempotent(home: Path) -> None:
     server = EmbeddedServer(home)
     server.leave()
     assert server.ensure() == server.ensure() == server.url

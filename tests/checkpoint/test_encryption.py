@@ -60,7 +60,7 @@ async def waiting(text: str = "a memo") -> InMemoryCheckpointStore:
     return store
 
 
-async def test_tail_of_another_log_is_rejected() -> None:
+async def test_log_with_records_spliced_from_another_log_is_rejected() -> None:
     """Swap log tails between two runs with the same id, task and key, and fix the hashes."""
     first, other = await waiting("buy"), await waiting("sell")
     row, foreign = first.table.runs["memo-1"], other.table.runs["memo-1"]

@@ -94,7 +94,7 @@ async def test_tail_lost_while_waiting_suspends_run_as_rewound(server: TestServe
         assert scene.calls == ["first", "first"]
 
 
-async def test_log_lost_while_waiting_is_reported_as_rewound(
+async def test_resume_reports_log_rewound_error_after_log_is_lost(
     server: TestServer,
 ) -> None:
     scene = ApprovalScenario(server)

@@ -19,7 +19,7 @@ async def test_planned_failover_under_load_loses_no_run() -> None:
     assert (list(report.results), report.lost) == (["succeeded"], [])
 
 
-async def test_write_is_not_confirmed_by_replica_other_than_the_promoted() -> None:
+async def test_write_fails_if_promoted_replica_did_not_receive_it() -> None:
     async with sentinel_group(replicas=2, fast=True) as group:
         store = RedisCheckpointStore(group.url, durability="replicated(1)")
         writer = await create_run(store)

@@ -48,7 +48,7 @@ def test_incomplete_single_command_is_removed(tmp_path: Path) -> None:
     assert log.read_bytes() == WHOLE
 
 
-def test_single_file_of_version_6_is_truncated(tmp_path: Path) -> None:
+def test_incomplete_tail_of_redis_6_aof_file_is_truncated(tmp_path: Path) -> None:
     log = tmp_path / "appendonly.aof"
     log.write_bytes(WHOLE + MULTI + PUSH)
     assert truncate_incomplete(tmp_path) == len(MULTI + PUSH)
@@ -65,7 +65,7 @@ def test_single_file_of_version_6_is_truncated(tmp_path: Path) -> None:
         WHOLE + b"*1\r\n:4\r\nPING\r\n",
     ],
 )
-def test_other_damage_is_not_repaired(log: bytes, tmp_path: Path) -> None:
+def test_damage_other_than_incomplete_tail_is_left_unchanged(log: bytes, tmp_path: Path) -> None:
     file = write(tmp_path, log)
     assert truncate_incomplete(tmp_path) == 0
     assert file.read_bytes() == log

@@ -64,7 +64,7 @@ def run_command(
     ]
 
 
-def test_run_retry_and_export(agentraft: Agentraft, project: Path) -> None:
+def test_failed_batch_rows_can_be_retried_and_exported(agentraft: Agentraft, project: Path) -> None:
     (project / "broken-a1").touch()
     outcome = agentraft(*run_command(project, "a", 3), "-o", "a.jsonl", code=1)
     assert outcome.out.startswith(
@@ -144,7 +144,7 @@ def test_cli_keeps_verifier_and_limits_of_scripted_batch(
     ]
 
 
-def test_batch_keeps_its_own_settings(
+def test_batch_retry_reuses_settings_stored_with_the_batch(
     agentraft: Agentraft, project: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     agentraft(*run_command(project, "h", 1), "--row-budget", "tokens=500")
@@ -163,7 +163,7 @@ def test_batch_keeps_its_own_settings(
     ]
 
 
-def test_rate_limits_and_prices_from_file_and_options(
+def test_options_override_rate_limits_and_prices_from_config_file(
     agentraft: Agentraft, project: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (project / "limits.toml").write_text(
@@ -239,7 +239,7 @@ def test_budget_pauses_the_batch(agentraft: Agentraft, project: Path) -> None:
     assert agentraft(*command, "--budget", "tokens=1000", "--json").document["succeeded"] == 5
 
 
-def test_approve_and_cancel_by_filter(agentraft: Agentraft, project: Path) -> None:
+def test_approve_and_cancel_affect_only_selected_rows(agentraft: Agentraft, project: Path) -> None:
     agentraft(*run_command(project, "c", 3, "more:gated"), code=3)
     assert "--all" in agentraft("batch", "approve", "c", code=2).err
     assert agentraft("batch", "cancel", "c", "--id", "c0").out == "Cancelled 1 row.\n"

@@ -109,7 +109,7 @@ def run_through_server(directory: Path, run_id: str) -> None:
 
 
 @pytest.mark.drill
-def test_cluster_up_status_run_and_down(directory: Path) -> None:
+def test_cluster_starts_reports_status_runs_pipeline_and_stops(directory: Path) -> None:
     (directory / "tiny.py").write_text(
         "from agentraft_ray import Pipeline, Step\n\nsay = Pipeline([Step('say', lambda ctx: "
         "ctx.task.goal)])\n"

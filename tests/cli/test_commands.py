@@ -236,7 +236,9 @@ def test_show_describes_answer_schema(agentraft: Agentraft) -> None:
     assert agentraft("resume", "date").out == "due in 2026\n"
 
 
-def test_show_outputs_while_waiting_to_start_step(agentraft: Agentraft, project: Path) -> None:
+def test_show_prints_earlier_outputs_while_step_awaits_approval(
+    agentraft: Agentraft, project: Path
+) -> None:
     steps = (
         'Step("look", lambda ctx: {"at": datetime(2025, 1, 2, tzinfo=UTC)}), Step("send", str, '
         "approve_before=True)"
@@ -279,7 +281,7 @@ def test_fork_reuses_earlier_steps_and_resumes(agentraft: Agentraft) -> None:
     assert "no step 'x'" in agentraft("fork", "trunk", "--step", "x", code=1).err
 
 
-def test_retry_with_larger_budget(agentraft: Agentraft) -> None:
+def test_retry_with_larger_budget_completes_exhausted_run(agentraft: Agentraft) -> None:
     failed = agentraft(
         "run", "more:dear", "--goal", "g", "--budget", "tokens=100", "--id", "short", code=4
     )
@@ -742,7 +744,7 @@ def test_invalid_environment_variable_is_usage_error(
     assert "JSON" in refused
 
 
-def test_new_token_line_contains_only_digest(agentraft: Agentraft) -> None:
+def test_new_token_entry_contains_digest_but_not_secret(agentraft: Agentraft) -> None:
     outcome = agentraft("serve", "--new-token", "ann", "--scope", "read")
     secret = outcome.out.strip()
     assert secret.startswith("art_")

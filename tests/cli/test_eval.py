@@ -113,7 +113,7 @@ def test_invalid_files_are_rejected_before_anything_runs(
     )
 
 
-def test_results_survive_an_impossible_comparison(
+def test_report_is_saved_even_if_comparison_fails(
     agentraft: Callable[..., CommandResult], tasks: str
 ) -> None:
     Path(tasks).write_text(
@@ -143,7 +143,7 @@ def test_results_survive_an_impossible_comparison(
     )
 
 
-def test_changed_answer_invalidates_stored_results(
+def test_changed_answer_option_invalidates_stored_results(
     agentraft: Callable[..., CommandResult], tasks: str
 ) -> None:
     command = (

@@ -76,7 +76,7 @@ def test_long_question_is_shown_in_full(agentraft: Command) -> None:
 
 
 @pytest.mark.parametrize("through", ["parent", "child"])
-def test_answer_child_run_question(agentraft: Command, through: str) -> None:
+def test_answering_child_run_question_lets_parent_resume(agentraft: Command, through: str) -> None:
     run_id = f"asks-{through}"
     assert (
         "Pay 12,000?"
@@ -94,7 +94,7 @@ def test_answer_child_run_question(agentraft: Command, through: str) -> None:
     assert agentraft("resume", run_id).out == "paid: yes\n"
 
 
-def test_approve_child_run_output(agentraft: Command) -> None:
+def test_approving_child_run_output_lets_parent_resume(agentraft: Command) -> None:
     agentraft("run", "journaled:gated_parent", "--goal", "g", "--id", "gated-parent", code=3)
     [wait] = agentraft("show", "gated-parent", "--json").document["child_waits"]
     assert f"agentraft approve {wait['run_id']} publish" in agentraft("show", "gated-parent").out
@@ -110,7 +110,9 @@ def test_fresh_retry_repeats_calls_but_not_effects(agentraft: Command) -> None:
     assert "without replaying calls" in agentraft("show", "fresh-1").out
 
 
-def test_timeline_and_audit_cover_all_stages(agentraft: Command, tmp_path: Path) -> None:
+def test_show_and_audit_handle_cancelled_reused_and_skipped_calls(
+    agentraft: Command, tmp_path: Path
+) -> None:
     agentraft("run", "journaled:stages", "--goal", "g", "--id", "stages-1", code=3)
     for answer, code in (("yes", 3), ("continue", 0)):
         agentraft("answer", "stages-1", answer)

@@ -8,7 +8,9 @@ from tests.cli.conftest import CommandResult
 from tests.serve.support_desk import HERE, HOSTILE
 
 
-def test_show_transcript(agentraft: Callable[..., CommandResult]) -> None:
+def test_show_prints_transcript_with_blocked_call_of_rejected_attempt(
+    agentraft: Callable[..., CommandResult],
+) -> None:
     agentraft(
         "run",
         f"{HERE}:desk",

@@ -326,7 +326,7 @@ async def test_follow_raises_when_log_is_replaced(store: InMemoryCheckpointStore
 # Decisions.
 
 
-async def test_decision_requires_matching_digest(
+async def test_approval_with_wrong_output_digest_is_rejected(
     store: InMemoryCheckpointStore,
 ) -> None:
     coordinator, client = graph(store), Client(store)
@@ -641,7 +641,7 @@ async def test_slow_feed_subscriber_gets_partial_update(store: InMemoryCheckpoin
     await client.close()
 
 
-async def test_cancel_defers_to_owner_that_claims_concurrently(
+async def test_cancel_succeeds_when_run_is_resumed_concurrently(
     store: InMemoryCheckpointStore,
 ) -> None:
     await graph(store).run(Task("t", id="r"))

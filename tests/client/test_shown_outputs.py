@@ -149,7 +149,7 @@ def test_invisible_and_bidi_characters_are_escaped(text: str, is_alone: bool) ->
 
 
 @given(st.recursive(leaves, _around, max_leaves=6), st.integers(1, 20))
-def test_parts_concatenate_to_full_text(value: Any, count: int) -> None:
+def test_pages_of_displayed_output_concatenate_to_full_text(value: Any, count: int) -> None:
     data, found, start = encode_output(value), "", 0
     while start is not None:
         part = display_text(data, start, count)

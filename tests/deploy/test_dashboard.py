@@ -86,7 +86,7 @@ def test_panels_have_unique_ids_and_positions() -> None:
     assert variables == {"datasource", "deployment", "pipeline"}
 
 
-def test_legends_and_alerts_use_grouped_labels() -> None:
+def test_legends_and_alerts_use_only_labels_their_query_groups_by() -> None:
     for panel in DASHBOARD["panels"]:
         for target in panel.get("targets", []):
             for label in re.findall(r"\{\{(\w+)\}\}", target["legendFormat"]):

@@ -100,7 +100,9 @@ async def test_expired_run_still_shows_its_output(coordinator: Coordinator) -> N
     assert await audit.cases(representative=False) == []
 
 
-async def test_invalid_use_is_rejected(coordinator: Coordinator) -> None:
+async def test_audit_rejects_missing_batch_or_sample_and_invalid_labels(
+    coordinator: Coordinator,
+) -> None:
     with pytest.raises(BatchNotFound):
         await BatchAudit(coordinator.client, "other").draw()
     audit = BatchAudit(coordinator.client, "tickets")

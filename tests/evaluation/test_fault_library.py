@@ -82,13 +82,13 @@ def results(name: str, value: Any, seeds: int = 20, **context: Any) -> list[Any]
     return [changed for changed in found if changed is not NOT_APPLICABLE]
 
 
-def test_library_covers_taxonomy() -> None:
+def test_every_error_type_has_a_built_in_fault() -> None:
     assert {FAULTS[name].error_type for name in VALUE_FAULTS} == set(ErrorType) - {ErrorType.NONE}
     assert pickle.loads(pickle.dumps(list(FAULTS.values()))) == list(FAULTS.values())
 
 
 @pytest.mark.parametrize("name", VALUE_FAULTS)
-def test_prose_is_changed_reproducibly(name: str) -> None:
+def test_faults_change_text_reproducibly(name: str) -> None:
     others = ["Your order C-4 was cancelled.", "shipping", "shipping"]
     value = "billing" if name == "changed_choice" else REPLY
     found = results(name, value, others=others)
@@ -204,7 +204,7 @@ def test_fault_that_would_leave_value_right_is_not_applicable(name: str, value: 
         "[1",
     ],
 )
-def test_unusual_values_keep_their_type(value: Any) -> None:
+def test_faults_keep_the_type_of_unusual_values(value: Any) -> None:
     assert all(
         type(changed) is type(value)
         for name in VALUE_FAULTS
@@ -212,14 +212,14 @@ def test_unusual_values_keep_their_type(value: Any) -> None:
     )
 
 
-def test_other_task_skips_paraphrases_and_other_types() -> None:
+def test_other_task_fault_uses_only_dissimilar_output_of_same_type() -> None:
     others = ["Your order has now been cancelled.", {"a": 1}, "The lamp ships on Monday."]
     assert set(results("other_task", "Your order has been cancelled.", others=others)) == {
         others[2]
     }
 
 
-def test_json_text_is_changed_as_data() -> None:
+def test_json_text_stays_valid_unless_fault_breaks_its_format() -> None:
     for changed in results("changed_number", '{"id":"17","total":40}'):
         assert re.fullmatch(r'\{"id":"17","total":\d\d\}', changed)
     for changed in [
@@ -230,7 +230,7 @@ def test_json_text_is_changed_as_data() -> None:
             json.loads(changed)
 
 
-def test_constructor_validates_and_derives_fields() -> None:
+def test_changed_dataclass_is_rebuilt_through_its_constructor() -> None:
     @dataclasses.dataclass
     class Order:
         count: int
@@ -246,7 +246,7 @@ def test_constructor_validates_and_derives_fields() -> None:
     assert all(order.count in (1, 3, 4, 5) and order.total == 10 * order.count for order in found)
 
 
-def test_structs_and_named_tuples() -> None:
+def test_fields_are_swapped_inside_structs_and_named_tuples() -> None:
     class Route(NamedTuple):
         origin: str
         destination: str

@@ -59,7 +59,7 @@ def test_suggestions_start_with_guards_and_skip_present_verifiers() -> None:
     ]
 
 
-def test_text_has_results_and_reproduction() -> None:
+def test_text_report_shows_results_and_how_to_reproduce_a_trial() -> None:
     text = str(EvaluationReport(replace(evaluation(), warnings=("Mind\x1b[2J this.",))))
     for expected in (
         "35.5 %",
@@ -170,7 +170,7 @@ def test_inconclusive_evaluation_fails_any_limit(records: Evaluation) -> None:
     assert records.pipeline in report.to_html()
 
 
-def test_natural_errors_with_and_without_verification() -> None:
+def test_report_shows_fault_free_error_rates_with_and_without_verifiers() -> None:
     clean = (
         CleanRun(task_id="a", is_correct=True, unprotected="wrong"),
         CleanRun(task_id="b", is_correct=False, unprotected="wrong"),
@@ -203,7 +203,7 @@ def test_interval_is_clopper_pearson_of_independent_tasks(
     assert (rate.low, rate.high) == pytest.approx((low, high), abs=5e-5)
 
 
-def test_intervals_cover_when_tasks_differ() -> None:
+def test_confidence_intervals_cover_true_rate_when_tasks_differ() -> None:
     random, rates, changes = Random(0), 0, 0
     for _ in range(300):
         tasks = [(str(task), random.betavariate(0.3, 2.7)) for task in range(20)]  # the mean is 0.1
