@@ -46,9 +46,10 @@ class Run:
 
     Attributes:
         attempts: The open attempts, by step.
-        late: The cost of replies that no record contains yet.
+        late: The cost of late replies and abandoned attempts that is not in the log yet.
         running_effects: The effects in flight, by id.
-        deferred: Actions to run once those effects finish. No attempt is open in the meantime.
+        deferred: Actions to run once the effects in flight finish. No attempt is open in the
+            meantime.
     """
 
     __slots__ = (
@@ -143,7 +144,7 @@ class Run:
             self._bytes += payload.size
 
     def taken(self, command_id: str) -> None:
-        """Queue the removal of a command from the run's inbox with the pending records."""
+        """Remove a command from the run's inbox when the pending records are appended."""
         self._taken += (command_id,)
 
     def record_late_costs(
@@ -152,7 +153,10 @@ class Run:
         given_up: tuple[tuple[int, int, int], ...] = (),
         unmade: tuple[tuple[int, int, int], ...] = (),
     ) -> None:
-        """Record the costs that belong to no other record."""
+        """Record the costs of late replies, abandoned attempts and failed verifiers.
+
+        See `CostBooked` for the arguments.
+        """
         if given_up or unmade or self.late != FREE:
             self.persist(CostBooked(self.late, self.now, given_up, unmade))
         self.late = FREE
@@ -194,7 +198,10 @@ class Run:
         return Call(self.token, number)
 
     def close_call(self, attempt: Attempt, number: int) -> int:
-        """Close a request whose reply has arrived, and return its sample number or -1."""
+        """Close a request whose reply has arrived.
+
+        Return the sample number if the request executed the step, and -1 otherwise.
+        """
         del self._calls[number]
         self._await_effects_of(number)
         return attempt.calls.pop(number)

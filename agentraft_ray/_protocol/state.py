@@ -3,7 +3,7 @@
 Only `RunState.apply` changes the state. The machine calls it for each new record and readers call
 it for each stored record, so the live state always equals the state rebuilt from the log. An
 invalid record raises `LogCorrupted`. For example, no writer can commit an output without a passing
-certificate for exactly that output.
+verdict for exactly that output.
 
 The state takes 41 bytes per step (status, position and output digest), and more only for steps that
 did not commit on their first attempt.
@@ -349,7 +349,7 @@ class RunState:
         return payload
 
     def exhausted(self, step: int) -> bool:
-        """Return True if the step has no retries left in its current lineage."""
+        """Return True if the step has no retries left. A rollback resets the retry count."""
         history = self.histories.get(step)
         if history is None:
             return False
@@ -380,9 +380,9 @@ class RunState:
         return until - self.admitted_at - self.paused_s
 
     def priced(self, cost: Cost, reserved: Cost) -> Cost:
-        """Return `cost` as the budget counts it, with `reserved` in place of an unknown price.
+        """Return the cost to charge to the budget, using `reserved` if the price is unknown.
 
-        If `reserved` holds no money but the budget reserves some, the reservation has already been
+        If the budget reserves money but `reserved` has none, the reservation has already been
         charged, and only the known part of the price is added. If the budget reserves no money at
         all, the price stays unknown.
         """
@@ -503,7 +503,7 @@ class RunState:
         self._progress(record.at)
 
     def _forget_attempts(self, step: int) -> None:
-        """Discard a committed step's journal, blocks, questions and long failure details."""
+        """Discard a committed step's journal, blocked calls, questions and failure details."""
         self.journals.pop(step, None)
         self.blocks.pop(step, None)
         self.questions.pop(step, None)
@@ -552,10 +552,11 @@ class RunState:
             self.accusations[accuser] = (suspect, self._positions[suspect])
 
     def suspect_of(self, accuser: int, blame: int, *, is_repeat: bool = False) -> int | None:
-        """Return the committed step to verify again after `accuser` fails, or None.
+        """Return the earlier step that may have caused the step `accuser` to fail, or None.
 
-        `blame` is the step that the verdict blames, or -1. `is_repeat` means that the step repeated
-        a rejected output, which is treated like running out of retries.
+        The returned step is to be verified again. `blame` is the step that the verdict blames, or
+        -1. `is_repeat` means that the step repeated a rejected output, which is treated like
+        running out of retries.
         """
         policies = self.plan.policies
         if not policies.rollback_on_failure or not policies.max_rollback_depth:
@@ -857,14 +858,14 @@ class RunState:
             self.parked = None
 
     def _keep_reserved(self, step: int, attempt: int) -> None:
-        """Keep an abandoned attempt's reservations charged, because its real cost is unknown."""
+        """Leave an abandoned attempt's reserved budget charged, as its real cost is unknown."""
         for key in [key for key in self.reservations if key[:2] == (step, attempt)]:
             del self.reservations[key]
 
     def _settle(self, step: int, attempt: int, cost: Cost) -> None:
-        """Charge an attempt's unrecorded cost, and release its reservations.
+        """Charge an attempt's unrecorded cost, and release the budget reserved for it.
 
-        Reservations from earlier epochs stay charged.
+        Budget that was reserved under an earlier owner of the run stays charged.
         """
         if self.booked:
             cost = cost.less(self.booked.pop(step, FREE))
@@ -892,7 +893,7 @@ class RunState:
         self.charged = self.charged + self.priced(cost, reserved).less(reserved)
 
     def _charge_part(self, step: int, attempt: int, cost: Cost) -> None:
-        """Charge a running attempt's cost so far against its reservation."""
+        """Charge a running attempt's cost so far against the budget reserved for it."""
         key = next(
             (
                 reservation
@@ -939,13 +940,13 @@ class RunState:
             )
 
     def _check_subject(self, certificate: Certificate, output: bytes) -> None:
-        """Check that the certificate covers this output of a ready step's open attempt."""
+        """Check that a verdict's step is ready to run and that the verdict covers `output`."""
         if certificate.step not in self.ready:
             self._reject_record(f"step {certificate.step} is not ready to run")
         self._check_binding(certificate, output)
 
     def _check_binding(self, certificate: Certificate, output: bytes) -> None:
-        """Check that the certificate matches the output, attempt, inputs, policy and trace."""
+        """Check that a recorded verdict matches the output, attempt, inputs, policy and trace."""
         step = certificate.step
         self._check_number(step, certificate.lineage, certificate.attempt)
         if (

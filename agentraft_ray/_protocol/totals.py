@@ -1,4 +1,4 @@
-"""The totals of a run. Its result includes them, so that a batch need not read the log."""
+"""The attempt and cost totals in a run's result, which save a batch from reading the log."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _MAX_OUTPUT_BYTES = 16 * 1024
 
 
 class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The part of a run's state that a row of a batch stores besides the public result.
+    """The totals of a run, such as attempts and spending, that a batch stores with each row.
 
     Attributes:
         log_index: The length of the log.
@@ -45,7 +45,7 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
         )
 
     def with_output(self, output: bytes | None) -> RunTotals:
-        """Return the totals with the encoded output of the run, if that is small."""
+        """Return the totals with the run's encoded output, or unchanged if the output is large."""
         return (
             self
             if output is None or len(output) > _MAX_OUTPUT_BYTES

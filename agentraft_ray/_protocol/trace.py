@@ -66,7 +66,7 @@ def status_of(record: CallRecorded) -> CallStatus:
 
 
 def entry_of(record: CallRecorded, position: int) -> TraceEntry | None:
-    """Return the trace entry for a record, or None if the record is internal to an adapter."""
+    """Return a call's trace entry, or None if the call is internal to a framework adapter."""
     details = record.details
     if details is None:
         return None

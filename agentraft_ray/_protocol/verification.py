@@ -139,7 +139,7 @@ def _has_new_calls(run: Run, attempt: Attempt) -> bool:
 
 
 def _is_unaffordable(run: Run, attempt: Attempt, result: VerificationResult) -> bool:
-    """Fail the run and return True if the verdict would have exceeded the budget."""
+    """If the verifier lacked the budget to give a verdict, fail the run and return True."""
     limit = getattr(run.policies.budget, result.short_of, None) if result.short_of else None
     if limit is None:
         return False
@@ -228,9 +228,10 @@ def reject(run: Run, attempt: Attempt, result: VerificationResult) -> None:
 
 
 def _is_free(run: Run, attempt: Attempt) -> bool:
-    """Return True if the attempt was a breaker probe, whose rejection uses no retry.
+    """Return True if the attempt was the trial call of a half-open circuit breaker.
 
-    This exemption lasts at most `outage_timeout_s`.
+    The rejection of such an attempt does not use up a retry. This exemption lasts at most
+    `outage_timeout_s`.
     """
     free_since = run.state.history(attempt.step).free_since or run.now
     return attempt.is_probe and run.now - free_since <= run.policies.outage_timeout_s

@@ -71,7 +71,7 @@ class ProviderConfig:
 
     @cached_property
     def endpoint(self) -> str:
-        """The key of the model's connections and breaker: ``provider:model[@address]``."""
+        """The name ``provider:model[@address]``, used to look up connections and breakers."""
         where = urlsplit(self.base_url).netloc.rpartition("@")[2] if self.base_url else self.region
         return f"{self.provider}:{self.model}@{where}" if where else f"{self.provider}:{self.model}"
 

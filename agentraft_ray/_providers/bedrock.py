@@ -220,7 +220,7 @@ def _request(config: ProviderConfig, traits: ModelTraits, system: str, user: str
 
 
 def _tool_choice(model: str) -> dict[str, Any]:
-    """Force a tool call. Only Claude and Nova accept the name of a specific tool."""
+    """Return the setting that forces a tool call. Only Claude and Nova accept a tool name."""
     return {"tool": {"name": VERDICT_NAME}} if "claude" in model or "nova" in model else {"any": {}}
 
 

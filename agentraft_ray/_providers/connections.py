@@ -117,12 +117,12 @@ def _no_op() -> None:
 
 
 class VerdictScope:
-    """The link between one verdict and the host that runs it.
+    """The provider connections and wait callbacks that a host gives to one verifier call.
 
     Args:
-        connections: The connections that the verdict uses.
-        on_wait: Called when the verdict starts waiting for a provider.
-        on_resume: Called when the verdict stops waiting.
+        connections: The connections that the verifier uses.
+        on_wait: Called when the verifier starts waiting for a provider.
+        on_resume: Called when the verifier stops waiting.
     """
 
     def __init__(
@@ -138,7 +138,7 @@ class VerdictScope:
 
     @contextmanager
     def waiting(self) -> Iterator[None]:
-        """Free the verdict's concurrency slot while the block waits for a provider."""
+        """Free the verifier's concurrency slot while the `with` block waits for a provider."""
         self._waits += 1
         if self._waits == 1:
             self._on_wait()
@@ -158,7 +158,7 @@ _process_guard: EndpointGuard | None = None
 
 
 def guard_process(guard: EndpointGuard) -> None:
-    """Set the default guard for this process's endpoints. Later calls have no effect."""
+    """Set the process's default circuit breakers for endpoints. Later calls have no effect."""
     global _process_guard  # noqa: PLW0603 - limits apply per account, so all loops share it
     if _process_guard is None:
         _process_guard = guard

@@ -56,8 +56,8 @@ class EndpointGuard(Protocol):
     def leave(self, permit: object, outcome: Outcome, /) -> None:
         """Return a permit and record the request's outcome.
 
-        The outcome is "success" if the provider responded, "failure" if it did not work, and
-        "released" if that is unknown.
+        The outcome is "success" if the provider responded, "failure" if the provider is not
+        working, and "released" if the request showed neither.
         """
 
     def open_for(self, endpoint: str, limits: ProviderLimits, for_s: float) -> None:
@@ -65,7 +65,7 @@ class EndpointGuard(Protocol):
 
 
 class LocalGuard:
-    """A guard for verifiers outside a run, which only tracks pauses that providers request."""
+    """The `EndpointGuard` used outside a run. It only tracks pauses that providers request."""
 
     def __init__(self) -> None:
         self._paused_until: dict[str, float] = {}

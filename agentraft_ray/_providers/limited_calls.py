@@ -60,7 +60,7 @@ def _wait(granted: concurrent.futures.Future[None]) -> Awaitable[None] | None:
 
 @dataclass(frozen=True, slots=True)
 class LimitScope:
-    """The limits of one step or verdict.
+    """The rate limits that apply to one execution of a step or verifier.
 
     Attributes:
         limits: The pipeline's limits by name.
@@ -84,7 +84,7 @@ class PermitTimeout(Exception):
 
 
 class LimitedCall:
-    """A call that is running under limits. Its permit covers its first HTTP request.
+    """A call that is running under rate limits. Its permit covers its first HTTP request.
 
     Attributes:
         tokens: The tokens that the call has used. `count_tokens` adds to them.
@@ -113,7 +113,7 @@ class LimitedCall:
 
     @contextlib.contextmanager
     def http_request(self, *, is_async: bool) -> Iterator[Awaitable[None] | None]:
-        """Count one HTTP request, acquiring an extra permit if the call's own is used up."""
+        """Count one HTTP request, and acquire another permit if the call's permit is used up."""
         claims = tuple(
             LimitClaim(name, limit, needs_slot=False)
             for name, limit in self.limits.items()
@@ -193,7 +193,10 @@ async def _within(waiting: Awaitable[None], timeout_s: float | None) -> None:
 
 @contextlib.contextmanager
 def _released(ticket: Ticket, tokens: Callable[[], int]) -> Iterator[None]:
-    """Release a ticket on exit. After an error without usage, the token estimate is kept."""
+    """Release a rate limit ticket on exit, and report the tokens that the call used.
+
+    If the call failed without reporting any tokens, the limiter keeps its estimate.
+    """
     try:
         yield
     except BaseException:
@@ -226,14 +229,14 @@ def _lineage(call: LimitedCall | None) -> Iterator[LimitedCall]:
 
 
 def count_tokens(tokens: int) -> None:
-    """Add tokens to the limited calls that enclose the calling code."""
+    """Add token usage to the rate-limited calls that enclose the calling code."""
     with _counting:
         for call in _lineage(_current_call()):
             call.tokens += tokens
 
 
 def limits_for(names: Iterable[str]) -> dict[str, RateLimit]:
-    """Return the limits of the running step or verifier that have one of these names."""
+    """Return the rate limits with these names that apply to the running step or verifier."""
     scope = current_limits.get()
     if scope is None or not scope.limits:
         return {}

@@ -47,7 +47,7 @@ class Permits(ABC):
     @property
     @abstractmethod
     def loop(self) -> asyncio.AbstractEventLoop:
-        """The event loop that owns the limiter, or the connection to it."""
+        """The event loop that owns the rate limiter or the connection to a remote limiter."""
 
     def acquire(self, demand: LimitDemand) -> Ticket:
         """Request a permit, from any thread."""

@@ -41,9 +41,10 @@ class Priority(IntEnum):
 
 
 class LimitClaim(NamedTuple):
-    """One request's claim on one limit.
+    """A named rate limit that a request counts against.
 
-    Without `needs_slot`, it counts only toward requests per minute.
+    If `needs_slot` is False, the request counts only toward requests per minute, not toward
+    concurrency or tokens.
     """
 
     name: str
@@ -52,7 +53,7 @@ class LimitClaim(NamedTuple):
 
 
 class LimitDemand(NamedTuple):
-    """All rate limit claims of one request, which are granted together.
+    """All the rate limits that one request counts against. It starts when all of them allow it.
 
     Attributes:
         tokens: An upper bound on its tokens, or None to estimate them from earlier requests.
@@ -65,7 +66,7 @@ class LimitDemand(NamedTuple):
 
 @dataclass(eq=False, slots=True)
 class _Entry:
-    """A granted request in the sliding window of one name."""
+    """A granted request in the sliding window of one rate limit."""
 
     requests: int
     tokens: int
@@ -83,7 +84,7 @@ class Reservation:
 
 
 class _Usage:
-    """The recent requests under one name. Times are those of the event loop's clock."""
+    """The recent requests under one rate limit. Times come from the event loop's clock."""
 
     def __init__(self) -> None:
         self.in_flight = 0
@@ -97,7 +98,10 @@ class _Usage:
         self._samples: deque[int] = deque(maxlen=_ESTIMATE_SAMPLES)
 
     def ready_at(self, claim: LimitClaim, demand: LimitDemand, now: float) -> float:
-        """Return the earliest time the limit allows the claim, or infinity if a slot is needed."""
+        """Return the earliest time at which this limit lets the request start.
+
+        Return infinity if another request must finish first.
+        """
         self._expire(now)
         limit, times = claim.limit, [now]
         if limit.requests_per_minute is not None:
@@ -182,13 +186,13 @@ class _Usage:
 class RateLimiter:
     """The queue and the usage of any number of named limits. It belongs to one event loop.
 
-    Demands start in the order of their priority, and then of their arrival. A demand that must wait
-    holds back later ones only under the names that it is waiting for. Usage is shared by name, and
-    each demand is compared with the limits that it carries.
+    Requests start in order of priority, and then of arrival. A request that must wait delays later
+    requests only under the limits that it is waiting for. Limits with the same name share their
+    usage, but each request supplies its own values for the limits.
 
     Attributes:
-        overrides: Limits that replace those of the demands, by name. A change applies from the next
-            request or release.
+        overrides: Limits that replace the values supplied by requests, by name. A change applies
+            from the next request or release.
     """
 
     def __init__(self) -> None:

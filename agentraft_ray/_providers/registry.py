@@ -153,7 +153,7 @@ def find(environ: Mapping[str, str]) -> FoundModel | None:
     See `verifier.detect` for the rules.
 
     Raises:
-        VerifierUnavailable: The environment forces a provider that cannot be used.
+        VerifierUnavailable: The environment names a provider that cannot be used.
     """
     forced = _forced_name(environ)
     if forced in _RULES_ONLY:
@@ -216,7 +216,7 @@ def _found(name: str, environ: Mapping[str, str]) -> FoundModel:
 
 
 def _check_forced(name: str, environ: Mapping[str, str]) -> None:
-    """Raise VerifierUnavailable if the forced provider cannot be used."""
+    """Raise VerifierUnavailable if the provider named in the environment cannot be used."""
     setting = f"{PROVIDER_VARIABLE}={name}"
     provider = PROVIDERS.get(name)
     if provider is None:

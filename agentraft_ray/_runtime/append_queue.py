@@ -82,7 +82,7 @@ class AppendQueue(Generic[R]):
             self.after(self._scheduler.append, run)
 
     def after(self, work: Callable[..., None], *arguments: Any) -> None:
-        """Call `work`, and write the resulting appends immediately if the store is synchronous."""
+        """Call `work`. If the store is synchronous, immediately write the records it queued."""
         if not self._is_instant or self._is_flushing:
             work(*arguments)
             return

@@ -208,7 +208,7 @@ class ChildRuns:
             await wrapped.close()
 
     def _wrapped(self, pipeline: Pipeline) -> _Wrapped:
-        """Return the coordinator of a pipeline, evicting idle coordinators if it is new."""
+        """Return a pipeline's cached coordinator. Creating one may evict idle coordinators."""
         wrapped = self._coordinators.pop(id(pipeline), None)
         if wrapped is None:
             wrapped = _Wrapped(

@@ -1,8 +1,8 @@
 """The reader of an owner's queue, which lists runs that have a new command or a new owner.
 
-The commands themselves are in each run's durable inbox, which is read at every claim. The queue
-only identifies the runs to check, so a lost entry delays a command until the next sweep but never
-loses it.
+The commands themselves are in each run's durable inbox, which is read whenever an owner takes over
+the run. The queue only identifies the runs to check, so a lost entry delays a command until the
+next check of all runs but never loses it.
 """
 
 from __future__ import annotations

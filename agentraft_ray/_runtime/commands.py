@@ -313,7 +313,7 @@ def cancel_command(by: str = "", *, by_parent: bool = False) -> Command:
 
 
 async def has_other_parent(logs: RunLogs, run_id: str, parent: str) -> bool:
-    """Return True if an active fork or origin of `parent` still waits for this child run."""
+    """Return True if a run other than `parent`, such as its fork, still waits for this child."""
     for other in {
         (await logs.first_record(run_id)).task.parent,
         *await added_parents(logs, run_id),
@@ -366,7 +366,7 @@ async def end_unattended(
     epoch: int = 0,
     on_announce: Callable[[RunState, Announce], None] | None = None,
 ) -> bool:
-    """Claim a run and apply its pending commands without starting any step.
+    """Take ownership of a run and apply its pending commands without starting any step.
 
     Args:
         logs: The store and its cipher.
@@ -415,7 +415,7 @@ async def _take_commands(
     poll_s: float,
     on_announce: Callable[[RunState, Announce], None] | None,
 ) -> bool:
-    """Apply the commands in a claimed run's inbox. Return False if the claim was lost."""
+    """Apply the commands in an owned run's inbox. Return False if ownership was lost."""
     state = await logs.fold(run_id)
     if state.token != token:
         return False
@@ -507,7 +507,10 @@ async def reopen(
 
 
 def is_undecided(state: RunState, step: str) -> bool:
-    """Return True if the run failed on an undecided output of `step` that can still be approved."""
+    """Return True if the run failed because no verifier could decide on the output of `step`.
+
+    The output must still be open to approval by a human.
+    """
     index = state.plan.index_of(step)
     error = None if state.finished is None else state.finished.error
     return error is not None and error.kind == "OutputUndecided" and index in state.proposed
@@ -532,7 +535,10 @@ def _check_is_retryable(state: RunState) -> None:
             run_id=run_id,
         )
     if finished is None:
-        raise AgentRaftError(f"run {run_id} has not failed: it is running", run_id=run_id)
+        raise AgentRaftError(
+            f"run {run_id} has not failed: it is running. Wait for it to end before retrying it.",
+            run_id=run_id,
+        )
     if finished.outcome == "succeeded":
         raise AgentRaftError(
             f"run {run_id} has succeeded and cannot be retried. Fork it to rerun some of its "

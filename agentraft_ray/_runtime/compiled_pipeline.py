@@ -154,7 +154,7 @@ class CompiledPipeline:
         )
 
     def limit_scope(self, run_id: str, permits: Permits) -> LimitScope | None:
-        """Return the value of `current_limits` for the steps and verifiers of a run."""
+        """Return the rate limits and limiter for a run's steps and verifiers, or None."""
         if current_interceptor.get() is not None and (job := current_limits.get()) is not None:
             # An evaluation trial that runs on a worker shares the cluster's rate limits.
             return LimitScope(self.rate_limits, job.permits, job.is_batch)
@@ -167,7 +167,10 @@ class CompiledPipeline:
 
     @cached_property
     def functions(self) -> tuple[StepFunction, ...]:
-        """The functions of the pipeline's block. Step `n` uses ``functions[n % plan.width]``."""
+        """The function of each declared step.
+
+        A pipeline may repeat its declared steps, so step `n` uses ``functions[n % plan.width]``.
+        """
         pairs = zip(self.pipeline.block, self.output_types, strict=True)
         return tuple(
             StepFunction(
@@ -181,7 +184,7 @@ class CompiledPipeline:
 
     @cached_property
     def verifiers(self) -> tuple[Verifier, ...]:
-        """The verifier of each step in the block, combining the pipeline's and the step's own."""
+        """The verifier of each declared step, combined with the pipeline's verifier."""
         return tuple(_verifier_of(step, self.verifier) for step in self.pipeline.block)
 
     def verifier_of(self, step: int) -> Verifier:
@@ -206,7 +209,7 @@ class CompiledPipeline:
     def identity(self) -> bytes:
         """The id by which processes refer to this pipeline.
 
-        Unlike the fingerprint, it covers the whole definition.
+        Unlike the plan's fingerprint, this id covers the pipeline's whole definition.
         """
         return (
             digest_of_parts(self.plan.fingerprint, self.definition)
@@ -227,7 +230,7 @@ class CompiledPipeline:
 
     @cached_property
     def output_types(self) -> list[OutputType]:
-        """The declared output type of each step in the block."""
+        """The output type of each step that the pipeline declares."""
         return output_types(self.pipeline)
 
 
@@ -471,14 +474,15 @@ class Breakers(Protocol):
 
 @dataclass(slots=True)
 class HostedStep:
-    """The state that all runs in a process share for one step of a pipeline's block.
+    """The state that all runs in a process share for one declared step of a pipeline.
 
     Attributes:
         instant_verifier: The verifier that the scheduler may call directly, or None if a user's
             function decides about approval.
         has_returned: Whether the step has ever returned, which shows that its services exist.
         has_verdict: Whether the step's verifier has ever given a verdict.
-        seconds: The estimated duration: the latest one, or half the previous estimate if greater.
+        seconds: The step's estimated duration, which is the greater of its latest duration and half
+            the previous estimate.
     """
 
     output_type: OutputType
@@ -491,7 +495,8 @@ class HostedStep:
 class HostedPipeline:
     """The state that all runs of one pipeline share in a process.
 
-    The host sets `breakers` before the first run starts. Step `n` is ``block[n % width]``.
+    The host sets `breakers` before the first run starts. A pipeline may repeat its `width` declared
+    steps, so the state of step `n` is ``block[n % width]``.
     """
 
     breakers: Breakers

@@ -203,7 +203,7 @@ class LocalExecutor:
         )
 
     def waits(self, call: _Call) -> None:
-        """Handle a step or verification that did not finish immediately."""
+        """Start the timeout timer of an async step that did not finish immediately."""
         running = call.running
         if isinstance(running, RunningStep) and running.is_async:
             running.watch_timeout()

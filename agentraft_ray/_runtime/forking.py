@@ -164,7 +164,10 @@ class Sharing:
         return {step for step in kept if self._origin.position(step) >= self._cut}
 
     def _removed_or_changed(self) -> set[int]:
-        """Return the removed or changed steps and their dependents, whose records are omitted."""
+        """Return the steps that the fork removes or changes, and the steps that depend on them.
+
+        The records of these steps are not copied to the fork.
+        """
         found: set[int] = set()
         for step, new_index in self._new_indexes.items():
             if new_index is None or (
@@ -246,7 +249,10 @@ def _steps_of(record: Record) -> Iterator[int]:
 
 
 def _accused_in(record: Record) -> Iterator[int]:
-    """Yield the steps that a record of blame links, which must be copied together."""
+    """Yield the steps involved if a record blames, clears or rolls back an earlier step.
+
+    A fork must copy the records of these steps together.
+    """
     if isinstance(record, RolledBack | SuspectCleared) or (
         isinstance(record, AttemptRejected) and record.blame >= 0
     ):
@@ -372,7 +378,10 @@ async def _read(logs: RunLogs, run_id: str) -> tuple[RunState, list[Record]]:
 
 
 async def _interrupted_fork(logs: RunLogs, wanted: RunState, meta: RunMeta) -> RunState:
-    """Return the state of an interrupted copy of `wanted`, or raise RunIdConflict."""
+    """Return the state of an existing run if it is an incomplete copy of the fork `wanted`.
+
+    Otherwise raise RunIdConflict, because the id belongs to a different run.
+    """
     run_id, forked_from = wanted.run_id, wanted.forked_from
     if is_partial(forked_from, meta) and meta.status != "finished":
         state = await logs.fold(run_id)
@@ -499,9 +508,9 @@ def _shared(
 def _later_effects(
     origin: RunState, records: list[Record], shared: list[Record], plan: Plan, at: int
 ) -> list[Record]:
-    """Return records for the origin's later effects, so that the fork does not repeat them.
+    """Return records for the effects that the original run performed after the fork point.
 
-    The records carry no cost.
+    These records keep the fork from repeating the effects. They carry no cost.
     """
     calls = [
         record
@@ -534,7 +543,7 @@ def _later_effects(
 
 
 def _orphaned(record: CallRecorded, at: int) -> CallRecorded:
-    """Return the record of an effect or child run whose step the fork does not have."""
+    """Reassign an effect or child run record to step `at`, as the fork lacks its own step."""
     return replace(record, step=at, lineage=ORPHANED if record.kind == "run" else record.lineage)
 
 
@@ -565,7 +574,7 @@ def _has_succeeded(record: CallRecorded) -> bool:
 
 
 def _folded(admitted: RunAdmitted, shared: list[Record]) -> RunState:
-    """Return the state after a fork's records. Its head hash is not meaningful."""
+    """Return the run state that results from a fork's records. Do not use its log hash."""
     return fold(admitted.run, [(record, b"") for record in (admitted, *shared)])
 
 
@@ -574,7 +583,7 @@ def _key(record: AttemptStarted) -> tuple[int, int, int]:
 
 
 def _former_verifiers(kept: RunState, plan: Plan) -> tuple[str, ...]:
-    """Return the verifiers that gave the copied verdicts, except the verifier of `plan`."""
+    """Return the verifiers whose verdicts a fork copies, except the verifier of `plan`."""
     verifiers = (kept.plan.policies.verifier, *kept.former_verifiers)
     return tuple(
         verifier for verifier in dict.fromkeys(verifiers) if verifier != plan.policies.verifier

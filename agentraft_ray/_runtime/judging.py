@@ -83,8 +83,9 @@ async def verify_output(
     calibration for a HIGH step. The verdict includes the result of the step's `needs_approval`
     function.
 
-    If `previous` is given, the verdict must come from a different verifier. If there is none,
-    return None, except that a blamed step's output is verified again by the same verifier.
+    If `previous` names a verifier, the verdict must come from a different verifier. If there is no
+    other verifier, return None. The exception is a step that a later verdict has blamed
+    (`is_suspect`), whose output the same verifier then checks again.
     """
     verifier, spending = compiled.verifier_of(step), Spending()
     priced, limited = pipeline_prices.set(compiled.prices), current_limits.set(limits)

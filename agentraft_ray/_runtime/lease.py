@@ -95,7 +95,7 @@ class Owner:
 
     @property
     def is_late(self) -> bool:
-        """Whether half the lease has passed without a renewal, so that no new work may start."""
+        """Whether half the lease's duration has passed without a renewal, which stops new work."""
         return time.monotonic() - self._renewed_at > self._ttl_s / 2
 
     async def confirm(self) -> None:

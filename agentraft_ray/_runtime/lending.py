@@ -1,4 +1,4 @@
-"""Release of a step's slot while it waits for another run, so that nested runs cannot deadlock."""
+"""Releases a step's concurrency slot while it waits for another run, to avoid deadlocks."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ _mutex = threading.Lock()
 
 @contextmanager
 def waits_for_run() -> Iterator[None]:
-    """Release the current step's slot inside the context. Outside a step, do nothing."""
+    """Free the current step's concurrency slot in the `with` block. Do nothing outside a step."""
     step = running_step.get()
     if step is None or not lenders:
         yield

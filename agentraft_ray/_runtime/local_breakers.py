@@ -32,7 +32,7 @@ _SOON_S = 1.0
 
 
 class LocalBreakers:
-    """The scoped breakers of one process, plus the user's `CircuitBreaker` if there is one."""
+    """The circuit breakers of one process, by scope, plus any `CircuitBreaker` from the user."""
 
     def __init__(self, policy: BreakerPolicy, plain: CircuitBreaker | None) -> None:
         self._scoped = ScopedBreakers(policy)

@@ -33,7 +33,7 @@ class PipelineFinder(Protocol[P_co]):
 
 
 class RunReport(NamedTuple):
-    """The report that followers receive when a run has finished.
+    """The report that the callers waiting for a run receive when it has finished.
 
     Attributes:
         output: The encoded output of the last step, if the run succeeded.
@@ -67,7 +67,10 @@ class Follower(Protocol):
         """Receive an event."""
 
     def waiting(self, run: ManagedRun[Any]) -> bool:
-        """Handle a long wait or a release of the run. Return True to keep following it."""
+        """Handle a run that has started a long wait, or that the manager has given up.
+
+        Return True to keep receiving notifications about the run.
+        """
 
     def finished(self, report: RunReport) -> None:
         """Handle a run whose end has been recorded."""
@@ -103,13 +106,13 @@ class RunRequest(Generic[P]):
     passive: bool = False
 
     def followers(self) -> dict[Follower, bool]:
-        """Return the follower in the form of `ManagedRun.followers`."""
+        """Return ``{follower: listening}``, or an empty dict if the request has no follower."""
         return {} if self.follower is None else {self.follower: self.listening}
 
 
 @dataclass(slots=True, eq=False)
 class PendingRun(Generic[P]):
-    """A run that a manager is restoring, or watching until it can be claimed.
+    """A run that a manager is restoring, or watching until it can take ownership.
 
     Attributes:
         rewound: A description of the records that the log has lost, or "".
@@ -117,7 +120,7 @@ class PendingRun(Generic[P]):
         yields_until: The event loop time until which a passive run is left to another live owner,
             whatever it waits for.
         is_released: Whether the last caller that followed the run has stopped following it.
-        is_stale: Whether it has changed since the current attempt to claim it started.
+        is_stale: Whether the run has changed during the current attempt to take ownership.
         watch: The wait for a change in the store, while the run cannot be claimed.
     """
 
@@ -135,20 +138,20 @@ class PendingRun(Generic[P]):
     task: asyncio.Task[None] | None = None
 
     def wake(self) -> None:
-        """Trigger another attempt to claim the run."""
+        """Trigger another attempt to take ownership of the run."""
         self.is_stale = True
         if self.watch is not None and not self.watch.done():
             self.watch.set_result(None)
 
 
 class ManagedRun(ActiveRun, Generic[P]):
-    """A run that a manager has claimed.
+    """A run that a `RunManager` owns and executes.
 
     Attributes:
         followers: The callers to notify, and whether each has requested events.
         listeners: The followers that currently receive events.
-        joining: The followers that receive events once their marker has passed through the machine,
-            in order.
+        joining: The new followers that start receiving events once the run's pending events are
+            sent, in order.
         is_reported: Whether all followers have been notified of the current wait.
         context: The context variables of the submitter, which steps in the same process see.
         lapses: The value of `Owner.lapses` when the ownership of the run was last confirmed.

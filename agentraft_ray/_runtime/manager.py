@@ -110,14 +110,19 @@ class AtCapacity(StoreUnavailable):
 
 
 class Adoption(NamedTuple):
-    """The number of adopted orphans, and the live owners of the selected runs that were skipped."""
+    """The result of `RunManager.adopt_orphans`.
+
+    Attributes:
+        adopted: The number of ownerless runs that the manager is resuming.
+        live_owners: The owners whose runs were skipped because their lease is still valid.
+    """
 
     adopted: int
     live_owners: set[str]
 
 
 class _Watch(NamedTuple):
-    """The change in the store to wait for before the next attempt to claim a run."""
+    """The change in the store to wait for before trying again to take ownership of a run."""
 
     condition: Condition
     timeout_s: float | None = None
@@ -228,7 +233,7 @@ class RunManager(Generic[P]):
         return len(self.runs) + len(self.pending) + len(self.admitting)
 
     def holds(self, run_id: str) -> bool:
-        """Return True if the run is among the `held` runs."""
+        """Return True if the run is active here, being restored or watched, or being created."""
         return run_id in self.runs or run_id in self.pending or run_id in self.admitting
 
     # --- submitting ---
@@ -375,9 +380,10 @@ class RunManager(Generic[P]):
                     admitting[new.run_id] = left
 
     async def _park_unconfirmed(self, admitted: RunState) -> None:
-        """Mark a run as waiting after its submission was cancelled.
+        """Mark a run as waiting for an owner after the call that submitted it was cancelled.
 
-        The submission may still be written, under a lease that would exclude other owners.
+        The store may still create the run under this manager's lease, which would keep other owners
+        from resuming it.
         """
         logs, run_id = self.logs, admitted.run_id
         # The store processes this after the first submission.
@@ -519,7 +525,7 @@ class RunManager(Generic[P]):
     def recover(
         self, run_ids: Iterable[str], hosted: P | None = None, *, passive: bool = False
     ) -> int:
-        """Restore runs as soon as they can be claimed, and return how many were not yet held.
+        """Restore runs as soon as this manager can own them, and return how many are new to it.
 
         See `RunRequest` for `passive`.
         """
@@ -530,7 +536,7 @@ class RunManager(Generic[P]):
         )
 
     def restart(self, run_id: str, hosted: P | None = None) -> None:
-        """Drop an active run and claim it again, optionally with another pipeline version."""
+        """Stop an active run and restore it from its log, optionally with another pipeline."""
         run = self.runs.get(run_id)
         if run is not None:
             self.scheduler.drop(run)
@@ -544,7 +550,7 @@ class RunManager(Generic[P]):
         passive: bool = False,
         hosted: P | None = None,
     ) -> None:
-        """Restore a run that the scheduler has dropped, for the same followers."""
+        """Restore a run that the scheduler has dropped, and keep notifying the same callers."""
         # Remember the log's state, because an apparent new owner or an unavailable store may hide a
         # loss of records.
         self._remember(run)
@@ -627,9 +633,10 @@ class RunManager(Generic[P]):
         return pending.is_released or self.scheduler.is_draining
 
     def _explained(self, run_id: str, error: Exception) -> Exception:
-        """Convert RunNotFound for a known run to LogRewound, because its log was lost.
+        """Convert RunNotFound to LogRewound if this process has seen the run's log before.
 
-        A persistent manager keeps the error, because its clients submit such a run again.
+        A persistent manager (a service) returns the error unchanged, because its clients submit
+        such a run again.
         """
         known = self.known.get(run_id)
         if not isinstance(error, RunNotFound) or known is None or self._persistent:
@@ -641,7 +648,10 @@ class RunManager(Generic[P]):
         return LogRewound(message, run_id=run_id, acknowledged=known.index, found=0)
 
     async def _try_claim(self, pending: PendingRun[P]) -> _Watch | None:
-        """Try once to claim and start a run. If it has an owner, return the change to wait for."""
+        """Try once to take ownership of a run and start it.
+
+        If the run has another owner, return the change in the store to wait for.
+        """
         run_id = pending.run_id
         meta = await self.logs.meta(run_id)
         if meta.status == "finished":
@@ -690,9 +700,10 @@ class RunManager(Generic[P]):
         return hosted
 
     async def _reason_to_yield(self, pending: PendingRun[P], meta: RunMeta) -> _Watch | None:
-        """Return the change to wait for if a waiting run should be left to another owner.
+        """Decide whether to leave a waiting run to another owner.
 
-        Return None if this manager should claim the run.
+        If so, return the change in the store to wait for. Return None if this manager should take
+        ownership of the run.
         """
         if meta.status != "parked":
             return None
@@ -972,7 +983,7 @@ class RunManager(Generic[P]):
             await self.drop_taken_over(waiting)
 
     async def drop_taken_over(self, runs: Iterable[ManagedRun[P]] | None = None) -> int:
-        """Drop and restore runs that have another owner or whose logs have lost records.
+        """Stop runs that were taken over or lost log records, and queue them for recovery.
 
         Check `runs`, or all runs if it is None, and return the number dropped. May raise
         StoreError.
@@ -1133,7 +1144,7 @@ class RunManager(Generic[P]):
             follower.finished(report)
 
     def on_waiting(self, run: ManagedRun[P]) -> None:
-        """Handle a run that has started a long wait or, if it `is_gone`, was released."""
+        """Notify a run's followers that it has started a long wait or was released."""
         if not run.is_gone:
             self._report_wait_soon(run, checks_owner=False)
             return
@@ -1170,7 +1181,7 @@ class RunManager(Generic[P]):
                     self._report_wait(run, inboxes.get(run.run_id, []))
 
     def _report_wait(self, run: ManagedRun[P], commands: Sequence[Command]) -> None:
-        """Report a wait to the followers, unless a pending command is about to end it."""
+        """Notify followers that a run is waiting, unless a pending command will end the wait."""
         if (
             run.ready is not None
             or not run.machine.idle
@@ -1251,7 +1262,10 @@ class RunManager(Generic[P]):
             self._fail(run, error)
 
     def may_be_taken_over(self, run: ManagedRun[P]) -> bool:
-        """Return True if the lease is late or lapsed, so steps must await `confirm_ownership`."""
+        """Return True if the lease's renewal is overdue, or the lease has lapsed.
+
+        Another owner may then have the run, so steps must first await `confirm_ownership`.
+        """
         return self.owner.is_late or self.owner.lapses != run.lapses
 
     async def confirm_ownership(self, run: ManagedRun[P]) -> None:

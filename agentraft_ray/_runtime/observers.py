@@ -157,7 +157,7 @@ class EventSequencer:
     async def _catch_up(self, index: int) -> None:
         """Send the missed events before log position `index`.
 
-        A new follower of an unfinished run starts at the run's last claim.
+        A new observer of an unfinished run starts where the run's latest owner took over.
         """
         missed: list[Announce] = []
         is_new, start = self._last == _BEFORE_ALL, None
@@ -197,7 +197,10 @@ class EventSequencer:
 
 
 def announcements_of(state: RunState, record: Record) -> list[Announce]:
-    """Return the events of the last record in `state`, identical live and on replay."""
+    """Return the events for `record`, which was the last record applied to `state`.
+
+    The events are the same whether the record is new or is read from the log.
+    """
     announced = announcements(state, record, state.index - 1)
     if announced and isinstance(record, OwnerClaimed):
         return [msgspec.structs.replace(announced[0], detail=resumed(state))]
@@ -252,7 +255,7 @@ def location_of(run_id: str, event_id: str | None) -> tuple[int, int]:
 
 
 def events_after(state: RunState, record: Record, location: tuple[int, int]) -> list[Event]:
-    """Return the events of the last record in `state` that come after `location`."""
+    """Return the events for `record` that follow `location`, a (log position, ordinal) pair."""
     announced = [
         announce
         for announce in announcements_of(state, record)
@@ -332,9 +335,10 @@ class Mirror:
             )
 
     async def _initialize(self, state: RunState, outputs: RunOutputs, first: int) -> None:
-        """Reset the mirror to the commits before log position `first`.
+        """Replace the run's data in the checkpoint store with its commits before `first`.
 
-        There are none unless the run is a fork or is no longer tracked here.
+        `first` is a log position. Earlier commits exist only if the run is a fork or this mirror is
+        no longer tracking it.
         """
         await self._store.clear(state.run_id)
         for step in range(state.plan.size if first > _NEW_RECORDS else 0):

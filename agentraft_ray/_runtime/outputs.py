@@ -102,7 +102,11 @@ class OutputType:
     """
 
     def __init__(self, fn: Callable[..., Any], step: str = "", *, votes: bool = False) -> None:
-        """Read the type from `fn`. With `votes`, a sample of the wrong type is discarded."""
+        """Read the output type from the return annotation of `fn`.
+
+        Set `votes` if the step votes among several samples. A sample of the wrong type is then
+        discarded.
+        """
         while isinstance(fn, functools.partial):
             fn = fn.func
         self._fn: Any = inspect.unwrap(fn if is_routine(fn) else type(fn).__call__)
@@ -231,7 +235,7 @@ class OutputType:
         return self._codec.encode(value)
 
     def _encode_mismatched(self, value: Any) -> bytes:
-        """Encode a value of the wrong type, converting it if its plain data has the right type.
+        """Encode a value of the wrong type, converting it first if its data is valid.
 
         The conversion happens here, because otherwise each reader would run the constructors again
         and could get a different value.
@@ -276,7 +280,7 @@ class OutputType:
     # --- classes by their names: see `codec.Classes` ---
 
     def name_of(self, kind: type) -> str | None:
-        """Return the name under which a class is encoded, based on the step's own code."""
+        """Return the name that identifies a class in this step's encoded outputs, or None."""
         if kind not in self._names:
             self._learn_subclasses()
             if kind not in self._names:
@@ -472,7 +476,7 @@ def _flaws_with_values(mismatch: TypeMismatch, value: Any) -> tuple[str, ...]:
 
 
 def output_types(pipeline: Pipeline) -> list[OutputType]:
-    """Return the output type of each step in a pipeline's block. The result is cached."""
+    """Return the output type of each step that a pipeline declares. The result is cached."""
     if pipeline.output_types is None:
         pipeline.output_types = [
             OutputType(step.fn, step.name, votes=step.vote is not None) for step in pipeline.block
@@ -541,7 +545,7 @@ class RunOutputs:
         cipher: Cipher,
         max_bytes: int | None = None,
     ) -> None:
-        """Create the cache. `types` has the `OutputType` of each step in the pipeline's block."""
+        """Create the cache. `types` has the `OutputType` of each declared step."""
         self.state = state
         self._types = types
         self._store = store

@@ -1,4 +1,4 @@
-"""Recovery: claiming a run, restoring it from its log, and checking that it is readable."""
+"""Recovery: taking ownership of a run, restoring it from its log, and checking its outputs."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class Recovered(NamedTuple):
 
 
 class Recovery:
-    """A helper with which one coordinator claims runs and rebuilds their state from their logs.
+    """A helper that takes ownership of runs and rebuilds their state from their logs.
 
     The attribute `known` remembers where each log ended when the store last acknowledged it.
     Comparing that with the stored log reveals lost records, for example after a failover.
@@ -52,14 +52,17 @@ class Recovery:
         return "" if known is None else known.lost(meta)
 
     async def claim(self, run_id: str, meta: RunMeta, trace: RunTrace | None) -> Answer:
-        """Claim a run; see `RunLogs.claim`. Call `restore` only if the answer is APPENDED."""
+        """Try to take ownership of a run, and return the store's reply; see `RunLogs.claim`.
+
+        Call `restore` only if the reply is APPENDED, which means success.
+        """
         epoch, context = self.known.epoch(run_id), trace.context if trace is not None else ""
         return await self._logs.claim(run_id, self._owner, meta, epoch, context)
 
     async def restore(
         self, run_id: str, claimed: Answer, note: Callable[[RunState, Record], None] | None = None
     ) -> Recovered:
-        """Read a claimed run, calling `note` with each record and the state after it.
+        """Rebuild an owned run from its log, calling `note` with each new state and record.
 
         Raises:
             OwnershipLost: Another owner has claimed the run since. See also `RunLogs.fold`.

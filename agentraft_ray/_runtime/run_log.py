@@ -162,8 +162,9 @@ def blobs_of(record: Record) -> list[bytes]:
 def append_entry(run_id: str, ready: Ready, cipher: Cipher) -> AppendEntry:
     """Convert a state machine's pending records to a request to append them to the log.
 
-    After a key rotation, a blob may have several names, so the store cannot check that it exists.
-    The head hash guarantees that instead, because a blob is written atomically with its record.
+    The request lists the blobs that must already be in the store. After an encryption key rotation,
+    a blob may have several names and is not listed. The log's hash then guarantees that the blob
+    exists, because a blob is written atomically with its record.
     """
     blobs: tuple[tuple[bytes, bytes], ...] = ()
     if ready.blobs:
@@ -200,7 +201,7 @@ class RunLogs:
     async def admit(
         self, run_id: str, task: TaskRecord, plan: Plan, owner: str = ""
     ) -> PendingSubmission:
-        """Durably create a run, and claim it for `owner` if one is given.
+        """Durably create a run, and make `owner` its owner if one is given.
 
         Raises:
             RunIdConflict: The id belongs to another task, or to an unfinished run of another
@@ -270,8 +271,9 @@ class RunLogs:
     async def claim(
         self, run_id: str, owner: str, meta: RunMeta, remembered: int, trace: str = ""
     ) -> Answer:
-        """Claim the run with the store entry `meta`. Read its log only after the claim is stored.
+        """Try to make `owner` the run's owner, and return the store's reply.
 
+        Read the run's log only after this succeeds. `meta` is the run's current store entry, and
         `remembered` is the highest epoch (ownership period) of the run that this process has seen.
         """
         answer = await self.store.append(
@@ -291,7 +293,7 @@ class RunLogs:
     def claim_entry(
         self, run_id: str, owner: str, meta: RunMeta, remembered: int, trace: str = ""
     ) -> tuple[AppendEntry, OwnerClaimed]:
-        """Return the append that claims the run with the store entry `meta`, and its record."""
+        """Return the append request that makes `owner` the run's owner, and the record in it."""
         token = OwnerToken(max(meta.token.epoch, remembered) + 1, owner)
         record = OwnerClaimed(token.epoch, token.owner, time.time(), trace)
         stored = self._stored(run_id, meta.index, record, meta.head)
@@ -343,7 +345,7 @@ class RunLogs:
         return decode_record(self.cipher.decrypt(run_id, position, stored[0])) if stored else None
 
     async def admitted_plan(self, run_id: str) -> Plan:
-        """Return the plan that a run was submitted with. May raise like `admitted`."""
+        """Return the plan that a run was submitted with. See `admitted` for the errors."""
         return plan_of((await self.admitted(run_id)).plan)
 
     async def records(self, run_id: str) -> list[tuple[Record, bytes]]:
@@ -391,7 +393,7 @@ class RunLogs:
     async def fold(
         self, run_id: str, note: Callable[[RunState, Record], None] | None = None
     ) -> RunState:
-        """Return the state of a run, or raise like `replay`.
+        """Rebuild the state of a run from its log. See `replay` for the errors.
 
         `note` is called with each record and the state after it.
         """
@@ -512,9 +514,9 @@ class Acknowledged(msgspec.Struct, frozen=True, gc=False):
 
 
 class AcknowledgedLogs:
-    """The acknowledged state of the `max_runs` most recent unfinished runs.
+    """A cache of where each log ended at its last confirmed write, to detect lost records.
 
-    For evicted runs, the store's state is trusted.
+    It holds the `max_runs` most recent unfinished runs. For other runs, the store is trusted.
     """
 
     def __init__(self, max_runs: int = MAX_REMEMBERED_RUNS) -> None:
@@ -664,7 +666,10 @@ def _bytes(value: Any) -> bytes:
 
 
 def _by_name(plan: Plan, step: StepSpec) -> dict[str, Any]:
-    """Return a step's fields with its parents as names, which survive inserted steps."""
+    """Return a step's fields, with its parents given by name instead of by position.
+
+    Unlike positions, names do not change when steps are inserted.
+    """
     return msgspec.structs.asdict(step) | {
         "parents": [plan.spec.block[parent].name for parent in step.parents]
     }

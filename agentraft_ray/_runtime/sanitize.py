@@ -78,7 +78,10 @@ def summary(kind: str, fields: Mapping[str, object]) -> str:
 
 
 def summary_if_quoting(error: BaseException) -> str | None:
-    """Return an error's `summary` if its text may quote a verdict or another run, else None."""
+    """Return a summary that is safe to log if an error's text may contain user data.
+
+    This applies to errors that may quote a verdict or another run. Return None for other errors.
+    """
     for cause in tracebacks.chain_of(error):
         is_verdict = isinstance(cause, (ActionBlocked, CallRejected, OutputMismatch))
         if isinstance(cause, AgentRaftError) and (is_verdict or "step_index" in cause.fields):

@@ -180,7 +180,7 @@ class ActiveRun:
             done.set_result(answer)
 
     def leave(self) -> None:
-        """Mark the run as no longer driven here, so that its running steps cannot record calls."""
+        """Mark the run as removed from this scheduler, so that its steps cannot record calls."""
         self.is_gone = True
         # Call it only once, because a successor may later have the same run id.
         on_leave, self.on_leave = self.on_leave, None
@@ -261,7 +261,7 @@ class SchedulerHost(Protocol[R_contra]):
         """Handle a run whose end has been recorded."""
 
     def on_waiting(self, run: R_contra) -> None:
-        """Handle a run that has started a long wait or, if it `is_gone`, was released."""
+        """Handle a run that has started a long wait, or was released if `run.is_gone` is set."""
 
     def on_refused(self, run: R_contra, answer: Answer | StoreError) -> None:
         """Handle a run that was dropped because the store rejected its append."""
@@ -342,7 +342,7 @@ class Scheduler(Generic[R]):
     # --- adding and removing runs ---
 
     def adopt(self, run: R, commands: Iterable[Command] = ()) -> None:
-        """Accept a run that this owner has claimed, and continue it."""
+        """Add a run that this process has taken ownership of, and continue it."""
         self.runs[run.run_id] = run
         now = self.clock()
         try:
@@ -357,7 +357,7 @@ class Scheduler(Generic[R]):
             self._drop_broken(run, error)
 
     def park(self, run: R, record: RunParked) -> None:
-        """Accept a claimed run and mark it as waiting, without starting any of its steps."""
+        """Add a newly owned run and mark it as waiting, without starting any of its steps."""
         self.runs[run.run_id] = run
         run.machine.persist(record)
         self._go(run)
@@ -377,7 +377,7 @@ class Scheduler(Generic[R]):
             self._drop_broken(run, error)
 
     def drain(self) -> None:
-        """Release every run. Each run is removed once its last records are stored."""
+        """Release every run to other owners. A run is removed once its last records are stored."""
         self.is_draining = True
         for run in list(self.runs.values()):
             self.release(run)
@@ -404,7 +404,7 @@ class Scheduler(Generic[R]):
         self.host.on_broken(run, error)
 
     def drop(self, run: R) -> None:
-        """Cancel a run's work and forget it, because it has a new owner or will be reclaimed."""
+        """Cancel a run's work and remove the run, which has a new owner or will be restored."""
         run.leave()
         if self.runs.get(run.run_id) is run:
             del self.runs[run.run_id]
@@ -444,7 +444,7 @@ class Scheduler(Generic[R]):
             self._drop_broken(run, error)
 
     def _deliver(self) -> None:
-        """Feed the queued events to their machines.
+        """Pass the queued events to the state machines of their runs.
 
         Call this before anything that can end a run, because events carry costs.
         """

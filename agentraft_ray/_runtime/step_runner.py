@@ -187,7 +187,7 @@ class RunningStep:
         return event
 
     def _release_journal(self) -> None:
-        """Break the reference cycles that would keep the step's inputs in memory."""
+        """Break the journal's reference cycles, which would keep the step's inputs in memory."""
         with _changing:
             # An effect in flight still needs the journal.
             if self._journal is not None and self._journal.execution.is_idle:
@@ -342,7 +342,7 @@ class RunningStep:
 
     @property
     def is_suspended(self) -> bool:
-        """Whether the step was stopped by its journal rather than by its timeout."""
+        """Whether the step was suspended, for example to wait for a human, and not timed out."""
         return self._journal is not None and self._journal.execution.pause is not None
 
     def ended(self) -> StepRaised | StepAsked:
@@ -662,7 +662,10 @@ class TaskPool:
         return queued
 
     def stop(self, job: Job) -> asyncio.Task[None] | None:
-        """Cancel and return the task of a job that has a result, or return None if it is queued."""
+        """Cancel and return the task that runs a job, or return None if the job is queued.
+
+        The job's result must already be set.
+        """
         task = None if job.worker is None else job.worker.task
         if task is not None:
             task.cancel()
@@ -674,7 +677,10 @@ class TaskPool:
         return "" if job is None else self._host.name(job)
 
     def _waits(self, worker: _Worker) -> None:
-        """Handle a worker that has yielded to the event loop, because it suspended or ended."""
+        """Notify the host if a worker's job has suspended, and start a task for queued jobs.
+
+        This is called when the worker has yielded to the event loop or has ended.
+        """
         worker.is_watched = False
         if worker.job is not None and not worker.job.is_settled:
             self._host.waits(worker.job)

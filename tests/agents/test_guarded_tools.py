@@ -290,14 +290,14 @@ async def test_blocked_call_returns_to_the_model_and_is_replayed(
 
 
 @each_framework
-async def test_parallel_calls_cannot_exceed_the_total_together(framework: str) -> None:
+async def test_parallel_refunds_cannot_exceed_the_guarded_total(framework: str) -> None:
     shop = Shop()
     result = await run(step_for(framework, Model(refunds(60, 70, 80)), [shop.refund], shop.guard))
     assert (result.output.count("was blocked"), len(shop.paid)) == (2, 1)
 
 
 @each_framework
-async def test_guard_reads_after_an_approval_and_a_refusal_is_traced(framework: str) -> None:
+async def test_guard_runs_after_approval_and_refused_call_is_traced(framework: str) -> None:
     shop, trace = Shop(), list[Any]()
     step = step_for(
         framework, Model(refunds(80), refunds(10)), [shop.refund], shop.guard, approve=True
@@ -361,7 +361,7 @@ async def test_effect_with_equivalent_arguments_is_not_repeated(
     ("name", "unguarded", "ran"),
     [("refnud", [], []), ("refnud", ["log_in"], ["log_in"]), ("refund", ["log_in"], None)],
 )
-async def test_misspelled_name_of_a_dynamic_tool(
+async def test_guard_reports_misspelled_dynamic_tool_name_at_run_time(
     framework: str, name: str, unguarded: list[str], ran: list[str] | None
 ) -> None:
     from langchain.tools import tool
@@ -410,7 +410,7 @@ async def test_misspelled_name_of_a_dynamic_tool(
 
 
 @each_framework
-async def test_agent_that_keeps_trying_fails_its_step(framework: str) -> None:
+async def test_too_many_blocked_calls_fail_the_step(framework: str) -> None:
     shop = Shop()
     result = await run(
         step_for(framework, Model(refunds(*range(101, 112))), [shop.refund], shop.guard)
@@ -454,7 +454,7 @@ async def test_unknown_name_is_rejected_before_the_model_is_called(
 
 
 @each_framework
-async def test_tool_objects_with_injected_and_nested_parameters(framework: str) -> None:
+async def test_guard_receives_parsed_arguments_of_tool_objects(framework: str) -> None:
     from agents import RunContextWrapper, function_tool
     from langchain.tools import ToolRuntime
     from langchain.tools import tool as langchain_tool
@@ -489,7 +489,7 @@ async def test_tool_objects_with_injected_and_nested_parameters(framework: str) 
     assert seen == [({"kilos": 2}, False)]
 
 
-async def test_langgraph_node_receives_the_block_of_a_sync_call() -> None:
+async def test_blocked_sync_call_raises_in_langgraph_node() -> None:
     from langchain.tools import tool
     from langgraph.graph import START, MessagesState, StateGraph
 
@@ -526,7 +526,7 @@ async def test_llm_verifier_sees_the_call_and_the_conversation() -> None:
     assert ("Ask for the order first." in result.output, shop.paid) == (True, [])
 
 
-def test_function_that_has_another_tool_name_is_rejected() -> None:
+def test_guarded_function_exposed_under_another_name_is_rejected() -> None:
     from pydantic_ai import Agent, Tool
 
     shop = Shop()

@@ -232,7 +232,7 @@ def assert_final(result: RunResult, text: str) -> None:
 # --- agents ---
 
 
-async def test_agent_matches_bare_run(provider: Provider) -> None:
+async def test_wrapped_agent_sends_same_requests_as_unwrapped_agent(provider: Provider) -> None:
     script = calls("look_up", {"key": "a"}, {"key": "b"}), calls("refund", {"amount": 5}), DONE
     agent = create_agent(provider.model("main", *script), [look_up, refund], system_prompt="Help.")
     await agent.ainvoke({"messages": [("user", "Work.")]})
@@ -261,7 +261,7 @@ async def test_approvals_cover_one_call_each(provider: Provider, mode: str) -> N
     assert sorted(text[:9] for text in provider.requests[1][2:]) == ["User reje", "receipt 2"]
 
 
-async def test_rejection_continues_after_approved_call(provider: Provider) -> None:
+async def test_retry_after_rejection_does_not_repeat_approved_call(provider: Provider) -> None:
     model = provider.model(
         "main", calls("refund", {"amount": 1}), calls("look_up", {"key": "a"}), DONE
     )
@@ -318,7 +318,7 @@ async def test_effect_that_reports_error_may_run_again(provider: Provider) -> No
     assert provider.requests[-1] == ["Work.", None, "declined", None, "paid"]
 
 
-async def test_reviewer_responds_for_tool(provider: Provider) -> None:
+async def test_reviewer_response_replaces_the_tool_call(provider: Provider) -> None:
     human = HumanInTheLoopMiddleware(interrupt_on={"look_up": {"allowed_decisions": ["respond"]}})
     await run(
         langgraph(
@@ -357,7 +357,7 @@ async def test_concurrent_runs_share_nothing(provider: Provider) -> None:
     )
 
 
-async def test_masked_message_stays_masked(provider: Provider) -> None:
+async def test_masked_card_number_never_reaches_the_model(provider: Provider) -> None:
     middleware = [PIIMiddleware("credit_card"), reviewed()]
     agent = create_agent(
         provider.model("main", calls("refund", {"amount": 1}), DONE),
@@ -413,7 +413,7 @@ async def test_outage_is_hidden_from_middleware(provider: Provider) -> None:
     assert (result.output, result.steps[0].attempts) == ("Done.", 1)
 
 
-async def test_outage_can_reach_fallback(provider: Provider) -> None:
+async def test_on_outage_raise_lets_fallback_model_respond(provider: Provider) -> None:
     fallback = ModelFallbackMiddleware(provider.model("other", Reply(text="Fallback.")))
     assert (
         await run(
@@ -681,7 +681,9 @@ async def test_tool_artifacts_are_replayed(provider: Provider, is_array: bool) -
 
 
 @pytest.mark.parametrize("as_subgraph", [False, True])
-async def test_rejection_in_custom_graph(provider: Provider, as_subgraph: bool) -> None:
+async def test_rejected_custom_graph_gets_hint_without_repeating_effect(
+    provider: Provider, as_subgraph: bool
+) -> None:
     model = provider.model("main", calls("refund", {"amount": 1}), DONE).bind_tools([refund])
     builder = StateGraph(MessagesState).add_node(
         "model", lambda state: {"messages": model.invoke(state["messages"])}
@@ -794,7 +796,7 @@ class Survey(BaseModel):
     week: tuple[int, int] | None = None
 
 
-async def test_values_are_unchanged() -> None:
+async def test_typed_state_values_match_unwrapped_graph() -> None:
     graph = chain(
         lambda state: {"rivers": {7: River(name="Saône")}},
         lambda state: Survey(rivers=state.rivers, week=(1, 2)),
@@ -853,7 +855,7 @@ async def test_default_output_is_last_message_or_state() -> None:
     assert_final(await run(langgraph(chain(lambda state: None, state=Chat))), "added none")
 
 
-async def test_retry_policy_and_error_handler() -> None:
+async def test_node_is_retried_by_its_policy_before_error_handler_runs() -> None:
     def flaky(state: State) -> State:
         actions.append("try")
         raise KeyError("missing")
@@ -895,7 +897,7 @@ async def test_finished_node_does_not_write_to_store_again() -> None:
     assert len(store.search(("notes",))) == 1
 
 
-async def test_node_that_mutates_state_in_place() -> None:
+async def test_in_place_state_change_fails_unless_node_returns_it() -> None:
     def append_and_return(state: MessagesState) -> MessagesState:
         state["messages"].append(AIMessage("Done."))
         return state
@@ -989,7 +991,7 @@ async def test_node_restarts_once_per_interrupt(provider: Provider) -> None:
     assert "Done." * 1_000 in asked[0]
 
 
-async def test_interrupts_of_effects_in_one_node() -> None:
+async def test_each_effect_in_a_node_gets_its_own_interrupt_answer() -> None:
     @tool
     async def send(to: str) -> str:
         """Send."""
@@ -1057,7 +1059,7 @@ async def test_breakpoint_before_tools_asks_a_human(provider: Provider) -> None:
     assert ((await run(step, "yes", check=rejecting(1))).output, actions) == ("Better.", [1])
 
 
-async def test_breakpoint_in_inner_graph() -> None:
+async def test_inner_graph_resumes_after_breakpoint_without_repeating_node() -> None:
     inner = chain(
         lambda state: actions.append(1), lambda state: {"value": 2}, interrupt_after=["node0"]
     )
@@ -1101,7 +1103,7 @@ def test_invalid_configuration_is_rejected() -> None:
             langgraph(graph, **options)
 
 
-async def test_unsupported_code_in_nodes_cannot_be_caught() -> None:
+async def test_unsupported_feature_fails_step_even_if_node_catches_error() -> None:
     inner, remembering = (
         chain(lambda state: None),
         chain(lambda state: None, checkpointer=InMemorySaver()),

@@ -183,7 +183,7 @@ def fails_once(
 
 
 @APIS
-async def test_several_approvals_in_one_turn(api: str) -> None:
+async def test_tool_calls_in_one_turn_are_approved_separately(api: str) -> None:
     backend = Backend(
         steps(main=[[PAY, ("pay", {"amount": 666}), LOOK_UP], ("pay", {"amount": 7})]), api
     )
@@ -201,7 +201,7 @@ async def test_hosted_tool_items_survive_the_journal() -> None:
     ]
 
 
-async def test_results_that_are_not_json() -> None:
+async def test_non_json_tool_results_reach_the_model_as_text() -> None:
     class Table:
         def __str__(self) -> str:
             return "a | b"
@@ -234,7 +234,7 @@ async def test_tool_result_as_final_output_keeps_its_class() -> None:
     ) == Item(price=3)
 
 
-async def test_tool_use_function_rejects_opaque_result() -> None:
+async def test_custom_tool_use_behavior_rejects_unserializable_result() -> None:
     backend, tool = (
         Backend(steps(main=[("opaque", {})])),
         function_tool(lambda: iter([]), name_override="opaque"),
@@ -244,7 +244,7 @@ async def test_tool_use_function_rejects_opaque_result() -> None:
     assert "must be data" in str(result.error)
 
 
-async def test_tool_errors_and_timeouts() -> None:
+async def test_tool_errors_and_timeouts_are_reported_to_the_model() -> None:
     async def broken() -> str:
         raise KeyError("missing")
 
@@ -310,7 +310,7 @@ async def test_outage_and_final_error_never_reach_the_model(error: Exception) ->
         assert result.output == "main: ['refunded']"
 
 
-async def test_sync_tool_asks_the_same_question_twice() -> None:
+async def test_repeated_question_from_sync_tool_gets_separate_answers() -> None:
     answers = iter(["yes", "no"])
 
     # A question is not a failure.
@@ -379,7 +379,7 @@ async def test_effect_parallel_to_a_failing_tool_is_recorded() -> None:
     )
 
 
-async def test_conditions_are_not_evaluated_again() -> None:
+async def test_replay_does_not_reevaluate_needs_approval_or_is_enabled() -> None:
     async def is_large(_: Any, arguments: dict[str, Any], call_id: str) -> bool:
         return not actions  # the answer changes once the tool has run
 
@@ -515,7 +515,7 @@ async def test_concurrent_runs_share_nothing() -> None:
     "options",
     [{}, {"on_stream": lambda event: None}, {"needs_approval": True}, {"run_config": NO_TRACING}],
 )
-async def test_approval_inside_sub_agent(options: dict[str, Any]) -> None:
+async def test_sub_agent_tool_runs_after_approval(options: dict[str, Any]) -> None:
     backend = Backend(
         steps(main=[[("sub", {"input": "x"}), LOOK_UP]], sub=[PAY, ("pay", {"amount": 666})])
     )
@@ -525,7 +525,7 @@ async def test_approval_inside_sub_agent(options: dict[str, Any]) -> None:
     )
 
 
-async def test_runner_inside_tool_with_its_own_context() -> None:
+async def test_tool_can_run_an_agent_with_its_own_context() -> None:
     backend = Backend(
         steps(main=[("shop", {})], sub=[("add", {"item": "a"}), PAY, ("add", {"item": "b"})])
     )
@@ -542,7 +542,7 @@ async def test_runner_inside_tool_with_its_own_context() -> None:
     )
 
 
-async def test_run_sync_inside_sync_tool() -> None:
+async def test_run_sync_inside_sync_tool_is_replayed_and_charged() -> None:
     backend = Backend(steps(main=[("research", {})], sub=[LOOK_UP]))
 
     @function_tool
@@ -575,7 +575,7 @@ async def test_sub_agent_failure_is_not_a_tool_error(failure: Say) -> None:
     assert (result.output, len(backend.requests)) == ("main: ['sub: []']", 4)
 
 
-async def test_handoff_with_side_effect_filter_and_typed_output() -> None:
+async def test_handoff_supports_callback_input_filter_and_typed_output() -> None:
     def script(asked: BackendRequest) -> Say:
         if asked.instructions == "main":
             return steps(main=[LOOK_UP, ("transfer_to_sales", {"price": 2})])(asked)
@@ -878,7 +878,7 @@ async def test_hint_is_sent_once_to_a_server_managed_conversation() -> None:
     ]
 
 
-async def test_rejection_after_an_effect_in_a_sub_agent() -> None:
+async def test_retry_after_rejection_does_not_repeat_sub_agent_effect() -> None:
     backend = Backend(steps(main=[("sub", {"input": "x"})], sub=[PAY]))
     step = openai_agents(
         agent_of(backend, tools=[agent_of(backend, "sub", tools=[pay]).as_tool("sub", "")])
@@ -964,7 +964,7 @@ def test_unsupported_configuration_is_rejected(
         openai_agents(Agent("a", **agent_options), **options)
 
 
-async def test_documented_replacement_for_a_session() -> None:
+async def test_documented_session_example_saves_only_accepted_answers() -> None:
     page = Path(__file__).parents[2] / "docs/how-to/frameworks/openai-agents.md"
     backend = Backend(steps())
     example: dict[str, Any] = {"model": backend.model}

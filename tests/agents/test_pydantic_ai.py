@@ -147,7 +147,7 @@ async def drain(ctx: RunContext[Any], events: Any) -> None:
 # --- tools ---
 
 
-async def test_model_reads_the_same_tool_results(log: list[Any]) -> None:
+async def test_model_sees_same_tool_results_as_in_unwrapped_agent(log: list[Any]) -> None:
     image = BinaryContent(PNG, media_type="image/png")
     results = [
         None,
@@ -182,7 +182,7 @@ async def test_result_that_is_not_data_becomes_text(log: list[Any]) -> None:
     assert log[-1] == ["Go", "1 2 3"]
 
 
-async def test_model_reads_the_same_tool_errors(log: list[Any]) -> None:
+async def test_model_sees_same_tool_errors_as_in_unwrapped_agent(log: list[Any]) -> None:
     async def retry(ctx: RunContext[None]) -> None:
         log.append(ctx.retry)
         raise ModelRetry("x" * 70_000)
@@ -232,7 +232,7 @@ async def test_tool_hooks_run_once_and_see_the_original_result(log: list[Any]) -
     await same_as_bare(agent, log)
 
 
-async def test_toolsets_and_capabilities_that_load_on_demand(log: list[Any]) -> None:
+async def test_toolsets_and_deferred_capabilities_match_unwrapped_agent(log: list[Any]) -> None:
     def stock() -> int:
         log.append("stock")
         return 3
@@ -342,7 +342,7 @@ async def test_tool_cannot_call_a_tool_that_needs_approval(log: list[Any]) -> No
     )
 
 
-async def test_sync_tool_can_ask_and_call(log: list[Any]) -> None:
+async def test_sync_tool_can_ask_a_human_and_make_recorded_calls(log: list[Any]) -> None:
     def order() -> str:
         step = current_step(sync=True)
         step.call(log.append, "quote", name="quote")
@@ -368,7 +368,9 @@ async def test_each_approval_in_a_turn_has_its_own_answer(log: list[Any]) -> Non
 
 
 @pytest.mark.parametrize("effects", [[], ["pay"]])
-async def test_tool_that_raises_approval_required(log: list[Any], effects: list[str]) -> None:
+async def test_tool_that_raises_approval_required_reruns_once_approved(
+    log: list[Any], effects: list[str]
+) -> None:
     async def pay(ctx: RunContext[None]) -> str:
         log.append(ctx.tool_call_approved)
         if not ctx.tool_call_approved:
@@ -541,7 +543,7 @@ async def test_sub_agent_can_return_its_deferred_calls(log: list[Any]) -> None:
     await same_as_bare(Agent(scripted(log, calls("bill")), tools=[bill]), log)
 
 
-async def test_sub_agent_on_another_event_loop(log: list[Any]) -> None:
+async def test_sub_agent_on_another_event_loop_is_approved_and_charged(log: list[Any]) -> None:
     inner = Agent(
         scripted(log, calls("pay")),
         tools=[Tool(lambda: log.append("paid") or "receipt", name="pay", requires_approval=True)],
@@ -598,7 +600,7 @@ async def test_outage_of_a_sub_agent_is_not_a_tool_error(log: list[Any]) -> None
     assert log == [["Go"], ["Study"], ["Study"], ["Go", "studied"]]
 
 
-async def test_history_processor_with_its_own_agent(log: list[Any]) -> None:
+async def test_agent_inside_history_processor_is_charged(log: list[Any]) -> None:
     summarizer = Agent(scripted(log, "summary"))
 
     async def summarize(messages: list[Any]) -> list[Any]:
@@ -686,7 +688,7 @@ async def test_output_functions_and_validators_run_once(log: list[Any]) -> None:
     await same_as_bare(agent, log)
 
 
-async def test_validator_that_changes_the_output_in_place(log: list[Any]) -> None:
+async def test_in_place_change_by_output_validator_is_kept(log: list[Any]) -> None:
     agent = Agent(scripted(log, [("final_result", {"name": "desk"})]), output_type=Item)
 
     @agent.output_validator
@@ -745,7 +747,7 @@ async def test_message_history_is_loaded_once_and_not_changed(log: list[Any]) ->
     assert (log, len(history)) == (["load", ["Earlier", "Go"]], 2)
 
 
-async def test_event_stream_handler_gets_the_events_of_the_bare_agent(log: list[Any]) -> None:
+async def test_event_stream_handler_gets_same_events_as_when_unwrapped(log: list[Any]) -> None:
     kinds: list[str] = []
 
     async def handler(ctx: RunContext[None], events: Any) -> None:
@@ -836,7 +838,7 @@ async def test_gateway_model_alias_is_priced_with_cache_reads(provider: Provider
     assert result.cost.usd == pytest.approx((60 * 10 + 40 * 1 + 10 * 100) / 1e6)
 
 
-async def test_anthropic_cut_off_response_and_cache_writes() -> None:
+async def test_anthropic_cut_off_response_and_cache_writes_are_charged() -> None:
     replies = [
         HttpReply(text="The ans", stop="max_tokens", tokens=(100, 10), tokens_cache_write=80),
         HttpReply(text="Done.", tokens=(100, 10)),

@@ -220,7 +220,9 @@ DATA = st.recursive(
         max_size=8,
     ),
 )
-def test_any_edits_survive_interruptions(initial: Any, edits: list[Any]) -> None:
+def test_random_state_edits_are_restored_after_interruptions(
+    initial: Any, edits: list[Any]
+) -> None:
     def fresh(value: Any) -> Any:
         return msgspec.json.decode(msgspec.json.encode(value))
 
@@ -330,7 +332,7 @@ def test_change_inside_a_frozen_value_is_rejected() -> None:
         state.capture()
 
 
-def test_changed_factory_is_reported() -> None:
+def test_restore_fails_if_factory_returns_a_different_structure() -> None:
     live = create(Cart)
     live.value.items.append(1)
     with pytest.raises(NonRetryableError, match="deps.items is missing"):

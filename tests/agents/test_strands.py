@@ -157,7 +157,7 @@ def reject_once() -> Callable[[Any], VerificationResult]:
 
 
 @pytest.mark.parametrize("api", ["converse", "converse_stream", "openai"])
-async def test_replay_matches_bare_agent(provider: Provider, api: str) -> None:
+async def test_replay_matches_unwrapped_agent(provider: Provider, api: str) -> None:
     model = (
         provider.openai()
         if api == "openai"
@@ -270,7 +270,7 @@ async def test_bedrock_list_price_counts_the_cache(provider: Provider, tier: str
     assert result.cost.usd == (None if tier else pytest.approx(standard))
 
 
-async def test_gateway_has_no_list_price_and_cache_counts_once(provider: Provider) -> None:
+async def test_gateway_price_is_unknown_and_cached_tokens_count_once(provider: Provider) -> None:
     provider.scripts["main"] = [
         Says("Done.", metadata={"prompt_tokens_details": {"cached_tokens": 100}})
     ]
@@ -419,7 +419,7 @@ async def test_tool_ends_the_agent_with_a_message(provider: Provider) -> None:
 # --- context ---
 
 
-async def test_sliding_window_trims_history_like_bare_agent(provider: Provider) -> None:
+async def test_sliding_window_trims_history_like_unwrapped_agent(provider: Provider) -> None:
     history = [
         {"role": role, "content": [{"text": f"{role} {n}"}]}
         for n in range(3)
@@ -501,7 +501,7 @@ async def test_call_stack_overflow_is_not_retried(provider: Provider) -> None:
 # --- tools and state ---
 
 
-async def test_tool_results_and_errors(provider: Provider) -> None:
+async def test_tool_results_and_errors_reach_the_model_unchanged(provider: Provider) -> None:
     @tool
     def fail() -> str:
         """Fail."""
@@ -668,7 +668,7 @@ async def test_tool_waits_for_an_outage(provider: Provider) -> None:
     assert last_results(provider) == ["paid"]
 
 
-async def test_sync_tool_asks_and_pays_once(provider: Provider) -> None:
+async def test_sync_tool_runs_only_the_effect_that_a_human_confirms(provider: Provider) -> None:
     @tool
     def order(number: int) -> str:
         """Order after a question."""
@@ -837,7 +837,7 @@ async def test_tool_approved_through_hook_counts_as_effect(
     assert "receipt 1" in json.dumps(provider.requests[2])
 
 
-async def test_interrupt_before_model_call(provider: Provider) -> None:
+async def test_interrupt_before_model_call_receives_human_answer(provider: Provider) -> None:
     def ask(event: BeforeModelCallEvent) -> None:
         event.agent.system_prompt = f"main {event.interrupt('tone')}"
 
@@ -847,7 +847,7 @@ async def test_interrupt_before_model_call(provider: Provider) -> None:
     assert [asked.system for asked in provider.server.requests] == ["main polite"]
 
 
-async def test_approval_of_repeated_ids_is_rejected(provider: Provider) -> None:
+async def test_approval_of_tool_calls_with_duplicate_ids_fails_step(provider: Provider) -> None:
     provider.scripts["main"] = [
         Says(tools=(("refund", {"amount": 1}), ("refund", {"amount": 2})), same_ids=True),
         DONE,
@@ -969,7 +969,7 @@ async def test_approved_effect_in_sub_agent_survives_rejection(
 
 
 @pytest.mark.parametrize("effects", [(), ("helper",)])
-async def test_interrupted_sub_agent_reports_last_as_in_strands(
+async def test_result_of_interrupted_sub_agent_follows_other_tool_results(
     provider: Provider, effects: tuple[str, ...]
 ) -> None:
     provider.scripts["main"] = [

@@ -36,7 +36,7 @@ async def trace_of(
 
 
 @pytest.mark.parametrize("framework", FRAMEWORKS)
-async def test_trace_of_an_interrupted_agent(
+async def test_trace_lists_model_and_tool_calls_despite_interruptions(
     framework: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     calls, output = await trace_of(
@@ -77,7 +77,7 @@ async def test_trace_of_an_interrupted_agent(
 
 
 @pytest.mark.parametrize("framework", FRAMEWORKS)
-async def test_answer_of_a_sub_agent_is_not_a_source(
+async def test_sub_agent_answer_is_not_a_grounding_source(
     framework: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     spec = AgentSpec(

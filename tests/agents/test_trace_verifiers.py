@@ -27,7 +27,7 @@ async def run(model: Callable[..., ModelResponse], verifier: Verifier, **options
     return await wrap(Pipeline([step]), store="memory").run(Task("Pay the bill"))
 
 
-async def test_invented_value_does_not_become_a_source_through_echo_or_hint() -> None:
+async def test_grounding_rejects_invented_value_echoed_by_tool_or_hint() -> None:
     replies = count()
 
     async def model(messages: list[Any], _: object) -> ModelResponse:

@@ -146,7 +146,7 @@ def test_task_defaults_to_empty_inputs_and_random_id() -> None:
     assert first.id != second.id
 
 
-def test_step_positional_argument_order() -> None:
+def test_step_accepts_positional_arguments_in_sdk_order() -> None:
     fn = lambda ctx: 1
     created = Step("name", fn, "goal", Criticality.HIGH, 1)
     assert (created.name, created.fn, created.goal, created.criticality, created.max_retries) == (

@@ -102,7 +102,7 @@ async def crash() -> None:
 
 
 @pytest.mark.parametrize("place", ["directory", "s3"])
-async def test_archived_runs_read_the_same(
+async def test_runs_read_the_same_before_and_after_archiving(
     open_store: Open, place: str, request: pytest.FixtureRequest, tmp_path: Path
 ) -> None:
     location = request.getfixturevalue("s3") if place == "s3" else tmp_path / "archive"
@@ -239,7 +239,7 @@ async def test_parent_reads_and_retries_an_archived_child(store: RedisCheckpoint
     assert calls == ["first", "second", "second"]
 
 
-async def test_lists_merge_the_store_and_several_files(
+async def test_run_list_includes_stored_and_archived_runs(
     store: RedisCheckpointStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("agentraft_ray.checkpoint._archiver._MAX_FILE_RUNS", 3)
@@ -428,7 +428,7 @@ async def test_retry_finds_run_that_moved_to_another_archive_file(
     assert (await store.open_runs(), await counts(store)) == (["bad"], (0, 0))
 
 
-async def test_late_restoration_changes_no_totals(open_store: Open) -> None:
+async def test_restoring_from_outdated_archive_file_keeps_run_counts(open_store: Open) -> None:
     store, other = open_store(), open_store()
     await finish(store, "bad")
     await store.archive_finished()
@@ -466,7 +466,9 @@ async def test_repeated_submit_during_archiving_is_counted_once(
     ) == (["good"], (1, 0), 0)
 
 
-async def test_new_location_replaces_an_unusable_one(open_store: Open, tmp_path: Path) -> None:
+async def test_archiving_succeeds_after_unusable_location_is_replaced(
+    open_store: Open, tmp_path: Path
+) -> None:
     (tmp_path / "unusable").write_text("not a directory")
     await finish(store := open_store(archive=tmp_path / "unusable"), "good")
     with pytest.raises(FileExistsError):
@@ -504,7 +506,7 @@ async def test_full_disk_leaves_no_files(
     assert [path for path in (tmp_path / "archive").rglob("*") if path.is_file()] == []
 
 
-async def test_old_run_does_not_get_the_expiry_of_a_new_one(
+async def test_runs_archived_together_keep_their_own_expiry(
     server: TestServer, open_store: Open
 ) -> None:
     day = 24 * 3600
@@ -537,7 +539,7 @@ async def test_encrypted_logs_stay_encrypted(open_store: Open, tmp_path: Path) -
     assert (await client.audit("good")).is_sound
 
 
-async def test_missing_and_damaged_files(
+async def test_reading_missing_or_damaged_archive_file_raises(
     open_store: Open, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     await finish(store := open_store(), "good")

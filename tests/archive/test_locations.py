@@ -18,7 +18,7 @@ def location(request: pytest.FixtureRequest, tmp_path: Path) -> Location:
     )
 
 
-def test_create_keeps_the_first_file(location: Location) -> None:
+def test_create_does_not_overwrite_an_existing_file(location: Location) -> None:
     assert location.create("a/b", b"first")
     assert not location.create("a/b", b"second")
     assert location.read("a/b") == b"first"

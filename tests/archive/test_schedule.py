@@ -54,7 +54,9 @@ def test_backlog_triggers_archiving(backlog: Backlog, is_due: bool) -> None:
     assert backlog.is_due(3600) is is_due
 
 
-def test_default_archive_settings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_archive_defaults_depend_on_location_and_limits(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def resolved(archive: str | None, directory: Path | None, **limits: int) -> tuple[bool, float]:
         settings = archive_settings(archive, directory, Limits(**limits))
         return settings.is_written, settings.retention_s / DAY
@@ -95,7 +97,7 @@ def test_wrap_passes_the_archive_to_its_store(
 
 
 @pytest.mark.usefixtures("fast_checks")
-async def test_runs_complete_on_a_server_that_cannot_hold_them(tmp_path: Path) -> None:
+async def test_archiving_lets_total_run_data_exceed_server_memory(tmp_path: Path) -> None:
     with running(binaries()["bundled"], maxmemory="6mb") as server:
         store = RedisCheckpointStore(server.url, archive=tmp_path)
         async with coordinator(store) as runner:

@@ -80,7 +80,9 @@ async def test_fork_counts_shared_cost_once() -> None:
             await batch.fork("d")
 
 
-async def test_interrupted_retry_is_completed_by_run(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_next_batch_run_completes_an_interrupted_retry(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     shop = Shop()
     async with coordinator_of(*shop.steps(needs_approval=True)) as coordinator:
         batch, fork = batch_of(coordinator, tickets(1)), coordinator.client.fork
@@ -98,7 +100,7 @@ async def test_interrupted_retry_is_completed_by_run(monkeypatch: pytest.MonkeyP
     assert (shop.count("reply"), shop.refunds) == (2, {"0": 1})
 
 
-async def test_client_marks_rows_for_the_next_run() -> None:
+async def test_client_retry_and_cancel_apply_to_the_next_batch_run() -> None:
     shop = Shop()
     shop.failing = {"0", "1"}
     async with coordinator_of(*shop.steps()) as coordinator:
@@ -160,7 +162,7 @@ async def test_changing_an_unknown_id_is_rejected() -> None:
         assert [row.status for row in await batch.rows(ids=[1, 11])] == ["failed"]
 
 
-async def test_questions_are_answered_by_run_and_never_approved() -> None:
+async def test_questions_need_an_answer_per_run_and_ignore_bulk_approval() -> None:
     shop = Shop()
 
     async def ask(ctx: StepContext) -> str:

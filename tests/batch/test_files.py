@@ -64,7 +64,7 @@ async def test_cells_keep_their_values(kind: str, tmp_path: Path) -> None:
     assert await outputs_of(sources.get(kind, tmp_path / "in.parquet")) == ROWS
 
 
-async def test_nullable_columns_and_nanoseconds() -> None:
+async def test_nulls_become_none_and_nanoseconds_are_dropped() -> None:
     frame = pd.DataFrame(
         {
             "id": [1, None],

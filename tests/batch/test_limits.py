@@ -77,7 +77,7 @@ async def test_budget_holds_across_drivers_and_restarts(budget: Budget) -> None:
     assert (status.state, status.cost.tokens, status.cost.usd) == ("finished", 6_000, 0.6)
 
 
-async def test_reserve_stops_a_runaway_row() -> None:
+async def test_budget_reserve_stops_a_row_that_keeps_spending() -> None:
     async def greedy(ctx: StepContext) -> str:
         for number in range(1_000):
             await ctx.call(lambda _: ctx.spend(tokens=100), number, name="spend")

@@ -134,7 +134,7 @@ async def test_failed_transaction_is_raised_to_every_caller() -> None:
     assert (await table.update(0, attempt)).attempts == 1
 
 
-async def test_concurrent_blocks_run_one_after_the_other() -> None:
+async def test_concurrent_process_calls_run_their_rows_in_order() -> None:
     order: list[int] = []
     may_end = asyncio.Event()
 

@@ -54,7 +54,7 @@ async def test_rows_are_in_input_order() -> None:
     ]
 
 
-async def test_rerun_with_reordered_and_changed_input() -> None:
+async def test_rerun_flags_changed_rows_without_repeating_finished_ones() -> None:
     shop = Shop()
     async with coordinator_of(*shop.steps()) as coordinator:
         await batch_of(
@@ -94,7 +94,7 @@ async def test_missing_and_duplicate_ids_are_reported_once() -> None:
         assert [row.position for row in await batch.rows(ids=[("eu", 7), "unknown"])] == [4]
 
 
-async def test_tasks_and_rows_without_an_id_column() -> None:
+async def test_inputs_without_an_id_are_identified_by_content() -> None:
     async with coordinator_of(Step("echo", lambda ctx: ctx.task.goal)) as coordinator:
         batch = coordinator.batch(
             [Task("one", id="a b"), {"goal": "two"}, "three", {"goal": "two"}], name="mixed"
@@ -272,7 +272,7 @@ async def test_results_outlive_their_runs() -> None:
             await batch.rows()
 
 
-async def test_decision_after_the_driver_has_ended() -> None:
+async def test_rows_can_be_approved_after_batch_run_returns() -> None:
     async with coordinator_of(*Shop().steps(needs_approval=True)) as coordinator:
         batch = batch_of(coordinator, tickets(3))
         status = await batch.run()

@@ -87,7 +87,7 @@ def test_cases_are_deterministic_and_serializable(name: str) -> None:
     assert truth not in others
 
 
-async def test_wrong_item_passes_rules_but_fails_checks() -> None:
+async def test_wrong_stock_item_passes_rules_but_fails_task_checks() -> None:
     office = scenario_of("back-office")
     case = case_of(office)
     ordered, other = (str(row[0]) for row in case["stock"][:2])
@@ -116,7 +116,7 @@ async def test_overlapping_meeting_is_never_booked() -> None:
     assert (await ask(panel, asked)).kind is VerdictKind.REJECT
 
 
-async def test_gate_stops_wrong_answers_that_pass_checks() -> None:
+async def test_gate_layer_catches_wrong_answers_that_checks_layer_misses() -> None:
     trap = scenario_of("trap")
 
     def other_of_two(item: Item) -> str:

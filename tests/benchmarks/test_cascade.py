@@ -51,7 +51,7 @@ def probe(number: int, at: float, seconds: float = 0.1) -> list[Line]:
     return ran("fragile-1", at, seconds, attempt=10 + number)
 
 
-def test_one_probe_per_cooldown_passes() -> None:
+def test_benchmark_accepts_one_breaker_probe_per_cooldown() -> None:
     fine = played(*(probe(number, OPENED + SPREAD_S + number * COOLDOWN_S) for number in range(10)))
     assert shortfalls(fine) == []
     printed = "\n".join(lines(fine)).splitlines()

@@ -209,7 +209,7 @@ def test_audit_detects_wrong_output(valid_case: Case) -> None:
 # --- the tally and the watch ---
 
 
-def test_tally_tracks_in_flight_runs_per_process(tmp_path: Path) -> None:
+def test_in_flight_runs_are_tracked_per_process(tmp_path: Path) -> None:
     tally = Tally(tmp_path)
     note(str(tmp_path), BEGAN, "r1", "a", 0, 0, "key")
     note(str(tmp_path), BEGAN, "r2", "a", 0, 0, "key")
@@ -222,7 +222,7 @@ def test_tally_tracks_in_flight_runs_per_process(tmp_path: Path) -> None:
     assert [line.kind for line in read_all(tmp_path)] == [BEGAN, BEGAN, ENDED]
 
 
-def test_progress_after_coordinator_kill_requires_claim(valid_case: Case) -> None:
+def test_commit_after_coordinator_kill_counts_only_under_new_owner(valid_case: Case) -> None:
     commit: Record = valid_case.records[_commits(valid_case)[0]][0]
     claim = OwnerClaimed(2, "other", 0.0)
     assert is_progress([commit])
@@ -339,7 +339,7 @@ def test_failover_may_lose_only_unreplicated_runs(
     assert _after_failover(replace(gone, reported="")).stuck
 
 
-def test_truncated_log_must_still_finish_with_verdicts(valid_case: Case) -> None:
+def test_audit_requires_run_truncated_by_failover_to_finish_verified(valid_case: Case) -> None:
     assert _after_failover(valid_case) == hosts.Findings(shortened=1)
     assert _after_failover(replace(valid_case, records=valid_case.records[:-1])).stuck
     unjudged = replace(valid_case, lines=[line for line in valid_case.lines if line.kind != JUDGED])

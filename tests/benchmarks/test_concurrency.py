@@ -7,7 +7,7 @@ import pytest
 from benchmarks.__main__ import main
 
 
-def test_reports_concurrent_steps(capsys: pytest.CaptureFixture[str]) -> None:
+def test_benchmark_reports_number_of_concurrent_steps(capsys: pytest.CaptureFixture[str]) -> None:
     assert (
         main(["concurrency", "--host", "process", "--sync-steps", "40", "--async-steps", "60"]) == 0
     )

@@ -107,7 +107,7 @@ def test_three_verifier_prediction_matches_published_values() -> None:
     assert predicted["caught_failure"] == pytest.approx(0.0036, abs=1e-4)
 
 
-def test_retries_do_not_help_functions_that_repeat_themselves() -> None:
+def test_retries_do_not_help_steps_that_repeat_their_output() -> None:
     """With 3 % false alarms, 0.97^20 of correct 20-step runs finish. The rest wait for a human."""
     for retries in (1, 3, 7):
         predicted = predicted_values(

@@ -72,8 +72,8 @@ class CallSpec:
         rate_limit: The name of the limit that each run of `fn` counts against, or None.
         waits_for_outage: Whether `fn` runs again after an outage. If not, the outage is recorded as
             an error.
-        passthrough: Exceptions that a framework uses to leave a call that it will enter again. They
-            are not outcomes.
+        passthrough: Exceptions with which an agent framework interrupts a call that it will repeat
+            later. They propagate without being recorded as the call's outcome.
         state: The state that is recorded with the outcome and restored on replay.
         trace: How the call appears in the trace of the step, or None if it is internal to an
             adapter.
@@ -339,7 +339,7 @@ class StepCall:
         )
 
     async def deliver(self, event: InnerCall) -> None:
-        """Record the outcome of this call, and return when step code may see it."""
+        """Record this call's outcome, and wait until the step has received earlier outcomes."""
         execution = self.execution
         reply = await self.bridge.on_host(execution.deliver(self.scope, self.traced(event)))
         is_in_effect = any(
@@ -351,7 +351,7 @@ class StepCall:
             await self.bridge.on_host(execution.stop())
 
     async def restore(self, outcome: CallOutcome) -> None:
-        """Apply the state that was recorded with an outcome."""
+        """Restore the `TrackedState` snapshot that was recorded with an outcome."""
         state, snapshot = self.spec.state, outcome.state
         if state is not None and snapshot is not None:
             await self._guarded(lambda: state.restore(snapshot))

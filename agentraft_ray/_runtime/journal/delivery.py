@@ -87,9 +87,10 @@ class DeliveryOrder:
 
     @contextmanager
     def overtaking(self) -> Iterator[None]:
-        """Pause the replay while the step receives an outcome that was skipped earlier.
+        """Pause the replay while the step receives a recorded call result out of log order.
 
-        That outcome is recorded again, so that the next replay delivers it at the same point.
+        The replay skipped that result earlier. The result is recorded again, so that the next
+        replay delivers it at the same point.
         """
         self._overtaking += 1
         try:
@@ -111,7 +112,10 @@ class DeliveryOrder:
         self._advance()
 
     def exempt(self, paths: Iterable[bytes]) -> None:
-        """Stop waiting for the step to request these outcomes, but deliver them if it does."""
+        """Let the replay continue without waiting for the step to repeat the calls at `paths`.
+
+        If the step does repeat such a call, it still receives the recorded outcome.
+        """
         for path in paths:
             if path not in self._requested:
                 self._pending.pop(path, None)

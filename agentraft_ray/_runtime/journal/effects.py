@@ -137,7 +137,7 @@ async def _wait_while_active(execution: Execution, is_needed: Callable[[], bool]
 
 
 class _ChildHistory:
-    """A tracker of a step's earlier child runs, and of which ones the step has requested again.
+    """A tracker of whether a re-executed step requests the same child runs as before.
 
     Effects are deduplicated only within one run. If the step starts a different child in place of
     an earlier child, the new child may repeat the earlier child's effects.
@@ -154,16 +154,20 @@ class _ChildHistory:
                 self._within[path].append(child.id)
 
     def note_replay(self, path: bytes) -> None:
-        """Mark the child runs inside the replayed call at `path` as requested."""
+        """Note that the step has repeated the child runs inside the replayed call at `path`."""
         for child_id in self._within.get(path, ()):
             self.note_request(child_id)
 
     def note_request(self, child_id: bytes) -> None:
-        """Mark a child run as requested."""
+        """Note that the current execution of the step has requested this child run."""
         self._unrequested.pop(child_id, None)
 
     def may_replace(self, child_id: bytes) -> bool:
-        """Return True if a child run is new while an earlier child has not been requested again."""
+        """Return True if this child run may be a replacement for an earlier child of the step.
+
+        That is the case if the child is new and the step has not requested all its earlier children
+        again.
+        """
         return bool(self._unrequested) and child_id not in self._known
 
     async def check(self, scope: Scope, pipeline: Pipeline) -> None:
@@ -226,10 +230,10 @@ class _ChildHistory:
 
 
 class EffectHistory:
-    """A tracker of a step's earlier effects, and of which ones the step has requested again.
+    """A tracker of whether a re-executed step requests the same side effects as before.
 
-    A step that skips such an effect has diverged. It may then perform the same action under another
-    name, or return an output that ignores the action, so a human must decide first.
+    A step that skips an earlier effect may perform the same action under another name, or return an
+    output that ignores the action, so a human must decide first.
 
     Attributes:
         earlier: The effects that a rollback, fork or fresh retry removed from the journal.
@@ -255,19 +259,22 @@ class EffectHistory:
         self._journaled = set(self._unrequested)
 
     def note_replay(self, path: bytes) -> bool:
-        """Mark the effects at or inside `path` as requested. Return True if there are any."""
+        """Note that the step has repeated the effects at or inside the replayed call `path`.
+
+        Return True if there are any such effects.
+        """
         self.children.note_replay(path)
         for effect_id in self._within.get(path, ()):
             self._unrequested.pop(effect_id, None)
         return path in self._within
 
     def note_request(self, effect_id: bytes) -> bool:
-        """Mark an effect as requested. Return True if it is not in the journal yet."""
+        """Note that the step has requested an effect. Return True if the journal lacks it."""
         self._unrequested.pop(effect_id, None)
         return effect_id not in self._journaled
 
     async def check(self, scope: Scope, *, may_wait: bool) -> None:
-        """Wait until all earlier effects are requested again or waived by a human.
+        """Wait until the step requests its earlier effects again, or a human lets it skip them.
 
         This must run on the host's event loop.
 
@@ -342,7 +349,10 @@ class _RunOnce(StepCall):
         )
 
     def cancellation(self) -> InnerCall:
-        """Return the cancellation event without trace details, so the trace keeps the start."""
+        """Return the event that records the cancellation of this call.
+
+        The event has no trace details, so the trace still shows the call as started.
+        """
         return replace(super().cancellation(), details=None)
 
     async def check_divergence(self) -> None:
@@ -351,9 +361,9 @@ class _RunOnce(StepCall):
             await self.bridge.on_host(self.history.check(self.scope, may_wait=True))
 
     async def reuse(self, record: CallRecorded) -> CallOutcome:
-        """Deliver the outcome of an earlier execution.
+        """Give the step the recorded outcome of this call instead of running it again.
 
-        Tracked state is restored only if that execution had the same journal path.
+        The `TrackedState` snapshot is restored only if the recorded call had the same journal path.
         """
         outcome = CallOutcome.of(record)
         outcome = outcome if record.path == self.scope.path else outcome._replace(state=None)
@@ -371,7 +381,7 @@ class _RunOnce(StepCall):
         return outcome
 
     async def deliver(self, event: InnerCall) -> None:
-        """Deliver the outcome, and keep the parallel calls if the journal is later rewound."""
+        """Deliver the outcome, and mark concurrent calls to be replayed if the step is retried."""
         self.execution.pin_open_calls(self.scope)
         await super().deliver(event)
 
@@ -425,7 +435,7 @@ class EffectCall(_RunOnce):
                 restarts = result.position
 
     async def start(self, restarts: int) -> CallOutcome | CallAcknowledged:
-        """Run the effect once, or return the reply of the run's owner if it must not start."""
+        """Run the effect once, or return the coordinator's reply if the effect must not start."""
         return await self.bridge.shielded(
             self._begin_and_run(restarts),
             lambda: self.execution.is_closed or not self._is_delivering,
@@ -473,7 +483,7 @@ class EffectCall(_RunOnce):
     async def _begin_and_run(self, restarts: int) -> CallOutcome | CallAcknowledged:
         """Record the effect's start, run it, and record its end.
 
-        If the effect had already started, return the owner's reply instead.
+        If the effect had already started, return the coordinator's reply instead.
         """
         execution, bridge, scope = self.execution, self.bridge, self.scope
         # Clear the error of the previous try.

@@ -243,7 +243,7 @@ class Execution:
             scope.is_effect = False
 
     def pin_open_calls(self, scope: Scope) -> None:
-        """Pin the calls that accompany the effect `scope`, so that a rewind keeps their outcomes.
+        """Mark the calls around the effect `scope`, so that a retry of the step replays them.
 
         These are all calls in progress, and the agent turns that enclose the effect.
         """
@@ -256,7 +256,7 @@ class Execution:
         return not self._open and self._writer is None
 
     def idle_limit_s(self) -> float:
-        """Return how long to wait for the step to request a recorded entry, in seconds."""
+        """Return the seconds that a replay waits for the step to make the next recorded call."""
         is_busy = not self._running.isdisjoint(self._innermost_calls())
         return self.limits.replay_idle_s * (_BUSY_IDLE_FACTOR if is_busy else 1)
 
@@ -320,7 +320,10 @@ class Execution:
         *,
         is_late: bool,
     ) -> bool:
-        """Wait for the step to cancel a call again, and return False if it does not."""
+        """Wait for the step to cancel a replayed call that was recorded as cancelled.
+
+        Return False if the step does not cancel the call.
+        """
         if not cancellation.is_requested:
             # One timeout may cover several calls, so allow for the duration of the earlier calls.
             earlier_s = 0.0 if entry.is_inherited else self._replayed_s
@@ -329,7 +332,7 @@ class Execution:
         return cancellation.is_requested
 
     async def skip_to(self, path: bytes, within: bytes) -> None:
-        """Stop waiting for the outcomes inside `within` that were recorded before `path`.
+        """Let the replay reach the call `path` without waiting for earlier calls in `within`.
 
         This must run on the host's event loop. See `StepJournal.skip_to`.
         """
@@ -640,10 +643,10 @@ class Execution:
             wait.cancel()
 
     async def wait_for_others(self, scope: Scope, delay_s: float, *, is_ours: bool) -> None:
-        """Sleep for `delay_s` while the call `scope` waits for an effect that is running elsewhere.
+        """Sleep for `delay_s` while the call `scope` waits for a running effect to finish.
 
-        If any call of this step is waiting for a suspension, this call does the same, because the
-        blocked call may be the awaited effect. If the effect belongs to another execution, the
+        If another call has requested the suspension of the step, this call requests it too, because
+        the blocked call may be the awaited effect. If the effect belongs to another execution, the
         step's timeout is paused, because that effect has its own time limit.
         """
         if self._paused:
@@ -652,7 +655,7 @@ class Execution:
             await self.sleep(delay_s)
 
     def wait_for_turn(self, scope: Scope) -> asyncio.Future[None]:
-        """Return a future on which a queued call waits. The step can be suspended meanwhile."""
+        """Return a future on which a call waits for its turn, without delaying a suspension."""
         turn = self._turns[scope] = self._new_wait()
         turn.add_done_callback(lambda _: self._turns.pop(scope, None))
         if self._paused:
@@ -768,7 +771,7 @@ class Execution:
 
 
 def _as_reused(record: CallRecorded) -> InnerCall:
-    """Return an event that moves a recorded outcome to the end of the journal."""
+    """Return an event that records a call's outcome again, at the end of the journal."""
     is_effect = record.kind in ("effect", "run") and record.stage in ("ended", "reused")
     return InnerCall(
         record.id if is_effect else b"",

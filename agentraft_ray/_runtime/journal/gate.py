@@ -57,7 +57,7 @@ class Gate:
             turn.set_result(None)
 
     def fresh_scope(self, effect: Scope) -> Scope:
-        """Return a new scope for one guard check, which shares no outcomes with other checks."""
+        """Return a new scope for the calls of one guard check, so that they are never replayed."""
         scope = effect.child(b"check %d" % next(self._checks))
         scope.is_fresh = True
         return scope

@@ -81,7 +81,7 @@ class GuardedEffectCall(EffectCall):
     def event(
         self, stage: CallStage, outcome: CallOutcome | None = None, **fields: Any
     ) -> InnerCall:
-        """Return a journal event, including the verdicts if the effect is unfinished.
+        """Return a journal event, with the guard's verdicts if the effect is unfinished.
 
         The effect can later be resumed with those verdicts.
         """
@@ -140,7 +140,10 @@ class GuardedEffectCall(EffectCall):
             await self.bridge.on_host(self.execution.abort_with(NonRetryableError(str(error))))
 
     async def _verdicts(self, restarts: int) -> tuple[GuardVerdict, ...]:
-        """Return the rules' verdicts, or () if the call had to wait and they must run again."""
+        """Run the guard's rules and return their verdicts.
+
+        Return () if the call had to wait, in which case the rules must run again.
+        """
         gate, is_shadow = self._gate, self._unchecked.is_shadow
         questions = {
             rule: self._question_id(rule, restarts)
@@ -232,7 +235,10 @@ class GuardedEffectCall(EffectCall):
         return GuardVerdict(verdict.rule, verdict.outcome, self.spec.arguments, hint)
 
     async def _block(self, *, is_restart: bool) -> CallOutcome:
-        """Deliver the error of a blocked call as a plain call, since the effect never started."""
+        """Record and return the `ActionBlocked` error for an effect that the guard has blocked.
+
+        The error is recorded as the outcome of an ordinary call, because the effect never started.
+        """
         if is_restart and self._is_disproved:
             await self.bridge.on_host(self.execution.request(self.event("void")))
         check = self._check
@@ -263,9 +269,10 @@ class GuardedEffectCall(EffectCall):
     # --- waits and reads ---
 
     def _question_id(self, rule: str, restarts: int) -> bytes:
-        """Return the id of a rule's approval question for one execution with these arguments.
+        """Return the id of the question in which a rule asks a human to approve this call.
 
-        The id omits the rule's reason, which can differ in each check.
+        The id is specific to the call's arguments and to one execution of the effect. It omits the
+        rule's reason, which can differ in each check.
         """
         step = self.execution.host.ctx.step_name
         return digest_of_parts(

@@ -39,7 +39,7 @@ class Substitute(NamedTuple):
 
     Attributes:
         data: The encoded result.
-        view: See `CallDetails.view`.
+        view: The result as the trace shows it; see `CallDetails.view`.
         error: The text of a failure that the result reports.
         state: A snapshot of the agent's state to restore.
     """

@@ -25,13 +25,14 @@ class Scope:
     Attributes:
         path: The identity of this node.
         parent: The enclosing node, or None for the step.
-        is_turn: Whether the calls in this scope stay together when the journal is rewound to an
+        is_turn: Whether this is an agent's turn. A retry replays the whole turn if it contains an
             effect.
         is_effect: Whether this is an effect in flight.
         is_guarded: Whether this is an effect that has a guard.
         is_fresh: Whether this is one check of a guard. The calls inside it are recorded, but never
             replayed.
-        is_pinned: Whether this node was open while an effect ran.
+        is_pinned: Whether this node was in progress while an effect ran, so that a retry replays
+            it.
         is_sequential: Whether this call's function has made its own calls one at a time, without
             cancelling any.
         is_queued: Whether this call is waiting for a thread.
@@ -120,7 +121,7 @@ class Scope:
                 return
 
     def charge(self, cost: Cost) -> None:
-        """Attribute usage to the innermost traced call."""
+        """Add `cost` to the innermost enclosing call that appears in the step's trace."""
         if cost.tokens:
             self.mark_generated()
         with _counting:

@@ -323,7 +323,7 @@ class StepJournal:
     def skip_to(self, path: bytes, within: Scope) -> Any:
         """Deliver the recorded outcome at `path` ahead of the earlier outcomes in `within`.
 
-        Use this for framework code that needs that outcome first, then restarts from its beginning
+        Use this if an agent framework needs that outcome first, then restarts its own code
         and only then requests the earlier outcomes.
         """
         self._history.note_replay(within.path)
@@ -337,7 +337,10 @@ class StepJournal:
 
     @property
     def has_earlier_effects(self) -> bool:
-        """Whether a rollback, fork or fresh retry removed any effects from the journal."""
+        """Whether the step has performed effects that are no longer in its journal.
+
+        A rollback, a fork or a retry with ``fresh=True`` removes effects from the journal.
+        """
         return bool(self._history.earlier)
 
     async def earlier_effects(self, bridge: Bridge) -> list[CallRecorded]:
@@ -348,7 +351,7 @@ class StepJournal:
         ]
 
     async def check_output(self) -> None:
-        """Ask a human if the step is about to return without repeating an earlier effect.
+        """Require a human's decision if the step returns without requesting an earlier effect.
 
         This must run on the host's event loop. See `EffectHistory.check`.
         """
