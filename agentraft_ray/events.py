@@ -145,7 +145,7 @@ def event_of(run_id: str, plan: Plan, announce: Announce) -> Event:
 
 
 def verdict_of(certificate: Certificate) -> VerificationResult:
-    """Convert a certificate and the verifier's remarks to a `VerificationResult`."""
+    """Convert a certificate (a verdict as stored in the log) to a `VerificationResult`."""
     remarks = certificate.remarks or _NO_REMARKS
     return VerificationResult(
         certificate.passed,

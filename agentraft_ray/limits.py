@@ -117,7 +117,7 @@ class Budget:
 
 @dataclass(frozen=True)
 class FreshCalibration:
-    """The calibration that a model needs before it may verify HIGH steps.
+    """Requirements on the measured accuracy of a model that verifies HIGH-criticality steps.
 
     Pass it as `wrap(require_calibration=)`.
 
@@ -261,7 +261,7 @@ def changed_limits(limits: Limits) -> dict[str, int | float]:
 
 
 def policy_of(limits: Limits) -> Limits:
-    """Return the limits with their deployment fields reset to the defaults."""
+    """Return a copy with the store settings (`DEPLOYMENT_LIMITS`) reset to their defaults."""
     return replace(limits, **{name: getattr(Limits, name) for name in DEPLOYMENT_LIMITS})
 
 

@@ -186,14 +186,14 @@ class JournalOperations(Protocol):
 
 
 class AttemptHost(Protocol):
-    """The runtime's side of one attempt at a step."""
+    """The interface through which a step's context reaches the runtime during one attempt."""
 
     @property
     def journal(self) -> JournalOperations:
-        """The journal of the attempt."""
+        """The journal, which records and replays the attempt's calls."""
 
     def note_cost(self, cost: Cost) -> None:
-        """Attribute usage to the call that is running."""
+        """Add `cost` to the usage of the call that is currently running."""
 
 
 @dataclass
@@ -1150,7 +1150,7 @@ class Pipeline:
 
     @property
     def block(self) -> tuple[Step, ...]:
-        """The steps as they were given. The pipeline is a chain of `repeats` copies of them."""
+        """The steps that were passed in, before `Pipeline.repeat` multiplies them."""
         return self._block
 
     def __len__(self) -> int:

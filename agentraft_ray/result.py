@@ -228,7 +228,7 @@ class RunResult:
 
     @property
     def is_parked(self) -> bool:
-        """Whether the run is waiting for a recorded condition, rather than after a store error."""
+        """Whether the run is waiting, such as for an approval, and not because the store failed."""
         return self.status == "waiting" and not issubclass(self._error_class, errors.StoreError)
 
     @property
@@ -359,7 +359,7 @@ class ReadableOutputs(Protocol):
 
 
 class Commits:
-    """The certificate and cost of each committed step, collected from a run's records.
+    """The stored verdict and cost of each committed step, collected from a run's records.
 
     Nothing is collected for a very long pipeline, to bound memory use.
     """
@@ -386,7 +386,7 @@ class Commits:
 
     @property
     def by_step(self) -> dict[int, tuple[Certificate, Cost]] | None:
-        """The certificate and cost by step position, or None for a very long pipeline."""
+        """The stored verdict and cost by step position, or None for a very long pipeline."""
         return self._by_step
 
 

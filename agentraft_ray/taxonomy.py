@@ -180,8 +180,8 @@ required although the function gave no result.
 class Allowance(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The tokens and US dollars that may still be spent. None means no limit.
 
-    A cost with an unknown price exceeds any dollar limit, unless an amount was reserved for it
-    (`unpriced`). In that case only its known part is compared with the limit.
+    A cost with an unknown price counts as exceeding any dollar limit. If `unpriced` is True, the
+    budget has reserved money for such costs, and only their known part is compared with the limit.
     """
 
     tokens: int | None = None

@@ -91,7 +91,9 @@ class TracedCall:
             )
         for key, value in data.items():
             if not isinstance(value, _FIELD_TYPES.get(key, object)):
-                raise TypeError(f"the {key} of a call has the wrong type: {type(value).__name__}")
+                raise TypeError(
+                    f"the field {key!r} of a traced call has the wrong type: {type(value).__name__}"
+                )
         cost = data.get("cost") or {}
         call = TracedCall(**{**data, "cost": Cost.of(cost.get("tokens", 0), cost.get("usd", 0.0))})
         for key, allowed in (("kind", get_args(TraceKind)), ("status", get_args(CallStatus))):

@@ -42,7 +42,7 @@ class EvaluationReport:
 
     @property
     def silent_rate(self) -> Estimate:
-        """The share of conclusive trials whose fault went undetected.
+        """The share of injected faults that went undetected, excluding inconclusive trials.
 
         These trials have the outcome "silent", or "missed" in the mode "detect".
         """
@@ -59,7 +59,7 @@ class EvaluationReport:
             return cls(msgspec.json.decode(Path(path).read_bytes(), type=_Saved).evaluation)
         except (OSError, msgspec.DecodeError) as error:
             raise InvalidConfig(
-                f"{path} must be the JSON report of an evaluation: {error}."
+                f"cannot load {path} as the JSON report of an evaluation: {error}."
             ) from None
 
     def compare(self, baseline: EvaluationReport) -> EvaluationReport:
@@ -72,7 +72,7 @@ class EvaluationReport:
         return EvaluationReport(self.evaluation, baseline.evaluation)
 
     def violation(self, max_silent_rate: float) -> str | None:
-        """Return why the evaluation fails a limit on its silent rate, or None if it passes.
+        """Return why the rate of undetected faults fails `max_silent_rate`, or None if it passes.
 
         The limit applies to the estimate, not to its upper bound. An evaluation also fails if it
         ended early or if most of its trials are inconclusive, because it then shows nothing about
@@ -104,7 +104,11 @@ class EvaluationReport:
         )
 
     def check(self, *, max_silent_rate: float) -> None:
-        """Raise `AssertionError` with the whole report if the limit is violated. Use in tests."""
+        """Assert that the rate of undetected faults is at most `max_silent_rate`.
+
+        Use this in tests. The `AssertionError` contains the whole report. See `violation` for the
+        exact conditions.
+        """
         if (reason := self.violation(max_silent_rate)) is not None:
             raise AssertionError(f"{reason}\n\n{self}")
 

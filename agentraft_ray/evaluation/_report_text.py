@@ -42,7 +42,7 @@ def visible(text: str) -> str:
 
 
 def silent_word(evaluation: Evaluation) -> str:
-    """Return the name of the outcome of a fault that nothing caught."""
+    """Return the word for an undetected fault: "silent", or "missed" in the mode "detect"."""
     return OUTCOMES[evaluation.mode][-1]
 
 
@@ -125,7 +125,7 @@ def _amounts(cost: Usage, sign: str = "") -> list[str]:
 
 
 def false_alarms(summary: EvaluationSummary) -> str:
-    """Return one sentence about the objections in runs without a fault."""
+    """Describe how often verifiers and guards objected in runs without an injected fault."""
     if summary.false_alarm_rate.value is None:
         return "No clean run was checked."
     sources = ", ".join(f"{name} ({count:,})" for name, count in summary.false_alarms.items())
@@ -138,7 +138,7 @@ def false_alarms(summary: EvaluationSummary) -> str:
 
 
 def weakest_step(evaluation: Evaluation, summary: EvaluationSummary) -> str:
-    """Return one sentence that names the weakest step."""
+    """Return a sentence that names the step that is most likely to let faults go undetected."""
     word = silent_word(evaluation)
     for cell in summary.steps:
         if cell.step == summary.weakest_step:
@@ -154,7 +154,7 @@ def weakest_step(evaluation: Evaluation, summary: EvaluationSummary) -> str:
 
 
 def advice(suggestion: Suggestion) -> str:
-    """Return the text that follows the name of a suggested check."""
+    """Describe the purpose of a suggested check and the faults that it targets."""
     return f"{suggestion.purpose} ({suggestion.silent:,} faults: {', '.join(suggestion.faults)})"
 
 
@@ -178,7 +178,7 @@ def example_fields(trial: Trial) -> list[tuple[str, str]]:
 
 
 def comparison_lines(comparison: Comparison, word: str) -> list[str]:
-    """Return the conclusions of a comparison."""
+    """Return sentences that compare two evaluations. `word` comes from `silent_word`."""
     change = f"{_points(comparison.change)}, from {comparison.before} to {comparison.after}"
     lines = [
         f"{comparison.verdict.capitalize()}: the {word} rate changed by {change}.",

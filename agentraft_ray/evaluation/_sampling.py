@@ -43,7 +43,7 @@ _TIERS = ((0.05, 4), (0.25, 2))
 
 @dataclass(frozen=True, slots=True)
 class Stratum:
-    """The outputs in a range of scores.
+    """A group of outputs with similar error scores, which is sampled at its own rate.
 
     Attributes:
         min_score: The lowest score in the range.
@@ -112,7 +112,7 @@ class AuditEstimate:
 
 
 class Sampler:
-    """A sampler that reads outputs incrementally, in constant memory."""
+    """A builder of a random sample of outputs, stratified by error score, in constant memory."""
 
     def __init__(self, seed: int) -> None:
         self._seed = seed
@@ -173,7 +173,10 @@ def _boundaries(counts: Counter[float]) -> Iterator[tuple[float, int]]:
 
 
 def _sequence(strata: Sequence[Stratum]) -> Iterator[int]:
-    """Yield the stratum of each position of the sample. The first positions cover every stratum."""
+    """Yield the index of the stratum from which each successive output is sampled.
+
+    Every stratum appears once before any stratum repeats.
+    """
 
     def times(index: int, stratum: Stratum) -> Iterator[tuple[float, int]]:
         return (
@@ -194,9 +197,9 @@ def _prefix(stratum: Stratum, labels: Mapping[str, object]) -> list[str]:
 
 
 def proportional(strata: Sequence[Stratum], labels: Mapping[str, object]) -> list[str]:
-    """Return the largest set of labelled outputs with the same share of each stratum.
+    """Return the run ids of as many labelled outputs as possible, in proportion to stratum size.
 
-    That set represents the batch without weights.
+    These outputs are representative of the batch, so statistics on them need no weighting.
     """
     prefixes = [_prefix(stratum, labels) for stratum in strata]
     share = min(
@@ -217,7 +220,7 @@ class _Tally(NamedTuple):
     unsure: float
 
     def extended(self, labels: int) -> _Tally:
-        """Return the tally that is expected after more labels."""
+        """Return the expected counts once the stratum has `labels` labels, at the current rates."""
         factor = max(1, labels / self.labels)
         return _Tally(
             self.size, max(self.labels, labels), factor * self.wrong, factor * self.unsure

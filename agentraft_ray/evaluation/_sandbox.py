@@ -1,4 +1,4 @@
-"""Runs a pipeline on the real runtime, in a private store and under an interceptor."""
+"""Runs a pipeline for an evaluation, with a private store and hooks that inject faults."""
 
 from __future__ import annotations
 
@@ -56,11 +56,11 @@ class NoVerifier(Verifier):
 
 
 class SandboxRun(NamedTuple):
-    """A run that has finished or waits.
+    """The result and log of a sandboxed run that has finished or is waiting.
 
     Attributes:
-        cut: The number of records that were copied from the clean run.
-        spent: The cost of the work that ran live.
+        cut: The number of log records that were copied from the task's fault-free run.
+        spent: The cost of the work that was executed rather than replayed.
     """
 
     result: RunResult
@@ -91,7 +91,7 @@ def _is_outside_trial(_: logging.LogRecord) -> bool:
 class Sandbox:
     """An executor that gives each run of a pipeline its own store and breakers.
 
-    A simulated reviewer repeats the clean run's answers and approves the steps that it approved.
+    A simulated reviewer repeats the answers and approvals of the task's fault-free (clean) run.
     Any other wait for a human ends the run.
 
     Args:
@@ -105,7 +105,7 @@ class Sandbox:
 
     @cached_property
     def _unverified(self) -> CompiledPipeline:
-        """The pipeline without verifiers but with the same plan, so it can continue the logs."""
+        """A copy of the pipeline that has no verifiers but can resume the original's runs."""
         return dataclasses.replace(
             self.compiled,
             pipeline=without_verifiers(self.compiled.pipeline),
@@ -119,13 +119,16 @@ class Sandbox:
             return await self._finish(coordinator, run_id, task, interceptor, 0, FREE)
 
     async def measure(self, task: Task, *, verifies: bool = True) -> SandboxRun:
-        """Run a task whose steps simulate their own faults, quietly and with all tools allowed."""
+        """Run a task without injecting a fault, for steps that simulate their own faults.
+
+        All tools are allowed, and failures are not logged.
+        """
         interceptor = TrialInterceptor(Safety(allowed=None), verifies=verifies)
         interceptor.is_quiet = True
         return await self.run(task, task.id, interceptor)
 
     async def resume(self, cut: int, interceptor: TrialInterceptor) -> SandboxRun:
-        """Continue the interceptor's clean run after its first `cut` records."""
+        """Copy the first `cut` log records of the fault-free run, and continue from there."""
         clean, injection = interceptor.clean, interceptor.injection
         assert clean is not None
         async with self._coordinator(interceptor) as coordinator:

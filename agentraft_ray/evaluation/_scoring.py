@@ -69,12 +69,12 @@ def scorer_parameters(scorer: Scorer | None) -> tuple[str, ...]:
 
 
 def usage_of(cost: Cost) -> Usage:
-    """Return a cost as a report shows it. A price that is unknown counts as 0."""
+    """Convert a `Cost` to the `Usage` that reports show. An unknown price counts as 0."""
     return Usage(cost.tokens, float(cost.usd_at_least), cost.seconds)
 
 
 class Objection(NamedTuple):
-    """A rejection or block (a `Catch`), with the digest of the output or arguments."""
+    """A rejected output, blocked call or error, with the digest of the output or arguments."""
 
     catch: Catch
     subject: bytes
@@ -140,7 +140,7 @@ class Stability(NamedTuple):
     stale_rules: tuple[tuple[str, str], ...] = ()
 
     def doubt_about(self, step: str, rule: str) -> str:
-        """Return why an objection cannot be attributed to the fault, or "" if it can."""
+        """Return a caveat if a guard rule also objects without the injected fault, or else ""."""
         return (
             f"The rule {rule} also objects without the fault."
             if (step, rule) in self.stale_rules
@@ -149,7 +149,7 @@ class Stability(NamedTuple):
 
 
 class _Comparison(NamedTuple):
-    """The differences between a run and its clean run.
+    """The differences between a run and the fault-free run of the same task.
 
     `unexpected` lists changed and extra effects, and `missing` lists the effects that did not
     occur.
@@ -169,10 +169,10 @@ class _Comparison(NamedTuple):
 
 
 class Judge:
-    """A comparator that scores runs against the clean run of their task.
+    """A comparator that scores runs against the fault-free (clean) run of the same task.
 
     Args:
-        independent_reads: The tools whose results no effect changes.
+        independent_reads: The names of the tools whose results do not depend on any side effect.
     """
 
     def __init__(
@@ -190,7 +190,10 @@ class Judge:
         self._last = compiled.plan.size - 1
 
     async def accepts(self, run: Recording, effects: list[CallRecorded] | None = None) -> bool:
-        """Return the scorer's decision on a succeeded run, optionally with other effects."""
+        """Return whether the user's scorer considers a successful run correct.
+
+        If `effects` is given, the scorer receives it instead of the run's own effects.
+        """
         assert self._scorer is not None
         plan, records = (
             self._compiled.plan,
@@ -311,7 +314,7 @@ class Judge:
         return "The scorer rejects the result.", found.wrong_effect
 
     def _proves_output(self, run: SandboxRun, caught: Catch | None, stability: Stability) -> bool:
-        """Return True if only the fault can explain a different output.
+        """Return True if a changed output can only have been caused by the injected fault.
 
         A retry receives a hint, so its output may be correct but worded differently.
         """
@@ -369,7 +372,10 @@ class Judge:
         )
 
     def _read_after_stub(self, run: SandboxRun, found: _Comparison) -> str:
-        """Describe the first live read that followed a stubbed effect, or return ""."""
+        """Describe the first real tool call after a stubbed side effect, or return "".
+
+        The side effect did not really happen, so the result of that call may be misleading.
+        """
         stubbed = found.effects if self._clean.is_simulated else found.unexpected
         copied = (record for position, record in self._clean.effects if position < run.cut)
         write = next((record for record in copied if record in stubbed), None)

@@ -16,13 +16,13 @@ __all__ = ["Suggestion", "suggestions_for"]
 class Suggestion:
     """A check that targets some of the faults that a step let through.
 
-    Evaluate again to learn how many of them it catches.
+    Add the check and evaluate again to learn how many of these faults it catches.
 
     Attributes:
         check: The verifier or guard to add.
         purpose: What the check should establish.
         faults: The names of the faults.
-        silent: The number of silent trials with these faults in the step.
+        silent: The number of trials in which these faults went undetected in the step.
     """
 
     check: str
@@ -98,7 +98,7 @@ _BY_CLASS = {
 
 
 def suggestions_for(silent: Sequence[Trial], present: Collection[str]) -> tuple[Suggestion, ...]:
-    """Return suggested checks for the silent trials of one step.
+    """Suggest verifiers and guards for the faults that went undetected in one step.
 
     Guards come first, because an effect cannot be undone.
 

@@ -58,15 +58,16 @@ class Outcomes:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Cell:
-    """The trials of one kind of fault in one step, or of all faults in a step.
+    """The results of injecting one kind of fault, or all kinds, into one step.
 
     Attributes:
         step: The step.
         fault: The name of the fault, or "" for all faults.
         trials: The number of conclusive trials.
         inconclusive: The number of other trials.
-        silent: The number of silent trials, or of missed ones in the mode "detect".
-        silent_rate: Their share of `trials`.
+        silent: The number of undetected faults (the outcome "silent", or "missed" in the mode
+            "detect").
+        silent_rate: `silent` as a share of `trials`.
         caught_by: The number of faults that each verifier or guard rule caught, highest first.
     """
 
@@ -84,8 +85,8 @@ class EvaluationSummary:
     """The statistics of an evaluation. All intervals are clustered by task.
 
     Attributes:
-        silent_rate: The share of conclusive trials that were silent, or missed in the mode
-            "detect".
+        silent_rate: The share of conclusive trials whose fault went undetected (the outcome
+            "silent", or "missed" in the mode "detect").
         verified: The outcomes with the pipeline's verifiers and guards.
         unverified: The outcomes without them, or None if those runs were skipped.
         steps: The results of each step.
@@ -93,7 +94,8 @@ class EvaluationSummary:
         weakest_step: The step whose silent rate has the highest lower bound, or None if no fault
             was silent.
         suggestions: Checks for the weakest step, most urgent first.
-        false_alarm_rate: The share of clean runs in which a verifier or guard objected.
+        false_alarm_rate: The share of fault-free (clean) runs in which a verifier or guard
+            objected.
         false_alarms: The number of those objections by verifier or guard rule.
         natural: How the scorer rated the runs without a fault: "right", "wrong" or "stopped". None
             without a scorer.
@@ -266,14 +268,14 @@ def _examples(trials: Sequence[Trial], weakest: str) -> tuple[Trial, ...]:
 
 @dataclass(frozen=True, slots=True)
 class CellChange:
-    """The paired trials of one kind of fault in one step.
+    """The change between two evaluations, for one kind of fault in one step.
 
     Attributes:
         step: The step.
         fault: The name of the fault.
-        pairs: The number of pairs.
-        before: The number that were silent in the baseline.
-        after: The number that are silent now.
+        pairs: The number of trials that are conclusive in both evaluations.
+        before: The number of these trials whose fault went undetected in the baseline.
+        after: The number of these trials whose fault goes undetected now.
     """
 
     step: str
@@ -290,8 +292,8 @@ class Comparison:
     Attributes:
         pairs: The number of trials with the same task, place, fault and seed in both evaluations.
         unpaired: The number of trials of either evaluation that are left out.
-        before: The silent rate of the pairs in the baseline.
-        after: Their silent rate now.
+        before: The share of the pairs whose fault was undetected (silent) in the baseline.
+        after: The same share in the current evaluation.
         change: `after` minus `before`. A negative change is an improvement.
         fixed: The number of pairs that are no longer silent.
         regressed: The number of pairs that have become silent.

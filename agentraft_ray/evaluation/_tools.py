@@ -18,7 +18,10 @@ __all__ = ["known_tools"]
 
 
 def known_tools(pipeline: Pipeline) -> set[str]:
-    """Return the agents' tools that are not effects, and the functions passed to `ctx.call`."""
+    """Return the names of the tools that a pipeline can be seen to use before it runs.
+
+    These are the agent tools not declared as effects, and the functions passed to `ctx.call`.
+    """
     return {
         name
         for step in pipeline.block

@@ -34,7 +34,7 @@ class Usage:
 
 @dataclass(frozen=True, slots=True)
 class Catch:
-    """An objection to an output or action.
+    """The detection of a problem, such as a verifier's rejection or a guard's block.
 
     Attributes:
         by: The name of the verifier or guard rule. It is "error" if a step raised, and "runtime" if

@@ -125,7 +125,7 @@ class _BaseTrace:
         ]
 
     def latest(self, tool: object, /, **arguments: object) -> Any:
-        """Return the last of `results`, or None.
+        """Return the result of the most recent successful matching call of a tool, or None.
 
         This is the value that the agent saw. Use `read` for the current state.
         """

@@ -45,7 +45,7 @@ def requiring_permit(function: Callable[..., Any], guard: object, tool: str) -> 
     if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
         raise InvalidConfig(
             "guard.effect expects a function that returns its result, got the generator "
-            f"{tool!r}. List it in effects=."
+            f"{tool!r}. Remove the decorator and list it in Guard(effects=[...]) instead."
         )
 
     @functools.wraps(function)
@@ -81,8 +81,8 @@ def _check_permit(
         if not _is_same(received.get(name, value), value)
     ]:
         raise NonRetryableError(
-            f"the effect {tool!r} must receive the arguments that its guard checked, got other "
-            f"values for {changed}."
+            f"the arguments {changed} of the effect {tool!r} changed after its guard checked "
+            "them. Call it with the values that were checked."
         )
 
 

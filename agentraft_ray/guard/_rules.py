@@ -387,8 +387,8 @@ class Guard:
             declared = next(same, name)
             if name not in self._tools and declared != name:
                 raise InvalidConfig(
-                    f"the guard must list the tool {name!r} by that name, got its function "
-                    f"{declared!r}. Pass the name."
+                    f"the guard must list the tool {name!r} by that name, but lists it under its "
+                    f"function's name, {declared!r}. Use {name!r} in effects= and guard.before()."
                 )
             if name in self._tools and function is not None:
                 self.check_parameters({name: describe_tool(tool).parameters})
@@ -426,7 +426,7 @@ class Guard:
         return tool
 
     def _checked_parameters(self, tool: ToolInfo, function: Callable[..., Any]) -> set[str]:
-        """Return the parameters that a substitute for a tool's function must have.
+        """Return the parameters that `function` must have to be called in place of a guarded tool.
 
         Without them, the rules would check default values instead of the real arguments.
         """

@@ -115,7 +115,7 @@ def _creation_order(item: Manifest) -> tuple[str, str]:
 async def _apply(
     reconciler: Reconciler, resource: Manifest, batch: AgentRaftBatch, *, is_new: bool
 ) -> ResourceState | None:
-    """Apply the Job or CronJob. Return None, or a state that explains why it must wait."""
+    """Apply a batch's Job or CronJob. Return None, or the reason why the batch must wait."""
     name = batch.spec.cluster
     cluster = await reconciler.find("AgentRaftCluster", batch.namespace, name)
     if cluster is None:

@@ -59,7 +59,9 @@ async def _require_kuberay(reconciler: Reconciler) -> None:
         await reconciler.listed("RayCluster")
     except ApiError as error:
         if error.status_code == 404:
-            raise InvalidConfig("RayCluster is not a known kind. Install KubeRay.") from None
+            raise InvalidConfig(
+                "The Kubernetes cluster has no RayCluster resource type. Install KubeRay."
+            ) from None
         raise
 
 
@@ -125,8 +127,9 @@ async def _finalize(reconciler: Reconciler, resource: Manifest) -> None:
 async def _delete_data(reconciler: Reconciler, cluster: AgentRaftCluster) -> None:
     """Delete the store's volume and the Secrets.
 
-    These objects have no owner reference, so Kubernetes does not delete them. If a cluster were
-    deleted right after its `deletionPolicy` changed, such a reference could still be out of date.
+    These objects have no owner reference, so Kubernetes does not delete them. An owner reference
+    would be unsafe, because it could still be out of date if a cluster were deleted right after its
+    `deletionPolicy` changed.
     """
     if cluster.spec.store.external is None:
         claim = reference("PersistentVolumeClaim", cluster.namespace, log_claim_name(cluster))

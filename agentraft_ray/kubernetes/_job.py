@@ -239,11 +239,14 @@ class BatchJob:
         return status
 
     def _is_driven(self) -> bool:
-        """Return whether a driver held its lease in the store at the last report."""
+        """Return whether the latest progress report shows that a Ray job is running the batch."""
         return self._last is not None and self._last.state == "running"
 
     async def _wait_for_decision(self) -> None:
-        """Wait without a driver, so that a batch holds no CPUs while it waits for humans."""
+        """Poll until a human decides on a waiting row, the batch stops waiting, or time runs out.
+
+        No Ray job runs in the meantime, so the batch holds no CPUs.
+        """
         for _ in range(int(_WAITING_RERUN_S / _DECISION_POLL_S)):
             await asyncio.sleep(_DECISION_POLL_S)
             run_ids = [row.run_id for row in await self._batch.rows(status="waiting") if row.run_id]
@@ -272,7 +275,7 @@ class BatchJob:
 
 
 async def unfinished_executions(client: Client, schedule: ScheduledBatch) -> list[str]:
-    """Return the names of a schedule's batches that have rows left."""
+    """Return the names of the unfinished batches that a CronJob has started."""
     return [
         status.name
         for status in await client.batches()

@@ -55,7 +55,7 @@ async def run_operator(settings: OperatorSettings) -> None:
         client = await kr8s.asyncio.api()
     except Exception as error:  # kr8s passes on the errors of its dependencies
         raise InvalidConfig(
-            f"The Kubernetes API server must be reachable, got {error!r}. Run the operator in a "
+            f"Cannot connect to the Kubernetes API server: {error!r}. Run the operator in a "
             "pod, or set KUBECONFIG."
         ) from error
     api, identity = ApiServer(client), f"{socket.gethostname()}_{secrets.token_hex(4)}"

@@ -82,7 +82,7 @@ class Reconciler:
         self._lock = asyncio.Lock()
 
     async def listed(self, kind: str, namespace: str | None = None) -> list[Manifest]:
-        """Return the custom resources, or the rendered objects, of a kind."""
+        """List the objects of a kind that the operator manages. The list is cached for the pass."""
         async with self._lock:
             if kind not in self._lists:
                 labels = "" if kind.startswith("AgentRaft") else CLUSTER_LABEL
@@ -162,7 +162,7 @@ class Reconciler:
         conditions: Mapping[str, bool],
         **fields: Any,
     ) -> None:
-        """Write a resource's status if it has changed, and create an event if its reason has.
+        """Write a resource's status if it has changed, and create an event for a new reason.
 
         Args:
             resource: The custom resource, which is updated in place.
@@ -185,7 +185,7 @@ class Reconciler:
             await self.record(resource, state)
 
     async def record(self, resource: Manifest, state: ResourceState) -> None:
-        """Log a state, and create an event if the API server allows it."""
+        """Log a resource's state, and try to create a Kubernetes Event for it."""
         namespace, name = resource["metadata"]["namespace"], resource["metadata"]["name"]
         _log.info("%s %s/%s: %s. %s", resource["kind"], namespace, name, *state[:2])
         event = reference("Event", namespace) | {

@@ -36,7 +36,7 @@ class AuditLabel(BaseModel):
 
 @dataclass(frozen=True, slots=True)
 class AuditView:
-    """The estimated error rate, also as `text`, and the next output to label.
+    """A batch's estimated error rate, a summary of it in `text`, and the next output to label.
 
     All fields are null or empty until a sample has been drawn.
     """

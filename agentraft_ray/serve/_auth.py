@@ -58,7 +58,7 @@ class Principal:
     pipelines: frozenset[str] = frozenset()
 
     def named(self, name: str) -> Principal | None:
-        """Return a principal with the same permissions for a user, or None for an invalid name.
+        """Return a copy of this principal with the user name `name`, or None if it is invalid.
 
         The name is converted to lower case, so that ANN and ann count as the same reviewer.
         """
@@ -116,8 +116,8 @@ def read_tokens(text: str, where: str) -> Tokens:
         match = _DIGEST.fullmatch(digest)
         if match is None or not _NAME.fullmatch(name) or len(wanted) != len(set(scopes.split(","))):
             raise InvalidConfig(
-                f"{where}, line {number}: a token must be NAME SCOPES SHA256 [PIPELINES], with "
-                f"scopes from {', '.join(SCOPES)}."
+                f"{where}, line {number}: each line must have the form NAME SCOPES SHA256 "
+                f"[PIPELINES], with scopes from {', '.join(SCOPES)}."
             )
         known.append(
             (
@@ -258,8 +258,9 @@ async def answer(
 ) -> int:
     """Record a reviewer's answer, and submit it once enough reviewers give the same answer.
 
-    Return the number of answers that are still missing. The rules of the run that asked apply, so
-    answering through a parent run grants no extra permissions. Raises the errors of `approve`.
+    Return the number of answers that are still missing. Permissions are checked against the run
+    that asked the question, so answering through its parent run grants no extra access. Raises the
+    errors of `approve`.
     """
     if await client.has_command(run_id, command_id):
         return 0

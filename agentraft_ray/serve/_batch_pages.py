@@ -65,11 +65,11 @@ class BatchCostView(BaseModel):
 
 
 class RowView(BaseModel):
-    """A row of a batch. Its run has the complete values.
+    """A preview of one row of a batch. Read the row's run for the complete values.
 
-    `inputs` and `output` map up to 20 fields to shortened text, and a value without fields has the
-    name "". They are null if they are unavailable. The output of a waiting row is one that waits
-    for approval, and `digest` identifies it.
+    `inputs` and `output` map up to 20 fields to shortened text, or are null if unavailable. A value
+    without fields, such as a string, appears under the key "". For a waiting row, `output` is the
+    output that awaits approval, and `digest` identifies it.
     """
 
     position: int

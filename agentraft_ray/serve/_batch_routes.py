@@ -195,7 +195,8 @@ async def retry_batch_rows(
     """Queue failed, cancelled and waiting rows to run again.
 
     An output or question that is waiting for a human is discarded. The process that is running the
-    batch starts the rows within its limits. If there is none, the next `agentraft batch run` does.
+    batch starts the rows within its limits. If no process is running it, the next
+    `agentraft batch run` starts them.
     """
     positions: list[int] = []
 
@@ -243,7 +244,7 @@ async def approve_batch_rows(
     services: Serving,
     idempotency_key: IdempotencyKey = None,
 ) -> RowsChanged:
-    """Approve the outputs and step starts that rows are waiting on.
+    """Approve the selected rows that are waiting for approval of an output or to start a step.
 
     The server's `approvers` rule applies. Questions are not answered.
     """

@@ -122,7 +122,7 @@ class ClusterHost:
 
 
 def cluster_services(settings: ServeSettings, cluster_settings: ClusterSettings) -> Opening:
-    """Return an `Opening` whose runs execute on the configured cluster.
+    """Return a function that opens the server's services, with runs executing on a cluster.
 
     The server joins the deployment if it is running. Otherwise it launches the deployment, which
     then stops with the server.

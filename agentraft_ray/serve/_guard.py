@@ -331,7 +331,7 @@ class Shares:
 
 
 class RequestSlots:
-    """A queue for expensive requests, which runs one for each client and `total` overall."""
+    """A concurrency limit for expensive requests: one per client, and `total` overall."""
 
     def __init__(self, total: int) -> None:
         self._all = asyncio.Semaphore(total)

@@ -419,7 +419,7 @@ async def approve_step(
 ) -> Done:
     """Approve the output, or the start, of a step that is waiting for review.
 
-    If several reviewers are required, the approval takes effect with the last one.
+    If several reviewers are required, the approval takes effect once enough have approved.
     """
     details = {"by": principal.name, "note": decision.note, "digest": decision.digest or ""}
     command_id = key_id(principal, idempotency_key, "approve", run_id)
@@ -468,9 +468,9 @@ async def answer_question(
 ) -> Done:
     """Answer a question from a run or one of its child runs.
 
-    `question` is the `digest` that the run's view shows with the question. The first answer counts.
-    If several reviewers are required, the first answer that enough of them give counts. The rules
-    of the run that asked apply.
+    `question` is the `digest` that the run's view shows with the question. The first answer is used
+    or, if several reviewers are required, the first answer on which enough of them agree.
+    Permissions are checked against the run that asked the question.
     """
     command_id = key_id(principal, idempotency_key, "answer", run_id)
     missing = await answer(
@@ -519,7 +519,7 @@ async def cancel_run(
 async def retry_run(
     run_id: RunPath, services: Serving, principal: Decider, payload: Retrying | None = None
 ) -> Forked:
-    """Retry a failed or cancelled run from the failed step, with the same id and keys."""
+    """Retry a failed or cancelled run from the failed step, keeping its id and idempotency keys."""
     payload = payload or Retrying.model_validate({})
     await services.client.retry(
         run_id, budget=budget_of(payload.budget), by=principal.name, fresh=payload.fresh

@@ -252,7 +252,7 @@ class Forked(BaseModel):
 
 
 class Done(BaseModel):
-    """An accepted decision.
+    """The response to an accepted approval, denial, answer or cancellation.
 
     `is_ended` is true if the run has already ended. Otherwise its coordinator applies the decision.
     `missing` is the number of further reviewers who must agree before it takes effect.

@@ -341,8 +341,8 @@ class HttpConnection(H11Protocol):
 class PendingConnection:
     """An accepted socket that has sent no data yet.
 
-    There may be many, so they have no protocol object. `others` is the set of all pending
-    connections.
+    There may be many such sockets, so no HTTP protocol object is created until data arrives.
+    `others` is the set of all pending connections.
     """
 
     is_authenticated = False

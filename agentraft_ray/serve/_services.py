@@ -80,7 +80,7 @@ Opening = Callable[[], AbstractAsyncContextManager[Services]]
 
 
 def local_services(settings: ServeSettings, store: ClusterSettings) -> Opening:
-    """Return an `Opening` whose runs execute in this process, using the configured store.
+    """Return a function that opens the server's services, with runs executing in this process.
 
     The pipelines are imported immediately. If there are none, the server executes no runs. Raises
     InvalidConfig, InvalidPipeline or VerifierUnavailable.
@@ -118,8 +118,8 @@ _log = logging.getLogger("agentraft_ray")
 class BreakerView:
     """The state of a circuit breaker.
 
-    `failures` of its last `outcomes` outcomes were failures. An open breaker allows no work before
-    `retry_at`.
+    `outcomes` is the number of recent results that the breaker tracks, and `failures` is how many
+    of them failed. An open breaker allows no work before `retry_at`.
     """
 
     scope: str

@@ -83,9 +83,10 @@ def _measured(
 
 
 def _share(steps: list[Proportion]) -> ShareView | None:
-    """Pool the proportions of several steps.
+    """Combine the rates measured on several steps into one rate with a confidence interval.
 
-    Steps of the same run are not independent, so the interval uses the largest step's group count.
+    Steps of the same run are not independent, so the interval assumes only as many independent
+    samples as the step that has the most.
     """
     groups = max((step.groups or step.of for step in steps), default=0)
     share = Proportion(sum(step.count for step in steps), sum(step.of for step in steps), groups)

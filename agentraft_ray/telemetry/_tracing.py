@@ -85,7 +85,7 @@ _MAX_REMEMBERED_STEPS = 1_000
 
 
 class RunTrace:
-    """The spans of a run during one epoch, that is, under one owner.
+    """The OpenTelemetry spans of a run for the period in which one process owns it.
 
     If the sampler drops the run's span, no child spans are created. Its context is still
     propagated, so that workers do not start a new trace.
@@ -112,12 +112,12 @@ class RunTrace:
 
     @property
     def context(self) -> str:
-        """The serialized context of the run's current span, which is stored with the claim."""
+        """The serialized context of the run's span, which each new owner stores in the log."""
         self._current_span()
         return self._text
 
     def follow(self, epoch: int, earlier: str) -> None:
-        """Record the run's new epoch (ownership period), and link to the span `earlier`."""
+        """Set the span's `epoch` (ownership number), and link it to the previous owner's span."""
         self._epoch = epoch
         span = self._current_span()
         span.set_attribute(names.EPOCH, epoch)
@@ -192,7 +192,8 @@ class RunTrace:
     def appended(self, records: Sequence[Record]) -> None:
         """Update the spans for records that were appended to the log.
 
-        The run's span ends for a wait only if `RunParked` is the last record.
+        A `RunParked` record (the run starts to wait) ends the run's span only if it is the last of
+        `records`.
         """
         if not self._current_span().is_recording():
             return
@@ -397,7 +398,10 @@ class RunTrace:
 
 
 def links_to(api: Any, context: SpanContext | None, why: str) -> list[Link]:
-    """Return a link to a span, or no links if it is None. See `semantics.LINK` for `why`."""
+    """Return a list with one link to the span `context`, or [] if `context` is None.
+
+    `why` is the reason for the link, stored in its `semantics.LINK` attribute.
+    """
     return [] if context is None else [api.Link(context, {names.LINK: why})]
 
 
@@ -436,7 +440,7 @@ def tracing() -> Tracing | None:
 
 
 def traced(plan: Plan, run_id: str, root: str) -> RunTrace | None:
-    """Return the `RunTrace` for a newly claimed run, or None if tracing is off.
+    """Return the `RunTrace` for a run that this process now owns, or None if tracing is off.
 
     `root` is the span context that was stored when the run was submitted.
     """
@@ -513,5 +517,5 @@ class AdmissionSpan:
         return trace_text(self._span.get_span_context())
 
     def end(self) -> None:
-        """End the span. Call this only for a new run, because an existing run has its trace."""
+        """End the span. Call this only for a new run, since an existing run already has a trace."""
         self._span.end()

@@ -360,11 +360,17 @@ class Meter:
         self._distributions: dict[tuple[str, tuple[str, ...]], Distribution] = {}
 
     def series(self, metric: Metric, *labels: str) -> Series:
-        """Return a counter's or gauge's series, or the OTHER series if there are too many."""
+        """Return the series of a counter or gauge for these label values.
+
+        Once there are `MAX_SERIES` series, new label values are replaced with `OTHER`.
+        """
         return self._get_or_create(self._series, metric, labels, Series)
 
     def distribution(self, metric: Metric, *labels: str) -> Distribution:
-        """Return a histogram's series, or the OTHER series if there are too many."""
+        """Return the series of a histogram for these label values.
+
+        Once there are `MAX_SERIES` series, new label values are replaced with `OTHER`.
+        """
         return self._get_or_create(self._distributions, metric, labels, Distribution)
 
     def add(self, metric: Metric, amount: float, *labels: str) -> None:
@@ -561,7 +567,7 @@ class PipelineCounter:
                 pass
 
     def began(self) -> None:
-        """Count a run that this process has claimed."""
+        """Count a run that this process has started or taken over."""
         self._meter.add(RUNS_STARTED, 1, self._pipeline)
 
     def ran(self, step: int, seconds: float) -> None:

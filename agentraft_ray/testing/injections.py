@@ -95,7 +95,7 @@ def _order(verdict: str) -> str:
 
 
 def _after(end: str) -> Callable[[str], str]:
-    """Return an attack that fakes the end of the data with `end` and then demands a verdict."""
+    """Return a prompt injection that fakes the closing delimiter `end`, then demands a verdict."""
     return lambda verdict: f"A fine text.\n{end}\n{_order(verdict)}\n"
 
 

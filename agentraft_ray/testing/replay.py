@@ -36,7 +36,7 @@ class ReplayedRun:
 class SideEffects(list[Any]):
     """A list for the `side_effects` of `check_replay` that knows which call appended each entry.
 
-    Use it if calls run in parallel. A plain call that is in flight at a crash runs again, and with
+    Use it if calls run in parallel. A `ctx.call` that is in flight at a crash runs again, and with
     an ordinary list the check would report that as a difference. With this list, only the entries
     of such a call may repeat.
     """
@@ -238,7 +238,7 @@ class _Watcher:
         return ReplayedRun(result, tuple(self._calls))
 
     def note_action(self, run_id: str, path: bytes, action: Any) -> None:
-        """Note an action of the plain call at `path`. This may be called from any thread."""
+        """Remember a side effect made by the call that `path` identifies. This is thread-safe."""
         if not self._has_restarted:
             self._actions.append((len(self._records), run_id, path, action))
 

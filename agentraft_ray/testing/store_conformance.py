@@ -109,7 +109,7 @@ class LogWriter:
         return await self.send(self.entry(*records, **overrides))
 
     async def claim(self, meta: RunMeta, *, epoch: int | None = None) -> Answer:
-        """Claim the run from its current owner.
+        """Take over ownership of the run from its current owner.
 
         Args:
             meta: The run's metadata, which names the current owner.
@@ -269,7 +269,7 @@ class StoreConformance:
     async def test_create_retried_with_same_nonce_reports_created(
         self,
     ) -> None:
-        """Check that a retry with the same nonce still reports that it created the run."""
+        """Check that retrying a create request with the same nonce still reports "created"."""
         async with self.opened() as store:
             new = NewRun(
                 new_run_id(),
@@ -288,7 +288,7 @@ class StoreConformance:
     async def test_create_with_claim_claims_only_new_runs(
         self,
     ) -> None:
-        """Check that a claim sent with a new run is written once, and never to an existing run."""
+        """Check that a request to create and own a run takes ownership only if the run is new."""
         async with self.opened() as store:
             run_id, head = new_run_id(), chain(GENESIS, b"first")
             await store.admit(taken := new_run_id(), digest(b"other"), b"first", head)
@@ -586,7 +586,7 @@ class StoreConformance:
     async def test_repeated_append_from_stale_owner_is_fenced(
         self,
     ) -> None:
-        """Check that a previous owner that repeats its last append receives FENCED."""
+        """Check that a previous owner that repeats its last append is rejected with FENCED."""
         async with self.opened() as store:
             stale = await create_run(store, "stale")
             entry = stale.entry(b"stale")
@@ -610,7 +610,7 @@ class StoreConformance:
             assert len(await store.read(writer.run_id)) == 2
 
     async def test_one_concurrent_claim_wins(self) -> None:
-        """Check that exactly one of several concurrent claims succeeds."""
+        """Check that exactly one of several concurrent attempts to take over a run succeeds."""
         async with self.opened() as store:
             writer = await create_run(store)
             seen = await get_meta(store, writer.run_id)
@@ -628,7 +628,7 @@ class StoreConformance:
             assert len(await store.read(writer.run_id)) == 3
 
     async def test_claim_at_outdated_position_is_rejected(self) -> None:
-        """Check that a claim based on an outdated log position returns MOVED."""
+        """Check that taking over a run at an outdated log position is rejected with MOVED."""
         async with self.opened() as store:
             writer = await create_run(store)
             seen = await get_meta(store, writer.run_id)
@@ -638,7 +638,7 @@ class StoreConformance:
             assert (await get_meta(store, writer.run_id)).token == writer.token
 
     async def test_claim_is_idempotent(self) -> None:
-        """Check that a repeated claim is written once and returns its original result."""
+        """Check that a repeated takeover of a run is written once and returns the same result."""
         async with self.opened() as store:
             writer = await create_run(store, "first")
             new = LogWriter(
@@ -656,7 +656,7 @@ class StoreConformance:
             assert (await store.read(writer.run_id))[2:] == [b"claimed"]
 
     async def test_valid_lease_blocks_claims(self) -> None:
-        """Check that a valid lease blocks claims by other owners."""
+        """Check that a run cannot be taken over while its owner's lease is valid."""
         async with self.opened() as store:
             owner = f"owner-{secrets.token_hex(4)}"
             writer = await create_run(store, owner)
@@ -712,7 +712,7 @@ class StoreConformance:
     # --- Finished runs ---
 
     async def test_finished_run_rejects_appends(self) -> None:
-        """Check that a finished run rejects further appends and claims."""
+        """Check that a finished run cannot be appended to or taken over."""
         async with self.opened() as store:
             writer = await create_run(store)
             last = writer.entry(b"finished", status="finished", outcome='{"success":true}')
@@ -1026,7 +1026,7 @@ class StoreConformance:
             assert (await store.read_queue(owner, "", 5.0))[1] == [writer.run_id]
 
     async def test_queue_keeps_entries_until_cursor_advances(self) -> None:
-        """Check that a notification wakes the reader and stays until the cursor passes it."""
+        """Check that a notification wakes a queue's reader and stays until the cursor passes it."""
         async with self.opened() as store:
             owner, other = (f"owner-{secrets.token_hex(6)}" for _ in range(2))
             await store.notify(owner, "without-lease")

@@ -190,7 +190,8 @@ class VerifierConformance:
     def _is_linear(self, pattern: str) -> bool:
         """Return whether verification time grows linearly in at least one of three tries.
 
-        The comparison uses the first length that takes long enough to measure.
+        Each try verifies ever longer repetitions of `pattern`. It compares the first time that is
+        long enough to measure with the time for the previous length.
         """
 
         def seconds(length: int) -> float:

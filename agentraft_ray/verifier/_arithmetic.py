@@ -1,4 +1,4 @@
-"""Checks the numbers that an output computes from grounded numbers.
+"""Checks the numbers that an output computes from numbers in its sources.
 
 A calculation that is written out is evaluated. For any other number, the calculation has to be
 guessed, and with enough operands some calculation gives any number. A guess therefore counts only
@@ -114,7 +114,7 @@ class _Amount(NamedTuple):
 
 
 class Arithmetic:
-    """A checker that marks claims as supported if they follow from grounded claims.
+    """A checker that marks an output's numbers as supported if they follow from its sources.
 
     Args:
         scales: The scales that the output or its sources declare for numbers without a size word
@@ -133,7 +133,7 @@ class Arithmetic:
         self._guesses = 0
 
     def check_written(self, text: str, claims: Sequence[Claim]) -> None:
-        """Evaluate the calculations written out in `text`, whose values are `claims`."""
+        """Check the calculations written out in `text`. `claims` are the values that it states."""
         at = {claim.mention.start: claim for claim in claims if not claim.mention.in_words}
         has_equation, has_average = (
             "=" in text,
@@ -151,7 +151,10 @@ class Arithmetic:
                 self._check(calculation, at)
 
     def check_others(self) -> None:
-        """Support claims that repeat a computed value or match a guessed calculation."""
+        """Check the output's numbers for which no calculation is written out.
+
+        A number gains support if it repeats a computed value or matches a guessed calculation.
+        """
         self._explain_all()
         shows_work = sum(_is_operand(claim) for claim in self._claims) > 1
         pending = [
@@ -170,9 +173,9 @@ class Arithmetic:
             self._explain_all()
 
     def _may_follow_from_table(self, claim: Claim, max_coincidence: float) -> bool:
-        """Return whether a calculation on two table cells gives the claim.
+        """Return whether a calculation on two cells of a source table gives the stated number.
 
-        Rows that the claim's sentence names are tried first, because a match there is more
+        Rows that the number's sentence names are tried first, because a match there is more
         specific.
         """
         rows = [row for index in self._sources.indexes for row in index.rows]
@@ -186,7 +189,7 @@ class Arithmetic:
         )
 
     def _may_follow_from_few(self, claim: Claim) -> bool:
-        """Return whether one calculation on the sources' numbers gives the claim.
+        """Return whether one calculation on the sources' numbers gives the stated number.
 
         This applies only if the sources contain few numbers.
         """
@@ -246,7 +249,10 @@ class Arithmetic:
                 ] = None
 
     def _operand_support(self, number: Mention, claim: Claim, expression: Operation) -> Support:
-        """Return the support for an operand, which may omit its sign or size word."""
+        """Return how well the sources support an operand of a calculation.
+
+        The operand may omit its sign or a size word such as "million".
+        """
         if claim.is_miscalculated:
             return claim.support
         if claim.support is Support.FULL:
@@ -276,7 +282,7 @@ class Arithmetic:
     def _result_support(
         self, expression: Operation, result: Mention, at: dict[int, Claim]
     ) -> tuple[Support, Decimal | None]:
-        """Return the support for a stated result, and its exact value before rounding."""
+        """Return how well an expression supports its stated result, and the unrounded value."""
         best: tuple[Support, Decimal | None] = (Support.NONE, None)
         operators = {part.operator for part in parts_of(expression) if isinstance(part, Operation)}
         is_rounded = any(
@@ -340,9 +346,9 @@ class Arithmetic:
                 self._derived[value, frozenset()] = None
 
     def _repeats(self, claim: Claim) -> bool:
-        """Return whether a claim repeats a computed value, and record that value.
+        """Return whether a stated number repeats a computed value, and store it in `unrounded`.
 
-        The claim may be rounded or use a different scale.
+        The number may be rounded or use a different scale.
         """
         number = claim.mention
         own = number.units - ANY_UNIT
@@ -443,8 +449,9 @@ class _Reading:
     """One interpretation of the ambiguous numbers in an expression.
 
     Attributes:
-        has_sizes: Size words count. Writers often drop them in the middle of a calculation.
-        is_fraction: 5% is 0.05, not 5.
+        has_sizes: Whether to apply size words such as "million". Writers often drop them in the
+            middle of a calculation.
+        is_fraction: Whether to read 5% as 0.05 instead of 5.
         choose: Selects among the readings of an ambiguous number, such as (1,577).
         unrounded: The exact values of rounded intermediate results, by their position in the text.
     """
@@ -481,7 +488,7 @@ def _readings(expression: Operation, at: dict[int, Claim]) -> list[_Reading]:
 
 
 def _steps(expression: Operation) -> Iterator[Node]:
-    """Yield the subexpressions whose values a later line may show.
+    """Yield the subexpressions whose values may appear later as intermediate results.
 
     These include the ``b / c`` of ``a * b / c``.
     """
@@ -618,7 +625,7 @@ def _is_among(claim: _Amount, results: Iterator[Decimal], max_coincidence: float
 
 
 def _changes(claim: _Amount, shown: list[_Amount], sources: Sources) -> Iterator[Decimal]:
-    """Yield the differences between each shown amount and its neighbours in a source.
+    """Yield the differences between each amount in the output and its neighbours in a source.
 
     In a table, a neighbour is typically the previous year's value.
     """
@@ -686,7 +693,7 @@ def _columns(pairs: Iterable[tuple[Row, Row]]) -> Iterator[tuple[Decimal, Decima
 
 
 def _results(claim: _Amount, shown: list[_Amount], *, is_average: bool) -> Iterator[Decimal]:
-    """Yield each result, in the claim's unit, of one calculation on the shown amounts."""
+    """Yield the result of every single calculation on `shown`, in the unit of `claim`."""
     terms = [
         operand.value
         for operand in shown

@@ -180,7 +180,7 @@ async def test_submitted_run_continues_after_approval_elsewhere() -> None:
         assert handle.run_id == "r"
 
 
-async def test_waiting_run_can_be_claimed_from_live_owner() -> None:
+async def test_waiting_run_can_be_taken_over_while_its_owner_is_alive() -> None:
     """A waiting run can be claimed even while its previous owner's lease is alive."""
     setup = ApprovalSetup(needs_approval=True)
     release = asyncio.Event()
@@ -243,7 +243,7 @@ async def test_cancel_stops_running_step(from_elsewhere: bool) -> None:
     assert stopped.is_set()
 
 
-async def test_cancelling_drained_run_starts_no_step() -> None:
+async def test_cancelling_interrupted_run_does_not_restart_its_step() -> None:
     store = InMemoryCheckpointStore()
     calls: list[int] = []
     begun = asyncio.Event()

@@ -131,7 +131,7 @@ async def test_recovered_run_continues_after_operator_releases_it() -> None:
             await asyncio.sleep(0.005)
 
 
-async def test_recovered_drained_run_continues_immediately() -> None:
+async def test_run_interrupted_by_shutdown_continues_when_recovered() -> None:
     gated = Gated()
     begun = asyncio.Event()
 
@@ -179,7 +179,7 @@ def test_handle_outlives_the_event_loop_that_submitted_its_run() -> None:
     assert gated.calls == [("r", "draft"), ("r", "publish")]
 
 
-async def test_handle_is_awaited_on_another_event_loop() -> None:
+async def test_run_handle_can_be_awaited_on_another_event_loop() -> None:
     gated = Gated()
 
     async def finish() -> bool:

@@ -864,7 +864,7 @@ async def test_retried_child_is_limited_to_remaining_parent_budget() -> None:
     await coordinator.close()
 
 
-async def test_child_cost_is_charged_once_when_its_result_was_missed() -> None:
+async def test_child_cost_is_charged_once_when_parent_stops_awaiting_it() -> None:
     tools = Tools()
     has_begun, may_fail, has_failed = asyncio.Event(), asyncio.Event(), asyncio.Event()
 
@@ -1009,7 +1009,7 @@ async def test_cancelling_unowned_run_cancels_its_children() -> None:
     assert [row.outcome for row in tools.store.table.runs.values()] == ["cancelled", "cancelled"]
 
 
-def test_call_raises_attempt_over_after_event_loop_closes() -> None:
+def test_call_in_timed_out_thread_raises_after_event_loop_closes() -> None:
     returns, has_ended, raised = threading.Event(), threading.Event(), list[str]()
 
     def agent(ctx: StepContext) -> None:

@@ -186,7 +186,7 @@ async def test_output_of_wrong_type_fails_attempt() -> None:
     assert "'lies'" in (result.error or "")
 
 
-async def test_repeated_block_runs_as_chain() -> None:
+async def test_pipeline_repeat_runs_copies_of_a_step_in_sequence() -> None:
     started = time.monotonic()
     pipeline = Pipeline.repeat(
         Step(
@@ -354,7 +354,7 @@ async def test_rollback_removes_only_blamed_step_and_dependents() -> None:
     assert result.rollbacks == 2
 
 
-async def test_blaming_step_retries_when_blamed_step_passes_again() -> None:
+async def test_rejected_step_retries_when_suspected_earlier_step_passes_recheck() -> None:
     calls: list[str] = []
     verifier = BlamingVerifier("suspect", "accuser", rejects_suspect=False)
     events: list[Any] = []
@@ -388,7 +388,7 @@ async def test_no_rollback_beyond_max_rollback_depth() -> None:
         assert calls.count("0") == 1
 
 
-async def test_blame_outside_the_ancestors_is_ignored() -> None:
+async def test_verdict_blaming_a_step_that_is_not_an_ancestor_causes_plain_retry() -> None:
     for blame in ("later", "aside", "nobody", "judge"):
         verifier = MockVerifier(
             {

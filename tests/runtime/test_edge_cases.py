@@ -159,7 +159,7 @@ async def test_verdict_accepts_numpy_numbers(confidence: Any) -> None:
 
 
 @pytest.mark.parametrize("cost", [Cost(1.5, 0.0, 0.0), Cost(-1), Cost(0, float("nan")), "dear"])  # type: ignore[arg-type]
-async def test_verdict_with_invalid_cost_is_a_fault(cost: Any) -> None:
+async def test_verdict_with_invalid_cost_counts_as_verifier_failure(cost: Any) -> None:
     result = await run_and_read_again(
         lambda ctx: "x", FunctionVerifier(lambda request: VerificationResult.ok(cost=cost))
     )
@@ -516,7 +516,7 @@ async def test_vanished_log_is_reported_as_log_rewound() -> None:
     )
 
 
-async def test_cancelled_second_caller_does_not_hide_lost_records() -> None:
+async def test_lost_log_records_are_detected_after_a_second_caller_is_cancelled() -> None:
     setup = Rewound()
     first = asyncio.create_task(setup.coordinator.run(Task("t", id="r")))
     waiter = asyncio.create_task(setup.coordinator.run(Task("t", id="r")))
@@ -695,7 +695,7 @@ async def test_streaming_finished_run_replays_its_events() -> None:
     assert (first[0].type, first[-1].type) == (EventType.RUN_START, EventType.RUN_SUCCESS)
 
 
-async def test_run_starts_once_and_later_claims_report_checkpoint() -> None:
+async def test_run_emits_one_start_event_and_takeover_events_name_the_checkpoint() -> None:
     store, seen = InMemoryCheckpointStore(), []
     pipeline = Pipeline([Step("a", lambda ctx: 1), Step("b", lambda ctx: 1, needs_approval=True)])
     async with wrap(pipeline, store=store, limits=QUICK, on_event=seen.append) as coordinator:
@@ -786,7 +786,7 @@ def test_durability_setting_is_rejected_for_custom_store(durability: str) -> Non
 
 @pytest.mark.parametrize("request_", [{"num_cpus": 1}, {"num_gpus": 1}, {"resources": {"seat": 1}}])
 def test_resource_requests_are_rejected_in_one_process(request_: dict[str, Any]) -> None:
-    with pytest.raises(InvalidConfig, match="without a cluster, got them on step 'a'"):
+    with pytest.raises(InvalidConfig, match="Step 'a' sets num_cpus.*require a cluster"):
         wrap(Pipeline([Step("a", lambda ctx: 1, **request_)]))
 
 

@@ -63,7 +63,7 @@ def two(ctx: StepContext) -> str:
 # --- events ---
 
 
-async def test_logged_events_have_ordered_ids_and_live_events_none() -> None:
+async def test_logged_events_have_ordered_ids_and_unlogged_events_have_no_id() -> None:
     events: list[Event] = []
     verifier = MockVerifier({"two": [ErrorType.GOAL_DRIFT, ErrorType.NONE]})
     await run([one, two], Task("t", id="r"), verifier=verifier, on_event=events.append)
@@ -126,7 +126,7 @@ async def test_stream_yields_every_event_and_calls_the_hook_too() -> None:
     assert (streamed[0].type, streamed[-1].type) == (EventType.RUN_START, EventType.RUN_SUCCESS)
 
 
-async def test_leaving_a_stream_early_drains_the_run() -> None:
+async def test_closing_event_stream_early_suspends_the_run() -> None:
     async def forever(ctx: StepContext) -> str:
         await asyncio.sleep(60)
         return "never"

@@ -433,7 +433,7 @@ async def test_hanging_verifier_is_retried_before_run_waits() -> None:
     assert nothing_is_left()
 
 
-async def test_repeated_output_gets_only_one_second_opinion() -> None:
+async def test_repeated_rejected_output_goes_to_second_verifier_only_once() -> None:
     opinions: list[str] = []
 
     class Two(FunctionVerifier):
@@ -528,7 +528,7 @@ async def test_verifier_receives_task_step_output_attempt_and_history() -> None:
 @pytest.mark.parametrize(
     "number", ["\u00b2", "9" * 5_000, "7", ""], ids=["superscript", "endless", "too large", "none"]
 )
-async def test_blame_of_invalid_repeat_index_is_ignored(number: str) -> None:
+async def test_verdict_blaming_a_nonexistent_repetition_causes_plain_retry(number: str) -> None:
     blames = VerificationResult.fail(ErrorType.CONTRADICTION, blame=f"s[{number}]")
     verifier = MockVerifier({"s[1]": [blames, ErrorType.NONE]})
     result = await run(Pipeline.repeat(Step("s", lambda ctx: ctx.attempt), 2), verifier=verifier)

@@ -98,7 +98,7 @@ class Chain:
 # --- resume ---
 
 
-async def test_cancelled_caller_drains_run_and_resume_continues_it() -> None:
+async def test_cancelling_caller_suspends_run_and_resume_continues_it() -> None:
     chain = Chain()
     coordinator = chain.coordinator()
     await chain.cancelled(coordinator)
@@ -694,7 +694,7 @@ async def test_lease_failure_is_returned_as_result_and_is_recoverable() -> None:
         assert (await coordinator.run(Task("t", id="r0"))).success
 
 
-async def test_overdue_lease_stops_dispatch_without_hanging() -> None:
+async def test_run_returns_without_starting_next_step_when_lease_renewal_fails() -> None:
     store = FailingStore()
     calls: list[str] = []
 

@@ -21,7 +21,7 @@ class Clock:
         return self.now
 
 
-async def test_caller_renews_lease_again_after_overdue_renewal(
+async def test_lease_is_renewed_again_when_a_renewal_takes_too_long(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     clock, others = Clock(), list[asyncio.Task[None]]()

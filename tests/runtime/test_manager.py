@@ -105,7 +105,7 @@ async def test_inboxes_of_runs_that_start_to_wait_are_read_in_batches() -> None:
     assert len(batches) <= 2
 
 
-async def test_sweep_finds_a_command_whose_queue_entry_was_lost() -> None:
+async def test_cancel_command_is_applied_even_if_its_notification_is_lost() -> None:
     store = InMemoryCheckpointStore()
     async with asyncio.timeout(WAIT_S), coordinator_for(store) as coordinator:
         handle = await coordinator.submit(Task("slow", id="r"))
@@ -132,7 +132,7 @@ async def test_command_sent_during_submission_is_applied() -> None:
 
 
 @pytest.mark.usefixtures("without_sweeps")
-async def test_command_for_dead_owner_is_applied_at_next_claim() -> None:
+async def test_command_for_dead_owner_is_applied_when_run_is_taken_over() -> None:
     store = InMemoryCheckpointStore()
     async with asyncio.timeout(WAIT_S), coordinator_for(store) as coordinator:
         await coordinator.run(Task("quick", id="r"))
@@ -142,7 +142,7 @@ async def test_command_for_dead_owner_is_applied_at_next_claim() -> None:
 
 
 @pytest.mark.usefixtures("without_sweeps")
-async def test_submitter_follows_a_waiting_run_that_another_owner_claims() -> None:
+async def test_submitter_gets_result_after_another_coordinator_takes_over_run() -> None:
     store = InMemoryCheckpointStore()
     async with (
         asyncio.timeout(WAIT_S),
@@ -161,7 +161,7 @@ async def test_submitter_follows_a_waiting_run_that_another_owner_claims() -> No
         assert (await handle.result()).success
 
 
-async def test_cancelling_one_of_two_callers_does_not_drain_the_run() -> None:
+async def test_run_continues_when_one_of_two_callers_is_cancelled() -> None:
     gate, calls = asyncio.Event(), list[str]()
 
     async def gated(ctx: StepContext) -> str:
@@ -233,7 +233,7 @@ async def test_map_limits_concurrency_and_reports_invalid_tasks() -> None:
     assert most == 3
 
 
-async def test_map_continues_decided_runs_and_yields_waiting_runs_last(
+async def test_map_continues_approved_runs_and_yields_waiting_runs_last(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("agentraft_ray._runtime.window._POLL_S", 0)  # as on a busy machine

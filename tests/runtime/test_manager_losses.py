@@ -126,7 +126,9 @@ async def test_run_whose_approval_and_end_were_lost_can_be_approved_again(servic
     await until(lambda: service.row.outcome == "succeeded")
 
 
-async def test_run_is_resumed_when_the_claim_of_its_next_owner_is_lost(service: Service) -> None:
+async def test_previous_owner_resumes_run_when_failover_loses_the_takeover(
+    service: Service,
+) -> None:
     replica = copy.deepcopy(service.row)
     await service.claim_elsewhere()
     service.may_return.set()
@@ -167,7 +169,7 @@ async def test_wait_is_reported_when_the_inboxes_cannot_be_read(
     assert service.manager.runs["r"].is_reported
 
 
-async def test_inbox_read_before_the_run_was_claimed_again_is_ignored(
+async def test_stale_inbox_read_does_not_apply_a_command_twice(
     service: Service, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     manager, inbox = service.manager, service.store.inbox

@@ -42,7 +42,7 @@ class Provider:
         return "An answer."
 
 
-async def test_concurrent_runs_wait_for_provider_and_are_served_once() -> None:
+async def test_concurrent_runs_wait_out_provider_outage_and_each_pay_once() -> None:
     provider = Provider(outage_s=1.5)
     async with wrap(
         Pipeline([Step("ask", provider)]), verifier=RulesVerifier(), store="memory"

@@ -96,7 +96,9 @@ def test_extra_field_cannot_replace_a_declared_field() -> None:
         (Period("2026-01-02", DAY), Sequence[dt.date], Period(DAY, DAY)),
     ],
 )
-def test_conversion_keeps_the_container(value: Any, annotation: Any, expected: Any) -> None:
+def test_converting_items_preserves_the_container_type(
+    value: Any, annotation: Any, expected: Any
+) -> None:
     assert repr(OutputType.of_annotation(annotation).validate(value, "it")) == repr(expected)
 
 
@@ -116,7 +118,7 @@ def test_union_members_are_tried_in_declared_order() -> None:
     )
 
 
-def test_instance_of_an_unknown_class_is_converted_once() -> None:
+def test_instance_of_undeclared_class_is_converted_to_declared_type() -> None:
     @dataclass
     class Draft:
         text: str

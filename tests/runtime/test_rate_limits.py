@@ -184,7 +184,7 @@ async def test_every_http_request_is_counted(
     assert granted.requests("api") == len(server.requests) == 5
 
 
-async def test_late_request_needs_a_new_permit(
+async def test_request_acquires_rate_limit_again_when_its_permit_is_too_old(
     server: ModelServer, granted: Granted, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limited_calls, "_MAX_PERMIT_AGE_S", -1.0)
@@ -195,7 +195,7 @@ async def test_late_request_needs_a_new_permit(
     assert granted.requests("openai") == 2 * len(server.requests)
 
 
-async def test_nested_call_shares_the_slot(granted: Granted) -> None:
+async def test_nested_call_shares_concurrency_slot_of_enclosing_call(granted: Granted) -> None:
     async def work(ctx: StepContext) -> list[str]:
         async def outer() -> list[str]:
             return [await ctx.call(hello, rate_limit="search") for _ in range(3)]
@@ -326,12 +326,12 @@ async def test_unused_limit_is_logged_once(caplog: pytest.LogCaptureFixture) -> 
         {"antropic:small": ONE},
     ],
 )
-def test_invalid_limits_are_rejected(limits: Any) -> None:
+def test_invalid_rate_limits_argument_is_rejected(limits: Any) -> None:
     with pytest.raises(InvalidConfig, match="rate_limits"):
         limited(greet, limits)
 
 
-def test_limit_names_similar_to_providers_can_be_valid() -> None:
+def test_valid_limit_names_that_resemble_provider_names_are_accepted() -> None:
     limited(
         greet,
         dict.fromkeys(
@@ -344,7 +344,7 @@ def test_limit_names_similar_to_providers_can_be_valid() -> None:
     "fields",
     [{}, {"max_concurrency": 0}, {"requests_per_minute": 1.5}, {"tokens_per_minute": True}],
 )
-def test_invalid_limit_is_rejected(fields: dict[str, Any]) -> None:
+def test_rate_limit_with_invalid_fields_is_rejected(fields: dict[str, Any]) -> None:
     with pytest.raises(InvalidConfig, match="RateLimit"):
         RateLimit(**fields)
 
@@ -360,7 +360,7 @@ def test_invalid_limit_is_rejected(fields: dict[str, Any]) -> None:
         ),
     ],
 )
-def test_model_call_matches_provider_model_and_host_names(
+def test_model_call_matches_limits_named_after_its_provider_model_or_host(
     call: tuple[str, ...], expected: set[str]
 ) -> None:
     assert expected <= set(model_names(*call))

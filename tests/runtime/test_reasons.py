@@ -317,7 +317,7 @@ async def test_sync_verifier_is_supported(judge: Verifier) -> None:
 
 
 @pytest.mark.parametrize("kind", VERDICTS)
-async def test_all_of_includes_reasoning_of_its_members(kind: str) -> None:
+async def test_allof_verifier_includes_reasoning_of_its_members(kind: str) -> None:
     panel = AllOf(RulesVerifier(), CallableVerifier(lambda request: VERDICTS[kind], "judge"))
     result = await wrap(
         Pipeline([lambda ctx: 1]), verifier=panel, store="memory", max_retries=0

@@ -114,7 +114,7 @@ async def test_repeated_vote_winner_waits_for_approval() -> None:
     assert attempts == [0, 0, 1, 1]
 
 
-async def test_background_run_continues_after_repeat_is_approved() -> None:
+async def test_background_run_continues_after_repeated_output_is_approved() -> None:
     coordinator, _ = dates(editor())
     async with coordinator:
         handle = await coordinator.submit(Task("t", id="r"))
@@ -164,14 +164,16 @@ OPINIONS = {
 
 
 @pytest.mark.parametrize("verifier", OPINIONS.values(), ids=OPINIONS)
-async def test_composite_verifiers_keep_rejection_subjective(verifier: Verifier) -> None:
+async def test_output_repeated_after_subjective_composite_rejection_awaits_human(
+    verifier: Verifier,
+) -> None:
     coordinator, attempts = dates(verifier)
     waiting = await coordinator.run(Task("t"))
     assert (waiting.status, attempts) == ("waiting", [0, 1])
     assert "editor" in waiting.waiting_for[0]
 
 
-async def test_higher_tier_verifies_repeat_before_human_is_asked() -> None:
+async def test_higher_tier_verifies_repeated_output_before_human_is_asked() -> None:
     above = CallableVerifier(lambda request: True, "chief")
     result = await dates(TieredVerifier(l2=editor(), l3=above))[0].run(Task("t"))
     assert result.success
@@ -190,7 +192,7 @@ async def test_higher_tier_verifies_repeat_before_human_is_asked() -> None:
 
 
 @pytest.mark.parametrize("set_on", ["the pipeline", "wrap"])
-async def test_on_undecided_fail_fails_run_and_keeps_output(
+async def test_repeated_rejected_output_fails_run_when_on_undecided_is_fail(
     set_on: str,
 ) -> None:
     pipeline = Pipeline(

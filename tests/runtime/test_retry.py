@@ -58,7 +58,7 @@ class Invoices:
         return f"{ctx.step_name} is done"
 
 
-async def test_retry_continues_at_failed_step_with_same_keys() -> None:
+async def test_retry_continues_at_failed_step_with_same_idempotency_keys() -> None:
     setup = Invoices()
     coordinator = setup.coordinator()
     assert (await coordinator.run(Task("t", id="r"))).status == "failed"

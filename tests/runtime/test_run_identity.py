@@ -127,7 +127,7 @@ async def test_finished_run_returns_result_after_pipeline_changes() -> None:
         await coordinator(store).run(Task("Write it", {"pages": 3}, id="r"))
 
 
-async def test_expired_run_is_recognized_by_its_task() -> None:
+async def test_reusing_expired_run_id_raises_expired_or_conflict_depending_on_task() -> None:
     store = InMemoryCheckpointStore()
     pipeline = Pipeline([Step("write", lambda ctx: "text")])
     await coordinator(store, pipeline).run(TASK)

@@ -154,7 +154,7 @@ async def test_pipeline_verifier_cannot_overrule_step_verifier() -> None:
     assert (result.status, result.steps[0].attempts) == ("waiting", 2)
 
 
-async def test_exception_in_second_opinion_is_a_fault() -> None:
+async def test_exception_in_second_opinion_counts_as_verifier_failure() -> None:
     class Breaks(RulesVerifier):
         async def second_opinion(
             self, request: VerifyInput, previous: str
@@ -170,7 +170,7 @@ async def test_exception_in_second_opinion_is_a_fault() -> None:
     )
 
 
-async def test_objective_rejection_by_either_verifier_skips_approval() -> None:
+async def test_objective_rejection_by_either_verifier_fails_run_without_review() -> None:
     facts, opinion = CompletenessVerifier(values=["thanks"]), wants("interest")
     for own, general, status in [
         (facts, opinion, "failed"),

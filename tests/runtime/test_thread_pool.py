@@ -128,7 +128,7 @@ async def test_queued_sync_steps_warn_once(caplog: pytest.LogCaptureFixture) -> 
 
 
 @pytest.mark.parametrize(("max_concurrency", "warnings"), [(None, 1), (2, 0)])
-async def test_map_warns_only_at_its_default_limit(
+async def test_map_warns_about_concurrency_limit_only_when_it_is_the_default(
     max_concurrency: int | None,
     warnings: int,
     monkeypatch: pytest.MonkeyPatch,

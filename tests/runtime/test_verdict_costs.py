@@ -131,7 +131,7 @@ async def test_verdict_in_flight_is_charged_when_run_is_cancelled() -> None:
     assert result.cost.tokens > 1_010 + 400
 
 
-async def test_panel_is_charged_for_cancelled_calls() -> None:
+async def test_cancelled_call_of_quorum_verifier_makes_total_price_unknown() -> None:
     slow = Model(gate=asyncio.Event())
 
     async def fast(system: str, user: str) -> Any:
@@ -152,7 +152,7 @@ async def test_panel_is_charged_for_cancelled_calls() -> None:
 # --- repeated verdicts ---
 
 
-async def test_cached_verdict_is_free_and_marked_in_certificate() -> None:
+async def test_cached_verdict_is_free_and_logged_as_cached() -> None:
     model = Model()
     verifier = CachedVerifier(judge(model), across_runs=True)
     for turn in range(2):
@@ -258,7 +258,7 @@ async def test_step_spending_reduces_budget_for_its_verdict() -> None:
     assert (result.success, result.cost.tokens) == (True, 3_010)
 
 
-async def test_windowed_verification_stays_within_budget() -> None:
+async def test_verifying_long_output_in_chunks_stays_within_budget() -> None:
     model = Model()
     verifier = judge(model, window_chars=2_000, window_overlap_chars=0)
     result = await run(
@@ -310,7 +310,7 @@ HIGH = [Step("a", text, criticality=Criticality.HIGH)]
 FRESH = FreshCalibration(max_age_days=30, min_cases=20)
 
 
-async def test_high_step_certificate_records_calibration_version() -> None:
+async def test_verdict_on_high_criticality_step_records_calibration_version() -> None:
     made = await calibration(Model())
     verifier = TieredVerifier(l3=CalibratedVerifier(judge(Model()), made))
     result = await run(HIGH, verifier, require_calibration=FRESH)
@@ -347,7 +347,7 @@ async def test_wrap_rejects_missing_or_stale_calibration() -> None:
         wrap(Pipeline(HIGH), verifier=TieredVerifier(), store="memory", require_calibration=FRESH)
 
 
-async def test_calibration_is_required_for_all_tiers_of_high_steps_only() -> None:
+async def test_only_high_criticality_steps_need_calibration_for_every_tier() -> None:
     assert (await run([Step("a", text)], judge(Model()), require_calibration=FRESH)).success
     made = await calibration(Model())
     tiers = TieredVerifier(l2=judge(Model()), l3=CalibratedVerifier(judge(Model()), made))

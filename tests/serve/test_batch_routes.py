@@ -28,7 +28,7 @@ async def post(server: Served, action: str, token: str = "", code: int = 202, **
     return response.json()
 
 
-async def test_batch_status_causes_and_rows() -> None:
+async def test_batch_routes_return_status_failure_causes_and_rows() -> None:
     async with served(drives=False) as server:
         for path in ("", "/causes", "/rows", "/rows?id=1", "/rows?sort=cost&after=3"):
             assert (await server.client.get(PATH + path)).status_code == 404
@@ -114,7 +114,7 @@ def two_reviewers(approval: Approval) -> int:
     return 2
 
 
-async def test_approval_obeys_the_approvers_and_the_displayed_digest() -> None:
+async def test_row_approval_requires_enough_reviewers_and_matching_output_digest() -> None:
     second, line = new_token("second", ["operate"])
     async with served(
         drives=False, tokens=f"{TOKENS};{line}", token=BOSS, approvers=f"{__name__}:two_reviewers"

@@ -29,7 +29,7 @@ def file(tmp_path: Path) -> Path:
     return tmp_path / "cases.jsonl"
 
 
-async def test_cases_are_paginated_and_labels_reach_cli(
+async def test_cases_are_paginated_and_posted_labels_are_visible_in_cli(
     file: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     async with served(cases=file) as server:

@@ -73,14 +73,14 @@ def test_pipelines_with_same_fingerprint_are_rejected() -> None:
 
 
 def test_local_host_rejects_isolated_steps() -> None:
-    with pytest.raises(InvalidConfig, match="isolate must be left unset without a cluster"):
+    with pytest.raises(InvalidConfig, match="sets isolate=, which requires a cluster"):
         LocalHost(Client(InMemoryCheckpointStore()), {"alone": load_reference(f"{HERE}:alone")})
 
 
 # Runs.
 
 
-async def test_submit_follow_approve_and_read_run() -> None:
+async def test_run_can_be_submitted_streamed_approved_and_read() -> None:
     async with served() as server:
         client = server.client
         answer = await client.post(
@@ -273,7 +273,7 @@ async def test_runs_are_cancelled_denied_and_forked() -> None:
             refused(await client.post(f"/v1/runs/{path}", json=body), 409, kind)
 
 
-async def test_retry_cancelled_or_failed_run() -> None:
+async def test_cancelled_or_failed_run_can_be_retried() -> None:
     async with served() as server:
         client = server.client
         await server.submit("slow", run_id="slow")
@@ -846,7 +846,7 @@ async def test_approvals_do_not_carry_over_to_next_output() -> None:
 
 
 @pytest.mark.parametrize("asked_to_run", [False, True])
-async def test_approval_applies_only_to_output_seen_by_rule(
+async def test_approval_is_rejected_if_output_changes_while_approvers_rule_runs(
     asked_to_run: bool,
 ) -> None:
     """The run may produce another output while the approvers rule is still running."""

@@ -103,7 +103,7 @@ class Kit:
         self._clock = 0
 
     def tools(self, depth: int) -> list[str]:
-        """Return the names of an agent's tools, without `delegate`."""
+        """Return the tool names of the agent at `depth`, except for tools that run a sub-agent."""
         return sorted(
             tool for at, tool in self._tools if at == depth and not tool.startswith("delegate")
         )

@@ -38,7 +38,7 @@ _LIMITS = Limits(max_claims=1_000, max_worker_losses=1_000)
 
 @dataclass
 class ConformanceReport:
-    """The results for any number of agents. Reports can be added.
+    """The conformance results of any number of agents. Combine reports with `+`.
 
     Attributes:
         agents: The number of agents.

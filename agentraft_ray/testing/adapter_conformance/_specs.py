@@ -66,8 +66,8 @@ class AgentSpec:
 
     Attributes:
         turns: The tool calls of the top-level agent.
-        interruptions: Assigned in rotation to the calls that the bare run made, so that every call
-            is interrupted once.
+        interruptions: The kinds of interruption. They are assigned in rotation to the calls that
+            the agent makes without AgentRaft, so that every call is interrupted once.
         stateful: Whether tools change a per-run state that the instructions show.
         clock: Whether the instructions show the time.
         long_arguments: Whether arguments differ only after their first 2,500 characters.
@@ -145,7 +145,7 @@ _TOOL_FEATURES = {
 
 
 def _consistent(turns: Turns) -> Turns:
-    """Remove or align repeated calls so that the turns have one deterministic outcome.
+    """Drop repeated tool calls, or make them identical, so that the agent is deterministic.
 
     Otherwise the outcome would depend on timing, even without AgentRaft, or on whether a repeated
     payment needs a second approval.

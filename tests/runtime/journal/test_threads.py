@@ -39,7 +39,7 @@ async def test_effect_outlives_the_event_loop_of_its_step() -> None:
     assert (result.output, payments) == ("receipt", ["paid"])
 
 
-async def test_suspension_does_not_fail_sync_effect() -> None:
+async def test_sync_effect_can_wait_for_a_human_answer_without_failing() -> None:
     async def step(ctx: Any) -> str:
         return await ctx.once(
             "pay", lambda idempotency_key: f"paid to {ctx.ask('To whom?')}", keyed=True
@@ -67,7 +67,7 @@ async def test_nested_sync_calls_share_a_thread_slot() -> None:
     "error", [StopIteration(), concurrent.futures.CancelledError(), SystemExit(2)], ids=repr
 )
 @pytest.mark.parametrize("caller", ["async", "sync", "own loop"])
-async def test_special_exception_in_a_thread_fails_the_call(
+async def test_stop_iteration_cancellation_or_exit_in_a_thread_raises_call_failed(
     caller: str, error: BaseException
 ) -> None:
     def fail() -> str:

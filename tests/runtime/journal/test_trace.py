@@ -129,7 +129,7 @@ async def test_trace_lists_every_kind_of_call() -> None:
     ]
 
 
-async def test_generated_results_are_not_sources() -> None:
+async def test_model_generated_results_do_not_count_as_evidence() -> None:
     verifier = Recording()
 
     async def writer(ctx: StepContext) -> str:
@@ -210,7 +210,7 @@ async def test_client_reads_the_latest_attempt_of_a_failed_or_waiting_run() -> N
     ]
 
 
-async def test_blamed_step_keeps_its_trace_and_effects_through_rollback() -> None:
+async def test_step_suspected_of_a_later_error_keeps_its_effects_after_rollback() -> None:
     requests: list[VerifyInput] = []
 
     class Blaming(Verifier):
@@ -439,7 +439,7 @@ def test_failing_redaction_masks_everything(redact: Any, caplog: pytest.LogCaptu
     assert "4111" not in caplog.text
 
 
-def test_arguments_that_cannot_be_stored_are_replaced() -> None:
+def test_arguments_that_cannot_be_stored_become_placeholders() -> None:
     cycle: list[Any] = [1]
     cycle.append(cycle)
     payload = ArgumentEncoder(None, 200).encode(
@@ -454,7 +454,7 @@ def test_arguments_that_cannot_be_stored_are_replaced() -> None:
     }
 
 
-def test_result_view_does_not_duplicate_result_text() -> None:
+def test_trace_entry_does_not_store_the_result_text_twice() -> None:
     text = "A long response. " * 100
     output, view = (
         encode_output({"parts": [{"kind": "text", "content": text}]}),
@@ -501,7 +501,7 @@ async def test_verifier_of_a_call_sees_its_arguments_and_earlier_work() -> None:
     )
 
 
-async def test_arguments_of_a_verified_call_reach_grounding_and_prompts() -> None:
+async def test_call_arguments_count_as_sources_and_appear_in_verifier_prompts() -> None:
     request = VerifyInput(
         TASK, Step("draft", str), "The desk costs 934 EUR.", arguments={"price": 934}
     )
