@@ -1,8 +1,8 @@
 """The store actor and the store client that every process of a cluster uses.
 
 Processes read and write run logs directly on the server through `ClusterStore`, so runs never wait
-for the actor. Leases, documents and deletions go through the actor, which also archives finished
-runs, as does every store object that renews leases.
+for the actor. Leases, documents and deletions go through the actor. Every store object that renews
+leases also archives finished runs, and that includes the actor's store.
 
 The actor is stateless. All guarantees come from the store (`checkpoint/`), and callers resend their
 requests after a crash. The actor returns AgentRaft errors as values instead of raising them.

@@ -71,7 +71,10 @@ class LeaseWatch:
         self._lapses_seen = 0
 
     def is_late(self) -> bool:
-        """Return True if others may now own this coordinator's runs, so no step may start."""
+        """Return True if this coordinator's lease is overdue, was revoked or has lapsed.
+
+        Another coordinator may then own its runs, so no step may start.
+        """
         return (
             self._owner.is_late or self._owner.is_revoked or self._owner.lapses != self._lapses_seen
         )
@@ -329,7 +332,7 @@ class CoordinatorActor(ControlledActor):
         return encode(None if live is None else await live.outputs.fetch_call(position))
 
     async def resume(self, run_ids: list[str], definition: bytes = b"") -> bool:
-        """Claim waiting runs again and resume them, recovering them from the store if necessary.
+        """Take ownership of waiting runs and resume them, loading them from the store if needed.
 
         Args:
             run_ids: The runs to resume.
@@ -405,7 +408,7 @@ class CoordinatorActor(ControlledActor):
                 self._spawn(self._recover_own())
 
     async def _open(self) -> bool:
-        """Open the store, acquire the lease, and return True if there was a predecessor.
+        """Open the store, acquire the lease, and return True if the shard had an earlier owner.
 
         Retries for as long as the store is unreachable or full.
         """
@@ -424,7 +427,7 @@ class CoordinatorActor(ControlledActor):
                 return is_restart
 
     async def _recover_own(self) -> None:
-        """Resume the runs of this coordinator's previous incarnation."""
+        """Resume the runs that this coordinator owned before it restarted."""
         while True:
             try:
                 found = await self.shards.sweep(self.settings.index)
@@ -587,7 +590,7 @@ class CoordinatorActor(ControlledActor):
 
 
 def _client_prefix(settings: CoordinatorSettings, index: int) -> str:
-    """Return the client name prefix that all incarnations of a coordinator share."""
+    """Return the prefix of a coordinator's client name, which stays the same across restarts."""
     return f"{settings.deployment}/{index}:"
 
 
@@ -615,7 +618,7 @@ def _reply(run_id: str, answer: bool | AgentRaftError | None) -> SubmissionAccep
 
 @dataclass(frozen=True, slots=True)
 class _RemoteFollower:
-    """The `Follower` that queues notifications for a client program."""
+    """A subscriber to runs that queues their notifications for a client program."""
 
     subscriptions: Subscriptions
     client: str

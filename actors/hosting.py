@@ -307,10 +307,10 @@ class LoggedOutputs:
         return self._runs.task(self._run_id)
 
     def data_to_verify(self, payload: Payload, position: int) -> tuple[bytes, str]:
-        """Return the bytes of an output to verify, and the verifier that passed it before.
+        """Return the bytes of an output to verify, and the name of its earlier verifier.
 
-        If `position` is negative, `payload` is read and the verifier name is "". Otherwise both
-        come from the commit record at that log position.
+        If `position` is negative, the output is new: the bytes come from `payload`, and the name is
+        "". Otherwise the bytes and the name come from the commit record at that log position.
         """
         # This lookup does not need the run's state.
         outputs = RunOutputs(

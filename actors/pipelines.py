@@ -137,7 +137,7 @@ T = TypeVar("T", bound=_Loaded)
 
 
 def forget_oldest(loaded: dict[bytes, T], max_count: int, max_bytes: int) -> list[bytes]:
-    """Evict the oldest entries until the limits are met, and return their keys.
+    """Evict the oldest pipelines from `loaded` until the limits are met, and return their keys.
 
     The newest entry is never evicted.
     """

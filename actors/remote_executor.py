@@ -213,9 +213,9 @@ class RemoteExecutor:
 
 
 def _is_answer_to(command: RunStep | Verify, reply: Answered) -> bool:
-    """Return True if a reply matches its request's call and kind.
+    """Return True if a reply has the call id of its request and is of the expected type.
 
-    The check prevents step code from making its worker send a verdict.
+    The check prevents step code from forging a verdict through its worker.
     """
     return reply.event.call == command.call and (type(reply.event) is VerdictReturned) == (
         type(command) is Verify

@@ -29,7 +29,7 @@ _OTHERS_WATCHED_S = 60.0
 class ShardWatch:
     """A monitor that registers one shard's owner and adopts the runs of dead shards.
 
-    Ownership is decided only by the claim in the store, never by this class. An owner's id starts
+    Only the store decides who owns a run, never this class. An owner's id starts
     with the id of its cluster.
 
     `disown` makes the workers drop a lost coordinator's requests before its runs are taken over.
@@ -69,10 +69,11 @@ class ShardWatch:
         self._wanted: set[bytes] | None = set()
 
     async def begin(self, owner: str) -> bool:
-        """Register this shard's owner, revoke its predecessor, and return True if one existed.
+        """Register this shard's owner, and return True if it had a previous owner.
 
-        Ray has given the predecessor's name to this actor, so a predecessor that still runs is a
-        zombie. It cannot renew its lease, and its appends are rejected once its runs are claimed.
+        The previous owner's lease is revoked, because Ray has given its name to this actor. If that
+        process still runs, it cannot renew its lease, and its log writes are rejected once its runs
+        are taken over.
         """
         stored = (await self._store.document(self._owner_document(self._index)) or b"").decode()
         # If this coordinator is already the stored owner, this is a retry after a store failure.
@@ -85,7 +86,7 @@ class ShardWatch:
         return bool(self._predecessor)
 
     async def save_groups(self, groups: dict[str, list[str]]) -> None:
-        """Save the workers of each group for the next incarnation.
+        """Save the workers of each group, for this coordinator to load after a restart.
 
         Ray restarts a coordinator with its original arguments, which may be out of date.
         """
@@ -139,7 +140,7 @@ class ShardWatch:
         return adoption.adopted
 
     async def watch_others(self) -> None:
-        """Poll the other coordinators' leases forever, and take over when one stays expired."""
+        """Poll the other coordinators forever, and take over runs whose lease stays expired."""
         missing: dict[int, str] = {}
         for turn in itertools.count():
             await asyncio.sleep(self._poll_s)

@@ -101,8 +101,8 @@ class RestartHistory:
 class Child:
     """The supervisor's state for one child.
 
-    `incarnation` is "" until a new process has responded. If `stopped_until_s` is set, the child is
-    not recreated before that time.
+    `incarnation` is the random id of the child's process, or "" until a new process has responded.
+    If `stopped_until_s` is set, the child is not recreated before that time.
     """
 
     born_at_s: float
@@ -118,8 +118,8 @@ class Child:
 class HealthCheck:
     """The result of one health check of a child.
 
-    It holds the pong, if any, whether the child is permanently gone or restarting, and its
-    statistics if they were requested.
+    It holds the response to the ping, if any, whether the child is permanently gone or restarting,
+    and its statistics if they were requested.
     """
 
     pong: Pong | None = None

@@ -232,7 +232,10 @@ class VerifierActor(RequestActor):
         )
 
     def failed(self, request: Request, error: BaseException) -> Reply:
-        """Build the reply for an unreadable output or a verifier that aborted its own task."""
+        """Build the reply for a verification that raised an exception.
+
+        If the store is unavailable, the request is declined. Any other error is a verifier fault.
+        """
         if isinstance(error, StoreUnavailable):
             return Returning(request.message.ticket, str(error))
         return self._fault(request, described(error))

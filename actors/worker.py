@@ -69,7 +69,7 @@ __all__ = ["WorkerActor", "WorkerSettings"]
 
 
 class LentSlots:
-    """The slots that steps have released while they wait for child runs.
+    """The concurrency slots that steps have released while they wait for child runs.
 
     Use it only from the worker's event loop.
     """
@@ -106,8 +106,8 @@ class LentSlots:
 class CoordinatorRecorder:
     """A `Recorder` that sends a step's calls to the coordinator of its run.
 
-    Lost calls are retried until the step is cancelled. A successor coordinator cancels the step
-    before it restarts it.
+    If the coordinator is unreachable, the request is retried until the step is cancelled. A
+    coordinator that takes over the run cancels the step before restarting it.
     """
 
     __slots__ = ("_call", "_children", "_peer", "_run_id")
@@ -123,7 +123,10 @@ class CoordinatorRecorder:
     async def record(
         self, events: tuple[InnerCall, ...], cost: Cost, sequence: int
     ) -> CallAcknowledged | None:
-        """Record calls in the run's log, and return None if the step is no longer wanted."""
+        """Record calls in the run's log, and return the coordinator's acknowledgement.
+
+        Return None if the run is no longer waiting for this step.
+        """
         answer: CallAcknowledged | None = decode(
             await self._request(
                 "record", encode(StepCalled(self._call, 0, events, cost, sequence))

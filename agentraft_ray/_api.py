@@ -366,7 +366,7 @@ def pipeline_factory(
     def child(pipeline: Pipeline) -> Coordinator:
         """Return a coordinator for a child pipeline.
 
-        The child has its own threads, because the waiting parent step occupies one.
+        The child has its own threads, because the waiting parent step occupies a thread.
         """
         inner = compile_pipeline(pipeline, compiled.verifier, compiled.child_settings)
         return coordinator_of(inner, store, cipher, on_event, lease_ttl_s=client.lease_ttl_s)
@@ -501,16 +501,16 @@ def _check_placement(pipeline: Pipeline) -> None:
     isolated = [step.name for step in pipeline.block if step.isolate is not None]
     if isolated:
         raise InvalidConfig(
-            f"isolate must be left unset without a cluster, got it on step {isolated[0]!r}. Pass "
-            "cluster= to wrap(), or remove it."
+            f"Step {isolated[0]!r} sets isolate=, which requires a cluster. Pass cluster= to "
+            "wrap(), or remove isolate=."
         )
     placed = [
         step.name for step in pipeline.block if step.num_cpus or step.num_gpus or step.resources
     ]
     if placed:
         raise InvalidConfig(
-            "num_cpus, num_gpus and resources must be left unset without a cluster, got them on "
-            f"step {placed[0]!r}. Pass cluster= to wrap(), or remove them."
+            f"Step {placed[0]!r} sets num_cpus, num_gpus or resources, which require a cluster. "
+            "Pass cluster= to wrap(), or remove these arguments."
         )
 
 

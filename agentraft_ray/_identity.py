@@ -33,8 +33,9 @@ GENESIS = bytes(_DIGEST_BYTES)
 class OwnerToken(NamedTuple):
     """The fencing token of the coordinator that may append to a run's log.
 
-    The epoch is a counter that increases each time the run is claimed. Both fields are compared,
-    because an epoch can repeat after a failover but the random owner id cannot.
+    The epoch is a counter that increases each time a coordinator takes ownership of the run. Both
+    fields are compared, because an epoch can repeat after a failover but the random owner id
+    cannot.
     """
 
     epoch: int
@@ -89,14 +90,15 @@ def digest_of_parts(*parts: bytes) -> bytes:
 
 
 def chain(head: bytes, stored: bytes) -> bytes:
-    """Return the head hash of a log after `stored` is appended, given its previous head hash."""
+    """Return the next hash of a log's hash chain, from the previous hash and a new record."""
     return sha256(head + stored).digest()
 
 
 def idempotency_key(run_id: str, step: str, lineage: int, attempt: int | None = None) -> str:
     """Return the key (32 hex digits) that a step passes to external services.
 
-    The key is the same for all attempts of the step, unless `attempt` is given.
+    The key is the same for all attempts of the step, unless `attempt` is given. It changes with
+    `lineage`, which increases each time the step is rolled back.
     """
     text = f"{run_id}\n{step}\n{lineage}" + ("" if attempt is None else f"\n{attempt}")
     return sha256(text.encode()).hexdigest()[:32]

@@ -1,4 +1,4 @@
-"""Checks that keep a step from running real effects or runs during an evaluation."""
+"""Checks that prevent real side effects and durable runs during a fault injection evaluation."""
 
 from __future__ import annotations
 
@@ -31,16 +31,16 @@ def evaluation_process() -> Iterator[None]:
 
 
 def reject_real_effect(name: str) -> None:
-    """Raise NonRetryableError if an effect would really run during an evaluation."""
+    """Raise NonRetryableError during an evaluation, in which side effects must not run."""
     if _is_evaluation_process or in_evaluation.get():
         raise NonRetryableError(
-            f"The effect {name!r} must not run during an evaluation. Pass the step's own context, "
-            "and start other pipelines with ctx.run."
+            f"The effect {name!r} must not run during an evaluation. Pass the step's own context "
+            "to the effect so that it can be stubbed, and start other pipelines with ctx.run."
         )
 
 
 def reject_in_evaluation(action: str) -> None:
-    """Raise NonRetryableError if the calling code belongs to an evaluated step."""
+    """Raise NonRetryableError if called from a step that is running in an evaluation."""
     if in_evaluation.get():
         raise NonRetryableError(
             f"an evaluated step must not {action}. Start other pipelines with ctx.run."

@@ -1,8 +1,8 @@
 """The breaker actor, which owns the state of all circuit breakers and rate limits of a cluster.
 
-State changes and probes are saved to the store before any client learns of them. Outcomes in closed
-scopes are saved within a second. While the store is unavailable, the actor works from memory, and
-`stats` shows it.
+State changes and probes are saved to the store before any client learns of them. Successes and
+failures that leave a breaker closed are saved within a second. While the store is unavailable, the
+actor works from memory, and `stats` shows it.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ class Documents(Protocol):
 
 
 class BreakerActor(ControlledActor):
-    """The actor that holds all circuit breakers of a cluster, by policy and scope.
+    """The actor that holds all circuit breakers of a cluster, by policy and name (scope).
 
     Args:
         settings: An encoded `BreakerSettings`.
@@ -277,8 +277,8 @@ class BreakerActor(ControlledActor):
     def _document(self) -> bytes:
         """Return the compressed snapshot of all breakers.
 
-        If the full snapshot is too large, outcome windows are omitted. Open breakers are always
-        kept.
+        If the full snapshot is too large, the recent successes and failures are omitted. Open
+        breakers are always kept.
         """
         data = b""
         for lean in (False, True):
@@ -345,7 +345,8 @@ def _state_of(status: ScopeStatus, now_s: float) -> ScopeState:
 def _snapshot(breakers: ScopedBreakers, *, lean: bool) -> dict[str, Any]:
     """Return the breaker state as plain data.
 
-    A lean snapshot omits outcomes and contains only scopes that have been open at some time.
+    If `lean` is set, recent successes and failures are omitted, and so are the breakers that have
+    never opened.
     """
     plain = breakers.snapshot()
     if lean:
@@ -360,7 +361,9 @@ def _snapshot(breakers: ScopedBreakers, *, lean: bool) -> dict[str, Any]:
 
 
 def statuses_in(document: bytes, now_s: float) -> dict[str, tuple[ScopeStatus, int, int]]:
-    """Return the status of each scope in a stored breaker snapshot.
+    """Return the status of each circuit breaker in a stored snapshot, by breaker name.
+
+    Each value holds the status, the recent failure count and the recent outcome count.
 
     Raises:
         InvalidConfig: The snapshot has an unsupported version.

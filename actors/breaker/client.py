@@ -38,7 +38,7 @@ _UNKNOWN_GENERATION = -1
 class _Batch:
     """The events to send in one request to the breaker actor.
 
-    `unconfirmed` holds the scopes whose state the request may change.
+    `unconfirmed` holds the names of the breakers whose state the request may change.
     """
 
     outcomes: dict[str, deque[tuple[LocalPermit, bool]]] = field(default_factory=dict)
@@ -211,7 +211,10 @@ class ClusterBreakers:
             )
 
     def _invalidate(self, scope: str) -> None:
-        """Make attempts in this scope wait until the actor has applied the pending events."""
+        """Mark a breaker's cached state as stale.
+
+        Permit requests for that breaker wait until the actor has applied the pending events.
+        """
         self._pending.unconfirmed.add(scope)
         self._wanted.set()
 
@@ -283,8 +286,8 @@ class ClusterBreakers:
     ) -> list[tuple[LocalPermit, bool]]:
         """Return the outcomes to report, omitting successes that cannot affect the breaker.
 
-        A healthy scope keeps one success, which ends a series of failures reported by another
-        client.
+        Even for a breaker without recent failures, one success is reported, because it may end a
+        series of failures that another client has reported.
         """
         if any(failed for _, failed in outcomes):
             return list(outcomes)

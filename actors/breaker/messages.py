@@ -26,7 +26,7 @@ class BreakerSettings(msgspec.Struct, frozen=True):
 
 
 class ProbeRequest(msgspec.Struct, frozen=True, array_like=True):
-    """A request to let an attempt probe its scope's breaker.
+    """A request to run a step attempt as the trial call (probe) of a circuit breaker.
 
     The request is granted if the breaker is half-open and has no probe in flight.
     """
@@ -40,7 +40,8 @@ class ProbeRequest(msgspec.Struct, frozen=True, array_like=True):
 class SyncRequest(msgspec.Struct, frozen=True, array_like=True):
     """The events that a client has collected since its previous request.
 
-    The request is idempotent: each attempt is counted once and receives the same probe.
+    Resending the request is safe: each attempt is counted once, and a repeated probe request gets
+    the same permit. A scope is the name of one circuit breaker.
 
     Attributes:
         policy: An encoded `BreakerPolicy`.
@@ -59,7 +60,7 @@ class SyncRequest(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ScopeState(msgspec.Struct, frozen=True, array_like=True):
-    """The breaker state of one scope.
+    """The state of one circuit breaker.
 
     `retry_in_s` is the remaining cooldown if the breaker is open, and the time until the probe
     expires if it is half-open.
@@ -71,12 +72,15 @@ class ScopeState(msgspec.Struct, frozen=True, array_like=True):
 
 
 class SyncReply(msgspec.Struct, frozen=True, array_like=True):
-    """The state of all scopes of a policy, after the request has been applied.
+    """The state of a policy's circuit breakers after a `SyncRequest` has been applied.
+
+    A scope is the name of one breaker. Its generation is a number that changes when the breaker
+    opens, closes or grants a probe.
 
     Attributes:
         first_generation: The generation of all scopes that are not in `scopes`. They are closed.
         scopes: The scopes that have been open at some time.
-        healthy: The reported scopes whose windows hold only successes, so that more successes
+        healthy: The reported scopes whose recent outcomes are all successes, so that more successes
             change nothing.
         probes: The probes that were granted.
     """

@@ -28,11 +28,11 @@ class _HeldPermit(NamedTuple):
 
 
 class ClusterGuard:
-    """An `EndpointGuard` backed by the cluster's breaker actor.
+    """The circuit breakers of model endpoints, backed by the cluster's breaker actor.
 
     Permits are issued locally while a breaker is closed. The actor decides when a breaker opens and
-    which request probes it. `client` identifies this incarnation of the process. Use an instance
-    from one event loop only.
+    which request probes it. `client` identifies this process and changes when it restarts. Use an
+    instance from one event loop only.
     """
 
     def __init__(
@@ -112,6 +112,6 @@ class ClusterGuard:
             self._release_unused(breakers, event)
 
     def _release_unused(self, breakers: ClusterBreakers, event: _Event) -> None:
-        """Release an unused permit. Otherwise the scope would wait until its probe expires."""
+        """Release an unused permit, so that a half-open breaker need not wait for it to expire."""
         if isinstance(event, PermitGranted):
             breakers.settle(event.permit, "released", self._clock())

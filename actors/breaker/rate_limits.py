@@ -101,7 +101,7 @@ class ClusterPermits(Permits):
         return bool(self._waiting)
 
     def message_received(self, message: bytes) -> None:
-        """Grant the waiting ticket whose number the actor has sent."""
+        """Grant the waiting permit request whose number the breaker actor has sent."""
         if (ticket := self._waiting.pop(decode(message, int), None)) is not None:
             ticket.grant()
 

@@ -1,7 +1,8 @@
 """The fleet logic of a verifier actor.
 
-It holds the controller's table, runs deployed verifiers, and compares shadow versions with live
-ones.
+The fleet is the cluster's set of model servers and deployed verifiers. This module keeps the fleet
+controller's routing table, runs the deployed verifiers, and compares the verdicts of trial (shadow)
+versions with those of the live versions.
 """
 
 from __future__ import annotations
@@ -49,9 +50,9 @@ _DEFAULT_TIMEOUT_S = Limits().verifier_timeout_s
 
 
 class FleetMember:
-    """A verifier actor's implementation of `Engines` and `DeployedVerifiers`.
+    """A verifier actor's access to the cluster's model servers and deployed verifiers.
 
-    Use an instance from one event loop only.
+    It implements `Engines` and `DeployedVerifiers`. Use an instance from one event loop only.
     """
 
     def __init__(self, peer: Callable[[str], Peer]) -> None:
@@ -130,7 +131,10 @@ class FleetMember:
     def shadow(
         self, name: str, live: str, request: VerifyInput, verdict: VerificationResult
     ) -> None:
-        """Run the shadow version, if any, in the background and compare it with `verdict`."""
+        """Run the verifier's trial (shadow) version, if any, in the background.
+
+        Its verdict is only compared with `verdict`, which the live version returned.
+        """
         version = self._table.shadows.get(name)
         if version is None or verdict.kind not in GIVEN:
             return

@@ -86,11 +86,11 @@ class FleetTable(msgspec.Struct, frozen=True):
 
     Attributes:
         revision: Increases with every change.
-        routes: The route of each server key.
+        routes: The ready replicas of each model server, by `EngineSettings.key`.
         versions: The pickled verifier of each version, including versions that are about to be
             used.
-        live: The version that decides, by verifier name.
-        shadows: The shadow version, by verifier name.
+        live: The version whose verdicts are used, by verifier name.
+        shadows: The trial version whose verdicts are only compared, by verifier name.
     """
 
     revision: int = 0
@@ -116,7 +116,7 @@ class CommandReply(msgspec.Struct, frozen=True):
 
 
 class ShadowResults(msgspec.Struct):
-    """The results of comparing a shadow version with the live version.
+    """The results of comparing a verifier's trial (shadow) version with its live version.
 
     The keys of `counts` are field names of `ShadowStatus`.
     """
@@ -149,7 +149,7 @@ class FleetReport(msgspec.Struct, frozen=True):
     """A verifier actor's response to a `FleetUpdate`.
 
     Attributes:
-        revision: The revision of its table.
+        revision: The revision of the actor's `FleetTable`.
         required: The models of the pipelines that it has loaded.
         queue_depths: The mean number of waiting and running requests for each model since the
             previous report.

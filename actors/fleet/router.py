@@ -98,7 +98,7 @@ class _Queue:
 
 
 class Router:
-    """The cluster implementation of `Engines`.
+    """A router that sends scoring requests to the model replicas of a cluster.
 
     Scoring has no side effects, so a request is resent if its replica is lost. `peer` returns the
     actor with a given name. Use an instance from one event loop only.

@@ -60,7 +60,7 @@ class ModelStatus(msgspec.Struct, frozen=True):
 
 
 class Disagreement(msgspec.Struct, frozen=True):
-    """An output that only one of two versions passed.
+    """An output on which a verifier's live version and trial (shadow) version disagreed.
 
     Attributes:
         task_id: The id of the task, which is the run id unless another one was given.
@@ -78,7 +78,10 @@ class Disagreement(msgspec.Struct, frozen=True):
 
 
 class ShadowStatus(msgspec.Struct, frozen=True):
-    """A shadow version, compared with the live version since either of them changed.
+    """A comparison of a verifier's trial (shadow) version with its live version.
+
+    The shadow version's verdicts do not affect runs. The counts restart when either version
+    changes.
 
     Attributes:
         version: The id of the shadow version.
@@ -110,7 +113,7 @@ class VerifierStatus(msgspec.Struct, frozen=True):
     """A deployed verifier.
 
     Attributes:
-        version: The id of the live version, as it appears in certificates.
+        version: The id of the live version, as it appears in the verdicts in a run's log.
         identity: Its name and settings.
         shadow: The shadow version, if any.
     """

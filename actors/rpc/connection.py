@@ -184,7 +184,10 @@ class Connection(FrameProtocol):
         return not all(result.done() for result in self._calls.values())
 
     def _may_wait(self) -> bool:
-        """Return True if this end is waiting for the peer, or may wait without sending first."""
+        """Return True while the connection must be watched for a silent peer.
+
+        That is while a call is pending or, for a channel, always.
+        """
         return self._is_waiting()
 
     async def _watch_silence(self) -> None:

@@ -1,9 +1,9 @@
 """Messages between actors, and between client programs and coordinators.
 
-Messages are plain values encoded with msgpack, and are never pickled. A *ticket* numbers a request
-within one incarnation of a coordinator. Requests and replies are sent in batches, but a reply is
-sent when its own work is done, without waiting for the rest of its batch. Messages are never
-stored: the log has its own records (`_protocol/records.py`).
+Messages are plain values encoded with msgpack, and are never pickled. A *ticket* is the number of a
+request, which is unique until its coordinator restarts. Requests and replies are sent in batches,
+but a reply is sent when its own work is done, without waiting for the rest of its batch. Messages
+are never stored: the log has its own records (`_protocol/records.py`).
 """
 
 from __future__ import annotations
@@ -72,9 +72,9 @@ class Caching(_Message, frozen=True):
     """The instruction to cache the data of a request; see `run_cache`.
 
     Attributes:
-        version: The run's submission time (its id may be reused), the number of its ownership
-            period (epoch), and its number of rollbacks. Within one version, the task and the
-            committed outputs never change.
+        version: The run's submission time (because run ids may be reused), its epoch (a counter
+            that increases with each new owner), and its number of rollbacks. Within one version,
+            the task and the committed outputs never change.
         task_bytes: The size of the task.
         digests: The digests of the parents' outputs, in the order of `parents`.
         evicted: The runs to remove from the cache first.
@@ -145,7 +145,7 @@ class DefinitionMissing(_Message, frozen=True, tag=4):
 
 
 class Returning(_Message, frozen=True, tag=5):
-    """A reply that returns an unexecuted request, which should go to another process.
+    """A reply that declines a request, so that the client sends it to another process.
 
     The receiver is shutting down, or cannot process the request for the reason in `why`.
     """
@@ -223,7 +223,8 @@ class RunSubmission(_Message, frozen=True):
         listening: Whether the client wants the run's events.
         trace: The context of the submitting span, or "" without tracing.
         budget: The budget of a new run, or None to use the definition's budget.
-        passive: See `RunRequest`.
+        passive: Whether to avoid taking ownership of the run while it waits for an operator, or for
+            a decision under another live owner.
     """
 
     run_id: str

@@ -78,7 +78,7 @@ class Pool:
         advice: Appended to the warning that all peers are full.
         timings: The intervals and timeouts.
         is_late: Returns True while the coordinator's lease renewal is overdue. Nothing is sent
-            then, because others may own its runs.
+            then, because another coordinator may own its runs.
         good_for_s: A peer returns requests that arrive later than this after they were sent,
             because the sender may have been suspended. 0 means no limit.
         confirm: Awaited before sending on a reopened channel. The peer may have closed the old
@@ -283,7 +283,7 @@ class Pool:
     def _preferred(
         self, free: Sequence[PoolPeer]
     ) -> tuple[dict[PoolPeer, list[AnyRequest]], list[AnyRequest]]:
-        """Take the requests that prefer a peer from the head of the queue.
+        """Dequeue the next requests whose data a peer has cached, and assign them to that peer.
 
         Returns:
             The requests for each free peer, and the requests whose peer is free again within
@@ -580,10 +580,10 @@ class PoolPeer:
             self.pool.on_replies(good)
 
     def _pause(self, why: str) -> None:
-        """Pause a peer that returned requests, so that they do not bounce back and forth.
+        """Stop sending for a while to a peer that declined requests.
 
         If the peer gave a reason (`why`), the pause doubles each time, because every request that
-        it returns has wasted seconds there.
+        it declines has been delayed by seconds.
         """
         if self._is_paused:
             return

@@ -110,7 +110,7 @@ class ClientQueue(Generic[R]):
     def note_early(self, ticket: int) -> None:
         """Remember the cancellation of an unknown request in case the request arrives later.
 
-        Usually the request has just completed instead.
+        In most cases, the request is unknown because it has just completed.
         """
         self._early_cancels[ticket] = None
         if len(self._early_cancels) > MAX_EARLY_CANCELS:
@@ -202,7 +202,7 @@ class RequestServer(Generic[R]):
         return self._queues.get(client)
 
     def disown(self, prefix: str, successor: str) -> None:
-        """Drop the clients whose names start with `prefix`, except `successor`."""
+        """Disconnect the clients whose names start with `prefix`, except `successor`."""
         for queue in [
             queue
             for queue in self._queues.values()

@@ -32,7 +32,7 @@ class CachedRun:
 
     Attributes:
         task: The task, once it has arrived or was read from the store.
-        committed: The outputs that a request has named as parents, by step.
+        committed: The committed outputs that requests have used as inputs, by step.
     """
 
     __slots__ = ("_outputs", "cache", "committed", "size", "task")
@@ -117,14 +117,17 @@ class CacheIndex:
         return len(self._runs)
 
     def bytes_held(self, request: StepRequest | VerdictRequest) -> int:
-        """Return how many bytes of the request's task and parents the peer has."""
+        """Return how many bytes of the request's task and parent outputs the peer has cached."""
         entry = self._entry(request)
         if entry is None or request.caching is None:
             return 0
         return sum([entry.sizes.get(digest, 0) for digest in (_TASK, *request.caching.digests)])
 
     def trim(self, request: R) -> R:
-        """Return the request without the data that the peer has, and record the rest as sent."""
+        """Return the request without the data that the peer has already cached.
+
+        The data that stays in the request is recorded as sent.
+        """
         caching, run_id = request.caching, request.run_id
         assert caching is not None
         if self._entry(request) is None:

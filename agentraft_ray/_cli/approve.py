@@ -284,7 +284,10 @@ def _decide(
 
 
 async def _to_resume(client: Client, run_id: str) -> str | None:
-    """Return the run to resume so that `run_id` continues, or None if it has a live owner."""
+    """Return the id of the top-level run that must be resumed for `run_id` to continue.
+
+    Return None if a live coordinator already owns the top-level run.
+    """
     root = [run_id, *await client.ancestors(run_id)][-1]
     return None if (await client.view(root, steps_count=0)).owner_alive else root
 

@@ -412,7 +412,7 @@ class _Job:
         yield coordinator
 
     def _definition(self, pipeline: str) -> tuple[str, str, RunSettings]:
-        """Return the pipeline, verifier and settings, which default to the batch's last run."""
+        """Return the pipeline, verifier and settings, by default those that the batch last used."""
         try:
             last = _with_client(self._deployment, self._last_definition, follows=True)
         except BatchNotFound:

@@ -344,9 +344,10 @@ def _constant(answer: str, _: str) -> str:
 
 
 def _command(name: str) -> str:
-    """Return the command line that reproduces a trial.
+    """Return the `agentraft eval` command line that reproduces one fault injection trial.
 
-    It includes only the options that affect a trial. The engine appends the stored runs it needs.
+    It includes only the options that affect a trial. The evaluation later appends the stored runs
+    that the trial needs.
     """
     ctx = click.get_current_context()
     parts = ["agentraft", "eval", ctx.params["pipeline"]]
@@ -505,7 +506,7 @@ def _tasks_of(file: Path) -> list[Task]:
         except (json.JSONDecodeError, KeyError, TypeError, AttributeError) as error:
             raise click.UsageError(
                 f'{file}, line {number}: a task must be {{"goal": ..., "inputs": {{...}}, "id": '
-                f"...}}: {error!r}"
+                f"...}}. Reading the line failed with {error!r}."
             ) from None
         if unknown or not isinstance(goal, str) or not isinstance(inputs, dict):
             raise click.UsageError(

@@ -106,7 +106,7 @@ def render(files: tuple[Path, ...], output_dir: Path | None) -> None:
         for name, items in components.items():
             (output_dir / f"{name}.yaml").write_text(_to_yaml(items), encoding="utf-8")
     except OSError as error:
-        raise InvalidConfig(f"--output-dir must be writable, got {error}.") from None
+        raise InvalidConfig(f"Cannot write the manifests to --output-dir: {error}.") from None
 
 
 @kubernetes.command()

@@ -217,7 +217,7 @@ def describe_action(action: Action | ActionView, run_id: str) -> str:
 
 
 def describe_block(call: BlockedAction | BlockedView, run_id: str) -> str:
-    """Return one line about a blocked or refused call."""
+    """Describe in one line a tool call that a guard rule blocked or a human refused."""
     rule = f" [rule {call.rule}]" if call.rule else ""
     return (
         describe_action(call, run_id)

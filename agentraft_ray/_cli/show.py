@@ -213,7 +213,10 @@ def show(
 
 @dataclass
 class _Report:
-    """The data that `show` prints. `is_decided` is True if the run's inbox holds a decision."""
+    """The data that `agentraft show` prints.
+
+    `is_decided` is True if a human's decision is stored but has not been applied to the run yet.
+    """
 
     view: RunView
     is_decided: bool

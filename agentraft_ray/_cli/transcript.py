@@ -71,9 +71,9 @@ def print_value(printer: Printer, label: str, value: Any, *, full: bool, indent:
 
 
 def highlighted(output: OutputView) -> str:
-    """Return an output's text with control characters escaped and offending words highlighted.
+    """Return an output's text with the passages that a verifier objected to highlighted.
 
-    The highlighting appears only in a terminal.
+    Control characters are escaped. The highlighting appears only in a terminal.
     """
     pieces, end = [], 0
     for start, stop in output.highlights:

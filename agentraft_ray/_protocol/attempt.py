@@ -56,12 +56,13 @@ PERMIT_PHASES = frozenset({Phase.PERMIT, Phase.PROBE})
 
 
 class RunningEffect(msgspec.Struct, gc=False, eq=False):
-    """An effect that has started and not finished yet.
+    """A call with side effects that has started and not finished yet.
 
     Attributes:
         call: The number of the step execution that started the effect.
         due: The time until which the run waits for the effect if that execution ends first.
-        guarded_path: The effect's journal path if it has a guard, otherwise None.
+        guarded_path: The effect's identifier within the step if guard rules check the effect,
+            otherwise None.
     """
 
     call: int
@@ -73,7 +74,9 @@ class RunningEffect(msgspec.Struct, gc=False, eq=False):
 
 
 class Attempt(msgspec.Struct, gc=False, eq=False):
-    """One open attempt at the step that `spec` describes.
+    """An attempt in progress at the step that `spec` describes.
+
+    A step that votes is executed several times in one attempt. Each execution is a sample.
 
     Attributes:
         calls: The sample number of each open call (-1 if it is not a sample), by call number.

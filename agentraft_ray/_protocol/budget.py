@@ -38,7 +38,8 @@ def reserve(
 def exceeded(run: Run, *, starts: bool = True) -> tuple[str, float] | None:
     """Return (resource, limit) for the first limit that one more execution could exceed.
 
-    If `starts` is False, check for one more verdict instead. Return None if the budget allows it.
+    If `starts` is False, check for one more verification instead of one more step execution. Return
+    None if no limit would be exceeded.
     """
     budget, state = run.policies.budget, run.state
     if budget is None:
@@ -62,7 +63,8 @@ def exceeded(run: Run, *, starts: bool = True) -> tuple[str, float] | None:
 def allowance(run: Run, attempt: Attempt) -> Allowance | None:
     """Return the most that a verdict on the attempt's output may cost.
 
-    This is the remaining budget plus the attempt's reservation.
+    This is the remaining budget plus the amount reserved for the attempt. Return None if the run
+    has no token or dollar limit.
     """
     budget = run.policies.budget
     if budget is None or (budget.tokens is None and budget.usd is None):

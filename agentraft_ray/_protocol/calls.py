@@ -1,6 +1,7 @@
 """Rules for the calls of a running step.
 
-They record calls, make sure that each effect runs once, and wait for answers and child runs.
+The rules record calls, make sure that each side effect runs once, and wait for human answers and
+child runs.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ _INTERRUPTIONS = frozenset({FailureCause.TIMED_OUT, FailureCause.WORKER_LOST})
 
 
 def replay_for(run: Run, attempt: Attempt) -> Replay:
-    """Return the part of the run's state that the next execution of a step needs."""
+    """Return the recorded calls, side effects and feedback for a step's next execution."""
     state = run.state
     journal = state.journals.get(attempt.step)
     paths: dict[bytes, list[bytes]] = {}
@@ -131,7 +132,7 @@ def called(run: Run, attempt: Attempt, event: StepCalled) -> None:
 
 
 def _record_live(run: Run, attempt: Attempt, call: int, inner: InnerCall, cost: Cost) -> None:
-    """Record a journal event of an open attempt, and the cost since its previous record."""
+    """Log a call event of a running attempt, with the cost since the attempt's last record."""
     _record(run, attempt.step, attempt.lineage, attempt.number, _confirmed_once(run, inner), cost)
     attempt.cost, attempt.booked = attempt.cost + cost, attempt.booked + cost
     if inner.kind == "effect" and inner.stage == "began":
@@ -166,10 +167,10 @@ def _reply_if_already_started(
 def _held_by_guard(
     run: Run, attempt: Attempt, call: int, inner: InnerCall, reply: CallAcknowledged
 ) -> CallAcknowledged | None:
-    """Return the reply for a guarded effect that cannot start yet, otherwise None.
+    """Return the reply that delays a guarded side effect, or None if the effect may start.
 
-    An effect with a guard starts only after the guard's rules have passed it. It also waits for the
-    step's other guarded effects to finish, except for those that it is nested in.
+    A guard is a set of rules that must all pass a call before the call starts. The call also waits
+    for the step's other guarded effects to finish, except for those that it is nested in.
     """
     if inner.check is None:
         return None
@@ -185,10 +186,10 @@ def _held_by_guard(
 
 
 def _confirmed_once(run: Run, inner: InnerCall) -> InnerCall:
-    """Return `inner`, with the stage "reused" if it is an outdated confirmation of an effect.
+    """Return the call event, marked as "reused" if it is an outdated human confirmation.
 
-    A human confirms that an effect has happened if its outcome is unknown. The confirmation is
-    outdated if another call has ended or restarted the effect since the human was asked.
+    When the outcome of a side effect is unknown, a human is asked whether it happened. The
+    confirmation is outdated if another call has ended or restarted the effect since then.
     """
     if inner.stage != "ended" or inner.restarts < 0:
         return inner
@@ -201,7 +202,10 @@ def _confirmed_once(run: Run, inner: InnerCall) -> InnerCall:
 
 
 def called_late(run: Run, event: StepCalled) -> None:
-    """Record the results of effects that outlived their attempt, and ignore all other calls."""
+    """Record the results of side effects that finished after their attempt ended.
+
+    All other calls in the event are ignored.
+    """
     for inner in event.events:
         effect = run.running_effects.get(inner.id)
         if (

@@ -22,7 +22,8 @@ __all__ = ["end_wait", "take_command"]
 def take_command(run: Run, command: CommandReceived) -> None:
     """Apply an approve, deny, answer, wake or cancel command.
 
-    A command that does not apply is recorded as having no effect, so that it leaves the inbox.
+    A command that does not apply is recorded as having no effect, so that it is removed from the
+    run's queue of pending commands.
     """
     run.taken(command.id)
     attempt = run.attempts.get(command.step)
@@ -73,7 +74,11 @@ def _take_wake(run: Run, command: CommandReceived) -> None:
 
 
 def end_wait(run: Run, attempt: Attempt) -> None:
-    """Apply the defaults of timed-out questions, or resume a step whose child run is due."""
+    """Handle the deadline of a step that is waiting for answers or child runs.
+
+    Questions that have timed out get their default answers. If there are none, the step is resumed
+    so that its child runs can continue.
+    """
     late = [
         (name, pending)
         for name, pending in run.state.questions.get(attempt.step, {}).items()
@@ -120,7 +125,7 @@ def _is_about(command: CommandReceived, attempt: Attempt) -> bool:
 
 
 def _decide_gate(run: Run, attempt: Attempt, command: CommandReceived) -> None:
-    """Apply a decision on whether the step may run."""
+    """Apply a human's approval or denial of a step that needs approval before it runs."""
     _take(run, command, True)
     if command.kind == "approve":
         run.close(attempt, "released")

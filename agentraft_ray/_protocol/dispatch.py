@@ -151,7 +151,10 @@ def permit_denied(run: Run, attempt: Attempt, event: PermitDenied) -> None:
 
 
 def probe_service(run: Run, attempt: Attempt) -> None:
-    """Request the permit to probe an unavailable service, which only one run gets at a time."""
+    """Request a permit to test whether an unavailable service has recovered.
+
+    Only one run at a time gets this permit.
+    """
     assert attempt.outage is not None
     if not run.policies.breaker:
         request_permit(run, attempt)
@@ -181,7 +184,7 @@ def probe_denied(run: Run, attempt: Attempt, event: PermitDenied) -> None:
 
 
 def _dispatch(run: Run, attempt: Attempt) -> None:
-    """Send the attempt to a worker: one call, or as many samples as the vote still needs."""
+    """Send the step to a worker: once, or several times if its output is chosen by a vote."""
     run.announce("step_start", attempt.step, attempt.number, attempt.hint or "")
     attempt.outage = None
     if attempt.spec.vote_margin:
@@ -200,7 +203,7 @@ def _start_vote(run: Run, attempt: Attempt) -> None:
 
 
 def _draw(run: Run, attempt: Attempt, count: int) -> None:
-    """Dispatch `count` more samples, unless the budget ends the run first."""
+    """Start `count` more executions of a step for its vote, unless the budget runs out."""
     for _ in range(count):
         if attempt.step in run.attempts:
             _send(run, attempt, attempt.samples)
@@ -274,7 +277,7 @@ def resume_step(run: Run, attempt: Attempt) -> None:
 
 
 def answered(run: Run, attempt: Attempt) -> None:
-    """Handle an answered or expired question, and resume the step if none remain open."""
+    """Handle an answered or expired question, and resume the step if no question is open."""
     if not run.state.questions.get(attempt.step):
         wake(run, attempt)
     elif attempt.phase is Phase.ANSWER:

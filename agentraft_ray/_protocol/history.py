@@ -18,14 +18,15 @@ class StepHistory:
 
     Attributes:
         attempt: The number of the open or next attempt. It never decreases.
-        attempts_ended: The number of attempts that have ended, in all lineages.
-        rejections: The number of rejections in the current lineage.
-        errors: The number of errors in the current lineage.
+        attempts_ended: The number of attempts that have ended, including those before a rollback.
+        rejections: The number of rejections since the last rollback or manual retry.
+        errors: The number of errors since the last rollback or manual retry.
         rejected: The records that rejected an output, keyed by (inputs digest, output digest,
             `Trace.evidence`). The evidence is None for a human's rejection.
         rejected_by: The verifier of the latest rejection.
         outage: The service that was unavailable when the last attempt failed.
-        free_since: The time of the lineage's first rejection that used no retry, or 0.
+        free_since: The time of the first rejection that used no retry, or 0. A rollback or
+            manual retry resets it.
         feedback: The attempt number and hint of the latest rejection.
         cause: The `FailureCause` of the last attempt, or "".
         message: The reason why the last attempt failed.
@@ -77,7 +78,7 @@ class StepHistory:
         ] = {}
 
     def start_lineage(self, hint: str | None) -> None:
-        """Reset the retry counters after a rollback, which starts a new lineage of attempts."""
+        """Reset the retry counters after a rollback, and increment the rollback count `lineage`."""
         self.feedback, self.cause = (self.attempt, hint) if hint else None, ""
         self.lineage += 1
         self.attempt += 1
@@ -87,7 +88,11 @@ class StepHistory:
         self.hint = hint
 
     def add_rejection(self, record: AttemptRejected | RolledBack, trace: Trace) -> None:
-        """Record a rejected output. A human's rejection applies regardless of the trace."""
+        """Remember a rejected output, so that it is recognized if the step returns it again.
+
+        A verifier's rejection applies only if the evidence from the step's calls (`trace`) is the
+        same too. A human's rejection applies regardless of the calls.
+        """
         certificate = record.certificate
         key = (
             certificate.inputs,

@@ -91,7 +91,7 @@ class Journal:
         self.retried_at, self.has_progressed = position, False
 
     def rewind(self, position: int) -> None:
-        """Discard the outcomes that follow the last effect, so that a retry repeats those calls.
+        """Discard the call outcomes after the last side effect, so that a retry repeats them.
 
         Calls that ran in parallel with an effect, or in the same agent turn, are kept. If the step
         has no effects, all outcomes are discarded.
@@ -109,11 +109,11 @@ class Journal:
         self.answers.clear()
 
     def trace_entries(self) -> Iterator[TraceEntry]:
-        """Yield the outcomes that appear in the trace, in log order."""
+        """Yield the call outcomes that the step's verifier receives, in log order."""
         return (outcome.entry for outcome in self.outcomes.values() if outcome.entry is not None)
 
     def to_replay(self) -> tuple[ReplayEntry, ...]:
-        """Return the outcomes that the step may request, in log order."""
+        """Return the call outcomes that the step's next execution can replay, in log order."""
         return tuple(
             ReplayEntry(
                 path, outcome.position, outcome.position < self.retried_at, outcome.is_cancelled

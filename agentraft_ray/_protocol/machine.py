@@ -4,8 +4,8 @@ A host drives it in a loop:
 
 1. Call `machine.feed(event, now)` any number of times. Feed a `Tick` by `machine.wake_at`.
 2. Call `machine.take_ready()`, which returns None if there is nothing to do.
-3. Append `ready.records`. If the store rejects the append, discard the machine, claim the run and
-   restore it from the log.
+3. Append `ready.records`. If the store rejects the append, discard the machine, take ownership of
+   the run again and restore it from the log.
 4. Execute `ready.commands`, but only after the append has succeeded.
 
 While an append is in flight, keep feeding events but do not call `take_ready`.
@@ -42,7 +42,7 @@ class RunMachine(Run):
     """The state machine that drives one run on behalf of the owner `state.token`.
 
     Args:
-        state: The state rebuilt from a log whose latest claim belongs to that owner.
+        state: The state rebuilt from a log in which that owner was the last to take over the run.
         encrypt: Converts record bytes to stored bytes, or None to store them unchanged.
         listening: Whether the run has observers and therefore needs `Announce` commands.
     """
@@ -64,7 +64,7 @@ class RunMachine(Run):
     def start(self, now: float) -> None:
         """Start or resume the run.
 
-        A run that was claimed too often without progress waits for a human to resume it instead.
+        If the run has changed owners too often without progress, it waits for a human instead.
         """
         self.now = now
         state = self.state
@@ -242,7 +242,10 @@ class RunMachine(Run):
     # --- after each event ---
 
     def _open_attempts(self) -> None:
-        """Open an attempt for each ready step that has none. No other code opens attempts."""
+        """Start an attempt for each step that is ready to run and has no attempt in progress.
+
+        No other code starts attempts.
+        """
         state, attempts = self.state, self.attempts
         if not self._is_started or self._is_drained or len(attempts) == len(state.ready):
             return
@@ -276,8 +279,8 @@ class RunMachine(Run):
     def _take_command(self, command: CommandReceived) -> None:
         """Apply an external command, and keep the run waiting if it needs an operator.
 
-        A run whose log lost records ("rewound") or that was claimed too often ("poisoned") waits
-        for an operator even after its question is answered.
+        A run whose log lost records ("rewound") or that changed owners too often without progress
+        ("poisoned") waits for an operator even after its question is answered.
         """
         if self.deferred or (
             command.kind == "cancel"

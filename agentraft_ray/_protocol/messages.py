@@ -1,7 +1,7 @@
 """The events that a run's state machine receives and the commands that it emits.
 
-Each reply identifies its request by owner token and number. A duplicate reply, or one for an
-earlier epoch or a closed attempt, therefore matches no open request.
+Each reply identifies its request by owner token and number. A duplicate reply, or a reply to an
+earlier owner or a finished attempt, therefore matches no open request.
 """
 
 from __future__ import annotations
@@ -102,7 +102,7 @@ class StepRaised(_Event, frozen=True):
 
 
 class InnerCall(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A journal event that a running step reports.
+    """An event that a running step reports about one of its calls, such as its start or end.
 
     The fields match those of `CallRecorded`, with the encoded output in `data`. An effect that has
     started before may restart, or be confirmed by a human, only if `restarts` is the log position
@@ -131,7 +131,7 @@ class InnerCall(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class StepCalled(_Event, frozen=True):
-    """A batch of journal events from a running step.
+    """A batch of events about the calls that a running step makes.
 
     A `CallAcknowledged` with the same `number` follows once they are stored. An execution has one
     such message in flight at a time and numbers them with `sequence`, so a duplicate counts once.
@@ -216,8 +216,8 @@ class PermitDenied(_Event, frozen=True):
 class CommandReceived(_Event, frozen=True):
     """An external command: approve, deny, answer, wake or cancel.
 
-    `output` and `lineage` bind an approval to the output that the reviewer saw. `by_parent` marks
-    the cancellation of a child run whose parent has ended.
+    `output` (a digest) and `lineage` (the step's rollback count) bind an approval to the output
+    that the reviewer saw. `by_parent` marks the cancellation of a child run whose parent has ended.
     """
 
     id: str
@@ -262,9 +262,10 @@ class ReplayEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class KnownEffect(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """An effect of a step and the log position of its latest record.
+    """A side effect of a step, with the log position of its latest record.
 
-    `path` is empty if a rollback or fork removed the effect from the journal.
+    `path` identifies the call within the step. It is empty if a rollback or fork removed the effect
+    from the calls that the step replays.
     """
 
     id: bytes
@@ -277,7 +278,8 @@ class KnownEffect(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class KnownChild(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A child run that a step has started.
 
-    `position` is the log position of its latest record. `path` is its journal path, if known.
+    `position` is the log position of its latest record. `path` identifies the call that started it
+    within the step, if known.
     """
 
     id: bytes
@@ -296,7 +298,8 @@ class Replay(msgspec.Struct, frozen=True, array_like=True, gc=False):
             not change it.
         is_probing: Whether this execution checks if an outage is over.
         questions: The ids of the step's questions that are open or answered.
-        blocks: See `RunState.blocks`.
+        blocks: One entry for each call that counts toward the step's limit of blocked calls: the
+            question id if a human refused the call, otherwise b"".
         children: The child runs of the step, and those of steps that a fork has removed.
     """
 
@@ -334,11 +337,12 @@ class Verify(_Event, frozen=True):
     """The command to verify an output.
 
     Attributes:
-        output: The output, or None to verify the committed output of a blamed step.
+        output: The output, or None to recheck the committed output of an earlier step that a
+            verifier suspects.
         position: The log position of that commit, or -1.
         previous: The verifier that a second opinion must differ from, or "" for a first verdict.
         allowance: The most that the verdict may cost, or None if the run has no such budget.
-        trace: The log positions of the step's trace.
+        trace: The log positions of the step's recorded calls, which the verifier receives.
     """
 
     call: Call
@@ -353,7 +357,9 @@ class Verify(_Event, frozen=True):
 
 
 class CallAcknowledged(_Event, frozen=True):
-    """The reply to a `StepCalled`. The attributes refer to the last event of that message.
+    """The acknowledgement of the calls that a step reported in a `StepCalled` message.
+
+    The attributes refer to the last event of that message. An effect is a call with side effects.
 
     Attributes:
         position: The log position of the latest record of an effect that had already begun, or -1
@@ -394,7 +400,7 @@ class CancelAttempt(_Event, frozen=True):
 
 
 class AcquirePermit(_Event, frozen=True):
-    """The command to request a permit from the breaker of `scope`."""
+    """The command to request permission to run from the circuit breaker named `scope`."""
 
     call: Call
     scope: str
@@ -413,7 +419,7 @@ class ReleasePermit(_Event, frozen=True):
 
 
 class OpenBreaker(_Event, frozen=True):
-    """The command to open the breaker of `scope` for `for_s` seconds.
+    """The command to open the circuit breaker named `scope` for `for_s` seconds.
 
     Afterwards, the breaker allows one probe at a time until a probe succeeds.
     """

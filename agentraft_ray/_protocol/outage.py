@@ -1,8 +1,9 @@
 """Rules for waiting when a service that a step or verifier needs is unavailable.
 
 If the request cannot have had an effect, or is safe to repeat, waiting uses no retries. Otherwise
-the retries are spread over the outage. Runs that wait for the same service share a breaker scope,
-so that only one of them probes it. After a time limit, a run waits for a human to resume it.
+the retries are spread over the outage. Runs that wait for the same service share a circuit breaker,
+so that only one of them probes the service. After a time limit, a run waits for a human to resume
+it.
 """
 
 from __future__ import annotations
@@ -108,7 +109,7 @@ def open_breaker(run: Run, attempt: Attempt, outage: Outage, for_s: float) -> No
 
 
 def scope(run: Run, step: int, outage: Outage) -> str:
-    """Return the breaker scope shared by all runs that wait for the same service."""
+    """Return the name of the circuit breaker shared by all runs that wait for this service."""
     return SCOPE + (outage.endpoint or run.plan.scope(step))
 
 

@@ -56,13 +56,13 @@ class BudgetSpec(msgspec.Struct, frozen=True):
 
 
 class StepSpec(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The description of one step in a plan's block.
+    """The description of one step in a plan's block, the list of steps that the plan may repeat.
 
     Attributes:
         parents: The positions of the step's dependencies in the block.
         goal: The text that the step's outputs are verified against.
         needs_approval: "by_output" if a function of the output decides whether a human must approve
-            it. The certificate records the function's result.
+            it. The function's result is stored with the verdict.
     """
 
     name: str
@@ -81,9 +81,10 @@ class StepSpec(msgspec.Struct, frozen=True, omit_defaults=True):
     may_be_empty: bool = False
 
     def requires_approval(self, approval: str) -> bool:
-        """Return True if a human must approve an output whose certificate has `approval`.
+        """Return True if a human must approve an output of this step.
 
-        If a function decides, approval is required unless it explicitly returned False.
+        `approval` is the recorded result of the step's `needs_approval` function. If the step has
+        such a function, approval is required unless the function explicitly returned False.
         """
         return self.needs_approval is True or (
             self.needs_approval == "by_output" and approval != APPROVAL_NOT_NEEDED
@@ -241,7 +242,7 @@ class Plan:
         )
 
     def scope(self, index: int) -> str:
-        """Return the step's breaker scope, which all runs and all repeats of a block share."""
+        """Return the name of the step's circuit breaker, shared by all runs and all repeats."""
         return self._scopes[index % self.width]
 
     def parents(self, index: int) -> tuple[int, ...]:

@@ -213,8 +213,8 @@ class AttemptStarted(_Record, frozen=True, tag="started.1"):
 class OutputProposed(_Record, frozen=True, tag="proposed.1"):
     """The record of an output that cannot be committed yet.
 
-    Without a certificate, the output is waiting for a verifier. With one, it is waiting for
-    approval.
+    If `certificate` (the verdict) is None, the output is waiting for a verifier. Otherwise it is
+    waiting for a human's approval.
     """
 
     step: int
@@ -328,7 +328,7 @@ class Question(_Value, frozen=True):
 
 
 class CallDetails(_Value, frozen=True):
-    """The name, arguments and result of a call as the step's trace shows them.
+    """The name, arguments and result of a step's call, as the step's verifier receives them.
 
     See `TracedCall` for the public form.
 
@@ -356,7 +356,7 @@ class CallDetails(_Value, frozen=True):
 
 
 class GuardVerdict(_Value, frozen=True):
-    """The verdict of one rule of a guard.
+    """The verdict of one rule of a guard, which checks a tool call before the call runs.
 
     Attributes:
         rule: The name of the rule, or "" for an approval that the agent's framework requested.
@@ -401,7 +401,11 @@ class GuardCheck(_Value, frozen=True):
 
     @property
     def objections(self) -> list[GuardVerdict]:
-        """The verdicts that stop the call or, in shadow mode, would stop or escalate it."""
+        """The verdicts that stop the call.
+
+        In shadow mode, which only records verdicts, these are the verdicts that would have stopped
+        the call or sent it to a human.
+        """
         return [
             verdict
             for verdict in self.verdicts
@@ -416,12 +420,15 @@ class GuardCheck(_Value, frozen=True):
 
     @property
     def is_new_block(self) -> bool:
-        """Whether this is the first record of a blocked or refused call, even in shadow mode."""
+        """Whether this is the first record of a blocked or refused call.
+
+        A call that shadow mode would have blocked, but only recorded, counts too.
+        """
         return not self.is_copy and bool(self.objections)
 
 
 class CallRecorded(_Record, frozen=True, tag="called.2"):
-    """An event in the journal of a running step.
+    """The record of an event in one of a running step's calls, such as its start or result.
 
     Attributes:
         id: The identity of an effect, child run or question. Empty for a plain call.
@@ -498,9 +505,10 @@ class CallsForgotten(_Record, frozen=True, tag="forgotten.2"):
 
 
 class RolledBack(_Record, frozen=True, tag="rolledback.1"):
-    """The record of a rollback of a blamed step and all its dependents.
+    """The record of a rollback of an earlier step and all steps that depend on it.
 
-    `removed` lists each uncommitted step with the log position of its former commit.
+    The verdict on the step `accuser` blamed the step `suspect`. `removed` lists each step that is
+    rolled back, with the log position of its former commit.
     """
 
     suspect: int
@@ -514,7 +522,10 @@ class RolledBack(_Record, frozen=True, tag="rolledback.1"):
 
 
 class SuspectCleared(_Record, frozen=True, tag="cleared.1"):
-    """The record of a blamed step whose output was verified again and not rejected."""
+    """The record of an earlier step's output that was verified again and not rejected.
+
+    The step `suspect` was rechecked as a possible cause of a failure of the step `accuser`.
+    """
 
     suspect: int
     position: int
@@ -548,8 +559,8 @@ WaitKind = Literal[
 """The reason why a run is waiting.
 
 A run can wait for a human's approval or answer, an open breaker, an unavailable service or
-verifier, or a new owner ("drained"). It waits for an operator if it was claimed too often without
-progress ("poisoned") or its log has lost records ("rewound").
+verifier, or a new owner ("drained"). It waits for an operator if it changed owners too often
+without progress ("poisoned") or its log has lost records ("rewound").
 """
 
 
@@ -665,7 +676,7 @@ class RunParked(_Record, frozen=True, tag="parked.1"):
 
 
 def verdict_in(record: AttemptRejected | RolledBack) -> Certificate:
-    """Return the record's certificate, with the verifier's remarks filled in from the record."""
+    """Return the verdict in a rejection or rollback record, with the verifier's explanation."""
     if record.certificate.remarks is not None:
         return record.certificate
     reasoning, evidence = (
@@ -677,7 +688,7 @@ def verdict_in(record: AttemptRejected | RolledBack) -> Certificate:
 class RunResumed(_Record, frozen=True, tag="resumed.1"):
     """The record of an owner resuming a waiting run.
 
-    Other coordinators may claim a waiting run, so this record must be appended before any work
+    Other coordinators may take over a waiting run, so this record must be appended before any work
     starts.
     """
 
@@ -716,7 +727,8 @@ class RunFinished(_Record, frozen=True, tag="finished.1"):
 class RunReopened(_Record, frozen=True, tag="reopened.1"):
     """The record of a retry of a failed run, which then waits for an owner.
 
-    The token (`epoch`, `owner`) may append until the run is claimed.
+    The writer identified by (`epoch`, `owner`) may append to the log until a coordinator takes
+    ownership of the run.
 
     Attributes:
         steps: The steps to restart. Their retry counters are reset, and their rejected or waiting

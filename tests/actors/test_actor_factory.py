@@ -75,7 +75,7 @@ async def test_only_one_of_two_launches_creates_actors(
         assert {type(item) for item in outcome} == {type(None) if hosted == winner else NameTaken}
 
 
-async def test_first_actor_is_retried_after_other_ray_error(
+async def test_first_actor_can_be_created_after_a_failed_attempt(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     registry, refusals = Registry(racers=1), [PeerLost("no room", peer="store")] * 2

@@ -65,7 +65,7 @@ async def settle(cluster: Cluster, permit: Permit | None, outcome: Outcome) -> S
     return (await sync(cluster, settled=[(permit, outcome)])).scopes[SCOPE]
 
 
-async def test_failures_of_several_requests_open_a_scope(cluster: Cluster) -> None:
+async def test_failures_across_several_requests_open_the_breaker(cluster: Cluster) -> None:
     assert (await report(cluster, "ab")).scopes == {}
     assert (await report(cluster, "c")).scopes == {SCOPE: ScopeState(1, OPEN, 10.0)}
 
@@ -79,7 +79,7 @@ async def test_repeated_request_counts_once_even_after_a_restart(cluster: Cluste
     assert (await report(cluster, "c")).scopes[SCOPE].state is OPEN
 
 
-async def test_outcomes_of_another_generation_are_ignored(cluster: Cluster) -> None:
+async def test_outcomes_from_an_outdated_breaker_state_are_ignored(cluster: Cluster) -> None:
     assert (await report(cluster, "abc", generation=7)).scopes == {}
     await report(cluster, "abc")
     cluster.clock.now_s += 10
@@ -87,7 +87,7 @@ async def test_outcomes_of_another_generation_are_ignored(cluster: Cluster) -> N
     assert (await report(cluster, "xyz")).scopes[SCOPE].state is CLOSED
 
 
-async def test_policies_and_scopes_are_independent(cluster: Cluster) -> None:
+async def test_breakers_with_different_policies_or_names_are_independent(cluster: Cluster) -> None:
     await report(cluster, "ab")
     assert (
         await report(cluster, "cd", policy=BreakerPolicy(failure_threshold=2, min_runs=1))
@@ -96,7 +96,7 @@ async def test_policies_and_scopes_are_independent(cluster: Cluster) -> None:
     assert await state(cluster) is CLOSED
 
 
-async def test_one_probe_at_a_time_until_it_expires(cluster: Cluster) -> None:
+async def test_second_probe_is_granted_only_after_the_first_expires(cluster: Cluster) -> None:
     assert await probe(cluster) is None
     await report(cluster, "abc")
     assert await probe(cluster) is None
@@ -126,7 +126,7 @@ async def test_state_changes_are_saved_before_the_reply(cluster: Cluster) -> Non
     assert (await sync(cluster)).scopes == {SCOPE: ScopeState(closed.generation, CLOSED, 0.0)}
 
 
-async def test_successes_are_saved_in_batches_until_scope_is_healthy() -> None:
+async def test_successes_are_saved_in_batches_until_breaker_is_healthy() -> None:
     cluster = Cluster(BreakerSettings(write_every_s=600.0))
     replies = [
         await report(cluster, chr(65 + number), failed=False) for number in range(POLICY.window)
@@ -153,7 +153,9 @@ async def test_actor_works_from_memory_while_the_store_is_unavailable(cluster: C
     assert await state(cluster) is OPEN
 
 
-async def test_snapshot_that_is_read_late_is_merged(cluster: Cluster) -> None:
+async def test_snapshot_loaded_after_store_outage_is_merged_with_new_state(
+    cluster: Cluster,
+) -> None:
     await report(cluster, "abc", scope="before")
     cluster.restart()
     cluster.store.is_lost = True
@@ -174,7 +176,7 @@ async def test_invalid_snapshot_is_ignored(cluster: Cluster, data: bytes) -> Non
     assert (await report(cluster, "abc", generation=generation)).scopes[SCOPE].state is OPEN
 
 
-async def test_oversized_snapshot_keeps_open_scopes() -> None:
+async def test_oversized_snapshot_keeps_open_breakers() -> None:
     cluster = Cluster(BreakerSettings(max_document_bytes=1, write_every_s=0.02))
     await report(cluster, "ab", scope="closed")
     await report(cluster, "abc")
@@ -183,7 +185,7 @@ async def test_oversized_snapshot_keeps_open_scopes() -> None:
     assert [await state(cluster), await state(cluster, "closed")] == [OPEN, CLOSED]
 
 
-async def test_evicted_policy_does_not_reuse_generations() -> None:
+async def test_evicted_policy_does_not_reuse_breaker_state_numbers() -> None:
     cluster = Cluster(BreakerSettings(max_policies=1))
     await report(cluster, "abc")
     await sync(cluster, BreakerPolicy())

@@ -103,7 +103,7 @@ async def half_open(coordinator: Coordinator) -> None:
     coordinator.cluster.clock.now_s += POLICY.cooldown_s
 
 
-async def test_closed_scope_is_served_from_the_cache_and_reported_in_batches(
+async def test_closed_breaker_grants_permits_locally_and_reports_in_batches(
     cluster: Cluster, one: Coordinator
 ) -> None:
     # Once the scope is healthy, one success is enough.
@@ -145,7 +145,7 @@ async def test_reply_from_before_a_failure_does_not_validate_the_cache(one: Coor
 
 
 @pytest.mark.parametrize("idle_s", [TIMINGS.max_age_s, -500.0])
-async def test_failures_of_two_clients_open_the_scope_for_both(
+async def test_failures_of_two_clients_open_the_breaker_for_both(
     one: Coordinator, two: Coordinator, idle_s: float
 ) -> None:
     await one.run("failure", 2)
@@ -173,7 +173,7 @@ async def test_cache_in_use_is_refreshed_in_the_background(
 @pytest.mark.parametrize(
     ("outcome", "afterwards"), [("success", PermitGranted), ("failure", PermitDenied)]
 )
-async def test_one_probe_decides_for_all_clients(
+async def test_result_of_one_probe_sets_breaker_state_for_all_clients(
     one: Coordinator, two: Coordinator, outcome: str, afterwards: type
 ) -> None:
     await half_open(one)
@@ -207,7 +207,7 @@ async def test_probe_with_a_lost_reply_is_released(one: Coordinator, two: Coordi
     assert isinstance(await two.permit(), Permit)
 
 
-async def test_scope_opens_only_after_the_actor_recovers(
+async def test_breaker_opens_only_after_the_actor_recovers(
     cluster: Cluster, one: Coordinator, caplog: pytest.LogCaptureFixture
 ) -> None:
     await one.permit()
@@ -223,7 +223,7 @@ async def test_scope_opens_only_after_the_actor_recovers(
     assert caplog.text.count("The breaker actor is unavailable") == 1
 
 
-async def test_open_scope_stays_open_while_the_actor_is_unavailable(one: Coordinator) -> None:
+async def test_open_breaker_stays_open_while_the_actor_is_unavailable(one: Coordinator) -> None:
     await half_open(one)
     one.peer.is_cut_off = True
     assert [type(await one.acquire()) for _ in range(2)] == [PermitDenied, PermitDenied]

@@ -226,7 +226,7 @@ async def test_bad_frame_closes_connection(connection: Connection, data: bytes) 
         await connection.call("echo", ())
 
 
-async def test_other_version_is_rejected(listener: Listener) -> None:
+async def test_different_wire_format_version_is_rejected(listener: Listener) -> None:
     with pytest.raises(PeerLost, match=f"must be version {VERSION}, got 99"):
         await connect(replace(await listener.local_address(), version=99))
 
@@ -277,7 +277,9 @@ async def test_silent_connection_breaks_when_process_is_gone(
     assert pings.count == 3
 
 
-async def test_silent_connection_survives_stopped_process(listener: Listener, pinged: Any) -> None:
+async def test_silent_connection_stays_open_while_ping_is_pending(
+    listener: Listener, pinged: Any
+) -> None:
     pings = Pings()
     waiting = (await pinged(pings)).call("wait", ())
     await until(lambda: pings.count, "a ping is sent")

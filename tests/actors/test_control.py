@@ -46,7 +46,7 @@ async def test_ping_reports_lag_while_work_loop_is_blocked() -> None:
     thread.join()
 
 
-async def test_ping_reports_no_lag_and_unique_incarnation() -> None:
+async def test_ping_reports_no_lag_and_unique_id_per_actor_start() -> None:
     actor = Worker()
     await actor.work()
     await asyncio.sleep(0)

@@ -202,7 +202,7 @@ async def test_rejected_output_is_retried_with_hint(cluster: LocalCluster) -> No
     await cluster.check("run")
 
 
-async def test_blame_rolls_back_and_reruns_the_removed_steps(
+async def test_verdict_blaming_earlier_step_rolls_back_and_reruns_steps(
     cluster: LocalCluster,
 ) -> None:
     async def source(ctx: StepContext) -> str:
@@ -429,7 +429,7 @@ async def test_cancelling_run_cancels_its_running_step(cluster: LocalCluster) ->
     await cluster.check("run", outcome="cancelled")
 
 
-async def test_waiting_run_is_cancelled_through_the_queue(cluster: LocalCluster) -> None:
+async def test_run_waiting_for_approval_can_be_cancelled(cluster: LocalCluster) -> None:
     client = await cluster.client()
     compiled = client.host([say("draft", needs_approval=True)])
     await client.run(compiled, "run", until_waiting=True)

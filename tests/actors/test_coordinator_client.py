@@ -175,7 +175,7 @@ async def test_one_of_two_subscribers_can_unsubscribe() -> None:
     await client.close()
 
 
-async def test_listener_ignores_outcome_until_attached() -> None:
+async def test_listener_ignores_outcomes_until_its_subscription_starts() -> None:
     peer, heard = FakeCoordinator(), []
     client, first, other = client_of(peer), subscription("run"), subscription("run", listening=True)
     other.on_attached, other.on_waiting = heard.append, heard.append

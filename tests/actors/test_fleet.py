@@ -148,7 +148,7 @@ def test_rescale_follows_sustained_queue_depth(
     assert found == expected
 
 
-def test_shared_server_gets_the_largest_bounds() -> None:
+def test_shared_server_gets_the_largest_replica_limits() -> None:
     merged = merge_scaling(
         [
             Scaling(min_replicas=2, max_replicas=2),
@@ -200,7 +200,9 @@ async def test_replicas_follow_the_queue_and_drain_before_they_stop(
     assert events(path).count("aborted") == 3  # Only the cancelled requests are aborted.
 
 
-async def test_scales_to_zero_and_back(fleet: LocalFleet, rejecting: Callable) -> None:
+async def test_idle_model_scales_to_zero_and_restarts_on_request(
+    fleet: LocalFleet, rejecting: Callable
+) -> None:
     verifier = rejecting("apple", scaling=Scaling(min_replicas=0, scale_down_after_s=0))
     await fleet.controller.require(verifier.engines())
     await until(lambda: not fleet.engines, "zero replicas")
@@ -237,7 +239,9 @@ async def test_model_startup_failure_is_reported(
     assert (await fleet.verify(verifier)).failure.kind is FaultKind.UNAVAILABLE
 
 
-async def test_shadow_is_compared_and_then_promoted(fleet: LocalFleet, rejecting: Callable) -> None:
+async def test_shadow_verifier_is_compared_with_live_one_and_then_promoted(
+    fleet: LocalFleet, rejecting: Callable
+) -> None:
     old, new = rejecting("apple"), rejecting("pear")
     await fleet.command("deploy", old)
     (old_group,) = (actor._server.state.pid for actor in fleet.engines.values())
@@ -357,7 +361,7 @@ async def test_requests_go_to_the_new_server_after_gpu_share_changes(
     ] == [2]
 
 
-async def test_restarted_verifier_actor_receives_the_table(fleet: LocalFleet) -> None:
+async def test_restarted_verifier_actor_receives_deployed_verifiers(fleet: LocalFleet) -> None:
     await fleet.command("deploy", PASSING)
     fleet.members["v0"] = fleet.new_member()
     assert (await fleet.verify(JUDGE)).passed

@@ -124,7 +124,7 @@ async def test_stalled_worker_runs_no_effect_after_step_moves(
     await cluster.check("run")
 
 
-async def test_disowned_step_is_cancelled_during_call(start: Start) -> None:
+async def test_step_is_cancelled_mid_call_when_worker_drops_its_coordinator(start: Start) -> None:
     cluster = await start(workers=1, slots=1)
     started: list[int] = []
 

@@ -35,7 +35,7 @@ class Provider:
 
 
 @pytest.mark.parametrize("is_killed", [False, True])
-async def test_runs_wait_out_provider_outage_and_call_it_once(
+async def test_runs_wait_out_provider_outage_and_each_pays_for_one_call(
     start: Start, is_killed: bool
 ) -> None:
     cluster, provider = await start(coordinators=2), Provider()

@@ -122,7 +122,7 @@ async def test_waiting_runs_resume_after_one_probe_request(
 
 
 @pytest.mark.parametrize(("times", "status"), [(3, "succeeded"), (1_000_000, "waiting")])
-async def test_run_reports_waiting_when_short_retries_never_end(
+async def test_run_reports_waiting_when_verifier_stays_rate_limited(
     start: Start, times: int, status: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("agentraft_ray._runtime.compiled_pipeline._VERIFIER_HOLD_S", 0.0)

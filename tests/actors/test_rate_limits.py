@@ -117,7 +117,9 @@ async def test_slots_stay_taken_when_the_breaker_actor_restarts(
 
 
 @pytest.mark.parametrize("queue", ["worker", "coordinator"])
-async def test_other_runs_overtake_a_batch_for_worker_slots(start: Start, queue: str) -> None:
+async def test_other_runs_get_worker_slots_before_queued_batch_rows(
+    start: Start, queue: str
+) -> None:
     cluster, service = await start(workers=1, slots=1), Service()
     client = await cluster.client()
     compiled = client.host([service.step(None)])

@@ -133,7 +133,7 @@ async def test_stale_batches_are_detected_across_clocks(clock_offset_s: float) -
     assert host.stale == [300, 400]
 
 
-def test_early_cancellations_are_bounded() -> None:
+def test_only_latest_cancellations_of_unknown_requests_are_kept() -> None:
     queue = Client(Host()).queue
     for ticket in range(MAX_EARLY_CANCELS + 10):
         queue.note_early(ticket)

@@ -63,7 +63,7 @@ def test_rollback_discards_cached_outputs() -> None:
     )
 )
 @settings(max_examples=60, deadline=None)
-def test_peer_completes_every_request_from_a_size_limited_cache(
+def test_size_limited_cache_restores_omitted_data_of_every_request(
     actions: list[tuple[str, list[bytes], int, bool]],
 ) -> None:
     index, cache = CacheIndex(), RunCache()

@@ -565,7 +565,7 @@ async def test_corrupted_log_does_not_block_recovery_of_other_runs(
     await until(lambda: "whole" in cluster.actor(COORDINATOR).scheduler.runs, "the other run")
 
 
-async def test_run_claimed_during_recovery_stays_with_new_owner(
+async def test_run_taken_over_during_recovery_stays_with_new_owner(
     start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     clusters = [await start(), await start(name="other", cluster_id="c2")]
@@ -598,7 +598,7 @@ async def test_run_claimed_during_recovery_stays_with_new_owner(
     await clusters[0].check("run")
 
 
-async def test_waiting_run_is_not_restarted_after_losing_its_claim(
+async def test_waiting_run_does_not_rerun_steps_after_its_log_loses_records(
     cluster: LocalCluster, spec: StoreSpec
 ) -> None:
     client = await cluster.client()
@@ -863,7 +863,7 @@ async def test_overdue_lease_renewal_pauses_step_dispatch(start: Start) -> None:
     assert (await client.result(subscriber)).success
 
 
-async def test_no_step_starts_if_run_is_claimed_elsewhere_during_creation(
+async def test_no_step_starts_if_run_is_taken_over_during_creation(
     cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     client, actor, ran = await cluster.client(), cluster.actor(COORDINATOR), list[str]()

@@ -340,7 +340,7 @@ def test_step_starts_after_the_previous_commit_is_stored() -> None:
     assert [item.command.step for item in workers.sent] == [1]
 
 
-def test_budget_reservation_waits_for_siblings_to_release() -> None:
+def test_budget_reserved_by_parallel_steps_does_not_fail_the_run() -> None:
     steps = Step("a", say, after=[]), Step("b", say, after=[]), Step("c", say, after=["a"])
     scheduler, live, workers = with_closed_breakers(
         *steps, budget=Budget(tokens=200, reserve=Cost(100))
@@ -365,7 +365,7 @@ def test_releasing_run_at_commit_uses_no_extra_attempt() -> None:
     assert live.state.attempts_started == 1
 
 
-def test_run_adopted_with_cancellation_starts_no_step() -> None:
+def test_run_adopted_with_pending_cancel_command_starts_no_step() -> None:
     scheduler, live, workers = with_closed_breakers(Step("a", say))
     announced: list[str] = []
     scheduler.host.on_event, live.machine.listening = (

@@ -304,7 +304,7 @@ EXPIRY = ShownBy(
     "test_finished_run_expires_to_tombstone_and_then_vanishes",
 )
 SCALING = ShownBy("ray/test_nodes.py", "test_worker_group_scales_up_and_down_with_demand")
-RAY_OPTIONS = here("test_ray_options_reach_a_new_ray")
+RAY_OPTIONS = here("test_ray_options_are_passed_to_ray_init")
 
 SETTINGS: dict[str, dict[str, Runs | Reaches | ShownBy]] = {
     "wrap": {
@@ -342,7 +342,7 @@ SETTINGS: dict[str, dict[str, Runs | Reaches | ShownBy]] = {
             status_after_an_abstention, {"on_undecided": "fail"}, "failed", "waiting"
         ),
         "outage_timeout_s": ShownBy(
-            "actors/test_providers.py", "test_run_reports_waiting_when_short_retries_never_end"
+            "actors/test_providers.py", "test_run_reports_waiting_when_verifier_stays_rate_limited"
         ),
         "prices": ShownBy(
             "ray/test_prices.py", "test_custom_prices_apply_on_workers_and_in_child_runs"
@@ -435,7 +435,7 @@ SETTINGS: dict[str, dict[str, Runs | Reaches | ShownBy]] = {
         "max_step_threads": ShownBy(
             "actors/test_worker.py", "test_worker_applies_max_step_threads_of_the_pipeline"
         ),
-        "max_worker_losses": here("test_max_worker_losses_counts_a_loss_as_an_error"),
+        "max_worker_losses": here("test_worker_loss_beyond_max_worker_losses_fails_the_step"),
         "max_claims": ShownBy(
             "runtime/test_fork_resume.py",
             "test_repeated_crashes_without_progress_mark_run_as_poisoned",
@@ -592,7 +592,7 @@ SETTINGS: dict[str, dict[str, Runs | Reaches | ShownBy]] = {
         "calibrations": ShownBy(HTTP, "test_verifier_list_includes_calibrated_recall"),
         "cases": ShownBy(
             "serve/test_cases.py",
-            "test_cases_are_paginated_and_labels_reach_cli",
+            "test_cases_are_paginated_and_posted_labels_are_visible_in_cli",
         ),
         "max_connections": here("test_max_connections_evicts_the_oldest_idle_connection"),
         "client_timeout_s": ShownBy(
@@ -637,7 +637,7 @@ OWNERS = pytest.mark.parametrize(
 
 
 @OWNERS
-def test_table_names_every_setting(owner: Any) -> None:
+def test_every_setting_has_an_entry_in_the_test_table(owner: Any) -> None:
     assert set(SETTINGS[owner.__name__]) == names_of(owner)
 
 
@@ -650,7 +650,9 @@ def test_documentation_names_every_setting(owner: Any) -> None:
 @pytest.mark.server
 @pytest.mark.parametrize("mode", ["process", "cluster"])
 @entries(Runs)
-async def test_setting_changes_a_run(name: str, entry: Runs, mode: str, start: Start) -> None:
+async def test_each_setting_has_its_expected_effect_on_a_run(
+    name: str, entry: Runs, mode: str, start: Start
+) -> None:
     client = await (await start(workers=1)).client() if mode == "cluster" else None
     async with asyncio.timeout(WAIT_S):
         assert await entry.scenario(Runner(client, entry.base | entry.given)) == entry.expected
@@ -719,7 +721,7 @@ async def test_objects_given_in_config_are_used() -> None:
 
 @pytest.mark.server
 @pytest.mark.parametrize(("allowed", "succeeds"), [(0, False), (1, True)])
-async def test_max_worker_losses_counts_a_loss_as_an_error(
+async def test_worker_loss_beyond_max_worker_losses_fails_the_step(
     start: Start, allowed: int, succeeds: bool
 ) -> None:
     cluster, started = await start(workers=1), []
@@ -778,7 +780,7 @@ async def test_engine_reserves_engine_cpus(
     assert deployed._actor_factory.placements["engine"].num_cpus == 3.0
 
 
-def test_ray_options_reach_a_new_ray(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ray_options_are_passed_to_ray_init(monkeypatch: pytest.MonkeyPatch) -> None:
     given: dict[str, Any] = {}
     monkeypatch.setattr(os, "environ", {})
     monkeypatch.setattr(ray, "is_initialized", lambda: False)
@@ -856,7 +858,7 @@ def test_store_object_must_have_the_store_limits(name: str) -> None:
     )
 
 
-def test_policy_that_only_the_store_received_is_rejected() -> None:
+def test_run_limit_set_only_on_the_store_is_rejected() -> None:
     with pytest.raises(InvalidConfig, match=r"Limits.max_step_calls must be passed to wrap"):
         wrap(Pipeline([fresh]), store=InMemoryCheckpointStore(limits=Limits(max_step_calls=7)))
 
@@ -904,7 +906,7 @@ def test_log_to_driver_applies_to_a_joined_ray_or_is_rejected(
 
 
 @pytest.mark.parametrize(("name", "value"), [("port", "9000"), ("client_timeout_s", "3")])
-def test_other_servers_reject_connection_settings(
+def test_external_asgi_server_rejects_connection_settings(
     name: str, value: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(f"AGENTRAFT_SERVE_{name.upper()}", value)

@@ -79,7 +79,7 @@ def pong(incarnation: str = "a", lag_s: float = 0.0) -> Pong:
         ),
     ],
 )
-def test_decide_returns_expected_action(
+def test_health_check_result_leads_to_expected_supervisor_action(
     child: Child, seen: HealthCheck, now_s: float, expected: tuple[object, ...]
 ) -> None:
     assert decide(SPEC, child, seen, now_s)[1] == expected

@@ -117,7 +117,9 @@ async def test_lost_worker_is_recorded_as_span_event(spans: Spans, cluster: Loca
     spans.check_one_trace()
 
 
-async def test_takeover_keeps_trace_and_links_previous_epoch(spans: Spans, start: Start) -> None:
+async def test_takeover_keeps_trace_and_links_to_previous_owner_span(
+    spans: Spans, start: Start
+) -> None:
     cluster, gate = await start(), asyncio.Event()
     client = await cluster.client()
     compiled = client.host([say("a", spans), held("b", gate), say("c", spans)])

@@ -52,7 +52,7 @@ def answer(reply: Any) -> VerdictReturned:
     return reply
 
 
-async def test_verifier_actor_makes_no_call_beyond_allowance() -> None:
+async def test_verifier_actor_makes_no_model_call_beyond_its_budget() -> None:
     model = Model()
     here = await actor(judge(model))
     short = answer(await here.ask(here.judge(allowance=Allowance(tokens=300)))).result
@@ -111,7 +111,7 @@ async def test_verifier_actor_caches_verdicts() -> None:
 
 
 @server
-async def test_run_records_verdict_costs_in_certificates(
+async def test_run_records_the_cost_with_each_verdict(
     cluster: LocalCluster,
 ) -> None:
     client = await cluster.client()
@@ -169,7 +169,9 @@ async def test_cluster_run_starts_no_verdict_beyond_budget(
 
 
 @server
-async def test_panel_is_charged_for_cancelled_calls_on_a_cluster(cluster: LocalCluster) -> None:
+async def test_cancelled_quorum_call_makes_cost_a_lower_bound_on_a_cluster(
+    cluster: LocalCluster,
+) -> None:
     client = await cluster.client()
     panel = QuorumVerifier(
         [judge(Model()), judge(Model()), judge(Model(gate=asyncio.Event()))], rule="k_of_n"

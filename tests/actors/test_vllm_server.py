@@ -72,7 +72,7 @@ async def test_startup_error_names_root_cause_and_is_retried(path: Path) -> None
     assert (await verifier.verify(request())).passed
 
 
-async def test_failed_restart_is_an_outage(path: Path) -> None:
+async def test_failed_server_restart_is_reported_as_server_error(path: Path) -> None:
     verifier, server = served(path)
     await verifier.start()
     (path / "crash").write_text("OSError: out of memory")

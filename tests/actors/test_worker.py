@@ -135,7 +135,7 @@ async def test_step_waiting_for_child_run_releases_slot_and_thread() -> None:
             assert output(await client.reply(request.ticket)) == "through"
 
 
-async def test_tickets_of_two_clients_do_not_collide() -> None:
+async def test_request_numbers_of_two_clients_do_not_collide() -> None:
     of = compiled([Step("a", instant)])
     async with running_worker(of) as hosted:
         other = Client(hosted.actor, of, "other")
@@ -240,7 +240,7 @@ async def test_cancelled_queued_step_never_starts() -> None:
         assert gate.started == 1
 
 
-async def test_cancellation_before_its_request_is_applied() -> None:
+async def test_step_does_not_start_if_cancellation_arrives_before_request() -> None:
     gate = Gate()
     async with running_worker(compiled([Step("a", gate.step)])) as client:
         await client.exchange()

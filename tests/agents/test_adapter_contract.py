@@ -143,7 +143,7 @@ async def test_invalid_request_is_sent_once_per_attempt(framework: str) -> None:
     assert len(kit.requests) == result.steps[0].attempts == 2
 
 
-async def test_check_replay_with_an_approval_and_a_rejection(framework: str) -> None:
+async def test_check_replay_passes_with_an_approval_and_a_rejection(framework: str) -> None:
     kit = ScriptedKit("look_up", "pay")
     run = await check_replay(
         lambda store: coordinator(framework, kit, rejections=1, store=store),

@@ -118,7 +118,7 @@ async def test_retry_keeps_calls_parallel_to_effect() -> None:
     assert shop.requests[2:] == [["Go", "receipt 1", "seen", hint("bad")]]
 
 
-async def test_two_rejections_with_an_effect_between() -> None:
+async def test_both_hints_are_kept_if_an_effect_ran_between_rejections() -> None:
     shop = Shop()
     result = await run_step(shop.step(pay_twice_with_hints), verify=rejecting("first", "second"))
     assert result.output == "good"
@@ -268,7 +268,7 @@ async def test_equal_effects_in_one_turn_run_once() -> None:
     assert shop.requests[-1] == ["Go", "receipt 1", "receipt 1"]
 
 
-async def test_approved_tool_that_fails_is_approved_again() -> None:
+async def test_approved_tool_that_fails_needs_a_new_approval() -> None:
     shop = Shop()
     await run_step(
         pydantic_ai(Agent(scripted(shop.requests, PAY, PAY), tools=[declined_once(shop)])),
@@ -306,7 +306,9 @@ async def test_approved_tool_that_raises_runs_again_only_after_a_new_approval() 
 @pytest.mark.parametrize(
     ("answer", "seen", "payments"), [("yes", LOST_RESULT, 1), ("no", "receipt 2", 2)]
 )
-async def test_human_decides_about_a_lost_result(answer: str, seen: str, payments: int) -> None:
+async def test_human_decides_whether_effect_with_lost_result_runs_again(
+    answer: str, seen: str, payments: int
+) -> None:
     shop = Shop()
     step = shop.step(lambda seen: PAY if len(seen) == 1 else "done")
     run = await interrupt_at_call(
@@ -335,7 +337,7 @@ async def test_effect_that_times_out_needs_a_human() -> None:
     assert shop.paid == ["room"]
 
 
-async def test_late_rate_limit_does_not_restart_step() -> None:
+async def test_rate_limit_after_many_turns_does_not_restart_step() -> None:
     requests: list[Any] = []
     starts, looks = [], []
 

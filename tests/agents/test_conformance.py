@@ -43,7 +43,7 @@ def sample() -> list[AgentSpec]:
 
 
 @pytest.mark.parametrize("framework", FRAMEWORKS)
-async def test_agent_with_every_feature(framework: str) -> None:
+async def test_agent_with_every_feature_passes_conformance_suite(framework: str) -> None:
     report = await check_agent(driver_for(framework), EVERY_FEATURE)
     report.raise_for_failures()
     assert len(report.features) == 16

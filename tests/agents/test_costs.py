@@ -140,7 +140,7 @@ def test_most_specific_user_price_wins() -> None:
     assert cost_of(replace(GPT, model="gpt-5-2025-08-07"), prices).usd == pytest.approx(1.1)
 
 
-def test_user_price_for_cache_reads_and_writes() -> None:
+def test_user_price_applies_to_cache_reads_and_writes() -> None:
     usage = ModelUsage(
         "", "ours", 6_000_000, 0, cache_read_tokens=2_000_000, cache_write_tokens=3_000_000
     )

@@ -466,7 +466,7 @@ def test_invalid_arguments_are_usage_errors(agentraft: Agentraft, project: Path)
             ("run", "more:gated", "--goal", "g", "--verifier", "more:broken"),
             "'more:broken' must refer to a Verifier, got Pipeline",
         ),
-        (("run", "more:alone", "--goal", "g"), "isolate must be left unset without a cluster"),
+        (("run", "more:alone", "--goal", "g"), "sets isolate=, which requires a cluster"),
         (("run", "memo", "--goal", "g", "--id", "bad id"), "run id must have"),
         (("run", "memo", "--goal", "g", "--budget", "time=1"), "Unknown budget limit 'time'"),
         (("run", "memo", "--goal", "g", "--input", "x"), "must be NAME=VALUE"),

@@ -94,7 +94,7 @@ class TestADK(WholeAgentSuite):
         tool.__name__ = "book"
         return adk(self.agent(tools=[FunctionTool(tool, **options)]), config=self.config)
 
-    async def test_confirmation_is_rejected_before_the_tool_runs(self) -> None:
+    async def test_tool_that_requires_confirmation_fails_step_without_running(self) -> None:
         bookings: list[str] = []
         result = await run(
             self.step(lambda: bookings.append("room") or TOOL_RESULT, require_confirmation=True)
@@ -102,7 +102,7 @@ class TestADK(WholeAgentSuite):
         assert "needs confirmation" in str(result.error)
         assert bookings == []
 
-    async def test_agent_tool_is_charged(self) -> None:
+    async def test_model_calls_inside_agent_tool_are_charged(self) -> None:
         self.server.script = lambda body: (
             Turn(tool="clerk", arguments={"request": "Go"})
             if len(self.server.bodies) == 1

@@ -58,7 +58,7 @@ class TestCrewAI(WholeAgentSuite):
         with pytest.raises(NonRetryableError, match="human_input=True"):
             crewai(self.crew(str, human_input=True))
 
-    async def test_manager_and_delegate_are_charged(self) -> None:
+    async def test_model_calls_of_manager_and_delegate_agents_are_charged(self) -> None:
         delegate = Turn(
             tool="delegate_work_to_coworker",
             arguments={"task": "Book", "context": "None", "coworker": "clerk"},

@@ -229,7 +229,7 @@ async def test_coordinator_closes_after_invalid_child_pipeline() -> None:
             returns=str,
         )
 
-    assert "isolate must be left unset" in str(
+    assert "sets isolate=, which requires a cluster" in str(
         (await run_with_answers(coordinator_for(step))).error
     )
 
