@@ -81,8 +81,8 @@ def _check_permit(
         if not _is_same(received.get(name, value), value)
     ]:
         raise NonRetryableError(
-            f"the arguments {changed} of the effect {tool!r} changed after its guard checked "
-            "them. Call it with the values that were checked."
+            f"the effect {tool!r} was called with other values for {changed} than its guard "
+            "checked. Call it with the checked values."
         )
 
 
