@@ -382,7 +382,7 @@ async def eventually(holds, timeout_s: float = 150.0) -> None:
         await asyncio.sleep(0.05)
 
 
-def test_runs_wait_out_provider_outage_and_call_it_once(cluster: Cluster) -> None:
+def test_runs_wait_out_provider_outage_and_each_pays_for_one_call(cluster: Cluster) -> None:
     found = asyncio.run(provider_outage.measure(30, 3.0, cluster))
     assert (found["ends"], found["paid"], found["most_paid_by_a_run"]) == ({"succeeded": 30}, 30, 1)
 

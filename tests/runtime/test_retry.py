@@ -76,9 +76,9 @@ async def test_retry_continues_at_failed_step_with_same_idempotency_keys() -> No
         5,
         1,
     )
-    assert (
-        await coordinator.run(Task("t", id="r")) == await coordinator.result("r") or result.success
-    )
+    repeated, stored = await coordinator.run(Task("t", id="r")), await coordinator.result("r")
+    assert repeated.output == stored.output == "book is done"
+    assert len(setup.keys["book"]) == 5  # submitting the same id runs nothing again
     told = [event.type async for event in coordinator.events("r")]
     assert told.count(EventType.RUN_REOPENED) == 2
     assert told[-1] is EventType.RUN_SUCCESS

@@ -212,13 +212,12 @@ async def test_child_pipelines_built_in_step_are_garbage_collected() -> None:
         return await ctx.run(child, Task("Summarize"), returns=str)
 
     async with coordinator_for(step) as coordinator:
-        for _ in range(10):  # cancelled timers keep their contexts until asyncio purges them
-            for _ in range(50):
-                assert (await coordinator.run(Task("Report"))).output == "a summary"
-            gc.collect()
-            if pipelines[0]() is None:
-                return
-        pytest.fail("the first pipeline is still referenced")
+        for _ in range(400):
+            assert (await coordinator.run(Task("Report"))).output == "a summary"
+        gc.collect()
+        # The cache keeps the newest pipelines. A timer keeps the context that started it, and
+        # asyncio purges cancelled timers only once there are more than 100.
+        assert sum(pipeline() is not None for pipeline in pipelines) < 200
 
 
 async def test_coordinator_closes_after_invalid_child_pipeline() -> None:
