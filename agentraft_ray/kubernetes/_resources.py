@@ -23,7 +23,7 @@ VERSION = "v1alpha1"
 API_VERSION = f"{GROUP}/{VERSION}"
 
 _LABEL = r"^[a-z]([-a-z0-9]*[a-z0-9])?$"
-_UNNORMALIZED_PATH = r"^(/.*)?/([.][.]?(/|$)|/)"
+_UNNORMALIZED_PATH = r"(?s)^(/.*)?/([.][.]?(/|$)|/)"
 _MANAGED_VARIABLES = [
     "AGENTRAFT_ARCHIVE",
     "AGENTRAFT_DURABILITY",
@@ -290,7 +290,7 @@ class ClusterSpec(RayPods):
         Rule(
             "!has(self.archive) || self.archive.startsWith('s3://') || self.volumes.exists(v, "
             "!v.readOnly && (self.archive + '/').startsWith(v.mountPath + '/') && "
-            "!self.volumes.exists(w, w.readOnly && size(w.mountPath) > size(v.mountPath) && "
+            "!self.volumes.exists(w, w.readOnly && size(w.mountPath) >= size(v.mountPath) && "
             "(self.archive + '/').startsWith(w.mountPath + '/')))",
             "archive must be an s3:// URL or a path in a writable volume.",
             lambda spec: spec.archive is None or spec.is_durable(spec.archive),
@@ -334,7 +334,8 @@ class ClusterSpec(RayPods):
             return True
         path = f"{posixpath.normpath(location)}/"
         mounts = [volume for volume in self.volumes if path.startswith(f"{volume.mount_path}/")]
-        return bool(mounts) and not max(mounts, key=lambda v: len(v.mount_path)).read_only
+        innermost = max(mounts, key=lambda v: (len(v.mount_path), v.read_only), default=None)
+        return innermost is not None and not innermost.read_only
 
 
 class BatchBudget(Model):

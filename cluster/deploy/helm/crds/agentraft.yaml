@@ -531,11 +531,11 @@ spec:
                 ''REDIS_USERNAME''].exists(name, name in self.env)'
               message: env must not set JOB_NAME, RAY_AUTH_MODE, RAY_AUTH_TOKEN, RAY_REDIS_ADDRESS, REDIS_PASSWORD,
                 REDIS_USERNAME. These names are reserved.
-            - rule: '!has(self.archive) || !self.archive.matches(''^(/.*)?/([.][.]?(/|$)|/)'')'
+            - rule: '!has(self.archive) || !self.archive.matches(''(?s)^(/.*)?/([.][.]?(/|$)|/)'')'
               message: archive must be a normalized path. Remove each //, /./ and /../ from it.
             - rule: '!has(self.archive) || self.archive.startsWith(''s3://'') || self.volumes.exists(v,
                 !v.readOnly && (self.archive + ''/'').startsWith(v.mountPath + ''/'') && !self.volumes.exists(w,
-                w.readOnly && size(w.mountPath) > size(v.mountPath) && (self.archive + ''/'').startsWith(w.mountPath
+                w.readOnly && size(w.mountPath) >= size(v.mountPath) && (self.archive + ''/'').startsWith(w.mountPath
                 + ''/'')))'
               message: archive must be an s3:// URL or a path in a writable volume.
           status:
