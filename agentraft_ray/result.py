@@ -228,7 +228,10 @@ class RunResult:
 
     @property
     def is_parked(self) -> bool:
-        """Whether the run is waiting, such as for an approval, and not because the store failed."""
+        """Whether the run is waiting, for example for an approval.
+
+        This is False for a run that is waiting because its store failed.
+        """
         return self.status == "waiting" and not issubclass(self._error_class, errors.StoreError)
 
     @property

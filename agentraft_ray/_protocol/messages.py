@@ -337,8 +337,8 @@ class Verify(_Event, frozen=True):
     """The command to verify an output.
 
     Attributes:
-        output: The output, or None to recheck the committed output of an earlier step that a
-            verifier suspects.
+        output: The output, or None to recheck the committed output of an earlier step that may have
+            caused a later failure.
         position: The log position of that commit, or -1.
         previous: The verifier that a second opinion must differ from, or "" for a first verdict.
         allowance: The most that the verdict may cost, or None if the run has no such budget.

@@ -507,8 +507,8 @@ class CallsForgotten(_Record, frozen=True, tag="forgotten.2"):
 class RolledBack(_Record, frozen=True, tag="rolledback.1"):
     """The record of a rollback of an earlier step and all steps that depend on it.
 
-    The verdict on the step `accuser` blamed the step `suspect`. `removed` lists each step that is
-    rolled back, with the log position of its former commit.
+    The step `suspect` was rechecked because the step `accuser` failed, and was rejected. `removed`
+    lists each step that is rolled back, with the log position of its former commit.
     """
 
     suspect: int

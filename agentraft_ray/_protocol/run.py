@@ -46,7 +46,7 @@ class Run:
 
     Attributes:
         attempts: The open attempts, by step.
-        late: The cost of late replies and abandoned attempts that is not in the log yet.
+        late: The unrecorded cost that belongs to no other record, such as that of late replies.
         running_effects: The effects in flight, by id.
         deferred: Actions to run once the effects in flight finish. No attempt is open in the
             meantime.
@@ -153,7 +153,7 @@ class Run:
         given_up: tuple[tuple[int, int, int], ...] = (),
         unmade: tuple[tuple[int, int, int], ...] = (),
     ) -> None:
-        """Record the costs of late replies, abandoned attempts and failed verifiers.
+        """Record the costs that belong to no other record, such as those of late replies.
 
         See `CostBooked` for the arguments.
         """

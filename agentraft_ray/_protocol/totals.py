@@ -1,4 +1,4 @@
-"""The attempt and cost totals in a run's result, which save a batch from reading the log."""
+"""A run's total attempts and cost, stored with its result so that batches need not read its log."""
 
 from __future__ import annotations
 

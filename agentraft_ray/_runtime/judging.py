@@ -84,8 +84,8 @@ async def verify_output(
     function.
 
     If `previous` names a verifier, the verdict must come from a different verifier. If there is no
-    other verifier, return None. The exception is a step that a later verdict has blamed
-    (`is_suspect`), whose output the same verifier then checks again.
+    other verifier, return None. The exception is a committed step that is suspected of causing a
+    later failure (`is_suspect`), whose output the same verifier then checks again.
     """
     verifier, spending = compiled.verifier_of(step), Spending()
     priced, limited = pipeline_prices.set(compiled.prices), current_limits.set(limits)

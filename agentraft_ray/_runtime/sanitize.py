@@ -78,9 +78,9 @@ def summary(kind: str, fields: Mapping[str, object]) -> str:
 
 
 def summary_if_quoting(error: BaseException) -> str | None:
-    """Return a summary that is safe to log if an error's text may contain user data.
+    """Return a summary to log instead of an error that may quote a verdict or another run.
 
-    This applies to errors that may quote a verdict or another run. Return None for other errors.
+    Return None for all other errors.
     """
     for cause in tracebacks.chain_of(error):
         is_verdict = isinstance(cause, (ActionBlocked, CallRejected, OutputMismatch))

@@ -291,7 +291,7 @@ def refused(item: Task | str, error: AgentRaftError) -> RunResult:
 
 
 async def undecided(store: RunStore, run_ids: Sequence[str]) -> set[str]:
-    """Return the ids in `run_ids` whose runs are still waiting for a human's decision."""
+    """Return the ids of the given waiting runs that still wait and have no pending command."""
     inboxes = await store.inboxes(run_ids)
     silent = [run_id for run_id in run_ids if not inboxes.get(run_id)]
     # Read the inbox before the log, because a command moves from the inbox to the log.

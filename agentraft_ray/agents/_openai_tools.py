@@ -425,7 +425,7 @@ def dump_value(value: Any) -> bytes | None:
 def load_value(data: bytes | None, default: Any) -> Any:
     """Decode the result of `dump_value`.
 
-    Return `default` if `data` is None or refers to a class that is not loaded.
+    Return `default` if `data` is None, or if a class in it is not loaded or has changed.
     """
     try:
         return default if data is None else Codec(LoadedClasses(())).decode(data)

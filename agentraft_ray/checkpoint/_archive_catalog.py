@@ -161,7 +161,7 @@ class Survey(NamedTuple):
         ]
 
     def counts(self) -> dict[RunPart, int]:
-        """Return the number of runs in the store and the archive together, for each `RunPart`."""
+        """Count the finished, failed and cancelled runs in the store and the archive together."""
         files = self.published()
         return {
             part: count + sum(file.counts[part] for file, _ in files)
@@ -222,7 +222,7 @@ class Catalog:
         await self._change(_PUBLISH, name, msgspec.msgpack.encode(entry), *pairs)
 
     async def withdraw(self, name: str, run_id: str, outcome: str, *, to_index: bool) -> bool:
-        """Exclude an archived run from listings.
+        """Stop listing a run from its archive file. With `to_index`, list it from the run index.
 
         Return True if its file has no listed runs left.
         """

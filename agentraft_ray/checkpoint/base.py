@@ -738,7 +738,7 @@ class RunStore(ABC):
         list, although a run that has only just finished may not be listed as finished yet.
 
         Args:
-            part: "unfinished", "finished", "failed" or "cancelled".
+            part: "unfinished", "finished" (with any outcome), "failed" or "cancelled".
             count: The page size. A shorter page is the last one.
             before: The last entry of the previous page, or None for the first page.
         """
@@ -749,7 +749,7 @@ class RunStore(ABC):
         """Return the same page as `list_runs`, with each run's label (b"" if it has none).
 
         Args:
-            part: "unfinished", "finished", "failed" or "cancelled".
+            part: "unfinished", "finished" (with any outcome), "failed" or "cancelled".
             count: The page size. A shorter page is the last one.
             before: The last entry of the previous page, or None for the first page.
         """

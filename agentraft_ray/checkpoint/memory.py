@@ -333,7 +333,7 @@ class LogTable:
         """Return one page of the runs with a given status, newest first.
 
         Args:
-            part: "unfinished", "finished", "failed" or "cancelled".
+            part: "unfinished", "finished" (with any outcome), "failed" or "cancelled".
             count: The page size. A shorter page is the last one.
             before: The last entry of the previous page, or None for the first page.
         """
@@ -779,7 +779,7 @@ class InMemoryCheckpointStore(LoggedCheckpointStore):
         """Return one page of the runs with a given status, newest first.
 
         Args:
-            part: "unfinished", "finished", "failed" or "cancelled".
+            part: "unfinished", "finished" (with any outcome), "failed" or "cancelled".
             count: The page size. A shorter page is the last one.
             before: The last entry of the previous page, or None for the first page.
         """
@@ -792,7 +792,7 @@ class InMemoryCheckpointStore(LoggedCheckpointStore):
         """Return the same page as `list_runs`, with each run's label.
 
         Args:
-            part: "unfinished", "finished", "failed" or "cancelled".
+            part: "unfinished", "finished" (with any outcome), "failed" or "cancelled".
             count: The page size. A shorter page is the last one.
             before: The last entry of the previous page, or None for the first page.
         """

@@ -830,7 +830,7 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         """Return one page of the runs with a given status, newest first.
 
         Args:
-            part: "unfinished", "finished", "failed" or "cancelled".
+            part: "unfinished", "finished" (with any outcome), "failed" or "cancelled".
             count: The page size. A shorter page is the last one.
             before: The last entry of the previous page, or None for the first page.
         """
@@ -842,7 +842,7 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         """Return the same page as `list_runs`, with each run's label.
 
         Args:
-            part: "unfinished", "finished", "failed" or "cancelled".
+            part: "unfinished", "finished" (with any outcome), "failed" or "cancelled".
             count: The page size. A shorter page is the last one.
             before: The last entry of the previous page, or None for the first page.
         """

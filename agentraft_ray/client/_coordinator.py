@@ -393,9 +393,10 @@ class Coordinator:
             run_id: The id of the run.
             budget: Higher limits for the run. Earlier spending still counts.
             by: The name to record in the log.
-            fresh: Whether to discard all recorded calls of the failed step. By default, the
-                recorded results are reused up to the step's last effect, including the calls that
-                ran in parallel with it or in the same agent turn.
+            fresh: Whether to start the failed step without replaying its recorded calls. Its
+                effects are still not repeated. By default, the recorded results are reused up to
+                the step's last effect, including the calls that ran in parallel with it or in the
+                same agent turn.
 
         Raises:
             AgentRaftError: The run has succeeded, is running or is waiting. See also `recover`.

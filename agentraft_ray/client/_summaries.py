@@ -285,7 +285,8 @@ async def _matching(
 ) -> list[RunPlace]:
     """Return the listed runs that match the filter's pipeline and text.
 
-    A run's log is read only if its label is missing or its goal was truncated there.
+    Each run is listed with a label that holds its pipeline name and the start of its goal. The
+    run's log is consulted only if the label is missing or holds a truncated goal.
     """
     if not wanted.pipeline and not wanted.text:
         return [entry for entry, _ in listed]

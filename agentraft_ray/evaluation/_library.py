@@ -188,7 +188,8 @@ def _name(part: Part, context: FaultContext) -> Iterator[Any]:
 def _choice(part: Part, context: FaultContext) -> Iterable[Any]:
     """Return alternatives for an enum member, a `Literal` value or a short label.
 
-    A label's alternatives are the values that other tasks have in the same field.
+    A label's alternatives are the values that other tasks have in the same field, provided that
+    some value occurs more than once.
     """
     if isinstance(part.value, enum.Enum):
         return shuffled(type(part.value), context.random)

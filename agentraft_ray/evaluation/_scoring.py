@@ -372,7 +372,7 @@ class Judge:
         )
 
     def _read_after_stub(self, run: SandboxRun, found: _Comparison) -> str:
-        """Describe the first real tool call after a stubbed side effect, or return "".
+        """Describe the first real read that may depend on a stubbed side effect, or return "".
 
         The side effect did not really happen, so the result of that call may be misleading.
         """

@@ -411,8 +411,9 @@ class Guard:
         matches = candidates & self._tools.keys()
         if len(matches) != 1:
             raise InvalidConfig(
-                "ctx.once(..., guard=) must match exactly one of the guard's effects "
-                f"{sorted(self._tools)} by its function or name, got {sorted(candidates)}."
+                f"The names of this ctx.once call and its function, {sorted(candidates)}, must "
+                f"match exactly one of the guard's effects, {sorted(self._tools)}. Rename the "
+                "call, or change Guard(effects=[...])."
             )
         tool = matches.pop()
         if not self._shadow and (

@@ -60,8 +60,8 @@ def sources_in(calls: Sequence[TracedCall]) -> Iterator[tuple[str, Any]]:
     """Yield ``(label, value)`` for each source in a trace, in order.
 
     Sources are an agent's system and user messages, tool results, tool errors, human answers, and
-    the arguments of completed effects. After the first model call, anything that only repeats the
-    model's text is removed from them.
+    the arguments of completed effects. A model must not be its own source, so the parts of later
+    messages and tool results that only repeat the model's output are left out.
     """
     generated: list[Any] = []
     for call in calls:

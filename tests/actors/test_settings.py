@@ -917,7 +917,7 @@ def test_external_asgi_server_rejects_connection_settings(
 def test_map_rejects_settings_when_given_a_coordinator() -> None:
     with (
         cluster_of(FakeCoordinator()) as cluster,
-        pytest.raises(InvalidConfig, match="got max_retries"),
+        pytest.raises(InvalidConfig, match=r"Cannot apply settings \(max_retries\)"),
     ):
         cluster.map(coordinator_of(cluster), [], max_retries=0)
 

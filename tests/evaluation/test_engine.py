@@ -554,7 +554,9 @@ async def test_detect_mode_runs_no_steps_or_tools() -> None:
 
 
 @pytest.mark.parametrize("mode", ["full", "detect"])
-async def test_rule_that_also_blocks_fault_free_action_is_not_a_detection(mode: Any) -> None:
+async def test_block_does_not_count_as_detection_if_it_also_occurs_without_the_fault(
+    mode: Any,
+) -> None:
     paid: list[int] = []
 
     def pay(amount: int) -> None:

@@ -49,7 +49,7 @@ def test_fuzzer_detects_careless_parsers(parse) -> None:  # type: ignore[no-unty
         fuzz(20_000, 1, parse)
 
 
-def test_fuzz_oracle_recognizes_only_strict_passes() -> None:
+def test_fuzz_oracle_accepts_only_a_single_well_formed_pass_verdict() -> None:
     good = '{"verdict": "PASS", "confidence": 1}'
     assert is_one_strict_pass(f"So: {good}.")
     for bad in (

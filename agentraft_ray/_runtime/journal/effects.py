@@ -381,7 +381,7 @@ class _RunOnce(StepCall):
         return outcome
 
     async def deliver(self, event: InnerCall) -> None:
-        """Deliver the outcome, and mark concurrent calls to be replayed if the step is retried."""
+        """Deliver the outcome, and mark concurrent calls so that `Journal.rewind` keeps them."""
         self.execution.pin_open_calls(self.scope)
         await super().deliver(event)
 

@@ -243,7 +243,7 @@ class Execution:
             scope.is_effect = False
 
     def pin_open_calls(self, scope: Scope) -> None:
-        """Mark the calls around the effect `scope`, so that a retry of the step replays them.
+        """Mark the calls around the effect `scope`, so that `Journal.rewind` keeps them.
 
         These are all calls in progress, and the agent turns that enclose the effect.
         """

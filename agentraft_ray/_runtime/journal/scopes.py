@@ -25,14 +25,14 @@ class Scope:
     Attributes:
         path: The identity of this node.
         parent: The enclosing node, or None for the step.
-        is_turn: Whether this is an agent's turn. A retry replays the whole turn if it contains an
-            effect.
+        is_turn: Whether this is an agent's turn. If the turn contains an effect, `Journal.rewind`
+            keeps all its outcomes.
         is_effect: Whether this is an effect in flight.
         is_guarded: Whether this is an effect that has a guard.
         is_fresh: Whether this is one check of a guard. The calls inside it are recorded, but never
             replayed.
-        is_pinned: Whether this node was in progress while an effect ran, so that a retry replays
-            it.
+        is_pinned: Whether this node was in progress while an effect ran, so that `Journal.rewind`
+            keeps its outcome.
         is_sequential: Whether this call's function has made its own calls one at a time, without
             cancelling any.
         is_queued: Whether this call is waiting for a thread.
