@@ -100,9 +100,8 @@ class Tokens:
 def read_tokens(text: str, where: str) -> Tokens:
     """Parse the contents of a tokens file.
 
-    Each line is
-    ``NAME SCOPES SHA256 [PIPELINES]``, with comma-separated scopes and pipelines. ``#`` starts a
-    comment. Raises InvalidConfig if a line is invalid or there are no tokens.
+    Each line is ``NAME SCOPES SHA256 [PIPELINES]``, with comma-separated scopes and pipelines.
+    ``#`` starts a comment. Raises InvalidConfig if a line is invalid or there are no tokens.
     """
     known: list[tuple[bytes, Principal]] = []
     for number, line in enumerate(text.splitlines(), 1):
@@ -117,7 +116,8 @@ def read_tokens(text: str, where: str) -> Tokens:
         if match is None or not _NAME.fullmatch(name) or len(wanted) != len(set(scopes.split(","))):
             raise InvalidConfig(
                 f"{where}, line {number}: each line must have the form NAME SCOPES SHA256 "
-                f"[PIPELINES], with scopes from {', '.join(SCOPES)}."
+                f"[PIPELINES], with scopes from {', '.join(SCOPES)}. Create a token and its line "
+                "with `agentraft serve --new-token NAME`."
             )
         known.append(
             (

@@ -758,16 +758,17 @@ def test_read_tokens_parses_and_validates_lines(tmp_path: Any) -> None:
     assert found is not None
     assert (found.name, found.scopes) == ("ann", {"read", "operate"})
     assert secret not in line
+    for text in ("", "# nobody"):
+        with pytest.raises(InvalidConfig, match="here contains no tokens"):
+            read_tokens(text, "here")
     for text in (
-        "",
-        "# nobody",
         "ann read",
         "ann read xyz",
         "ann write " + "0" * 64,
         "a/b read " + "0" * 64,
         f"ann read, {'0' * 64}",
     ):
-        with pytest.raises(InvalidConfig, match="token"):
+        with pytest.raises(InvalidConfig, match=r"here, line 1: .*--new-token"):
             read_tokens(text, "here")
     for name, scopes in (("", ["read"]), ("ann", []), ("ann", ["root"]), ("a b", ["read"])):
         with pytest.raises(InvalidConfig):
