@@ -11,6 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from agentraft_ray._blocking import user_threads
 from agentraft_ray._providers import StopReason, accepts_temperature
 from agentraft_ray.errors import ErrorType, InvalidConfig, VerifierUnavailable
 from agentraft_ray.pipeline import Step, Task
@@ -164,7 +165,7 @@ async def test_empty_output_is_rejected_without_a_call(output):
     assert not model.prompts
 
 
-async def test_sync_complete_fn_runs_in_short_lived_thread():
+async def test_sync_complete_fn_runs_in_a_pool_thread_and_releases_it():
     seen = []
 
     def complete(system, user):
@@ -173,7 +174,7 @@ async def test_sync_complete_fn_runs_in_short_lived_thread():
 
     assert (await LLMVerifier(complete_fn=complete).verify(request())).passed
     assert seen[0] is not threading.main_thread()
-    seen[0].join(5)
+    user_threads.trim()  # ends idle threads only
     assert not seen[0].is_alive()
 
 
