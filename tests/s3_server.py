@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import os
-import socket
 import subprocess
 import tempfile
 import time
 from collections.abc import Iterator
+
+from tests.ports import free_port
 
 BUCKET = "tests"
 _START_S = 120
@@ -19,18 +20,10 @@ _PORTS = [
 ]
 
 
-def _free_ports(count: int) -> list[int]:
-    with contextlib.ExitStack() as stack:
-        return [
-            stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1]
-            for _ in range(count)
-        ]
-
-
 @contextlib.contextmanager
 def running_s3(program: str) -> Iterator[dict[str, str]]:
     """Start a server with the bucket `BUCKET`, and yield the clients' environment variables."""
-    ports = dict(zip(_PORTS, _free_ports(len(_PORTS)), strict=True))
+    ports = {name: free_port() for name in _PORTS}
     credentials = {"AWS_ACCESS_KEY_ID": "loopback", "AWS_SECRET_ACCESS_KEY": "only-for-tests"}
     variables = {
         **credentials,

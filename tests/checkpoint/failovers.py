@@ -23,7 +23,8 @@ import redis
 from agentraft_ray import Pipeline, RedisCheckpointStore, Step, StepContext, Task, wrap
 from agentraft_ray.client import Client
 from agentraft_ray.errors import AgentRaftError
-from tests.checkpoint.servers import TestServer, binaries, free_port, running
+from tests.checkpoint.servers import TestServer, binaries, running
+from tests.ports import free_port
 
 _TIMEOUT_S = 120
 
@@ -76,16 +77,16 @@ async def sentinel_group(
         {"bind": "127.0.0.1", "repl_diskless_sync_delay": "0"},
     )
     with ExitStack() as stack:
-        servers = [stack.enter_context(running(binary, port=free_port(), **local))]
+        servers = [stack.enter_context(running(binary, port=str(free_port()), **local))]
         address = f"127.0.0.1 {servers[0].settings['port']}"
         servers += [
-            stack.enter_context(running(binary, port=free_port(), replicaof=address, **local))
+            stack.enter_context(running(binary, port=str(free_port()), replicaof=address, **local))
             for _ in range(replicas)
         ]
         config = Path(stack.enter_context(tempfile.TemporaryDirectory()), "sentinel.conf")
         config.write_text(f"sentinel monitor logs {address} 1\n")
         watcher = stack.enter_context(
-            running(binary, str(config), "--sentinel", port=free_port(), bind="127.0.0.1")
+            running(binary, str(config), "--sentinel", port=str(free_port()), bind="127.0.0.1")
         )
         sentinel = stack.enter_context(
             redis.Redis("127.0.0.1", int(watcher.settings["port"]), protocol=2)

@@ -22,6 +22,7 @@ from typing import Self
 import redis
 
 from agentraft_ray.checkpoint.embedded import identify
+from tests.ports import free_port
 
 _START_S = 10.0
 
@@ -120,16 +121,10 @@ def running(binary: Path, *arguments: str, **settings: str) -> Iterator[TestServ
             server.kill()
 
 
-def free_port() -> str:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return str(probe.getsockname()[1])
-
-
 def free_cluster_port() -> str:
     """Return a free port whose cluster bus port (10,000 higher) is also free."""
     while True:
-        port = int(free_port())
+        port = free_port()
         with socket.socket() as bus, contextlib.suppress(OSError, OverflowError):
             bus.bind(("127.0.0.1", port + 10_000))
             return str(port)

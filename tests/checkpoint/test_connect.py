@@ -34,14 +34,9 @@ from agentraft_ray.checkpoint._redis_durability import (
 from agentraft_ray.checkpoint._redis_url import parse_url, redact
 from agentraft_ray.errors import DurabilityUnverified, InvalidConfig
 from tests.checkpoint.servers import binaries
+from tests.ports import free_port
 
 pytestmark = pytest.mark.server
-
-
-def free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return int(probe.getsockname()[1])
 
 
 class Server:

@@ -36,9 +36,9 @@ from tests.checkpoint.servers import (
     TestServer,
     binaries,
     free_cluster_port,
-    free_port,
     running,
 )
+from tests.ports import free_port
 
 pytestmark = pytest.mark.server
 
@@ -254,7 +254,7 @@ async def test_write_waits_while_primary_is_demoted(server: TestServer) -> None:
     store = store_on(server)
     writer = await create_run(store)
     with server.client() as client:
-        client.execute_command("REPLICAOF", "127.0.0.1", free_port())
+        client.execute_command("REPLICAOF", "127.0.0.1", str(free_port()))
         writing = asyncio.create_task(writer.write(b"one"))
         await asyncio.sleep(0.2)
         assert not writing.done()
@@ -292,11 +292,11 @@ async def test_missing_script_permission_is_reported_at_open(server: TestServer)
 
 @pytest.fixture
 def pair() -> Iterator[tuple[TestServer, TestServer]]:
-    binary, port = binaries()["bundled"], free_port()
+    binary, port = binaries()["bundled"], str(free_port())
     with (
         running(binary, port=port, bind="127.0.0.1", repl_diskless_sync_delay="0") as primary,
         running(
-            binary, port=free_port(), bind="127.0.0.1", replicaof=f"127.0.0.1 {port}"
+            binary, port=str(free_port()), bind="127.0.0.1", replicaof=f"127.0.0.1 {port}"
         ) as replica,
     ):
         yield primary, replica

@@ -10,7 +10,7 @@ import pytest
 
 from agentraft_ray import Pipeline, Step, Task, wrap
 from agentraft_ray.errors import DurabilityUnverified
-from tests.checkpoint.servers import free_port
+from tests.ports import free_port
 
 pytestmark = [
     pytest.mark.server,
@@ -20,7 +20,7 @@ pytestmark = [
 
 @pytest.fixture(scope="module")
 def url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    port, directory = free_port(), tmp_path_factory.mktemp("kvrocks")
+    port, directory = str(free_port()), tmp_path_factory.mktemp("kvrocks")
     command = [
         "kvrocks",
         "--bind",

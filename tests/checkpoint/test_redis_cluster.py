@@ -17,7 +17,8 @@ from agentraft_ray.checkpoint.base import NewRun
 from agentraft_ray.errors import DurabilityUnverified, StoreError, StoreUnavailable
 from agentraft_ray.limits import Limits
 from agentraft_ray.testing.store_conformance import LogWriter, create_run, new_run_id
-from tests.checkpoint.servers import TestServer, binaries, free_port, running, running_cluster
+from tests.checkpoint.servers import TestServer, binaries, running, running_cluster
+from tests.ports import free_port
 
 pytestmark = pytest.mark.server
 
@@ -189,7 +190,7 @@ async def test_calls_wait_out_outage_of_whole_cluster(
 
 
 async def test_non_cluster_server_is_reported_immediately() -> None:
-    with running(binaries()["bundled"], port=free_port(), bind="127.0.0.1") as server:
+    with running(binaries()["bundled"], port=str(free_port()), bind="127.0.0.1") as server:
         store = store_on([server])
         with pytest.raises(StoreError, match="Cluster mode is not enabled"):
             await store.open()

@@ -27,8 +27,8 @@ from agentraft_ray.kubernetes._job_protocol import (
 )
 from agentraft_ray.kubernetes._render import render_cancel_job
 from tests.batch.shop import Shop, batch_of, coordinator_of, tickets, until
-from tests.checkpoint.servers import free_port
 from tests.kubernetes import rendered
+from tests.ports import free_port
 
 
 class Head:

@@ -23,6 +23,7 @@ from agentraft_ray.kubernetes._render import render_cluster
 from agentraft_ray.testing.store_conformance import StoreConformance, create_run
 from tests.checkpoint.servers import binaries, running
 from tests.kubernetes.rendered import cluster, find, secret_values
+from tests.ports import free_port
 
 pytestmark = pytest.mark.server
 
@@ -46,9 +47,7 @@ def valkey(name: str, users: str, directory: Path) -> Iterator[int]:
     """Run a server with a rendered configuration on loopback, and yield its port."""
     (directory / "users.acl").write_text(users)
     (directory / "valkey.conf").write_text(config_of(name).replace("dir /data\n", ""))
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port = probe.getsockname()[1]
+    port = free_port()
     overrides = f"--port {port} --bind 127.0.0.1 --busy-reply-threshold 100".split()
     process = subprocess.Popen(
         [find_server().path, "valkey.conf", *overrides, "--aclfile", directory / "users.acl"],

@@ -9,7 +9,6 @@ import contextlib
 import json
 import os
 import signal
-import socket
 import subprocess
 import time
 import urllib.request
@@ -17,6 +16,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+
+from tests.ports import free_port
 
 if "MODEL_SERVERS" not in os.environ:
     collect_ignore_glob = ["test_*.py"]
@@ -38,11 +39,6 @@ _THINKING = (
     + "{{ if .Think }}<think>{{ end }}"
 )
 _TEMPLATES = {"tiny": _CHAT % "", "thinker": _THINKING}
-
-
-def _free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        return int(listener.getsockname()[1])
 
 
 @contextlib.contextmanager
@@ -126,7 +122,7 @@ def ollama(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     """The base URL of an Ollama server with the models `tiny` and `thinker`."""
     folder, host, program = (
         tmp_path_factory.mktemp("ollama"),
-        f"127.0.0.1:{_free_port()}",
+        f"127.0.0.1:{free_port()}",
         str(ROOT / "ollama" / "bin" / "ollama"),
     )
     environment = {
@@ -146,7 +142,7 @@ def ollama(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 @pytest.fixture(scope="session")
 def llama_cpp(ollama: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     """The base URL of a llama.cpp server whose four default slots share one context."""
-    port = _free_port()
+    port = free_port()
     command = [
         str(ROOT / "llama.cpp" / "bin" / "llama-server"),
         "--model",

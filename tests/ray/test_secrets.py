@@ -16,7 +16,8 @@ from pathlib import Path
 import pytest
 
 from agentraft_ray.checkpoint.embedded import find_server
-from tests.checkpoint.servers import free_port, running
+from tests.checkpoint.servers import running
+from tests.ports import free_port
 from tests.ray.programs import descendants
 
 pytestmark = pytest.mark.ray
@@ -71,7 +72,7 @@ def test_secrets_appear_in_no_file_or_command_line(tmp_path: Path, short_directo
     with ExitStack() as stack:
         words = {"bind": "127.0.0.1"}
         of_ray, of_logs = (
-            stack.enter_context(running(find_server().path, port=free_port(), **words))
+            stack.enter_context(running(find_server().path, port=str(free_port()), **words))
             for _ in range(2)
         )
         with of_logs.client() as client:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-import socket
 import subprocess
 import urllib.request
 from collections.abc import Iterator
@@ -16,6 +15,7 @@ from agentraft_ray.limits import ProviderLimits
 from agentraft_ray.taxonomy import FaultKind, VerdictKind
 from agentraft_ray.verifier import VLLMVerifier
 from agentraft_ray.verifier.vllm._command import BASE_MODEL, serve_command, serve_environment
+from tests.ports import free_port
 from tests.vllm import models
 from tests.vllm.conftest import DEADLINE_S, case, until
 
@@ -35,8 +35,7 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
         tmp_path_factory.mktemp("server"),
         VLLMVerifier(models.instruct(), **OPTIONS).engines(),
     )
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
+    port = free_port()
     command = [
         *serve_command(settings, settings.model),
         "--host",

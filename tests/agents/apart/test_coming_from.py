@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 import shutil
-import socket
 import subprocess
 import sys
 import time
@@ -15,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from tests.lean_python import LEAN_PATH
+from tests.ports import free_port
 
 ROOT = Path(__file__).resolve().parents[3]
 PAGE = (ROOT / "docs" / "how-to/coming-from.md").read_text()
@@ -81,8 +81,7 @@ def temporal(tmp_path: Path) -> Iterator[str]:
     program = shutil.which("temporal")
     if program is None:
         pytest.skip("no `temporal` is on the PATH; conda-forge has it as temporalio-cli")
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
+    port = free_port()
     log = tmp_path / "temporal.log"
     command = [
         program,
@@ -100,13 +99,15 @@ def temporal(tmp_path: Path) -> Iterator[str]:
     ):
         try:
             until = time.monotonic() + SOON_S
-            while f":{port}" not in log.read_text():  # it prints its address when it is ready
+            # Error messages also contain the address, so wait for the line that reports success.
+            while not re.search(rf"Server: +\S+:{port}$", log.read_text(), re.MULTILINE):
                 assert server.poll() is None, log.read_text()
                 assert time.monotonic() < until, log.read_text()
                 time.sleep(0.05)
             yield f"127.0.0.1:{port}"
         finally:
             server.kill()
+            print(log.read_text())  # pytest shows this if the test fails
 
 
 @pytest.mark.parametrize(

@@ -15,7 +15,7 @@ import httpx
 
 from agentraft_ray.kubernetes._api_server import KINDS
 from agentraft_ray.kubernetes._objects import Manifest
-from tests.checkpoint.servers import free_port
+from tests.ports import free_port
 
 T = TypeVar("T")
 
@@ -44,7 +44,7 @@ class ControlPlane:
         self.programs, self.directory = programs, directory
         self.certificate, self.key = directory / "cert.pem", directory / "key.pem"
         self.audit_log = directory / "audit.log"
-        self._port, self._etcd = free_port(), f"http://127.0.0.1:{free_port()}"
+        self._port, self._etcd = str(free_port()), f"http://127.0.0.1:{free_port()}"
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
         self.token = token = secrets.token_hex(16)
         self._write_files(token)

@@ -14,10 +14,10 @@ from typing import NamedTuple
 
 from agentraft_ray.kubernetes._election import LEASE_NAME
 from agentraft_ray.kubernetes._objects import Manifest
-from tests.checkpoint.servers import free_port
 from tests.kubernetes.live.control_plane import ControlPlane, Namespace, until
 from tests.kubernetes.live.node import kuberay_crd
 from tests.kubernetes.rendered import DEPLOY, ROOT
+from tests.ports import free_port
 
 NAMESPACE = "agentraft-system"
 
@@ -50,7 +50,7 @@ class Operators:
         self.replicas: list[Replica] = []
 
     def start_replica(self) -> None:
-        container, port = self.template["spec"]["containers"][0], free_port()
+        container, port = self.template["spec"]["containers"][0], str(free_port())
         command = [*container["command"], *container.get("args", [])]
         command += ["--health-host=127.0.0.1", f"--health-port={port}"]
         command += ["--interval=0.5", "--lease-duration=6"]

@@ -27,9 +27,9 @@ import httpx
 
 from agentraft_ray.checkpoint.embedded import find_server
 from agentraft_ray.kubernetes._objects import Manifest
-from tests.checkpoint.servers import free_port
 from tests.kubernetes.live.control_plane import ControlPlane
 from tests.lean_ray import lean_ray
+from tests.ports import free_port
 
 _NAME = "local"
 _AGENTS = ("dashboard-agent-listen", "dashboard-agent-grpc", "metrics-export", "runtime-env-agent")
@@ -85,7 +85,7 @@ class Node:
     def __init__(self, plane: ControlPlane, namespace: str, directory: Path) -> None:
         self._plane, self._namespace, self._directory = plane, namespace, directory
         self._core = f"/api/v1/namespaces/{namespace}"
-        self._ports: dict[str, str] = defaultdict(free_port)
+        self._ports: dict[str, str] = defaultdict(lambda: str(free_port()))
         self._processes: dict[str, subprocess.Popen[bytes]] = {}  # by the uid of the pod
         self._terminated: set[str] = set()
         self._is_stopping = threading.Event()
@@ -177,7 +177,7 @@ class Node:
             "node-ip-address": "127.0.0.1",
             "object-store-memory": 100_000_000,
             # A node waits only 15 s for an agent that chooses its own port.
-            **{f"{agent}-port": free_port() for agent in _AGENTS},
+            **{f"{agent}-port": str(free_port()) for agent in _AGENTS},
             "min-worker-port": 0,
             "max-worker-port": 0,
             **group["rayStartParams"],
@@ -250,7 +250,7 @@ class Node:
             "HOME": str(home),
             "RAY_TMPDIR": str(self._directory),
             "RAY_worker_niceness": "0",
-            "DASHBOARD_METRIC_PORT": free_port(),
+            "DASHBOARD_METRIC_PORT": str(free_port()),
             "POD_UID": pod["metadata"]["uid"],
             "SPT_NOENV": "1",  # keeps POD_UID in /proc when Ray changes the title of a process
         }
