@@ -288,10 +288,10 @@ async def test_second_coordinator_waits_for_current_owner() -> None:
     done, _ = await asyncio.wait([other], timeout=0.1)
     assert not done
     assert chain.calls == ["a", "b"]
+    chain.block = False  # The second coordinator can take over before `slow` returns.
     slow.cancel()
     with contextlib.suppress(asyncio.CancelledError):
         await slow
-    chain.block = False
     async with asyncio.timeout(5):
         assert (await other).success
     assert chain.calls == ["a", "b", "b", "c"]
