@@ -194,10 +194,11 @@ class RunningStep:
                 self._ctx.host, self._journal = _FINISHED_HOST, None
 
     def _close(self) -> None:
-        if self._journal is None:
-            self._ctx.host = _FINISHED_HOST
-        else:
-            self._journal.execution.close()
+        with _changing:  # The step's thread may be creating the journal.
+            if (journal := self._journal) is None:
+                self._ctx.host = _FINISHED_HOST
+        if journal is not None:
+            journal.execution.close()
         if self._timer is not None:
             self._timer.cancel()
 
@@ -458,7 +459,8 @@ class _FinishedHost(_NoHost):
 
 _FINISHED_HOST = _FinishedHost()
 _MIN_TIMER_S = 0.05
-_changing = threading.Lock()
+# Reentrant, because the garbage collector can close an abandoned step while the lock is held.
+_changing = threading.RLock()
 
 
 def is_cancellation_or_exit(error: BaseException) -> bool:

@@ -30,6 +30,7 @@ from agentraft_ray._providers import limited_calls
 from agentraft_ray._providers.limited_calls import model_names
 from agentraft_ray._providers.rate_limiter import LimitClaim, LimitDemand, Priority
 from agentraft_ray._runtime.rate_limits import process_permits
+from agentraft_ray._runtime.step_runner import RunningStep
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.testing.model_server import PASS, ModelServer, Reply
 from tests.actors.local_cluster import until
@@ -123,6 +124,47 @@ async def test_cancelled_run_leaves_the_queue(fn: Any, granted: Granted) -> None
     await until(lambda: len(process_permits._reservations) == 1, "the step has left the queue")
     release()
     assert (await coordinator.run(Task("go"))).status == "succeeded"
+
+
+@pytest.mark.parametrize(
+    ("owner", "name"), [(RunningStep, "_create_journal"), (asyncio, "run_coroutine_threadsafe")]
+)
+async def test_thread_stops_waiting_if_run_is_cancelled_as_its_call_starts(
+    owner: object, name: str, granted: Granted, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    paused, closing, closed, ended = (threading.Event() for _ in range(4))
+    original, close = getattr(owner, name), RunningStep._close
+
+    def pause_until_closed(*args: Any) -> Any:
+        # Of the coroutines that the thread schedules, only the wait for the permit is delayed.
+        if owner is RunningStep or "_wait_for_permit" in args[0].__qualname__:
+            paused.set()
+            closing.wait(20)
+            closed.wait(0.5)  # This times out if closing has to wait for the thread.
+        return original(*args)
+
+    def observed_close(running: RunningStep) -> None:
+        closing.set()
+        close(running)
+
+    def work(ctx: SyncStepContext) -> str:
+        try:
+            return greet_sync(ctx)
+        finally:
+            ended.set()
+
+    monkeypatch.setattr(owner, name, pause_until_closed)
+    monkeypatch.setattr(RunningStep, "_close", observed_close)
+    release, coordinator = await take_slot("search"), limited(work, {"search": ONE})
+    try:
+        run = asyncio.ensure_future(coordinator.run(Task("go", id="waiting")))
+        await until(paused.is_set, "the step has started its call")
+        await coordinator.cancel("waiting")
+        assert (await run).status == "cancelled"
+        closed.set()
+        await until(ended.is_set, "the step's thread has stopped waiting")
+    finally:
+        release()
 
 
 async def test_replayed_call_is_not_counted(granted: Granted) -> None:

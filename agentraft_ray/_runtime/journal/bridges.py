@@ -96,6 +96,8 @@ class HostLoop:
         done = asyncio.run_coroutine_threadsafe(work, self.loop)
         self._submitted.add(done)
         done.add_done_callback(self._submitted.discard)
+        if self.is_closed:  # `_cancel` may have run since the check above.
+            done.cancel()
         return done
 
     def detach(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
