@@ -62,13 +62,13 @@ _PLACEHOLDER = re.compile(
     r"no (?:disponible|especificad[oa]|consta)|desconocid[oa]|不明|未知",
     re.IGNORECASE,
 )
+# In the next two patterns, every alternative starts with a literal, so that `re` can skip ahead.
+# With "^" instead, a pass over the largest output holds the GIL for almost half a second.
 _COMMENT = re.compile(
-    r"<!--.*?(?:-->|\Z)|^\[(?://|comment)\]: *(?:#|<>)[^\n]*", re.DOTALL | re.MULTILINE
+    r"<!--.*?(?:-->|\Z)|\[(?<![^\n]\[)(?://|comment)\]: *(?:#|<>)[^\n]*", re.DOTALL
 )
-_BLANK_MARKUP = re.compile(
-    r"</?(?:p|br|ul|ol|li|div|span|hr|em|i|b|section|body|html) ?/?>|&nbsp;|^\s*(?:[-*+>]|"
-    r"\d+[.)])(?=\s|\Z)"
-)
+_BLANK_MARKUP = re.compile(r"</?(?:p|br|ul|ol|li|div|span|hr|em|i|b|section|body|html) ?/?>|&nbsp;")
+_LINE_MARKER = re.compile(r"^\s*(?:[-*+>]|\d+[.)])(?=\s|\Z)")
 _FENCE = re.compile(r"^ {0,3}(?:`{3,}|~{3,}) ?(\w*)[ \t\r]*$", re.MULTILINE)
 
 
@@ -240,7 +240,7 @@ def _has_content(value: Any) -> bool:
 
 def _is_placeholder(text: str) -> bool:
     """Return whether a line or field is only markup or a placeholder such as "N/A"."""
-    text = _BLANK_MARKUP.sub("", text).strip()
+    text = _BLANK_MARKUP.sub("", _LINE_MARKER.sub("", text)).strip()
     return not text or any(
         _PLACEHOLDER.fullmatch(variant)
         for variant in (text, text.strip("*_"), text.strip("*_()[]<>. ") or text)
