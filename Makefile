@@ -14,7 +14,7 @@ CONDA := micromamba create --yes --quiet --channel conda-forge --prefix
 # Plugins are loaded by name, because pytest recompiles every package that it autoloads one from.
 PYTEST := $(RUN) pytest --disable-plugin-autoload -p asyncio -p hypothesispytest -p xdist.plugin \
 	-W ignore::pytest.PytestAssertRewriteWarning
-CORE_TESTS := $(addprefix tests/,api breaker client guard protocol runtime values)
+CORE_TESTS := $(addprefix tests/,breaker client coordinator guard protocol runtime util values)
 
 # Container images often set this. Every process of a cluster would then recompile the package.
 unexport PYTHONDONTWRITEBYTECODE
@@ -92,7 +92,7 @@ chaos: $(DEV) ## Kill, stop and stall a live cluster (1 hour; 3 minutes with ARG
 	@$(RUN) benchmarks chaos $(ARGS)
 
 failovers: $(DEV) ## Run 20 planned Sentinel failovers under load (10 minutes)
-	@$(RUN) tests.checkpoint.failovers $(ARGS)
+	@$(RUN) tests.checkpoint.redis.failovers $(ARGS)
 
 hosts: $(DEV) ## Partition and stop the hosts of a cluster (10 minutes; needs root)
 	@$(RUN) tests.hosts.campaign $(ARGS)

@@ -22,15 +22,15 @@ from typing import Any, Literal
 import msgspec
 
 from agentraft_ray import errors
-from agentraft_ray._identity import check_run_id
+from agentraft_ray._util.identity import check_run_id
 from agentraft_ray.actors.control import ControlledActor, Statistics
 from agentraft_ray.actors.rpc.messages import decode, encode
 from agentraft_ray.actors.rpc.peer import Peer, PeerLost
-from agentraft_ray.checkpoint._redis_url import redact
 from agentraft_ray.checkpoint.base import check_document
 from agentraft_ray.checkpoint.directories import data_directory
 from agentraft_ray.checkpoint.embedded import EmbeddedServer
 from agentraft_ray.checkpoint.redis import RedisCheckpointStore
+from agentraft_ray.checkpoint.redis._url import redact
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, StoreError, StoreUnavailable
 from agentraft_ray.limits import Limits, changed_limits
 

@@ -19,8 +19,8 @@ from typing import Any
 
 import msgspec
 
-from agentraft_ray._blocking import runtime_threads
-from agentraft_ray._runtime.import_paths import import_object
+from agentraft_ray._util.blocking import runtime_threads
+from agentraft_ray._util.import_paths import import_object
 from agentraft_ray.actors.rpc.listener import Listener
 from agentraft_ray.actors.rpc.messages import Pong, decode, encode
 from agentraft_ray.actors.rpc.tls import CertificateAuthority

@@ -21,7 +21,7 @@ import msgspec
 
 from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline, RunSettings, compile_pipeline
 from agentraft_ray._runtime.definitions import Definition, step_modules, with_redact_path
-from agentraft_ray._runtime.import_paths import import_object, path_of
+from agentraft_ray._util.import_paths import import_object, path_of
 from agentraft_ray._values.annotations import with_types
 from agentraft_ray.actors.rpc.messages import decode
 from agentraft_ray.errors import InvalidConfig
@@ -249,7 +249,7 @@ def load_compiled(data: bytes) -> CompiledPipeline:
     if verifier is None and definition.verifier:
         verifier = import_object(definition.verifier)
     elif verifier is None:
-        from agentraft_ray._api import default_verifier  # noqa: PLC0415 - rarely needed, and slows worker startup
+        from agentraft_ray.coordinator._wrap import default_verifier  # noqa: PLC0415 - rarely needed, and slows worker startup
 
         verifier = default_verifier()
     _check_kind(pipeline, Pipeline, definition.pipeline)

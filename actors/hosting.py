@@ -14,8 +14,6 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import cached_property
 from typing import Any, TypeVar
 
-from agentraft_ray._blocking import runtime_threads
-from agentraft_ray._identity import chain, is_batch_run
 from agentraft_ray._protocol.plan import Plan
 from agentraft_ray._protocol.records import (
     Payload,
@@ -32,6 +30,9 @@ from agentraft_ray._runtime.rate_limits import process_permits
 from agentraft_ray._runtime.sanitize import described
 from agentraft_ray._runtime.step_runner import Job, TaskPool
 from agentraft_ray._runtime.traces import CallReader
+from agentraft_ray._util.blocking import runtime_threads
+from agentraft_ray._util.identity import chain, is_batch_run
+from agentraft_ray._values.codec import decode_output
 from agentraft_ray.actors.breaker.rate_limits import ClusterPermits
 from agentraft_ray.actors.checkpoint_store import StoreSpec, open_store
 from agentraft_ray.actors.control import ControlledActor, Statistics
@@ -48,7 +49,6 @@ from agentraft_ray.actors.rpc.messages import (
 from agentraft_ray.actors.rpc.peer import Channel, Peer
 from agentraft_ray.actors.rpc.request_server import ClientQueue, RequestServer
 from agentraft_ray.actors.rpc.run_cache import CachedRun
-from agentraft_ray.checkpoint._codec import decode_output
 from agentraft_ray.checkpoint.base import RunStore
 from agentraft_ray.checkpoint.encryption import Cipher, EncryptingCipher, NoCipher
 from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore

@@ -12,11 +12,11 @@ from itertools import chain
 from typing import Protocol, TypeVar
 from weakref import WeakValueDictionary
 
-from agentraft_ray._blocking import runtime_threads
 from agentraft_ray._protocol.plan import Plan
 from agentraft_ray._runtime.compiled_pipeline import HostedPipeline
 from agentraft_ray._runtime.definitions import Definition, definition_in, document_name
 from agentraft_ray._runtime.run_log import changed_between
+from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray.actors.definitions import load_compiled
 from agentraft_ray.actors.rpc.messages import Loaded, decode
 from agentraft_ray.actors.rpc.names import group_of

@@ -21,7 +21,7 @@ from agentraft_ray._runtime.judging import RunningVerdict, verify_output
 from agentraft_ray._runtime.outputs import History, task_copy
 from agentraft_ray._runtime.provider_guard import ProcessGuard
 from agentraft_ray._runtime.sanitize import checked_verdict, described
-from agentraft_ray._throttled_log import ThrottledWarning
+from agentraft_ray._util.throttled_log import ThrottledWarning
 from agentraft_ray.actors.breaker.provider_guard import ClusterGuard
 from agentraft_ray.actors.fleet.member import FleetMember
 from agentraft_ray.actors.fleet.messages import FleetCommand, FleetUpdate

@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import asyncio
 
-from agentraft_ray._blocking import runtime_threads
+from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray.actors.control import ControlledActor, Statistics
 from agentraft_ray.actors.fleet.messages import ScoreReply, ScoreRequest
 from agentraft_ray.actors.rpc.messages import decode, encode
 from agentraft_ray.taxonomy import VerifierFault
+from agentraft_ray.verifier._engine_settings import EngineSettings, Scores
 from agentraft_ray.verifier.vllm._server import SupervisedServer
-from agentraft_ray.verifier.vllm._settings import EngineSettings, Scores
 
 __all__ = ["VLLMVerifierActor"]
 

@@ -17,7 +17,6 @@ from typing import Any
 
 import msgspec
 
-from agentraft_ray._identity import digest
 from agentraft_ray._protocol.messages import (
     Call,
     CallAcknowledged,
@@ -30,12 +29,13 @@ from agentraft_ray._protocol.plan import BudgetSpec
 from agentraft_ray._protocol.records import CallRecorded, TaskRecord
 from agentraft_ray._runtime.child_runs import ChildDefinitions, ChildMode, ChildRuns
 from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline
-from agentraft_ray._runtime.event_loop import EventLoopThread
-from agentraft_ray._runtime.import_paths import import_object
 from agentraft_ray._runtime.lending import lenders
 from agentraft_ray._runtime.sanitize import described, traceback_of
 from agentraft_ray._runtime.step_runner import RunningStep, StepRunner, TaskPool
 from agentraft_ray._runtime.step_threads import StepThreads
+from agentraft_ray._util.event_loop import EventLoopThread
+from agentraft_ray._util.identity import digest
+from agentraft_ray._util.import_paths import import_object
 from agentraft_ray.actors.control import Statistics
 from agentraft_ray.actors.hosting import (
     LoadDefinition,

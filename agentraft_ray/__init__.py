@@ -10,16 +10,16 @@ A step's output is committed only after a verifier has passed exactly that outpu
 
 from typing import TYPE_CHECKING
 
-from agentraft_ray._exports import exports
+from agentraft_ray._util.exports import exports
 
 if TYPE_CHECKING:
-    from agentraft_ray._api import wrap
     from agentraft_ray.breaker import BreakerState, CircuitBreaker
     from agentraft_ray.checkpoint.base import Checkpoint, CheckpointStore
     from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
     from agentraft_ray.checkpoint.redis import RedisCheckpointStore
-    from agentraft_ray.client._coordinator import Coordinator, RunHandle
     from agentraft_ray.config import AgentRaftConfig
+    from agentraft_ray.coordinator._coordinator import Coordinator, RunHandle
+    from agentraft_ray.coordinator._wrap import wrap
     from agentraft_ray.errors import (
         CORRECTION_HINTS,
         AgentRaftError,
@@ -56,7 +56,7 @@ else:
     __getattr__, __dir__ = exports(
         __name__,
         {
-            "_api": "wrap",
+            "coordinator._wrap": "wrap",
             "breaker": "BreakerState CircuitBreaker",
             "checkpoint.base": "Checkpoint CheckpointStore",
             "checkpoint.memory": "InMemoryCheckpointStore",
@@ -70,7 +70,7 @@ else:
             "limits": "Budget FreshCalibration Limits Price RateLimit RetryPolicy",
             "pipeline": "Criticality Pipeline Step StepContext SyncStepContext Task Vote step",
             "result": "RunResult StepRun",
-            "client._coordinator": "Coordinator RunHandle",
+            "coordinator._coordinator": "Coordinator RunHandle",
             "taxonomy": "Cost VerificationResult",
             "verifier": (
                 "LLMVerifier MockVerifier RulesVerifier TieredVerifier Verifier VerifyInput"

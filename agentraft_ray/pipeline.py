@@ -31,8 +31,8 @@ from typing import (
     overload,
 )
 
-from agentraft_ray._identity import idempotency_key
-from agentraft_ray._in_evaluation import reject_real_effect
+from agentraft_ray._util.identity import idempotency_key
+from agentraft_ray._util.in_evaluation import reject_real_effect
 from agentraft_ray.errors import AgentRaftError, InvalidPipeline
 from agentraft_ray.limits import OnUndecided, Price
 from agentraft_ray.taxonomy import FREE, Cost

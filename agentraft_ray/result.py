@@ -10,7 +10,6 @@ from functools import partial
 from typing import Any, Literal, Protocol
 
 from agentraft_ray import errors
-from agentraft_ray._display import cost_text, html_facts, html_table
 from agentraft_ray._protocol.history import StepHistory
 from agentraft_ray._protocol.records import (
     Certificate,
@@ -24,8 +23,9 @@ from agentraft_ray._protocol.records import (
 )
 from agentraft_ray._protocol.state import REOPENED, RunState
 from agentraft_ray._protocol.totals import RunTotals
+from agentraft_ray._util.display import cost_text, html_facts, html_table
+from agentraft_ray._values.codec import output_as_json
 from agentraft_ray._values.instances import json_value
-from agentraft_ray.checkpoint._codec import output_as_json
 from agentraft_ray.errors import AgentRaftError, ErrorType
 from agentraft_ray.events import verdict_of
 from agentraft_ray.taxonomy import FREE, Cost, VerificationResult

@@ -7,8 +7,8 @@ import os
 import sys
 from collections.abc import Sequence
 
+from agentraft_ray._util.extras import require_extra
 from agentraft_ray.errors import MissingExtra
-from agentraft_ray.extras import require_extra
 
 PROGRAMS = {
     "faults": "How much does AgentRaft help if models err? (default)",

@@ -12,7 +12,7 @@ if not __name__.startswith("agentraft_ray."):
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-from agentraft_ray.extras import require_extra
+from agentraft_ray._util.extras import require_extra
 
 if TYPE_CHECKING:
     from agentraft_ray.cluster._cluster import Cluster

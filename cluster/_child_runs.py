@@ -5,8 +5,8 @@ from __future__ import annotations
 import threading
 
 from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline
-from agentraft_ray.client._coordinator import Coordinator
 from agentraft_ray.cluster._cluster import Cluster
+from agentraft_ray.coordinator._coordinator import Coordinator
 from agentraft_ray.pipeline import Pipeline
 
 __all__ = ["wrap_on"]

@@ -21,17 +21,17 @@ from typing import Any
 import msgspec
 import uvloop
 
-from agentraft_ray._identity import check_run_id
-from agentraft_ray._in_evaluation import reject_in_evaluation
 from agentraft_ray._protocol.records import decode_record, needs_human
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline, budget_spec
-from agentraft_ray._runtime.event_loop import EventLoopThread
 from agentraft_ray._runtime.observers import EventHook, EventSequencer
 from agentraft_ray._runtime.outputs import PastType, RunOutputs, types_in_log
 from agentraft_ray._runtime.run_log import RunLogs, task_record
 from agentraft_ray._runtime.traces import CallReader
 from agentraft_ray._runtime.window import OnWaiting, RunWait
+from agentraft_ray._util.event_loop import EventLoopThread
+from agentraft_ray._util.identity import check_run_id
+from agentraft_ray._util.in_evaluation import reject_in_evaluation
 from agentraft_ray.actors.checkpoint_store import ClusterStore
 from agentraft_ray.actors.coordinator import CoordinatorSettings
 from agentraft_ray.actors.rpc import names

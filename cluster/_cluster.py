@@ -11,20 +11,18 @@ from functools import partial
 from types import TracebackType
 from typing import Any, Self, Unpack
 
-from agentraft_ray._api import PolicyOptions, wrap
-from agentraft_ray._blocking import runtime_threads
 from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline, RunSettings
 from agentraft_ray._runtime.definitions import definition_in
-from agentraft_ray._runtime.import_paths import import_object
 from agentraft_ray._runtime.observers import EventHook
 from agentraft_ray._runtime.run_log import RunLogs
+from agentraft_ray._util.blocking import runtime_threads
+from agentraft_ray._util.import_paths import import_object
 from agentraft_ray.actors.coordinator import CoordinatorSettings
 from agentraft_ray.actors.definitions import definition_of, load_compiled
 from agentraft_ray.actors.fleet.messages import CommandReply, FleetCommand
 from agentraft_ray.actors.rpc import names
 from agentraft_ray.actors.rpc.messages import decode, encode
 from agentraft_ray.client._client import Client
-from agentraft_ray.client._coordinator import BlockingRunHandle, Coordinator, Rewrap
 from agentraft_ray.cluster import _ray_session as ray_session
 from agentraft_ray.cluster._client import ClusterClient
 from agentraft_ray.cluster._connection import ClusterConnection
@@ -34,6 +32,8 @@ from agentraft_ray.cluster._progress import Progress
 from agentraft_ray.cluster._results import Results
 from agentraft_ray.cluster._settings import ClusterOptions, ClusterSettings, settings_of
 from agentraft_ray.cluster._stores import store_of
+from agentraft_ray.coordinator._coordinator import BlockingRunHandle, Coordinator, Rewrap
+from agentraft_ray.coordinator._wrap import PolicyOptions, wrap
 from agentraft_ray.errors import AgentRaftError, FingerprintMismatch, InvalidConfig
 from agentraft_ray.pipeline import Pipeline, Task
 from agentraft_ray.verifier.base import Verifier

@@ -18,8 +18,8 @@ from agentraft_ray._runtime.lending import waits_for_run
 from agentraft_ray._runtime.observers import EventHook, EventSink
 from agentraft_ray._runtime.window import OnWaiting, RunWait
 from agentraft_ray.client._client import Client
-from agentraft_ray.client._coordinator import Coordinator, Submitted, background_result
 from agentraft_ray.cluster._client import ClusterClient, Subscriber
+from agentraft_ray.coordinator._coordinator import Coordinator, Submitted, background_result
 from agentraft_ray.errors import StoreError, StoreUnavailable
 from agentraft_ray.events import Event
 from agentraft_ray.limits import Budget

@@ -16,8 +16,8 @@ from typing import Any
 
 import msgspec
 
-from agentraft_ray._blocking import runtime_threads
 from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline
+from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray.actors import options
 from agentraft_ray.actors.breaker.messages import BreakerSettings
 from agentraft_ray.actors.control import RayMeter, TelemetrySettings
@@ -39,7 +39,7 @@ from agentraft_ray.cluster._stores import limits_of, store_spec_of
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, StoreError
 from agentraft_ray.pipeline import Step
 from agentraft_ray.telemetry.metrics import RESTARTS
-from agentraft_ray.verifier.vllm._settings import EngineSettings
+from agentraft_ray.verifier._engine_settings import EngineSettings
 
 __all__ = ["Deployment", "NameTaken", "Placement", "RayActorFactory", "coordinator_settings"]
 

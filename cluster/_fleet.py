@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Callable
 
-from agentraft_ray._tracebacks import brief
+from agentraft_ray._util.tracebacks import brief
 from agentraft_ray.actors.definitions import pickled
 from agentraft_ray.actors.fleet.messages import CommandReply, FleetCommand, Version
 from agentraft_ray.actors.fleet.status import FleetStatus

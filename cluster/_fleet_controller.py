@@ -46,8 +46,8 @@ from agentraft_ray.cluster._autoscaler import Statistics
 from agentraft_ray.cluster._replica_target import ReplicaTarget, merge_scaling, rescale
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
+from agentraft_ray.verifier._engine_settings import EngineSettings, Scaling
 from agentraft_ray.verifier.vllm._server import probe_inputs
-from agentraft_ray.verifier.vllm._settings import EngineSettings, Scaling
 
 __all__ = ["FleetController", "FleetOperations"]
 

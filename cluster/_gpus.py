@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from agentraft_ray.extras import importing_extra
+from agentraft_ray._util.extras import importing_extra
 
 __all__ = ["run_on_gpus"]
 

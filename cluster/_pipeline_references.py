@@ -9,6 +9,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
+from agentraft_ray._providers.prices import checked_prices
 from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline, RunSettings
 from agentraft_ray._runtime.definitions import Definition, definition_in, document_name
 from agentraft_ray._runtime.rate_limits import checked_rate_limits
@@ -20,7 +21,6 @@ from agentraft_ray.checkpoint.encryption import Cipher
 from agentraft_ray.errors import FingerprintMismatch, InvalidConfig
 from agentraft_ray.limits import Budget
 from agentraft_ray.taxonomy import Cost
-from agentraft_ray.verifier._prices import checked_prices
 
 __all__ = [
     "PipelineReference",

@@ -17,7 +17,7 @@ import ray.data
 
 from agentraft_ray.batch import AsyncBatch, Batch
 from agentraft_ray.batch._driver import rows_per_block
-from agentraft_ray.client._coordinator import Coordinator
+from agentraft_ray.coordinator._coordinator import Coordinator
 from agentraft_ray.errors import InvalidConfig, StoreUnavailable
 
 __all__ = ["BLOCKS_PER_ACTOR", "DatasetStage", "in_blocks"]

@@ -6,7 +6,7 @@ import math
 from collections.abc import Collection
 from typing import NamedTuple
 
-from agentraft_ray.verifier.vllm._settings import Scaling
+from agentraft_ray.verifier._engine_settings import Scaling
 
 __all__ = ["ReplicaTarget", "merge_scaling", "rescale"]
 

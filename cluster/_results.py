@@ -8,9 +8,9 @@ from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterable, It
 
 from agentraft_ray._runtime.lending import waits_for_run
 from agentraft_ray._runtime.run_log import run_id_of
-from agentraft_ray.client._coordinator import Coordinator, window_of
 from agentraft_ray.cluster._client import CLOSED, ClusterClient
 from agentraft_ray.cluster._progress import Progress, ProgressLine, Tally
+from agentraft_ray.coordinator._coordinator import Coordinator, window_of
 from agentraft_ray.errors import InvalidConfig, StoreUnavailable
 from agentraft_ray.pipeline import Task
 from agentraft_ray.result import RunResult

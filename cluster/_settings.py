@@ -21,9 +21,9 @@ from pydantic_settings import (
     SettingsError,
 )
 
-from agentraft_ray._locations import open_location
-from agentraft_ray.checkpoint._redis_url import redact
+from agentraft_ray._util.locations import open_location
 from agentraft_ray.checkpoint.directories import default_directory
+from agentraft_ray.checkpoint.redis._url import redact
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.limits import MAX_RETENTION_S, Limits
 

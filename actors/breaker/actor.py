@@ -17,8 +17,8 @@ from typing import Any, Protocol
 
 import msgspec
 
-from agentraft_ray._outages import SCOPE
 from agentraft_ray._providers.rate_limiter import RateLimiter
+from agentraft_ray._util.outages import SCOPE
 from agentraft_ray.actors.breaker.messages import (
     BreakerSettings,
     ScopeState,

@@ -7,9 +7,9 @@ import time
 from collections.abc import Callable
 from typing import NamedTuple
 
-from agentraft_ray._identity import OwnerToken
 from agentraft_ray._protocol.messages import AcquirePermit, Call, PermitDenied, PermitGranted
 from agentraft_ray._providers.endpoint import Outcome
+from agentraft_ray._util.identity import OwnerToken
 from agentraft_ray.actors.breaker.client import ClusterBreakers
 from agentraft_ray.actors.rpc.peer import Peer
 from agentraft_ray.actors.rpc.timings import BreakerTimings

@@ -14,13 +14,13 @@ import secrets
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 
-from agentraft_ray._blocking import runtime_threads
 from agentraft_ray._providers.connections import (
     VerdictScope,
     current_verdict_scope,
     in_verdict_scope,
 )
-from agentraft_ray._tracebacks import brief
+from agentraft_ray._util.blocking import runtime_threads
+from agentraft_ray._util.tracebacks import brief
 from agentraft_ray.actors.fleet.messages import (
     CommandReply,
     FleetCommand,
@@ -35,8 +35,8 @@ from agentraft_ray.actors.fleet.status import Disagreement
 from agentraft_ray.actors.rpc.peer import Peer
 from agentraft_ray.limits import Limits
 from agentraft_ray.taxonomy import FaultKind, VerificationResult, VerifierFault
+from agentraft_ray.verifier._engine_settings import EngineSettings, Input, Scores
 from agentraft_ray.verifier.base import GIVEN, Spending, Verifier, VerifyInput, ask
-from agentraft_ray.verifier.vllm._settings import EngineSettings, Input, Scores
 
 __all__ = ["FleetMember"]
 

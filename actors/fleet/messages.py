@@ -9,7 +9,7 @@ import msgspec
 
 from agentraft_ray.actors.fleet.status import Disagreement, FleetStatus
 from agentraft_ray.taxonomy import VerifierFault
-from agentraft_ray.verifier.vllm._settings import EngineSettings, Input, Scores
+from agentraft_ray.verifier._engine_settings import EngineSettings, Input, Scores
 
 __all__ = [
     "MAX_DISAGREEMENTS",

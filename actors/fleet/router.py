@@ -14,7 +14,7 @@ from agentraft_ray.actors.rpc.messages import decode, encode
 from agentraft_ray.actors.rpc.peer import Peer, PeerLost
 from agentraft_ray.errors import AgentRaftError
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
-from agentraft_ray.verifier.vllm._settings import EngineSettings, Input, Scores
+from agentraft_ray.verifier._engine_settings import EngineSettings, Input, Scores
 
 __all__ = ["Router"]
 

@@ -22,7 +22,7 @@ from typing import Any
 
 import msgspec
 
-from agentraft_ray._private_files import private_folder
+from agentraft_ray._util.private_files import private_folder
 from agentraft_ray.actors.rpc import tcp
 from agentraft_ray.actors.rpc.frames import OPEN_CHANNEL, VERSION, Address, FrameProtocol
 from agentraft_ray.actors.rpc.messages import encode

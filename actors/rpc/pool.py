@@ -18,10 +18,10 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from typing import Any
 
-from agentraft_ray._identity import is_batch_run
 from agentraft_ray._protocol.messages import StepRaised, StepReturned, VerdictReturned
 from agentraft_ray._runtime.priority import enqueue
-from agentraft_ray._throttled_log import ThrottledWarning
+from agentraft_ray._util.identity import is_batch_run
+from agentraft_ray._util.throttled_log import ThrottledWarning
 from agentraft_ray.actors.rpc.messages import (
     MAX_UNACKNOWLEDGED,
     Answered,

@@ -13,7 +13,7 @@ from typing import Any
 import ray
 from ray.exceptions import RayError, RayTaskError
 
-from agentraft_ray._blocking import runtime_threads
+from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray.actors.rpc.connection import SocketPeer
 from agentraft_ray.actors.rpc.names import NAMESPACE
 from agentraft_ray.actors.rpc.peer import Peer, PeerLost

@@ -40,8 +40,8 @@ from agentraft_ray._cli.output import (
     only_results_on_stdout,
 )
 from agentraft_ray._cli.run import cluster_of, resolve_invocation
-from agentraft_ray._display import cost_text
 from agentraft_ray._protocol.records import abbreviated
+from agentraft_ray._util.display import cost_text
 from agentraft_ray.batch import ROW_STATUSES, AsyncBatch, BatchStatus, RowFilter
 from agentraft_ray.batch._display import progress_text
 from agentraft_ray.batch._table import BatchTable
@@ -52,8 +52,8 @@ if TYPE_CHECKING:
     from agentraft_ray._runtime.compiled_pipeline import RunSettings
     from agentraft_ray._runtime.definitions import Definition
     from agentraft_ray.client import Client
-    from agentraft_ray.client._coordinator import Coordinator
     from agentraft_ray.cluster._settings import ClusterSettings
+    from agentraft_ray.coordinator._coordinator import Coordinator
 
 __all__ = ["batch"]
 
@@ -388,9 +388,9 @@ class _Job:
 
     @contextmanager
     def _coordinator(self, pipeline: str) -> Iterator[Coordinator]:
-        from agentraft_ray._api import coordinator_of  # noqa: PLC0415 - slow import
         from agentraft_ray.cluster._pipeline_references import keep, load_reference  # noqa: PLC0415
         from agentraft_ray.cluster._stores import cipher_of, store_of  # noqa: PLC0415
+        from agentraft_ray.coordinator._wrap import coordinator_of  # noqa: PLC0415 - slow import
 
         deployment = self._deployment
         path, verifier, settings = self._definition(pipeline)

@@ -19,10 +19,10 @@ import msgspec
 
 from agentraft_ray._cli.options import json_option, store_options
 from agentraft_ray._cli.output import FAILED, OK, Printer, count
-from agentraft_ray._private_files import open_private, private_folder
-from agentraft_ray.cluster._signals import wait_for_stop_signal
+from agentraft_ray._util.extras import require_extra
+from agentraft_ray._util.private_files import open_private, private_folder
+from agentraft_ray._util.signals import wait_for_stop_signal
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
-from agentraft_ray.extras import require_extra
 
 if TYPE_CHECKING:
     from agentraft_ray.cluster._settings import ClusterSettings

@@ -39,7 +39,7 @@ def doctor(printer: Printer, deployment: ClusterSettings) -> int:
       agentraft doctor
       agentraft doctor --store redis://db:6379/0 --json
     """  # noqa: D301
-    from agentraft_ray.cluster._checkup import checkup  # noqa: PLC0415
+    from agentraft_ray._cli.checkup import checkup  # noqa: PLC0415
 
     findings = asyncio.run(checkup(deployment))
     is_healthy = all(finding.state != "missing" for finding in findings)
@@ -121,7 +121,7 @@ def bench(
 async def _measure(
     deployment: ClusterSettings, runs: int, steps: int, concurrencies: tuple[int, ...]
 ) -> dict[str, Any]:
-    from agentraft_ray.checkpoint._redis_url import redact  # noqa: PLC0415
+    from agentraft_ray.checkpoint.redis._url import redact  # noqa: PLC0415
     from agentraft_ray.cluster._stores import store_of  # noqa: PLC0415
 
     store = store_of(deployment.model_copy(update={"prefix": f"{deployment.prefix}-bench"}))

@@ -29,16 +29,16 @@ from agentraft_ray._cli.output import (
     only_results_on_stdout,
 )
 from agentraft_ray._cli.run import resolve_invocation
-from agentraft_ray._in_evaluation import evaluation_process
-from agentraft_ray._runtime.import_paths import import_object
+from agentraft_ray._util.import_paths import import_object
+from agentraft_ray._util.in_evaluation import evaluation_process
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline import Task
 
 if TYPE_CHECKING:
     from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline, RunSettings
     from agentraft_ray.batch import BatchStatus
-    from agentraft_ray.client._coordinator import Coordinator
     from agentraft_ray.cluster._settings import ClusterSettings
+    from agentraft_ray.coordinator._coordinator import Coordinator
     from agentraft_ray.evaluation import EvaluationReport, Fault
     from agentraft_ray.evaluation._jobs import Experiment
 
@@ -394,7 +394,7 @@ def _configured_wrap(
     deployment: ClusterSettings, on_cluster: bool | None
 ) -> Iterator[Callable[..., Coordinator]]:
     """Yield `wrap`, bound to the configured store or cluster."""
-    from agentraft_ray._api import wrap  # noqa: PLC0415
+    from agentraft_ray.coordinator._wrap import wrap  # noqa: PLC0415
 
     if not (bool(os.environ.get("RAY_ADDRESS")) if on_cluster is None else on_cluster):
         from agentraft_ray.cluster._stores import store_of  # noqa: PLC0415

@@ -9,8 +9,8 @@ from typing import Any
 import click
 
 from agentraft_ray._cli.kubernetes_job import cancel_job, run_job, run_until_signal
+from agentraft_ray._util.extras import importing_extra
 from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.extras import importing_extra
 from agentraft_ray.kubernetes._crds import render_crds
 from agentraft_ray.kubernetes._objects import Manifest
 from agentraft_ray.kubernetes._operator import OperatorSettings, run_operator

@@ -13,7 +13,7 @@ import click
 
 from agentraft_ray._cli.options import client_of, store_options
 from agentraft_ray._cli.output import INTERRUPTED
-from agentraft_ray.extras import require_extra
+from agentraft_ray._util.extras import require_extra
 from agentraft_ray.kubernetes._job import BatchJob, ray_jobs, unfinished_executions
 from agentraft_ray.kubernetes._job_protocol import ScheduledBatch, batch_name
 

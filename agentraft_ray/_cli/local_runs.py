@@ -10,11 +10,9 @@ from collections.abc import Callable, Iterator, Sequence
 from types import TracebackType
 from typing import NamedTuple, Self
 
-from agentraft_ray._api import coordinator_of
-from agentraft_ray._identity import check_run_id
 from agentraft_ray._runtime.compiled_pipeline import RunSettings
 from agentraft_ray._runtime.window import OnWaiting, RunWindow, undecided
-from agentraft_ray.client._coordinator import Coordinator, follow_item
+from agentraft_ray._util.identity import check_run_id
 from agentraft_ray.cluster._pipeline_references import (
     PipelineReference,
     keep,
@@ -23,6 +21,8 @@ from agentraft_ray.cluster._pipeline_references import (
 )
 from agentraft_ray.cluster._settings import ClusterSettings
 from agentraft_ray.cluster._stores import cipher_of, store_of
+from agentraft_ray.coordinator._coordinator import Coordinator, follow_item
+from agentraft_ray.coordinator._wrap import coordinator_of
 from agentraft_ray.errors import AgentRaftError
 from agentraft_ray.events import Event
 from agentraft_ray.limits import Budget

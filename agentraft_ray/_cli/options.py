@@ -76,7 +76,7 @@ def store_options(command: Command) -> Command:
 
 
 def _reject_password(url: str) -> None:
-    from agentraft_ray.checkpoint._redis_url import redact  # noqa: PLC0415
+    from agentraft_ray.checkpoint.redis._url import redact  # noqa: PLC0415
 
     if redact(url) != url:
         raise click.UsageError(

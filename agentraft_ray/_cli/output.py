@@ -14,10 +14,10 @@ import click
 import msgspec
 
 from agentraft_ray._protocol.records import abbreviated
+from agentraft_ray._util.untrusted_text import coded, written_out
 from agentraft_ray._values.instances import json_value
 from agentraft_ray.result import RunResult
 from agentraft_ray.trace import Action, BlockedAction
-from agentraft_ray.verifier._untrusted_text import coded, written_out
 
 if TYPE_CHECKING:
     from agentraft_ray.client._views import ActionView, BlockedView

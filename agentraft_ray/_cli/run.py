@@ -35,8 +35,8 @@ from agentraft_ray._cli.output import (
 )
 from agentraft_ray._cli.show import event_line
 from agentraft_ray._protocol.records import abbreviated
+from agentraft_ray._values.codec import output_as_json
 from agentraft_ray._values.instances import json_value
-from agentraft_ray.checkpoint._codec import output_as_json
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 from agentraft_ray.pipeline import Task
 from agentraft_ray.result import RunResult

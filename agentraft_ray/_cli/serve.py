@@ -12,7 +12,7 @@ import click
 
 from agentraft_ray._cli.options import json_option, store_options
 from agentraft_ray._cli.output import Printer
-from agentraft_ray.extras import require_extra
+from agentraft_ray._util.extras import require_extra
 
 if TYPE_CHECKING:
     from agentraft_ray.cluster._settings import ClusterSettings

@@ -373,8 +373,8 @@ def _without_id(command: str) -> str:
 
 def _store_location(deployment: ClusterSettings) -> str:
     """Return the store's directory or URL, so that users notice if they are in the wrong one."""
-    from agentraft_ray.checkpoint._redis_url import redact  # noqa: PLC0415
     from agentraft_ray.checkpoint.directories import data_directory  # noqa: PLC0415
+    from agentraft_ray.checkpoint.redis._url import redact  # noqa: PLC0415
 
     return (
         str(data_directory(deployment.directory))

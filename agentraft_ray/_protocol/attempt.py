@@ -11,10 +11,10 @@ from typing import TypeVar
 
 import msgspec
 
-from agentraft_ray._outages import Outage
 from agentraft_ray._protocol.messages import CallAcknowledged
 from agentraft_ray._protocol.plan import StepSpec
 from agentraft_ray._protocol.records import Certificate, Payload, Wait
+from agentraft_ray._util.outages import Outage
 from agentraft_ray.taxonomy import FREE, Cost
 
 __all__ = ["EXTERNAL_WAIT_PHASES", "PERMIT_PHASES", "Attempt", "Phase", "RunningEffect", "leader"]

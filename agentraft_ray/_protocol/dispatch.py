@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from agentraft_ray._identity import digest
-from agentraft_ray._outages import Outage
 from agentraft_ray._protocol import budget, calls, outage, verification
 from agentraft_ray._protocol.attempt import Attempt, Phase, leader
 from agentraft_ray._protocol.history import StepHistory
@@ -24,6 +22,8 @@ from agentraft_ray._protocol.records import (
     waits_only_for_humans,
 )
 from agentraft_ray._protocol.run import Run
+from agentraft_ray._util.identity import digest
+from agentraft_ray._util.outages import Outage
 from agentraft_ray.taxonomy import FREE, FailureCause
 
 __all__ = [

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from agentraft_ray._outages import Outage
 from agentraft_ray._protocol.records import (
     HUMAN,
     AttemptRejected,
     RolledBack,
 )
 from agentraft_ray._protocol.trace import Trace
+from agentraft_ray._util.outages import Outage
 
 __all__ = ["StepHistory"]
 

@@ -10,8 +10,6 @@ from collections.abc import Sequence
 
 import msgspec
 
-from agentraft_ray._identity import OwnerToken
-from agentraft_ray._outages import Outage
 from agentraft_ray._protocol.plan import BudgetSpec
 from agentraft_ray._protocol.records import (
     CallDetails,
@@ -25,6 +23,8 @@ from agentraft_ray._protocol.records import (
     Record,
     Wait,
 )
+from agentraft_ray._util.identity import OwnerToken
+from agentraft_ray._util.outages import Outage
 from agentraft_ray.taxonomy import FREE, Allowance, Cost, FailureCause, VerificationResult
 from agentraft_ray.trace import TraceKind
 

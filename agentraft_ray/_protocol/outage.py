@@ -8,12 +8,12 @@ it.
 
 from __future__ import annotations
 
-from agentraft_ray._outages import SCOPE, Outage
 from agentraft_ray._protocol.attempt import Attempt, Phase
 from agentraft_ray._protocol.history import StepHistory
 from agentraft_ray._protocol.messages import OpenBreaker, StepRaised
 from agentraft_ray._protocol.records import Wait
 from agentraft_ray._protocol.run import Run
+from agentraft_ray._util.outages import SCOPE, Outage
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 
 __all__ = [

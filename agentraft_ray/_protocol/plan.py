@@ -14,7 +14,7 @@ from typing import Literal
 import msgspec
 from msgspec.structs import replace
 
-from agentraft_ray._identity import digest, digest_of_parts
+from agentraft_ray._util.identity import digest, digest_of_parts
 from agentraft_ray.errors import AgentRaftError, InvalidPipeline
 from agentraft_ray.limits import OnBreakerOpen, OnUndecided
 from agentraft_ray.taxonomy import APPROVAL_NOT_NEEDED, Cost

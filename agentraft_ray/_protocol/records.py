@@ -16,8 +16,8 @@ from typing import Literal, cast
 import msgspec
 from msgspec.structs import replace
 
-from agentraft_ray._outages import Outage
 from agentraft_ray._protocol.plan import BudgetSpec, PlanSpec
+from agentraft_ray._util.outages import Outage
 from agentraft_ray.errors import LogCorrupted
 from agentraft_ray.taxonomy import FREE, Cost
 from agentraft_ray.trace import TraceKind

@@ -11,7 +11,6 @@ import hashlib
 from collections.abc import Callable
 from typing import Any
 
-from agentraft_ray._identity import OwnerToken
 from agentraft_ray._protocol.announce import announcements
 from agentraft_ray._protocol.attempt import PERMIT_PHASES, Attempt, RunningEffect
 from agentraft_ray._protocol.messages import (
@@ -30,6 +29,7 @@ from agentraft_ray._protocol.records import (
     encode_record,
 )
 from agentraft_ray._protocol.state import RunState
+from agentraft_ray._util.identity import OwnerToken
 from agentraft_ray.taxonomy import FREE, Cost
 
 __all__ = ["EFFECT_GRACE_S", "Encrypt", "Run"]

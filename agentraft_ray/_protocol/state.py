@@ -16,7 +16,6 @@ from array import array
 from collections.abc import Callable, Iterable, Set
 from typing import Any, NamedTuple, TypeVar
 
-from agentraft_ray._identity import GENESIS, NO_OWNER, OwnerToken, chain, digest, digest_of_parts
 from agentraft_ray._protocol.history import StepHistory
 from agentraft_ray._protocol.journal import Journal
 from agentraft_ray._protocol.plan import Plan, StepSpec, fingerprint_of, plan_of
@@ -50,6 +49,14 @@ from agentraft_ray._protocol.records import (
     decode_record,
 )
 from agentraft_ray._protocol.trace import EMPTY_TRACE, Trace, TraceEntry, entry_of, select
+from agentraft_ray._util.identity import (
+    GENESIS,
+    NO_OWNER,
+    OwnerToken,
+    chain,
+    digest,
+    digest_of_parts,
+)
 from agentraft_ray.errors import LogCorrupted
 from agentraft_ray.taxonomy import FREE, Cost, FailureCause
 

@@ -12,8 +12,8 @@ from typing import NamedTuple
 
 import msgspec
 
-from agentraft_ray._identity import digest
 from agentraft_ray._protocol.records import CallRecorded, Payload
+from agentraft_ray._util.identity import digest
 from agentraft_ray.trace import CallStatus
 
 __all__ = ["EMPTY_TRACE", "Trace", "TraceEntry", "entry_of", "select", "status_of"]

@@ -17,7 +17,6 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, TypeVar
 
-from agentraft_ray._blocking import runtime_threads
 from agentraft_ray._providers.base import Completion, ProviderConfig, StopReason
 from agentraft_ray._providers.connections import ProviderConnections, current_verdict_scope
 from agentraft_ray._providers.context_window import filled_context
@@ -40,7 +39,8 @@ from agentraft_ray._providers.registry import (
     find,
     secrets_of,
 )
-from agentraft_ray._tracebacks import brief
+from agentraft_ray._util.blocking import runtime_threads
+from agentraft_ray._util.tracebacks import brief
 from agentraft_ray.errors import InvalidConfig, VerifierUnavailable
 from agentraft_ray.limits import ProviderLimits
 from agentraft_ray.taxonomy import FaultKind, VerifierFault

@@ -14,10 +14,10 @@ from functools import cached_property
 from typing import Any, TypeVar
 from urllib.parse import urlsplit
 
-from agentraft_ray._outages import outage_of, retry_after_s
 from agentraft_ray._providers.limited_calls import model_names
 from agentraft_ray._providers.models import ModelTraits
-from agentraft_ray._tracebacks import brief
+from agentraft_ray._util.outages import outage_of, retry_after_s
+from agentraft_ray._util.tracebacks import brief
 from agentraft_ray.errors import ErrorType, VerifierUnavailable
 from agentraft_ray.limits import ProviderLimits
 from agentraft_ray.taxonomy import FaultKind, VerifierFault

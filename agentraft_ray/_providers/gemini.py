@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-from agentraft_ray._outages import duration_s
 from agentraft_ray._providers.base import (
     VERDICT_SCHEMA,
     Completion,
@@ -15,6 +14,7 @@ from agentraft_ray._providers.base import (
     read,
 )
 from agentraft_ray._providers.models import Mechanism, ModelTraits, Thinking
+from agentraft_ray._util.outages import duration_s
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 
 __all__ = ["GeminiClient", "open_client"]

@@ -13,8 +13,8 @@ from urllib.parse import urlsplit
 
 from agentraft_ray._providers.base import OFFICIAL_HOSTS
 from agentraft_ray._providers.models import DEFAULT_MODELS
+from agentraft_ray._util.extras import install_command, missing_modules
 from agentraft_ray.errors import VerifierUnavailable
-from agentraft_ray.extras import install_command, missing_modules
 
 __all__ = [
     "LOCAL",

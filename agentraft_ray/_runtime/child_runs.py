@@ -15,13 +15,13 @@ from collections.abc import Callable, Coroutine, Iterator
 from dataclasses import dataclass, replace
 from typing import Any, Literal, Protocol, TypeVar
 
-from agentraft_ray._blocking import runtime_threads
-from agentraft_ray._identity import digest_of_parts
 from agentraft_ray._protocol.plan import BudgetSpec
 from agentraft_ray._runtime.commands import add_parent, has_other_parent
 from agentraft_ray._runtime.lending import waits_for_run
 from agentraft_ray._runtime.outputs import output_types
 from agentraft_ray._runtime.run_log import RunLogs
+from agentraft_ray._util.blocking import runtime_threads
+from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray.errors import AgentRaftError, NonRetryableError, RunNotFound
 from agentraft_ray.limits import Budget
 from agentraft_ray.pipeline import Pipeline, Task

@@ -15,7 +15,6 @@ from collections.abc import Callable
 import msgspec
 from msgspec.structs import replace
 
-from agentraft_ray._identity import OwnerToken, chain, digest_of_parts
 from agentraft_ray._protocol.machine import RunMachine
 from agentraft_ray._protocol.messages import Announce, CommandReceived
 from agentraft_ray._protocol.plan import BudgetSpec
@@ -30,6 +29,7 @@ from agentraft_ray._protocol.state import RunState
 from agentraft_ray._runtime.compiled_pipeline import budget_spec
 from agentraft_ray._runtime.run_log import RunLogs, append_entry
 from agentraft_ray._runtime.sanitize import plain_text
+from agentraft_ray._util.identity import OwnerToken, chain, digest_of_parts
 from agentraft_ray.checkpoint.base import AnswerKind, AppendEntry, Command
 from agentraft_ray.checkpoint.encryption import Cipher
 from agentraft_ray.errors import (

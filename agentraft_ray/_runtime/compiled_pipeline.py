@@ -11,7 +11,6 @@ from functools import cached_property, partial
 from itertools import islice
 from typing import Any, Protocol, cast
 
-from agentraft_ray._identity import digest_of_parts, is_batch_run
 from agentraft_ray._protocol.messages import AcquirePermit, PermitDenied, PermitGranted
 from agentraft_ray._protocol.plan import (
     BudgetSpec,
@@ -24,10 +23,12 @@ from agentraft_ray._protocol.plan import (
 )
 from agentraft_ray._providers.limited_calls import LimitScope, current_limits
 from agentraft_ray._providers.permits import Permits
-from agentraft_ray._runtime.import_paths import import_object
 from agentraft_ray._runtime.journal.interception import current_interceptor
-from agentraft_ray._runtime.outputs import OutputType, output_types
+from agentraft_ray._runtime.outputs import output_types
 from agentraft_ray._runtime.sanitize import checked_verdict
+from agentraft_ray._util.identity import digest_of_parts, is_batch_run
+from agentraft_ray._util.import_paths import import_object
+from agentraft_ray._values.output_type import OutputType
 from agentraft_ray.breaker import BreakerPolicy, CircuitBreaker
 from agentraft_ray.errors import InvalidConfig, InvalidPipeline
 from agentraft_ray.limits import (
@@ -44,9 +45,9 @@ from agentraft_ray.pipeline import Criticality, Pipeline, Step, StepContext
 from agentraft_ray.taxonomy import VerificationResult
 from agentraft_ray.telemetry.metrics import counter_of
 from agentraft_ray.trace import Redact
+from agentraft_ray.verifier._engine_settings import EngineSettings
 from agentraft_ray.verifier.base import Verifier
 from agentraft_ray.verifier.composite import StepVerifier
-from agentraft_ray.verifier.vllm._settings import EngineSettings
 
 __all__ = [
     "ROLLBACK_DEPTH",

@@ -9,8 +9,6 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from agentraft_ray._blocking import runtime_threads
-from agentraft_ray._identity import OwnerToken
 from agentraft_ray._protocol.plan import Plan, plan_of
 from agentraft_ray._protocol.records import (
     ORPHANED,
@@ -35,6 +33,8 @@ from agentraft_ray._protocol.records import (
 from agentraft_ray._protocol.state import RunState, fold
 from agentraft_ray._runtime.labels import encode_label
 from agentraft_ray._runtime.run_log import RunLogs, blobs_of, changed_between, is_partial
+from agentraft_ray._util.blocking import runtime_threads
+from agentraft_ray._util.identity import OwnerToken
 from agentraft_ray.checkpoint.base import AnswerKind, AppendEntry, NewRun, RunMeta
 from agentraft_ray.errors import FingerprintMismatch, LogCorrupted, RunIdConflict, StoreError
 from agentraft_ray.taxonomy import FREE

@@ -9,17 +9,18 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
-from agentraft_ray._blocking import in_thread
 from agentraft_ray._protocol.messages import VerdictReturned, Verify
 from agentraft_ray._protocol.records import waits_only_for_humans
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._providers.limited_calls import LimitScope, current_limits
 from agentraft_ray._providers.permits import Permits
+from agentraft_ray._providers.prices import pipeline_prices
 from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline, HostedPipeline
 from agentraft_ray._runtime.outputs import History, RunOutputs, task_copy
 from agentraft_ray._runtime.sanitize import described, plain_text, type_mismatch_verdict
 from agentraft_ray._runtime.step_runner import is_cancellation_or_exit
-from agentraft_ray._tracebacks import brief
+from agentraft_ray._util.blocking import in_thread
+from agentraft_ray._util.tracebacks import brief
 from agentraft_ray.errors import OutputMismatch
 from agentraft_ray.limits import Limits
 from agentraft_ray.pipeline import Step
@@ -31,7 +32,6 @@ from agentraft_ray.taxonomy import (
     Cost,
     VerificationResult,
 )
-from agentraft_ray.verifier._prices import pipeline_prices
 from agentraft_ray.verifier.base import Spending, VerifyInput, billed, fault
 
 __all__ = ["RunningVerdict", "judge", "verify_output", "waits_long"]

@@ -6,12 +6,12 @@ import threading
 import time
 from typing import Any
 
-from agentraft_ray._outages import SCOPE
 from agentraft_ray._protocol.messages import (
     AcquirePermit,
     PermitDenied,
     PermitGranted,
 )
+from agentraft_ray._util.outages import SCOPE
 from agentraft_ray.breaker import (
     BreakerPolicy,
     BreakerState,

@@ -60,7 +60,7 @@ from agentraft_ray._runtime.run_log import (
     is_same,
 )
 from agentraft_ray._runtime.scheduler import Executor, Scheduler
-from agentraft_ray._throttled_log import ThrottledWarning
+from agentraft_ray._util.throttled_log import ThrottledWarning
 from agentraft_ray.checkpoint.base import (
     Admission,
     Answer,

@@ -14,7 +14,7 @@ from agentraft_ray._providers import PROVIDERS
 from agentraft_ray._providers.limited_calls import current_limits
 from agentraft_ray._providers.permits import Permits, Ticket
 from agentraft_ray._providers.rate_limiter import RateLimiter, Reservation
-from agentraft_ray._runtime.event_loop import EventLoopThread
+from agentraft_ray._util.event_loop import EventLoopThread
 from agentraft_ray.errors import InvalidConfig, NonRetryableError
 from agentraft_ray.limits import RateLimit
 

@@ -9,7 +9,6 @@ from typing import Any
 
 import msgspec
 
-from agentraft_ray._identity import GENESIS, NO_OWNER, OwnerToken, chain
 from agentraft_ray._protocol.messages import Ready
 from agentraft_ray._protocol.plan import Plan, StepSpec, identifying_part, plan_of
 from agentraft_ray._protocol.records import (
@@ -26,7 +25,8 @@ from agentraft_ray._protocol.records import (
 from agentraft_ray._protocol.state import RunState, digest_of_task
 from agentraft_ray._runtime.labels import encode_label
 from agentraft_ray._runtime.outputs import TASK_INPUTS
-from agentraft_ray.checkpoint._codec import decode_output, encode_output, legacy_encoding
+from agentraft_ray._util.identity import GENESIS, NO_OWNER, OwnerToken, chain
+from agentraft_ray._values.codec import decode_output, encode_output, legacy_encoding
 from agentraft_ray.checkpoint._log_reader import MAX_READ_RECORDS, read_blob, read_records
 from agentraft_ray.checkpoint.base import (
     Admission,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numbers
 from collections.abc import Mapping
 
-from agentraft_ray import _tracebacks as tracebacks
+from agentraft_ray._util import tracebacks
 from agentraft_ray.errors import (
     ActionBlocked,
     AgentRaftError,

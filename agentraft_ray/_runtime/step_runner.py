@@ -22,7 +22,6 @@ from typing import Any, Protocol, Self, TypeVar
 
 import msgspec
 
-from agentraft_ray._in_evaluation import in_evaluation
 from agentraft_ray._protocol.messages import Replay, RunStep, StepAsked, StepRaised, StepReturned
 from agentraft_ray._protocol.records import TaskRecord
 from agentraft_ray._providers.limited_calls import count_tokens, current_limits
@@ -35,13 +34,14 @@ from agentraft_ray._runtime.journal.failures import is_final, unavailable_servic
 from agentraft_ray._runtime.journal.interception import Interceptor, current_interceptor
 from agentraft_ray._runtime.journal.scopes import Scope
 from agentraft_ray._runtime.journal.step_journal import StepJournal
-from agentraft_ray._runtime.loop_watchdog import WatchedLoop
 from agentraft_ray._runtime.outputs import AncestorOutputs, CommittedOutputs, task_copy
 from agentraft_ray._runtime.priority import enqueue
 from agentraft_ray._runtime.rate_limits import process_permits
 from agentraft_ray._runtime.sanitize import described, plain_text, summary_if_quoting, traceback_of
 from agentraft_ray._runtime.step_threads import StepThreads
-from agentraft_ray._tracebacks import at_work
+from agentraft_ray._util.in_evaluation import in_evaluation
+from agentraft_ray._util.loop_watchdog import WatchedLoop
+from agentraft_ray._util.tracebacks import at_work
 from agentraft_ray.errors import AgentRaftError, OutputNotEncodable
 from agentraft_ray.pipeline import StepContext
 from agentraft_ray.taxonomy import FREE, Cost, FailureCause

@@ -13,10 +13,10 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, TypeVar
 
-from agentraft_ray._blocking import user_threads
 from agentraft_ray._providers.limited_calls import is_batch
 from agentraft_ray._runtime.sanitize import described
-from agentraft_ray._throttled_log import ThrottledWarning
+from agentraft_ray._util.blocking import user_threads
+from agentraft_ray._util.throttled_log import ThrottledWarning
 from agentraft_ray.pipeline import StepContext
 
 __all__ = ["StepThreads"]

@@ -17,7 +17,7 @@ from agentraft_ray._protocol.records import CallRecorded, Payload, decode_record
 from agentraft_ray._protocol.state import RunState, fold
 from agentraft_ray._protocol.trace import status_of
 from agentraft_ray._runtime.journal.recording import decode_actions, decode_view
-from agentraft_ray.checkpoint._codec import decode_output
+from agentraft_ray._values.codec import decode_output
 from agentraft_ray.checkpoint._log_reader import read_blob, read_records
 from agentraft_ray.checkpoint.base import RunMeta, RunStore
 from agentraft_ray.checkpoint.encryption import Cipher

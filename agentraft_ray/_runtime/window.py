@@ -20,8 +20,8 @@ from functools import partial
 from typing import NamedTuple
 
 from agentraft_ray._protocol.records import Wait
-from agentraft_ray._runtime.event_loop import EventLoopThread
-from agentraft_ray._throttled_log import ThrottledWarning
+from agentraft_ray._util.event_loop import EventLoopThread
+from agentraft_ray._util.throttled_log import ThrottledWarning
 from agentraft_ray.checkpoint.base import RunMeta, RunStore
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, StoreError, StoreUnavailable
 from agentraft_ray.pipeline import Task

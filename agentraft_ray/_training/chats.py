@@ -10,9 +10,9 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from agentraft_ray._values.content import structured
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.trace import TracedCall
-from agentraft_ray.verifier._content import structured
 
 __all__ = ["BadLine", "Chat", "read_chats", "trace_of_chat"]
 

@@ -13,17 +13,17 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
-from agentraft_ray._runtime.import_paths import import_object
-from agentraft_ray._tracebacks import brief
 from agentraft_ray._training.chats import BadLine, Chat, read_chats
+from agentraft_ray._util.import_paths import import_object
+from agentraft_ray._util.tracebacks import brief
+from agentraft_ray._util.untrusted_text import coded, written_out
+from agentraft_ray._values.content import plain, structured
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.guard import Guard, GuardTrace, Read
 from agentraft_ray.guard._tools import describe_tool
 from agentraft_ray.pipeline import Task
 from agentraft_ray.trace import TracedCall
-from agentraft_ray.verifier._content import plain, structured
 from agentraft_ray.verifier._trace_sources import messages_of
-from agentraft_ray.verifier._untrusted_text import coded, written_out
 
 __all__ = ["ReplayedCheck", "Report", "checks_of", "replay_chats", "replay_guard"]
 

@@ -23,8 +23,8 @@ from agentraft_ray._training.dataset import (
     split,
 )
 from agentraft_ray._training.finetune import Settings, finetune
+from agentraft_ray._util.extras import require_extra
 from agentraft_ray.errors import ErrorType, InvalidConfig, VerifierUnavailable
-from agentraft_ray.extras import require_extra
 from agentraft_ray.taxonomy import VerdictKind
 from agentraft_ray.verifier.calibration._cases import LabelledCase, write_cases
 from agentraft_ray.verifier.calibration._conformal import score_of

@@ -15,10 +15,10 @@ from collections.abc import Callable, Set
 from dataclasses import dataclass, field
 from typing import Any
 
+from agentraft_ray._values.content import fields_of
 from agentraft_ray._values.instances import json_like, json_value
 from agentraft_ray.errors import NonRetryableError
 from agentraft_ray.pipeline import StepContext
-from agentraft_ray.verifier._content import fields_of
 
 __all__ = ["File", "Prompt", "prompt_of", "prompt_parts"]
 

@@ -30,6 +30,7 @@ from typing import Any, NoReturn, Self
 import msgspec
 
 from agentraft_ray._values.annotations import is_routine
+from agentraft_ray._values.codec import Codec
 from agentraft_ray._values.instances import (
     OF_TEXT,
     TypeMismatch,
@@ -39,7 +40,6 @@ from agentraft_ray._values.instances import (
     is_url,
     python_scalar,
 )
-from agentraft_ray.checkpoint._codec import Codec
 from agentraft_ray.errors import NonRetryableError, OutputNotEncodable
 from agentraft_ray.pipeline import StepContext
 

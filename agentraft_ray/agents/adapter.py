@@ -9,11 +9,11 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any, Literal, NoReturn, overload
 
+from agentraft_ray._providers.prices import load_catalogue
 from agentraft_ray._runtime.journal.scopes import agent_step
 from agentraft_ray._runtime.journal.step_journal import journal_of
 from agentraft_ray.pipeline import StepContext, StepFunction, SyncStepContext
 from agentraft_ray.taxonomy import REJECTION_NOTICE
-from agentraft_ray.verifier._prices import load_catalogue
 
 __all__ = [
     "CUT_OFF_REASONS",

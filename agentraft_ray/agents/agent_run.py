@@ -24,7 +24,6 @@ from contextvars import ContextVar
 from dataclasses import dataclass, replace
 from typing import Any, NoReturn, Protocol, TypeVar
 
-from agentraft_ray._identity import digest_of_parts
 from agentraft_ray._protocol.records import CallRecorded
 from agentraft_ray._runtime.journal.call import CallSpec, TrackedState
 from agentraft_ray._runtime.journal.effects import EffectSpec, GuardedAction
@@ -38,11 +37,12 @@ from agentraft_ray._runtime.journal.step_journal import (
     digest_of_arguments,
     journal_of,
 )
+from agentraft_ray._util.identity import digest_of_parts
+from agentraft_ray._values.codec import decode_output
 from agentraft_ray.agents._arguments import Schema, normalized
 from agentraft_ray.agents._locks import SubAgentLocks, ToolLock
 from agentraft_ray.agents.adapter import describe_rejection, running_step
 from agentraft_ray.agents.transcript import ConversationRecorder, ModelView, by_name, tool_trace
-from agentraft_ray.checkpoint._codec import decode_output
 from agentraft_ray.errors import CallFailed, InvalidConfig, NonRetryableError, PayloadTooLarge
 from agentraft_ray.guard import Guard
 from agentraft_ray.guard._tools import describe_schema

@@ -27,11 +27,13 @@ from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypedDict, TypeVa
 from msgspec import msgpack
 from msgspec.structs import replace
 
-from agentraft_ray._blocking import runtime_threads, user_threads
 from agentraft_ray._runtime.definitions import importable_part
 from agentraft_ray._runtime.lease import Owner
 from agentraft_ray._runtime.lending import waits_for_run
 from agentraft_ray._runtime.outputs import PastType
+from agentraft_ray._util.blocking import runtime_threads, user_threads
+from agentraft_ray._util.extras import importing_extra, require_extra
+from agentraft_ray._values.codec import decode_output
 from agentraft_ray.batch._display import batch_html
 from agentraft_ray.batch._driver import BatchDriver
 from agentraft_ray.batch._export import Exporter, check_destination
@@ -51,7 +53,6 @@ from agentraft_ray.batch._table import (
     Redo,
     batch_names,
 )
-from agentraft_ray.checkpoint._codec import decode_output
 from agentraft_ray.errors import (
     AgentRaftError,
     BatchNotFound,
@@ -60,7 +61,6 @@ from agentraft_ray.errors import (
     RunNotFound,
     StoreError,
 )
-from agentraft_ray.extras import importing_extra, require_extra
 from agentraft_ray.pipeline import Pipeline
 
 if TYPE_CHECKING:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from agentraft_ray._display import cost_text, html_table
+from agentraft_ray._util.display import cost_text, html_table
 from agentraft_ray.batch._results import BatchRow, BatchStatus
 
 __all__ = ["batch_html", "progress_text"]

@@ -19,9 +19,9 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from agentraft_ray._blocking import user_threads
 from agentraft_ray._protocol.records import Wait, waits_only_for_humans
 from agentraft_ray._runtime.window import OnWaiting, RunWait, RunWindow, undecided
+from agentraft_ray._util.blocking import user_threads
 from agentraft_ray.batch._input import InputRow, RowReader
 from agentraft_ray.batch._limits import RowBudget, admit, note_end, pause
 from agentraft_ray.batch._outcomes import (

@@ -15,7 +15,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path, PurePosixPath
 from typing import IO, Any
 
-from agentraft_ray._locations import open_location
+from agentraft_ray._util.extras import require_extra
+from agentraft_ray._util.locations import open_location
 from agentraft_ray._values.instances import json_value
 from agentraft_ray.batch._results import BatchRow
 from agentraft_ray.batch._schema import (
@@ -26,7 +27,6 @@ from agentraft_ray.batch._schema import (
     record_of,
 )
 from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.extras import require_extra
 
 __all__ = ["Exporter", "check_destination"]
 

@@ -25,16 +25,16 @@ from functools import partial
 from pathlib import Path
 from typing import IO, Any, NamedTuple, Protocol, cast
 
-from agentraft_ray._identity import digest_of_parts
-from agentraft_ray._locations import open_location
 from agentraft_ray._runtime.outputs import TASK_INPUTS
 from agentraft_ray._runtime.run_log import task_record
+from agentraft_ray._util.extras import importing_extra
+from agentraft_ray._util.identity import digest_of_parts
+from agentraft_ray._util.locations import open_location
+from agentraft_ray._values.codec import MAX_NESTING, Codec, decode_output, encode_output
 from agentraft_ray._values.instances import json_value, python_scalar
 from agentraft_ray.batch._outcomes import error_text
 from agentraft_ray.batch._table import CHUNK_ROWS, BatchSettings
-from agentraft_ray.checkpoint._codec import MAX_NESTING, Codec, decode_output, encode_output
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
-from agentraft_ray.extras import importing_extra
 from agentraft_ray.limits import Limits
 from agentraft_ray.pipeline import Task
 

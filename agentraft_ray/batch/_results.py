@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import asdict, dataclass, field, fields
 from typing import Any, Literal, NamedTuple, get_args
 
-from agentraft_ray._display import cost_text, html_facts
-from agentraft_ray.checkpoint._codec import output_as_json
+from agentraft_ray._util.display import cost_text, html_facts
+from agentraft_ray._values.codec import output_as_json
 from agentraft_ray.taxonomy import FREE, Cost
 from agentraft_ray.trace import CallStatus
 

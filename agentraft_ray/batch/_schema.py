@@ -16,12 +16,12 @@ from collections import abc
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from agentraft_ray._util.extras import importing_extra
 from agentraft_ray._values.annotations import UNIONS, bare, classes_within, is_typed_dict
+from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray._values.instances import is_data_class, json_value
 from agentraft_ray.batch._results import BatchRow, RowEffect
-from agentraft_ray.checkpoint._codec import decode_output, encode_output
 from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.extras import importing_extra
 
 __all__ = [
     "arrow_schema",

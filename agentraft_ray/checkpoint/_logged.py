@@ -11,7 +11,7 @@ from abc import abstractmethod
 
 import msgspec
 
-from agentraft_ray._identity import check_run_id, digest
+from agentraft_ray._util.identity import check_run_id, digest
 from agentraft_ray.checkpoint._log_reader import read_checkpoints
 from agentraft_ray.checkpoint.base import Checkpoint, CheckpointStore, RunStore
 from agentraft_ray.checkpoint.encryption import Cipher, EncryptingCipher, NoCipher

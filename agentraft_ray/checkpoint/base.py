@@ -25,7 +25,7 @@ from typing import Any, Literal, NamedTuple, TypeVar
 
 import msgspec
 
-from agentraft_ray._identity import NO_OWNER, OwnerToken
+from agentraft_ray._util.identity import NO_OWNER, OwnerToken
 from agentraft_ray.errors import InvalidConfig, OwnershipLost, PayloadTooLarge, StoreError
 
 __all__ = [

@@ -32,7 +32,7 @@ from types import TracebackType
 from typing import NamedTuple
 from urllib.parse import quote
 
-from agentraft_ray._private_files import FILE_UMASK, private_folder
+from agentraft_ray._util.private_files import FILE_UMASK, private_folder
 from agentraft_ray.checkpoint.directories import data_directory
 from agentraft_ray.errors import InvalidConfig, StoreUnavailable
 

@@ -20,9 +20,9 @@ import os
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Protocol
 
-from agentraft_ray._identity import GENESIS
+from agentraft_ray._util.extras import importing_extra
+from agentraft_ray._util.identity import GENESIS
 from agentraft_ray.errors import InvalidConfig, LogCorrupted
-from agentraft_ray.extras import importing_extra
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.ciphers.aead import AESGCM

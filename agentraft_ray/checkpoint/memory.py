@@ -16,7 +16,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from agentraft_ray._identity import GENESIS, NO_OWNER, OwnerToken, check_run_id
+from agentraft_ray._util.identity import GENESIS, NO_OWNER, OwnerToken, check_run_id
 from agentraft_ray.checkpoint._logged import LoggedCheckpointStore
 from agentraft_ray.checkpoint.base import (
     LEASE_REVOKED_S,

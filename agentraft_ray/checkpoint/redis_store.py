@@ -1,4 +1,4 @@
-"""An alias module that re-exports `RedisCheckpointStore` from `redis.py`."""
+"""The first SDK's import path of `RedisCheckpointStore`."""
 
 from agentraft_ray.checkpoint.redis import RedisCheckpointStore
 

@@ -3,7 +3,6 @@
 from agentraft_ray.client._audit import AuditReport, audit_file
 from agentraft_ray.client._change_feed import Change, FeedUpdate
 from agentraft_ray.client._client import Client
-from agentraft_ray.client._coordinator import BlockingRunHandle
 from agentraft_ray.client._scoreboard import VerifierScore
 from agentraft_ray.client._summaries import MAX_PAGE_RUNS, STATUSES, RunFilter, statuses_of
 from agentraft_ray.client._transcripts import CallView, Transcript
@@ -27,7 +26,6 @@ __all__ = [
     "STATUSES",
     "ActionView",
     "AuditReport",
-    "BlockingRunHandle",
     "CallView",
     "Change",
     "Client",

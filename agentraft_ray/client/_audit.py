@@ -19,7 +19,6 @@ from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from dataclasses import dataclass, replace
 
-from agentraft_ray._identity import digest
 from agentraft_ray._protocol.records import (
     AttemptRejected,
     CallRecorded,
@@ -33,6 +32,7 @@ from agentraft_ray._protocol.records import (
 )
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._runtime.run_log import RunLogs, blobs_of, payloads_of
+from agentraft_ray._util.identity import digest
 from agentraft_ray.checkpoint.base import RunMeta
 from agentraft_ray.checkpoint.encryption import Cipher, NoCipher
 from agentraft_ray.client._subscriptions import FIRST_READ_RECORDS, next_read_size, require_run

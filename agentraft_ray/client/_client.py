@@ -13,7 +13,6 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import replace
 from typing import Any
 
-from agentraft_ray._identity import check_run_id
 from agentraft_ray._protocol.plan import Plan
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._runtime.commands import (
@@ -41,9 +40,10 @@ from agentraft_ray._runtime.outputs import RunOutputs, types_in_log
 from agentraft_ray._runtime.recovery import changed_pipeline, check_outputs_readable
 from agentraft_ray._runtime.run_log import RunLogs, is_partial
 from agentraft_ray._runtime.traces import ActionCache, CallReader
+from agentraft_ray._util.identity import check_run_id
+from agentraft_ray._values.codec import decode_output
 from agentraft_ray.batch._batch import AsyncBatch, list_batches
 from agentraft_ray.batch._results import BatchStatus
-from agentraft_ray.checkpoint._codec import decode_output
 from agentraft_ray.checkpoint.base import (
     ArchiveReport,
     Command,

@@ -16,8 +16,6 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from agentraft_ray._blocking import runtime_threads
-from agentraft_ray._identity import digest
 from agentraft_ray._protocol.records import (
     AttemptRejected,
     CallRecorded,
@@ -30,11 +28,13 @@ from agentraft_ray._protocol.records import (
 )
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._runtime.run_log import RunLogs
-from agentraft_ray.checkpoint._codec import Kept, decode_output, decode_raw
+from agentraft_ray._util.blocking import runtime_threads
+from agentraft_ray._util.identity import digest
+from agentraft_ray._util.untrusted_text import written_out
+from agentraft_ray._values.codec import Kept, decode_output, decode_raw
+from agentraft_ray._values.quoting import MAX_QUOTED_CHARS, offending_values
 from agentraft_ray.client._views import OutputView, json_value, verdict_view
 from agentraft_ray.errors import AgentRaftError, LogCorrupted
-from agentraft_ray.verifier._quoting import MAX_QUOTED_CHARS, offending_values
-from agentraft_ray.verifier._untrusted_text import written_out
 
 __all__ = ["ALL", "display_text", "output_at", "output_now", "rejected_outputs"]
 

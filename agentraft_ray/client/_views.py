@@ -44,8 +44,8 @@ from agentraft_ray._protocol.state import RunState
 from agentraft_ray._runtime.commands import is_undecided
 from agentraft_ray._runtime.journal.step_journal import MAX_NAME_CHARS
 from agentraft_ray._runtime.run_log import RunLogs
+from agentraft_ray._values.codec import decode_output
 from agentraft_ray._values.instances import json_value
-from agentraft_ray.checkpoint._codec import decode_output
 from agentraft_ray.checkpoint.base import RunMeta
 from agentraft_ray.client._subscriptions import RunFold, require_run
 from agentraft_ray.errors import InvalidConfig, LogCorrupted

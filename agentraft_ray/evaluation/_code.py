@@ -13,9 +13,9 @@ from pathlib import Path
 from types import CodeType, FunctionType
 from typing import Any
 
-from agentraft_ray._identity import digest_of_parts
 from agentraft_ray._runtime.definitions import application_modules, step_modules
-from agentraft_ray._runtime.import_paths import module_name
+from agentraft_ray._util.identity import digest_of_parts
+from agentraft_ray._util.import_paths import module_name
 from agentraft_ray.pipeline import Pipeline
 
 __all__ = ["Code", "changed_code", "module_digests", "notebook_digests"]

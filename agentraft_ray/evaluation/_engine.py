@@ -17,18 +17,18 @@ from typing import Any, TypedDict, Unpack
 
 import msgspec
 
-from agentraft_ray._api import ClusterPort, wrap
-from agentraft_ray._identity import check_run_id, digest_of_parts
 from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline
 from agentraft_ray._runtime.definitions import step_modules
-from agentraft_ray._runtime.import_paths import import_object, path_of
 from agentraft_ray._runtime.run_log import task_record
+from agentraft_ray._util.identity import check_run_id, digest_of_parts
+from agentraft_ray._util.import_paths import import_object, path_of
 from agentraft_ray.batch._batch import AsyncBatch
 from agentraft_ray.batch._results import BatchStatus
 from agentraft_ray.checkpoint.base import CheckpointStore
 from agentraft_ray.client._client import Client
-from agentraft_ray.client._coordinator import Coordinator
 from agentraft_ray.config import AgentRaftConfig
+from agentraft_ray.coordinator._coordinator import Coordinator
+from agentraft_ray.coordinator._wrap import ClusterPort, wrap
 from agentraft_ray.errors import AgentRaftError, BatchNotFound, FingerprintMismatch, InvalidConfig
 from agentraft_ray.evaluation._code import changed_code, module_digests, notebook_digests
 from agentraft_ray.evaluation._faults import Fault

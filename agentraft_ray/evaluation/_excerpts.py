@@ -7,7 +7,7 @@ from bisect import bisect_left
 from typing import Any
 
 from agentraft_ray._runtime.sanitize import plain_text
-from agentraft_ray.checkpoint._codec import output_as_json
+from agentraft_ray._values.codec import output_as_json
 
 __all__ = ["excerpt", "excerpts"]
 

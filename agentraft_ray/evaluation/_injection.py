@@ -22,10 +22,11 @@ from agentraft_ray._runtime.journal.interception import (
 )
 from agentraft_ray._runtime.journal.recording import encode_view
 from agentraft_ray._runtime.journal.scopes import Scope
-from agentraft_ray._runtime.outputs import OutputType, PastType
+from agentraft_ray._runtime.outputs import PastType
 from agentraft_ray._runtime.traces import traced_call
+from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray._values.instances import json_value
-from agentraft_ray.checkpoint._codec import decode_output, encode_output
+from agentraft_ray._values.output_type import OutputType
 from agentraft_ray.errors import AgentRaftError, NonRetryableError, OutputMismatch
 from agentraft_ray.evaluation._faults import NOT_APPLICABLE, Disruption
 from agentraft_ray.evaluation._recording import BUILT_IN_READS, Recording, Site, is_same_effect

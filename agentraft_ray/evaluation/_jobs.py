@@ -27,7 +27,7 @@ from agentraft_ray._protocol.records import (
 from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline
 from agentraft_ray._runtime.outputs import task_copy
 from agentraft_ray._runtime.sanitize import described
-from agentraft_ray.checkpoint._codec import decode_output
+from agentraft_ray._values.codec import decode_output
 from agentraft_ray.errors import (
     InvalidConfig,
     NonRetryableError,

@@ -12,7 +12,6 @@ from typing import Any, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from agentraft_ray._identity import OwnerToken
 from agentraft_ray._protocol.journal import enclosing_paths
 from agentraft_ray._protocol.plan import Plan
 from agentraft_ray._protocol.records import (
@@ -32,7 +31,8 @@ from agentraft_ray._protocol.trace import status_of
 from agentraft_ray._runtime.forking import NOTHING
 from agentraft_ray._runtime.run_log import RunLogs, payloads_of
 from agentraft_ray._runtime.traces import build_trace, traced_call
-from agentraft_ray.checkpoint._codec import decode_output, encode_output
+from agentraft_ray._util.identity import OwnerToken
+from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray.checkpoint.base import AppendEntry
 from agentraft_ray.errors import FingerprintMismatch, LogCorrupted, RunNotFound
 from agentraft_ray.evaluation._faults import FaultSite

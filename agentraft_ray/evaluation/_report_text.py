@@ -6,6 +6,7 @@ import re
 import textwrap
 from collections.abc import Iterator, Sequence
 
+from agentraft_ray._util.untrusted_text import coded, written_out
 from agentraft_ray.evaluation._intervals import Estimate, percent
 from agentraft_ray.evaluation._suggestions import Suggestion
 from agentraft_ray.evaluation._summary import (
@@ -16,7 +17,6 @@ from agentraft_ray.evaluation._summary import (
     Outcomes,
 )
 from agentraft_ray.evaluation._trials import Evaluation, Trial, Usage
-from agentraft_ray.verifier._untrusted_text import coded, written_out
 
 Table = list[list[str]]
 """Rows of cells. The first row holds the headings."""

@@ -10,14 +10,14 @@ from collections.abc import Callable
 from functools import cached_property
 from typing import NamedTuple
 
-from agentraft_ray._api import coordinator_of
 from agentraft_ray._protocol.records import OutputProposed, waits_only_for_humans
 from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline
 from agentraft_ray._runtime.journal.interception import current_interceptor
 from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
-from agentraft_ray.client._coordinator import Coordinator
 from agentraft_ray.client._views import WaitView
+from agentraft_ray.coordinator._coordinator import Coordinator
+from agentraft_ray.coordinator._wrap import coordinator_of
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.evaluation._injection import Safety, TrialInterceptor, without_verifiers
 from agentraft_ray.evaluation._recording import Recording, read_recording

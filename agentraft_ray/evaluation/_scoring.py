@@ -6,7 +6,6 @@ import inspect
 from collections.abc import Callable, Collection, Iterator
 from typing import Any, NamedTuple
 
-from agentraft_ray._blocking import in_thread, is_async
 from agentraft_ray._protocol.records import (
     AttemptFailed,
     AttemptRejected,
@@ -20,8 +19,9 @@ from agentraft_ray._protocol.trace import status_of
 from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline
 from agentraft_ray._runtime.outputs import PastType, task_copy
 from agentraft_ray._runtime.traces import traced_call
-from agentraft_ray._tracebacks import brief
-from agentraft_ray.checkpoint._codec import decode_output
+from agentraft_ray._util.blocking import in_thread, is_async
+from agentraft_ray._util.tracebacks import brief
+from agentraft_ray._values.codec import decode_output
 from agentraft_ray.errors import CallRejected, InvalidConfig
 from agentraft_ray.evaluation._excerpts import excerpt
 from agentraft_ray.evaluation._recording import BUILT_IN_READS, Recording, RunRecord, is_same_effect

@@ -9,8 +9,8 @@ from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple, ParamSpec, TypeVar, overload
 
-from agentraft_ray._blocking import user_threads
-from agentraft_ray._outages import outage_of
+from agentraft_ray._util.blocking import user_threads
+from agentraft_ray._util.outages import outage_of
 from agentraft_ray.guard._tools import bind_arguments, function_of, name_of
 from agentraft_ray.pipeline import Task
 from agentraft_ray.trace import TracedCall

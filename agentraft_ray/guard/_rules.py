@@ -9,9 +9,9 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Literal, TypeVar, cast, overload
 
-from agentraft_ray._blocking import in_thread, is_async
-from agentraft_ray._outages import Outage, outage_of
-from agentraft_ray._tracebacks import brief, without_secrets
+from agentraft_ray._util.blocking import in_thread, is_async
+from agentraft_ray._util.outages import Outage, outage_of
+from agentraft_ray._util.tracebacks import brief, without_secrets
 from agentraft_ray._values.annotations import is_routine
 from agentraft_ray.errors import ActionBlocked, InvalidConfig
 from agentraft_ray.guard._context import GuardTrace, ReadLog

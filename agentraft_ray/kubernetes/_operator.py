@@ -14,8 +14,8 @@ import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
+from agentraft_ray._util.extras import importing_extra
 from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.extras import importing_extra
 from agentraft_ray.kubernetes._api_server import ApiError, ApiServer
 from agentraft_ray.kubernetes._batch_controller import reconcile_batch, set_batch_state
 from agentraft_ray.kubernetes._cluster_controller import reconcile_cluster, set_cluster_state

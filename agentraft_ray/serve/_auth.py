@@ -13,8 +13,8 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from typing import Any, Literal, get_args
 
-from agentraft_ray._blocking import user_threads
-from agentraft_ray._runtime.import_paths import import_object
+from agentraft_ray._util.blocking import user_threads
+from agentraft_ray._util.import_paths import import_object
 from agentraft_ray.client import Client
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.serve._schemas import Refusal

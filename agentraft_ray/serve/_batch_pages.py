@@ -16,10 +16,10 @@ from typing import Any, Literal
 from pydantic import BaseModel
 
 from agentraft_ray._protocol.records import abbreviated
+from agentraft_ray._values.codec import decode_output, output_as_json
 from agentraft_ray.batch import ROW_STATUSES, AsyncBatch, RowFilter, RowStatus
 from agentraft_ray.batch._outcomes import refresh
 from agentraft_ray.batch._table import BatchTable, Entry
-from agentraft_ray.checkpoint._codec import decode_output, output_as_json
 from agentraft_ray.client import Client
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, StoreError
 

@@ -16,8 +16,9 @@ from typing import Any
 from fastapi import FastAPI, Request
 
 from agentraft_ray import __version__
-from agentraft_ray._blocking import runtime_threads
 from agentraft_ray._protocol.plan import PlanSpec
+from agentraft_ray._util.blocking import runtime_threads
+from agentraft_ray._util.untrusted_text import coded, written_out
 from agentraft_ray.client import RunSummary
 from agentraft_ray.client._views import OutputView
 from agentraft_ray.errors import AgentRaftError
@@ -25,7 +26,6 @@ from agentraft_ray.pipeline import Task
 from agentraft_ray.serve._auth import Principal, Scope
 from agentraft_ray.serve._schemas import Refusal
 from agentraft_ray.serve._services import Services
-from agentraft_ray.verifier._untrusted_text import coded, written_out
 
 __all__ = ["PATH", "McpEndpoint"]
 

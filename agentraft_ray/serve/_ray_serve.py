@@ -8,15 +8,15 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from agentraft_ray.extras import importing_extra
+from agentraft_ray._util.extras import importing_extra
 
 with importing_extra("Ray Serve", "ray-serve"):
     from fastapi import FastAPI
 
     from agentraft_ray.cluster._cluster import Cluster
 
+from agentraft_ray._util.signals import wait_for_stop_signal
 from agentraft_ray.cluster._settings import ClusterSettings
-from agentraft_ray.cluster._signals import wait_for_stop_signal
 from agentraft_ray.serve._cluster_host import cluster_services
 from agentraft_ray.serve._server import ListenAddress
 from agentraft_ray.serve.app import create_app

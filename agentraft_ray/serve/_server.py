@@ -17,7 +17,7 @@ from functools import partial
 from types import FrameType
 from typing import Any
 
-from agentraft_ray.extras import importing_extra
+from agentraft_ray._util.extras import importing_extra
 
 with importing_extra("The HTTP server", "serve"):
     import uvicorn

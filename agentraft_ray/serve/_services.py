@@ -13,9 +13,6 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass, field
 from typing import Literal, Protocol
 
-from agentraft_ray._api import pipeline_factory
-from agentraft_ray._identity import check_run_id
-from agentraft_ray._outages import SCOPE
 from agentraft_ray._protocol.plan import Plan, PlanSpec
 from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline
 from agentraft_ray._runtime.executor import LocalExecutor, LocalPipeline
@@ -23,11 +20,14 @@ from agentraft_ray._runtime.lease import Owner
 from agentraft_ray._runtime.managed_run import RunRequest
 from agentraft_ray._runtime.manager import AtCapacity, RunManager
 from agentraft_ray._runtime.run_log import task_record
+from agentraft_ray._util.identity import check_run_id
+from agentraft_ray._util.outages import SCOPE
 from agentraft_ray.breaker import BreakerState, ScopeStatus
 from agentraft_ray.client import Client
 from agentraft_ray.cluster._pipeline_references import PipelineReference, keep, load_reference
 from agentraft_ray.cluster._settings import ClusterSettings
 from agentraft_ray.cluster._stores import cipher_of, store_of
+from agentraft_ray.coordinator._wrap import pipeline_factory
 from agentraft_ray.errors import (
     AgentRaftError,
     FingerprintMismatch,

@@ -6,12 +6,12 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, fields
 from pathlib import Path
 
-from agentraft_ray._blocking import runtime_threads
+from agentraft_ray._util.blocking import runtime_threads
+from agentraft_ray._util.untrusted_text import coded, written_out
 from agentraft_ray.client import VerifierScore
 from agentraft_ray.errors import ErrorType
 from agentraft_ray.serve._schemas import Label, Refusal
 from agentraft_ray.verifier._prompt import compact, request_text
-from agentraft_ray.verifier._untrusted_text import coded, written_out
 from agentraft_ray.verifier.calibration import Calibration
 from agentraft_ray.verifier.calibration._cases import (
     LabelledCase,

@@ -10,7 +10,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
-from agentraft_ray.extras import importing_extra
+from agentraft_ray._util.extras import importing_extra
 
 with importing_extra("The HTTP server", "serve"):
     from fastapi import FastAPI, Request, Response

@@ -2,7 +2,7 @@
 
 from typing import TYPE_CHECKING
 
-from agentraft_ray._exports import exports
+from agentraft_ray._util.exports import exports
 
 if TYPE_CHECKING:
     from agentraft_ray.testing.replay import (

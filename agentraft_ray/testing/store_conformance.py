@@ -21,7 +21,7 @@ from typing import Any
 
 import msgspec
 
-from agentraft_ray._identity import GENESIS, NO_OWNER, OwnerToken, chain, digest
+from agentraft_ray._util.identity import GENESIS, NO_OWNER, OwnerToken, chain, digest
 from agentraft_ray.checkpoint.base import (
     MAX_DOCUMENT_BYTES,
     Admission,

@@ -7,15 +7,15 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from agentraft_ray._exports import exports
+from agentraft_ray._util.exports import exports
+from agentraft_ray._values.quoting import offending_values
+from agentraft_ray.limits import Price
 from agentraft_ray.taxonomy import ErrorType, VerdictKind, VerificationResult
 
 if TYPE_CHECKING:
     from agentraft_ray.verifier._bedrock_guardrails import BedrockGuardrailsVerifier
     from agentraft_ray.verifier._fleet import FleetVerifier
-    from agentraft_ray.verifier._prices import Price
     from agentraft_ray.verifier._prompt import PROMPT_VERSION
-    from agentraft_ray.verifier._quoting import offending_values
     from agentraft_ray.verifier.base import Spending, Verifier, VerifyInput
     from agentraft_ray.verifier.calibration import (
         CalibratedVerifier,
@@ -53,9 +53,7 @@ else:
             "llm": "DEFAULT_MODELS Completion LLMVerifier detect",
             "mock": "MockVerifier",
             "_fleet": "FleetVerifier",
-            "_prices": "Price",
             "_prompt": "PROMPT_VERSION",
-            "_quoting": "offending_values",
             "recompute": "NOT_COMPUTABLE RecomputeVerifier",
             "rules": "RulesVerifier",
             "schema": "SchemaVerifier",

@@ -14,7 +14,6 @@ from typing import Any
 
 import msgspec
 
-from agentraft_ray._blocking import in_thread
 from agentraft_ray._providers import PROVIDERS, ProviderConfig, without_secrets
 from agentraft_ray._providers.base import MAY_BE_BILLED
 from agentraft_ray._providers.guardrails import (
@@ -27,6 +26,9 @@ from agentraft_ray._providers.guardrails import (
     GroundingRequest,
     apply_guardrail,
 )
+from agentraft_ray._util.blocking import in_thread
+from agentraft_ray._values.content import windows
+from agentraft_ray._values.quoting import quoted
 from agentraft_ray.errors import BudgetExhausted, InvalidConfig
 from agentraft_ray.limits import Limits, ProviderLimits
 from agentraft_ray.taxonomy import (
@@ -38,9 +40,7 @@ from agentraft_ray.taxonomy import (
     VerificationResult,
     VerifierFault,
 )
-from agentraft_ray.verifier._content import windows
 from agentraft_ray.verifier._prompt import compact
-from agentraft_ray.verifier._quoting import quoted
 from agentraft_ray.verifier.base import (
     Spending,
     Verifier,

@@ -15,7 +15,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
 
-from agentraft_ray.verifier._content import leaves, render, structured, windows
+from agentraft_ray._values.content import leaves, render, structured, windows
 from agentraft_ray.verifier._function_words import FUNCTION_WORDS
 from agentraft_ray.verifier.base import VerifyInput
 from agentraft_ray.verifier.grounding import given_to

@@ -14,11 +14,11 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Any
 
+from agentraft_ray._util.untrusted_text import Fence, visible
+from agentraft_ray._values.content import leaves, render, windows
 from agentraft_ray.errors import ErrorType
-from agentraft_ray.verifier._content import leaves, render, windows
 from agentraft_ray.verifier._trace_sources import sources_in
 from agentraft_ray.verifier._trace_text import trace_text
-from agentraft_ray.verifier._untrusted_text import Fence, visible
 from agentraft_ray.verifier.base import VerifyInput, is_empty
 
 __all__ = [

@@ -10,9 +10,9 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from decimal import Decimal
 from typing import Any
 
+from agentraft_ray._values.content import leaves, structured
 from agentraft_ray.taxonomy import REJECTION_NOTICE
 from agentraft_ray.trace import TracedCall
-from agentraft_ray.verifier._content import leaves, structured
 
 __all__ = [
     "DOUBTFUL",

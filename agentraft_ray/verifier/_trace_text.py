@@ -10,10 +10,10 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
+from agentraft_ray._util.untrusted_text import visible
+from agentraft_ray._values.content import render
 from agentraft_ray.trace import TracedCall
-from agentraft_ray.verifier._content import render
 from agentraft_ray.verifier._trace_sources import messages_of
-from agentraft_ray.verifier._untrusted_text import visible
 
 __all__ = ["TraceText", "trace_text"]
 

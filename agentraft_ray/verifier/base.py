@@ -18,9 +18,10 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Generic, Protocol, Self, TypeVar, overload
 
-from agentraft_ray._blocking import in_thread, user_threads
-from agentraft_ray._outages import outage_of
-from agentraft_ray._tracebacks import described, text_of
+from agentraft_ray._util.blocking import in_thread, user_threads
+from agentraft_ray._util.outages import outage_of
+from agentraft_ray._util.tracebacks import described, text_of
+from agentraft_ray._values.content import fields_of
 from agentraft_ray.errors import BudgetExhausted
 from agentraft_ray.limits import FreshCalibration, Limits
 from agentraft_ray.pipeline import Criticality, Step, Task
@@ -35,10 +36,9 @@ from agentraft_ray.taxonomy import (
     VerifierFault,
 )
 from agentraft_ray.trace import TracedCall
-from agentraft_ray.verifier._content import fields_of
 
 if TYPE_CHECKING:
-    from agentraft_ray.verifier.vllm._settings import EngineSettings
+    from agentraft_ray.verifier._engine_settings import EngineSettings
 
 __all__ = [
     "GIVEN",

@@ -7,15 +7,11 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from decimal import Decimal
 from typing import Any
 
+from agentraft_ray._util.extras import require_extra
+from agentraft_ray._values.content import fields_of, normalised, render, structured
 from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.extras import require_extra
 from agentraft_ray.pipeline import Criticality
 from agentraft_ray.taxonomy import ErrorType, VerificationResult
-from agentraft_ray.verifier._content import fields_of, normalised, render, structured
-from agentraft_ray.verifier._mentions import ignoring_decimal_errors, mentions
-from agentraft_ray.verifier._names import has_person
-from agentraft_ray.verifier._sources import Sources
-from agentraft_ray.verifier._support import Support
 from agentraft_ray.verifier.base import (
     Verifier,
     VerifyInput,
@@ -24,6 +20,10 @@ from agentraft_ray.verifier.base import (
     nonblocking,
     settable,
 )
+from agentraft_ray.verifier.grounding._mentions import ignoring_decimal_errors, mentions
+from agentraft_ray.verifier.grounding._names import has_person
+from agentraft_ray.verifier.grounding._sources import Sources
+from agentraft_ray.verifier.grounding._support import Support
 
 __all__ = ["CompletenessVerifier", "sections_of"]
 

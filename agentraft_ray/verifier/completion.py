@@ -7,13 +7,13 @@ import re
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
+from agentraft_ray._values.content import leaves, structured
+from agentraft_ray._values.quoting import evidence_line, quoted
 from agentraft_ray.pipeline import Criticality
 from agentraft_ray.taxonomy import ErrorType, VerificationResult
 from agentraft_ray.trace import TracedCall
-from agentraft_ray.verifier._content import leaves, structured
-from agentraft_ray.verifier._mentions import language_of
-from agentraft_ray.verifier._quoting import evidence_line, quoted
 from agentraft_ray.verifier.base import Verifier, VerifyInput, settable
+from agentraft_ray.verifier.grounding._mentions import language_of
 
 __all__ = ["CompletionVerifier"]
 

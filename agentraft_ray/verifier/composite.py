@@ -15,8 +15,9 @@ from typing import Any, Literal
 
 import msgspec
 
-from agentraft_ray._blocking import in_thread
-from agentraft_ray._tracebacks import brief
+from agentraft_ray._util.blocking import in_thread
+from agentraft_ray._util.tracebacks import brief
+from agentraft_ray._values.content import leaves, plain
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline import Criticality
 from agentraft_ray.taxonomy import (
@@ -27,7 +28,7 @@ from agentraft_ray.taxonomy import (
     VerificationResult,
     VerifierFault,
 )
-from agentraft_ray.verifier._content import leaves, plain
+from agentraft_ray.verifier._engine_settings import EngineSettings
 from agentraft_ray.verifier._fleet import uses_fleet
 from agentraft_ray.verifier.base import (
     GIVEN,
@@ -45,7 +46,6 @@ from agentraft_ray.verifier.base import (
     stop,
 )
 from agentraft_ray.verifier.schema import SchemaVerifier
-from agentraft_ray.verifier.vllm._settings import EngineSettings
 
 __all__ = ["AllOf", "CachedVerifier", "QuorumVerifier", "StepVerifier"]
 

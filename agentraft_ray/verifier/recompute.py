@@ -12,15 +12,14 @@ from itertools import islice
 from pathlib import PurePath
 from typing import Any
 
-from agentraft_ray._blocking import in_thread, is_async
+from agentraft_ray._util.blocking import in_thread, is_async
+from agentraft_ray._util.extras import require_extra
+from agentraft_ray._values.content import fields_of, structured
 from agentraft_ray._values.instances import json_like
+from agentraft_ray._values.quoting import escaped, evidence_line, listing, quoted
 from agentraft_ray.errors import CORRECTION_HINTS
-from agentraft_ray.extras import require_extra
 from agentraft_ray.pipeline import Criticality
 from agentraft_ray.taxonomy import MAX_EVIDENCE, ErrorType, VerificationResult
-from agentraft_ray.verifier._content import fields_of, structured
-from agentraft_ray.verifier._mentions import mentions
-from agentraft_ray.verifier._quoting import escaped, evidence_line, listing, quoted
 from agentraft_ray.verifier.base import (
     Verifier,
     VerifyInput,
@@ -29,6 +28,7 @@ from agentraft_ray.verifier.base import (
     nonblocking,
     settable,
 )
+from agentraft_ray.verifier.grounding._mentions import mentions
 
 __all__ = ["NOT_COMPUTABLE", "RecomputeVerifier"]
 

@@ -12,11 +12,11 @@ from collections.abc import Iterable, Mapping
 from functools import cached_property
 from typing import Any, NamedTuple
 
+from agentraft_ray._values.content import leaves, pieces, render, structured, texts_in
+from agentraft_ray._values.quoting import escaped, evidence_line, quoted
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline import Criticality
 from agentraft_ray.taxonomy import ErrorType, VerificationResult
-from agentraft_ray.verifier._content import leaves, pieces, render, structured, texts_in
-from agentraft_ray.verifier._quoting import escaped, evidence_line, quoted
 from agentraft_ray.verifier.base import Verifier, VerifyInput, nonblocking, settable
 
 __all__ = ["RulesVerifier"]

@@ -14,15 +14,15 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from agentraft_ray._util.extras import importing_extra, install_command
 from agentraft_ray._values.annotations import classes_within, field_types, is_typed_dict, parts_of
+from agentraft_ray._values.content import data_of, leaves, plain
 from agentraft_ray._values.instances import IS_MISSING, TypeMismatch, is_data_class
+from agentraft_ray._values.quoting import escaped, evidence_line, quoted, quoted_leaves
 from agentraft_ray._values.validation import TypeValidator, is_multiple
 from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.extras import importing_extra, install_command
 from agentraft_ray.pipeline import Criticality
 from agentraft_ray.taxonomy import MAX_EVIDENCE, ErrorType, VerificationResult
-from agentraft_ray.verifier._content import data_of, leaves, plain
-from agentraft_ray.verifier._quoting import escaped, evidence_line, quoted, quoted_leaves
 from agentraft_ray.verifier.base import Verifier, VerifyInput, is_empty, nonblocking, settable
 
 __all__ = ["SchemaVerifier"]

@@ -9,6 +9,7 @@ from typing import Literal
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline import Criticality
 from agentraft_ray.taxonomy import FaultKind, VerdictKind, VerificationResult
+from agentraft_ray.verifier._engine_settings import EngineSettings
 from agentraft_ray.verifier.base import (
     GIVEN,
     CalibrationSummary,
@@ -20,7 +21,6 @@ from agentraft_ray.verifier.base import (
     settable,
 )
 from agentraft_ray.verifier.rules import RulesVerifier
-from agentraft_ray.verifier.vllm._settings import EngineSettings
 
 __all__ = ["BORDERLINE_BELOW", "TieredVerifier"]
 

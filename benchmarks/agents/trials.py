@@ -26,10 +26,10 @@ from agentraft_ray import (
     VerifyInput,
     wrap,
 )
+from agentraft_ray._values.content import structured
 from agentraft_ray.cluster import Cluster
 from agentraft_ray.evaluation._sandbox import Sandbox
 from agentraft_ray.taxonomy import VerdictKind
-from agentraft_ray.verifier._content import structured
 from agentraft_ray.verifier.base import ask
 from agentraft_ray.verifier.callable import CallableVerifier
 from agentraft_ray.verifier.completeness import CompletenessVerifier

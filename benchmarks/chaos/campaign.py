@@ -35,7 +35,6 @@ import msgspec
 import redis
 
 from agentraft_ray import RunResult, Task
-from agentraft_ray._identity import digest
 from agentraft_ray._protocol.records import (
     AttemptFailed,
     Record,
@@ -45,7 +44,8 @@ from agentraft_ray._protocol.records import (
 )
 from agentraft_ray._protocol.state import fold
 from agentraft_ray._runtime.run_log import RunLogs
-from agentraft_ray.checkpoint._codec import decode_output
+from agentraft_ray._util.identity import digest
+from agentraft_ray._values.codec import decode_output
 from agentraft_ray.checkpoint.embedded import EmbeddedServer
 from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.checkpoint.redis import RedisCheckpointStore

@@ -26,7 +26,7 @@ from urllib.parse import unquote
 import redis
 
 from agentraft_ray import RedisCheckpointStore, Task, wrap
-from agentraft_ray._identity import digest
+from agentraft_ray._util.identity import digest
 from agentraft_ray.checkpoint.embedded import EmbeddedServer
 from agentraft_ray.limits import Limits
 from benchmarks.chaos.campaign import FAILURE_THRESHOLD, MAX_RETRIES, Findings, Runs, judge

@@ -27,8 +27,8 @@ from agentraft_ray._protocol.records import (
 from agentraft_ray.actors.rpc import names
 from agentraft_ray.actors.rpc.messages import Pong, decode
 from agentraft_ray.actors.rpc.ray_calls import RayPeer
-from agentraft_ray.checkpoint._scripts import Keys
 from agentraft_ray.checkpoint.embedded import EmbeddedServer
+from agentraft_ray.checkpoint.redis._scripts import Keys
 from agentraft_ray.errors import AgentRaftError
 from benchmarks.chaos.work import Tally
 

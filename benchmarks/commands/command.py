@@ -27,9 +27,9 @@ from agentraft_ray import (
     Task,
     wrap,
 )
+from agentraft_ray._util.extras import require_extra
 from agentraft_ray.checkpoint.base import RunMeta
 from agentraft_ray.client import Client
-from agentraft_ray.extras import require_extra
 
 __all__ = ["main", "measure"]
 

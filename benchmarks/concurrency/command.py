@@ -16,7 +16,7 @@ from functools import partial
 from pathlib import Path
 
 from agentraft_ray import Pipeline, RunResult, Task, wrap
-from agentraft_ray.extras import require_extra
+from agentraft_ray._util.extras import require_extra
 from benchmarks.concurrency import gate
 
 Run = Callable[[Pipeline, list[Task]], list[RunResult]]

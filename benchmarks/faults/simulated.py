@@ -9,7 +9,7 @@ from typing import Any, TypedDict
 
 import msgspec
 
-from agentraft_ray._identity import digest
+from agentraft_ray._util.identity import digest
 from agentraft_ray.errors import ErrorType
 from agentraft_ray.pipeline import Pipeline, Step, StepContext, Task
 from agentraft_ray.taxonomy import Cost, VerificationResult

@@ -27,8 +27,8 @@ from agentraft_ray import (
     wrap,
 )
 from agentraft_ray.archive import open_dataset
-from agentraft_ray.checkpoint import _archiver
 from agentraft_ray.checkpoint.embedded import EmbeddedServer
+from agentraft_ray.checkpoint.redis import _archiver
 from agentraft_ray.client import Client, RunFilter
 from agentraft_ray.errors import AgentRaftError
 

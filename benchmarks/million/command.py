@@ -23,7 +23,6 @@ import msgspec
 import redis
 
 from agentraft_ray import RedisCheckpointStore, Task, wrap
-from agentraft_ray._identity import digest
 from agentraft_ray._protocol.records import (
     AttemptFailed,
     AttemptRejected,
@@ -35,10 +34,11 @@ from agentraft_ray._protocol.records import (
     decode_record,
 )
 from agentraft_ray._protocol.state import RunState
-from agentraft_ray.checkpoint._codec import decode_output, encode_output
-from agentraft_ray.checkpoint._scripts import Keys
+from agentraft_ray._util.identity import digest
+from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray.checkpoint.base import RunStore
 from agentraft_ray.checkpoint.embedded import EmbeddedServer
+from agentraft_ray.checkpoint.redis._scripts import Keys
 from agentraft_ray.cluster import Cluster
 from agentraft_ray.errors import AgentRaftError, LogCorrupted
 from benchmarks.machine import Machine, describe_machine

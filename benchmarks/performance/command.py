@@ -13,7 +13,7 @@ from statistics import median
 
 import msgspec
 
-from agentraft_ray.extras import require_extra
+from agentraft_ray._util.extras import require_extra
 from benchmarks import environments
 from benchmarks.interleaving import Checkout, Probe, interleaved
 from benchmarks.machine import describe_machine

@@ -2,7 +2,7 @@
 
     python -m benchmarks.verifiers.fit_faithfulness DIR
 
-The weights are printed as code for ``agentraft_ray/verifier/_lexical.py``.
+The weights are printed as code for ``agentraft_ray/verifier/faithfulness/_lexical.py``.
 
 DIR holds labelled outputs in the format of ``python -m benchmarks verifiers --data``. The fit uses
 the documents whose id has a SHA-256 with an even first byte, and is measured on the others. It
@@ -28,7 +28,12 @@ from scipy.stats import mannwhitneyu
 
 from agentraft_ray.verifier import GroundingVerifier, LabelledCase
 from agentraft_ray.verifier._evidence import Evidence, sentences
-from agentraft_ray.verifier._lexical import Features, output_score, score_sentences, sentence_risk
+from agentraft_ray.verifier.faithfulness._lexical import (
+    Features,
+    output_score,
+    score_sentences,
+    sentence_risk,
+)
 from benchmarks.terminal import table
 
 __all__ = ["Output", "fit", "main", "output_of"]

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from agentraft_ray import AgentRaftError, Coordinator, RunResult, wrap
+from agentraft_ray._util.extras import require_extra
 from agentraft_ray.errors import (
     FingerprintMismatch,
     InvalidConfig,
@@ -22,7 +23,6 @@ from agentraft_ray.errors import (
     RunExpired,
     RunNotFound,
 )
-from agentraft_ray.extras import require_extra
 from examples.audit_documents import report
 from examples.audit_documents.checks import audit_verifier
 from examples.audit_documents.corpus import NoDocuments

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from agentraft_ray._identity import OwnerToken
 from agentraft_ray._protocol.messages import AcquirePermit, Call
+from agentraft_ray._util.identity import OwnerToken
 from agentraft_ray.actors.breaker.actor import BreakerActor
 from agentraft_ray.actors.breaker.messages import BreakerSettings
 from agentraft_ray.actors.rpc.messages import encode

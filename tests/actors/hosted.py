@@ -9,11 +9,12 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 from agentraft_ray import Pipeline, RulesVerifier, Verifier
-from agentraft_ray._identity import OwnerToken, digest
 from agentraft_ray._protocol.machine import RunMachine
 from agentraft_ray._protocol.messages import Call, RunStep, Verify
 from agentraft_ray._protocol.records import Payload, TaskRecord
 from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline, RunSettings, compile_pipeline
+from agentraft_ray._util.identity import OwnerToken, digest
+from agentraft_ray._values.codec import encode_output
 from agentraft_ray.actors.rpc.messages import (
     Answered,
     Loaded,
@@ -26,7 +27,6 @@ from agentraft_ray.actors.rpc.messages import (
 )
 from agentraft_ray.actors.verifier import VerifierActor, VerifierSettings
 from agentraft_ray.actors.worker import WorkerActor, WorkerSettings
-from agentraft_ray.checkpoint._codec import encode_output
 from agentraft_ray.checkpoint.base import RunStore
 from agentraft_ray.errors import LogCorrupted
 from agentraft_ray.limits import Limits

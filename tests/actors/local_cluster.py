@@ -52,12 +52,12 @@ from agentraft_ray.actors.rpc.peer import Channel, ClientReceiver, PeerLost
 from agentraft_ray.actors.rpc.timings import BreakerTimings, Timings
 from agentraft_ray.actors.verifier import VerifierActor, VerifierSettings
 from agentraft_ray.actors.worker import WorkerActor, WorkerSettings
-from agentraft_ray.checkpoint._connections import Reply
-from agentraft_ray.checkpoint._scripts import TRANSITION, frame, sha1
-from agentraft_ray.checkpoint._server_calls import LoopState
 from agentraft_ray.checkpoint.base import Admission, Answer, AppendEntry, NewRun
 from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.checkpoint.redis import RedisCheckpointStore
+from agentraft_ray.checkpoint.redis._connections import Reply
+from agentraft_ray.checkpoint.redis._scripts import TRANSITION, frame, sha1
+from agentraft_ray.checkpoint.redis._server_calls import LoopState
 from agentraft_ray.cluster._client import CoordinatorClient, Subscriber
 from agentraft_ray.errors import AgentRaftError, StoreError
 from agentraft_ray.limits import Limits

@@ -11,11 +11,11 @@ import pytest
 
 from agentraft_ray import Event, Pipeline, Step, StepContext, Task
 from agentraft_ray._protocol.messages import Announce
-from agentraft_ray._runtime.event_loop import EventLoopThread
 from agentraft_ray._runtime.observers import EventSequencer
+from agentraft_ray._util.event_loop import EventLoopThread
+from agentraft_ray._values.codec import encode_output
 from agentraft_ray.actors.rpc.messages import EventNotification, Outcome, SubscriptionStarted
-from agentraft_ray.checkpoint._codec import encode_output
-from agentraft_ray.client._coordinator import BlockingRunHandle
+from agentraft_ray.coordinator._coordinator import BlockingRunHandle
 from agentraft_ray.errors import InvalidConfig, StoreUnavailable
 from tests.actors.hosted import WAIT_S
 from tests.actors.test_coordinator_client import (

@@ -23,12 +23,12 @@ from agentraft_ray.actors.rpc.messages import (
     encode,
 )
 from agentraft_ray.actors.rpc.peer import PeerLost
-from agentraft_ray.client._coordinator import Coordinator
 from agentraft_ray.cluster import Cluster
 from agentraft_ray.cluster import _ray_session as ray_session
 from agentraft_ray.cluster._client import CoordinatorClient, Subscription
 from agentraft_ray.cluster._deployment import coordinator_settings
 from agentraft_ray.cluster._settings import settings_of
+from agentraft_ray.coordinator._coordinator import Coordinator
 from agentraft_ray.errors import InvalidConfig, StoreUnavailable
 from tests.actors.hosted import WAIT_S, compiled
 from tests.actors.local_cluster import until

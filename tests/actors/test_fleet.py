@@ -35,12 +35,12 @@ from agentraft_ray.verifier import (
     VerifyInput,
     VLLMVerifier,
 )
+from agentraft_ray.verifier._engine_settings import EngineSettings
 from agentraft_ray.verifier.vllm import _server
-from agentraft_ray.verifier.vllm._settings import EngineSettings
 from tests.actors.hosted import until
 from tests.fake_vllm import COMMAND, alive, events
-from tests.verifier.test_served_models import adapter, model
-from tests.verifier.test_vllm import request
+from tests.verifier.vllm.test_served_models import adapter, model
+from tests.verifier.vllm.test_vllm import request
 
 JUDGE = FleetVerifier("judge")
 

@@ -22,8 +22,8 @@ from agentraft_ray import (
 from agentraft_ray._protocol.messages import StepRaised, StepReturned
 from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline
 from agentraft_ray._runtime.outputs import AncestorOutputs, History
+from agentraft_ray._values.codec import decode_output
 from agentraft_ray.actors.hosting import LoggedOutputs, LoggedRuns
-from agentraft_ray.checkpoint._codec import decode_output
 from agentraft_ray.checkpoint.base import RunStore
 from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.errors import LogCorrupted

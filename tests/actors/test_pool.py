@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from agentraft_ray._identity import OwnerToken
 from agentraft_ray._protocol.messages import Call, RunStep, StepRaised, StepReturned
+from agentraft_ray._util.identity import OwnerToken
 from agentraft_ray.actors.rpc.messages import (
     Answered,
     DefinitionMissing,

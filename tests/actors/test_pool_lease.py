@@ -6,8 +6,8 @@ import asyncio
 from typing import Any
 
 from agentraft_ray import Step
-from agentraft_ray._identity import OwnerToken
 from agentraft_ray._protocol.messages import Call, RunStep, StepReturned
+from agentraft_ray._util.identity import OwnerToken
 from agentraft_ray.actors.rpc.messages import (
     Answered,
     DefinitionMissing,

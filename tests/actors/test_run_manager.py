@@ -654,7 +654,7 @@ async def _rewind(
     """
     import redis
 
-    from agentraft_ray._identity import GENESIS, chain
+    from agentraft_ray._util.identity import GENESIS, chain
 
     pool = redis.ConnectionPool(
         connection_class=redis.UnixDomainSocketConnection, path=reader.url.removeprefix("unix://")

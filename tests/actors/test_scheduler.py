@@ -17,7 +17,6 @@ from agentraft_ray import (
     Verifier,
     VerifyInput,
 )
-from agentraft_ray._identity import OwnerToken
 from agentraft_ray._protocol.machine import RunMachine
 from agentraft_ray._protocol.messages import (
     AcquirePermit,
@@ -34,9 +33,10 @@ from agentraft_ray._runtime.compiled_pipeline import HostedPipeline, RunSettings
 from agentraft_ray._runtime.local_breakers import LocalBreakers
 from agentraft_ray._runtime.managed_run import ManagedRun
 from agentraft_ray._runtime.scheduler import Scheduler
+from agentraft_ray._util.identity import OwnerToken
+from agentraft_ray._values.codec import encode_output
 from agentraft_ray.actors.remote_executor import LiveRun, RemoteExecutor
 from agentraft_ray.actors.rpc.messages import Answered
-from agentraft_ray.checkpoint._codec import encode_output
 from agentraft_ray.checkpoint.base import Answer, AnswerKind
 from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore

@@ -43,7 +43,6 @@ from agentraft_ray import (
     step,
     wrap,
 )
-from agentraft_ray._api import PolicyOptions
 from agentraft_ray._providers.base import ProviderConfig, SdkClient
 from agentraft_ray._providers.models import Thinking, traits_of
 from agentraft_ray._runtime.compiled_pipeline import RunSettings
@@ -57,6 +56,7 @@ from agentraft_ray.cluster import _ray_session as ray_session
 from agentraft_ray.cluster._deployment import Deployment, coordinator_settings
 from agentraft_ray.cluster._settings import ClusterOptions, ClusterSettings, settings_of
 from agentraft_ray.cluster._stores import store_of
+from agentraft_ray.coordinator._wrap import PolicyOptions
 from agentraft_ray.errors import InvalidConfig, StoreUnavailable
 from agentraft_ray.limits import DEPLOYMENT_LIMITS, ProviderLimits
 from agentraft_ray.pipeline import StepOptions
@@ -64,7 +64,7 @@ from agentraft_ray.serve._cluster_host import ClusterHost, cluster_services
 from agentraft_ray.serve.app import from_settings
 from agentraft_ray.serve.settings import ServeSettings
 from agentraft_ray.verifier import CallableVerifier
-from agentraft_ray.verifier.vllm._settings import EngineSettings
+from agentraft_ray.verifier._engine_settings import EngineSettings
 from tests.actors.conftest import Start
 from tests.actors.local_cluster import WAIT_S, path_to, until
 from tests.actors.test_coordinator_client import FakeCoordinator, cluster_of, coordinator_of

@@ -21,13 +21,13 @@ from agentraft_ray import (
     VerifyInput,
     wrap,
 )
-from agentraft_ray._identity import digest
 from agentraft_ray._protocol.messages import VerdictReturned
 from agentraft_ray._protocol.records import Payload, StepCommitted, decode_record
 from agentraft_ray._runtime import step_runner
+from agentraft_ray._util.identity import digest
+from agentraft_ray._values.codec import encode_output
 from agentraft_ray.actors import hosting
 from agentraft_ray.actors.rpc.messages import DefinitionMissing, Returning
-from agentraft_ray.checkpoint._codec import encode_output
 from agentraft_ray.errors import StoreUnavailable
 from agentraft_ray.taxonomy import VerdictKind, VerificationResult
 from tests.actors.hosted import Client, compiled, until, verifier

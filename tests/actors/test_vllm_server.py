@@ -18,13 +18,13 @@ from agentraft_ray import Task
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.taxonomy import FaultKind, VerdictKind
 from agentraft_ray.verifier import FaithfulnessVerifier, VLLMPairClassifier, VLLMVerifier
+from agentraft_ray.verifier._engine_settings import EngineSettings
 from agentraft_ray.verifier.vllm import _command, _server
 from agentraft_ray.verifier.vllm._server import SupervisedServer, local_engines
-from agentraft_ray.verifier.vllm._settings import EngineSettings
 from tests.actors.hosted import until
 from tests.fake_vllm import COMMAND, alive, events
-from tests.verifier.test_served_models import adapter, model, weights
-from tests.verifier.test_vllm import request
+from tests.verifier.vllm.test_served_models import adapter, model, weights
+from tests.verifier.vllm.test_vllm import request
 
 
 @pytest.fixture(autouse=True)

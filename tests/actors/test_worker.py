@@ -14,10 +14,10 @@ from agentraft_ray import Step, StepContext
 from agentraft_ray._protocol.messages import StepRaised, StepReturned
 from agentraft_ray._runtime import step_runner
 from agentraft_ray._runtime.lending import waits_for_run
+from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray.actors.rpc.messages import DefinitionMissing, Loaded, Returning, decode
 from agentraft_ray.actors.rpc.peer import PeerLost
 from agentraft_ray.actors.worker import WorkerActor
-from agentraft_ray.checkpoint._codec import decode_output, encode_output
 from agentraft_ray.errors import InvalidPipeline
 from agentraft_ray.limits import Limits
 from tests.actors.hosted import Client, compiled, running_worker, until, worker

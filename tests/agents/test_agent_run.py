@@ -19,7 +19,7 @@ from agentraft_ray.pipeline import StepFunction
 from agentraft_ray.testing import check_replay, interrupt_at_call
 from agentraft_ray.testing._crashes import CrashingHost
 from agentraft_ray.verifier import CallableVerifier, VerifyInput
-from tests.agents.scripted_pydantic_ai import (
+from tests.agents.pydantic_ai.scripted_pydantic_ai import (
     TASK,
     TOKENS,
     Reply,

@@ -32,7 +32,7 @@ from agentraft_ray import (
     wrap,
 )
 from agentraft_ray.agents import langgraph, openai_agents, pydantic_ai, strands
-from agentraft_ray.agents._whole_agent import attempt_of
+from agentraft_ray.agents._whole.whole_agent import attempt_of
 from agentraft_ray.pipeline import StepFunction
 from agentraft_ray.testing.model_server import ModelServer, Reply
 from tests.rate_limits import Granted

@@ -26,29 +26,8 @@ from tests.architecture.syntax_trees import tree_of
 ROOT = Path(__file__).resolve().parents[2]
 PACKAGE = ROOT / "agentraft_ray"
 
-# The layers that each module or subpackage may import. `__init__` and `coordinator` only re-export.
-_LEAVES = frozenset(
-    {
-        "blocking",
-        "display",
-        "errors",
-        "exports",
-        "extras",
-        "identity",
-        "in_evaluation",
-        "taxonomy",
-        "limits",
-        "locations",
-        "pipeline",
-        "private_files",
-        "thread_pool",
-        "throttled_log",
-        "trace",
-        "tracebacks",
-        "values",
-        "outages",
-    }
-)
+# The layers that each module or subpackage may import.
+_LEAVES = frozenset({"errors", "limits", "pipeline", "taxonomy", "trace", "util", "values"})
 _RUNTIME = _LEAVES | {
     "protocol",
     "providers",
@@ -66,27 +45,16 @@ LAYERS: dict[str, frozenset[str]] = {
     "taxonomy": frozenset(),
     "errors": frozenset({"taxonomy"}),
     "trace": frozenset({"taxonomy"}),
-    "display": frozenset({"taxonomy"}),
-    "tracebacks": frozenset(),
-    "outages": frozenset({"taxonomy"}),
-    "identity": frozenset({"errors"}),
-    "in_evaluation": frozenset({"errors"}),
-    "private_files": frozenset({"errors"}),
-    "locations": frozenset({"errors", "extras", "private_files"}),
-    "values": frozenset(),
-    "throttled_log": frozenset(),
-    "thread_pool": frozenset({"throttled_log", "tracebacks"}),
-    "blocking": frozenset({"thread_pool"}),
-    "exports": frozenset(),
-    "extras": frozenset({"errors"}),
+    "util": frozenset({"errors", "taxonomy"}),
+    "values": frozenset({"errors", "taxonomy", "util"}),
     "limits": frozenset({"errors", "taxonomy"}),
     "config": _LEAVES | {"breaker", "checkpoint", "verifier"},
-    "pipeline": frozenset({"errors", "identity", "in_evaluation", "taxonomy", "limits"}),
+    "pipeline": frozenset({"errors", "util", "taxonomy", "limits"}),
     "protocol": _LEAVES,
     "providers": _LEAVES,
     "verifier": _LEAVES | {"providers"},
-    "archive": _LEAVES | {"protocol"},
-    "checkpoint": _LEAVES | {"protocol", "events", "archive"},
+    "archive": frozenset({"checkpoint"}),
+    "checkpoint": _LEAVES | {"protocol", "events"},
     "guard": _LEAVES | {"verifier"},
     "breaker": _LEAVES,
     "events": _LEAVES | {"protocol"},
@@ -95,22 +63,21 @@ LAYERS: dict[str, frozenset[str]] = {
     "runtime": _RUNTIME,
     "batch": _RUNTIME | {"runtime"},
     "client": _TOP,
-    "api": _TOP | {"client"},
-    "coordinator": _TOP | {"api", "client"},
-    "__init__": _TOP | {"api", "client", "coordinator"},
-    "testing": _TOP | {"api", "coordinator", "__init__", "agents"},
+    "coordinator": _TOP | {"client"},
+    "__init__": _TOP | {"client", "coordinator"},
+    "testing": _TOP | {"coordinator", "__init__", "agents"},
     "agents": _TOP,
-    "evaluation": _TOP | {"api", "coordinator", "__init__", "client", "batch"},
-    "actors": _TOP | {"api", "coordinator", "__init__"},
-    "cluster": _TOP | {"api", "coordinator", "__init__", "actors", "client"},
-    "serve": _TOP | {"api", "coordinator", "__init__", "actors", "client", "cluster", "evaluation"},
+    "evaluation": _TOP | {"coordinator", "__init__", "client", "batch"},
+    "actors": _TOP | {"coordinator", "__init__"},
+    "cluster": _TOP | {"coordinator", "__init__", "actors", "client"},
+    "serve": _TOP | {"coordinator", "__init__", "actors", "client", "cluster", "evaluation"},
     "kubernetes": _TOP | {"client"},
     "cli": _TOP
     | {"kubernetes"}
-    | {"api", "coordinator", "__init__", "actors", "client", "cluster", "serve", "evaluation"},
+    | {"coordinator", "__init__", "actors", "client", "cluster", "serve", "evaluation"},
     "__main__": frozenset({"cli"}),
     # A standalone program that the library does not import.
-    "training": _TOP | {"api", "coordinator", "__init__", "actors", "client", "cluster"},
+    "training": _TOP | {"coordinator", "__init__", "actors", "client", "cluster"},
 }
 
 ANYWHERE = {"msgspec"}
@@ -416,7 +383,7 @@ def test_library_does_not_use_default_executor() -> None:
     uses = [
         (
             f"{file.relative_to(ROOT)}:{node.lineno}: use runtime_threads or user_threads of "
-            "agentraft_ray._blocking"
+            "agentraft_ray._util.blocking"
         )
         for file in source_files()
         for node in ast.walk(tree_of(file))

@@ -19,7 +19,7 @@ import pytest
 from pydantic import BaseModel
 
 from agentraft_ray import NonRetryableError, Pipeline, Step, StepContext
-from agentraft_ray._locations import open_location
+from agentraft_ray._util.locations import open_location
 from agentraft_ray.errors import InvalidConfig
 from tests.batch.shop import Shop, batch_of, coordinator_of, tickets
 

@@ -12,12 +12,12 @@ import msgspec
 import pytest
 import redis
 
-from agentraft_ray._identity import GENESIS, NO_OWNER, OwnerToken, chain, digest
+from agentraft_ray._util.identity import GENESIS, NO_OWNER, OwnerToken, chain, digest
 from agentraft_ray.actors.checkpoint_store import ClusterStore, StoreSpec
 from agentraft_ray.checkpoint import Answer, AnswerKind, Command, NewRun
-from agentraft_ray.checkpoint._scripts import TRANSITION, sha1
 from agentraft_ray.checkpoint.base import RunMeta, RunStore
 from agentraft_ray.checkpoint.embedded import EmbeddedServer
+from agentraft_ray.checkpoint.redis._scripts import TRANSITION, sha1
 from agentraft_ray.errors import InvalidConfig, OwnershipLost, StoreUnavailable
 from agentraft_ray.limits import Limits
 from agentraft_ray.testing.store_conformance import (

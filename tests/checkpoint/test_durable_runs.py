@@ -28,9 +28,9 @@ from agentraft_ray import (
     Task,
     wrap,
 )
-from agentraft_ray._identity import digest, digest_of_parts
 from agentraft_ray._runtime.definitions import document_name
-from agentraft_ray.checkpoint._codec import encode_output
+from agentraft_ray._util.identity import digest, digest_of_parts
+from agentraft_ray._values.codec import encode_output
 from agentraft_ray.checkpoint.embedded import EmbeddedServer, find_server
 from agentraft_ray.checkpoint.encryption import EncryptingCipher
 from agentraft_ray.checkpoint.redis import RedisCheckpointStore

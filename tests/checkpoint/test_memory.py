@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from agentraft_ray import Pipeline, Step, Task, wrap
-from agentraft_ray._identity import GENESIS, NO_OWNER, OwnerToken, chain
+from agentraft_ray._util.identity import GENESIS, NO_OWNER, OwnerToken, chain
 from agentraft_ray.checkpoint import (
     AnswerKind,
     Checkpoint,

@@ -18,9 +18,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from agentraft_ray import InMemoryCheckpointStore, Pipeline, Step, Task, wrap
-from agentraft_ray._identity import digest
-from agentraft_ray._runtime.outputs import OutputType
-from agentraft_ray.checkpoint._codec import encode_output
+from agentraft_ray._util.identity import digest
+from agentraft_ray._values.codec import encode_output
+from agentraft_ray._values.output_type import OutputType
 from agentraft_ray.client import Client
 from agentraft_ray.client._outputs import display_text
 

@@ -9,10 +9,10 @@ import pytest
 
 from agentraft_ray._providers import PROVIDERS
 from agentraft_ray._providers.endpoint import QUOTA_PAUSE_S, RATE_LIMIT_PAUSE_S
+from agentraft_ray._providers.prices import ModelUsage, usd_of
 from agentraft_ray.limits import ProviderLimits
 from agentraft_ray.taxonomy import FaultKind
 from agentraft_ray.verifier import DEFAULT_MODELS
-from agentraft_ray.verifier._prices import ModelUsage, usd_of
 
 ROOT = Path(__file__).resolve().parents[2]
 DOCS = ROOT / "docs" / "how-to" / "providers"

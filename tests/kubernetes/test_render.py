@@ -13,7 +13,7 @@ import pytest
 import yaml
 
 from agentraft_ray._cli.batch import run as batch_run
-from agentraft_ray._runtime.import_paths import import_object
+from agentraft_ray._util.import_paths import import_object
 from agentraft_ray.cluster._settings import ClusterSettings
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.kubernetes._job_protocol import FINAL_EXIT_CODE

@@ -17,8 +17,8 @@ from agentraft_ray._providers.connections import loop_connections
 from agentraft_ray._providers.models import Mechanism, ModelTraits
 from agentraft_ray.limits import ProviderLimits
 from agentraft_ray.taxonomy import FaultKind, VerdictKind
-from agentraft_ray.verifier._parse import ParseFailure
 from agentraft_ray.verifier._prompt import SYSTEM, question, user_prompt
+from agentraft_ray.verifier.llm._parse import ParseFailure
 
 CONTEXT_TOKENS = 1024
 TIMEOUT_S = 500.0

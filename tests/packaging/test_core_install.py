@@ -15,7 +15,7 @@ import pytest
 from packaging.requirements import Requirement
 
 from agentraft_ray._providers import PROVIDERS
-from agentraft_ray.extras import EXTRAS
+from agentraft_ray._util.extras import EXTRAS
 
 ROOT = Path(__file__).resolve().parents[2]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]

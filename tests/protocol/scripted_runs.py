@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from agentraft_ray._identity import OwnerToken, digest
 from agentraft_ray._protocol import RunMachine, fold
 from agentraft_ray._protocol.journal import SEGMENT_BYTES
 from agentraft_ray._protocol.messages import (
@@ -39,6 +38,7 @@ from agentraft_ray._protocol.records import (
     TaskRecord,
     encode_record,
 )
+from agentraft_ray._util.identity import OwnerToken, digest
 from agentraft_ray.errors import ErrorType
 from agentraft_ray.taxonomy import Cost, FailureCause, VerificationResult
 

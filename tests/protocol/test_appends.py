@@ -6,7 +6,6 @@ from collections.abc import Iterator
 
 import pytest
 
-from agentraft_ray._identity import digest
 from agentraft_ray._protocol import RunMachine, fold, machine
 from agentraft_ray._protocol.messages import (
     AnyCommand,
@@ -18,6 +17,7 @@ from agentraft_ray._protocol.messages import (
 )
 from agentraft_ray._protocol.plan import Policies, StepSpec
 from agentraft_ray._protocol.records import StepCommitted
+from agentraft_ray._util.identity import digest
 from agentraft_ray.taxonomy import VerificationResult
 from tests.protocol.scripted_runs import RUN, ScriptedRun
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from agentraft_ray._identity import digest
 from agentraft_ray._protocol import RunMachine, decode_record, encode_record, fold
 from agentraft_ray._protocol.messages import CommandReceived
 from agentraft_ray._protocol.plan import StepSpec
 from agentraft_ray._protocol.records import OwnerClaimed, RunAdmitted, StepCommitted
+from agentraft_ray._util.identity import digest
 from agentraft_ray.errors import LogCorrupted
 from tests.protocol.scripted_runs import RUN, ScriptedRun
 

@@ -13,7 +13,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from agentraft_ray._identity import GENESIS, chain
 from agentraft_ray._protocol import RunMachine, RunState, decode_record, encode_record, fold
 from agentraft_ray._protocol.messages import (
     Call,
@@ -34,6 +33,7 @@ from agentraft_ray._protocol.records import (
     StepCommitted,
     Wait,
 )
+from agentraft_ray._util.identity import GENESIS, chain
 from agentraft_ray.errors import LogCorrupted
 from agentraft_ray.taxonomy import FailureCause, VerificationResult
 from tests.protocol.scripted_runs import RUN, SCRIPTED, ScriptedRun

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from agentraft_ray._outages import Outage
 from agentraft_ray._protocol.attempt import Phase
 from agentraft_ray._protocol.messages import (
     AcquirePermit,
@@ -18,6 +17,7 @@ from agentraft_ray._protocol.messages import (
 from agentraft_ray._protocol.plan import BudgetSpec, Policies, StepSpec
 from agentraft_ray._protocol.records import AttemptFailed, RunParked, Wait, decode_record
 from agentraft_ray._protocol.state import fold
+from agentraft_ray._util.outages import Outage
 from agentraft_ray.taxonomy import Cost, FailureCause, FaultKind
 from tests.protocol.scripted_runs import RUN, ScriptedRun
 

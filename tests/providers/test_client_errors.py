@@ -22,7 +22,7 @@ from botocore.config import Config
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
-from agentraft_ray._outages import outage_of
+from agentraft_ray._util.outages import outage_of
 from agentraft_ray.taxonomy import FaultKind
 
 WAIT_S = 0.3

@@ -10,9 +10,9 @@ from contextlib import contextmanager
 
 import pytest
 
-from agentraft_ray._blocking import runtime_threads, user_threads
 from agentraft_ray._providers.connections import guard_process, loop_connections
 from agentraft_ray._runtime.provider_guard import ProcessGuard
+from agentraft_ray._util.blocking import runtime_threads, user_threads
 from agentraft_ray.breaker import BreakerState
 from agentraft_ray.limits import ProviderLimits
 from agentraft_ray.taxonomy import FaultKind

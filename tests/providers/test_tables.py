@@ -7,7 +7,6 @@ from types import SimpleNamespace
 
 import pytest
 
-from agentraft_ray._outages import duration_s, retry_after_s
 from agentraft_ray._providers import DEFAULT_MODELS, PROVIDERS
 from agentraft_ray._providers.base import (
     VERDICT_SCHEMA,
@@ -18,9 +17,10 @@ from agentraft_ray._providers.base import (
 )
 from agentraft_ray._providers.models import Mechanism, ModelTraits, Thinking, adapted, traits_of
 from agentraft_ray._providers.openai import OpenAIClient
+from agentraft_ray._util.outages import duration_s, retry_after_s
 from agentraft_ray.errors import ErrorType
 from agentraft_ray.taxonomy import Advice, FaultKind, VerifierFault
-from agentraft_ray.verifier._parse import parse_reply
+from agentraft_ray.verifier.llm._parse import parse_reply
 
 
 @pytest.mark.parametrize(

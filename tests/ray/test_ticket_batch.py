@@ -24,7 +24,7 @@ from pyarrow import parquet
 
 pytest.importorskip("pydantic_ai")
 
-from agentraft_ray._locations import open_location
+from agentraft_ray._util.locations import open_location
 from agentraft_ray.cluster import Cluster
 from agentraft_ray.testing.model_server import ModelServer, ProviderRequest, Reply
 from examples import ticket_batch

@@ -11,7 +11,7 @@ from agentraft_ray._protocol.machine import RunMachine
 from agentraft_ray._protocol.records import RunParked
 from agentraft_ray._runtime.run_log import append_entry
 from agentraft_ray.client import Client
-from agentraft_ray.client._coordinator import RunHandle
+from agentraft_ray.coordinator._coordinator import RunHandle
 
 pytestmark = pytest.mark.usefixtures("fast_polling", "short_drain")
 

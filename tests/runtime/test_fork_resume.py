@@ -31,13 +31,14 @@ from agentraft_ray import (
     VerifyInput,
     wrap,
 )
-from agentraft_ray._identity import digest
 from agentraft_ray._protocol.plan import plan_of
 from agentraft_ray._protocol.records import RolledBack, decode_record
 from agentraft_ray._protocol.state import RunState, fold
 from agentraft_ray._runtime.run_log import RunLogs
-from agentraft_ray.checkpoint._codec import NoCipher, encode_output
+from agentraft_ray._util.identity import digest
+from agentraft_ray._values.codec import encode_output
 from agentraft_ray.checkpoint.base import Answer, AppendEntry, Command
+from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.client import Client, audit_file
 from agentraft_ray.errors import (
     FingerprintMismatch,

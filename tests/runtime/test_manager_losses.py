@@ -18,7 +18,6 @@ from agentraft_ray import (
     StepContext,
     Task,
 )
-from agentraft_ray._api import pipeline_factory
 from agentraft_ray._protocol.records import CommandTaken
 from agentraft_ray._runtime.commands import wake_command
 from agentraft_ray._runtime.compiled_pipeline import RunSettings, compile_pipeline
@@ -30,6 +29,7 @@ from agentraft_ray._runtime.run_log import task_record
 from agentraft_ray.checkpoint.base import Command
 from agentraft_ray.checkpoint.memory import RunRow
 from agentraft_ray.client import Client
+from agentraft_ray.coordinator._wrap import pipeline_factory
 from agentraft_ray.errors import StoreUnavailable
 
 LIMITS = Limits()

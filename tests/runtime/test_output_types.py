@@ -17,7 +17,7 @@ import pydantic
 import pytest
 
 from agentraft_ray import Pipeline, StepContext, Task, wrap
-from agentraft_ray._runtime.outputs import OutputType
+from agentraft_ray._values.output_type import OutputType
 from agentraft_ray.errors import OutputMismatch, OutputNotEncodable
 from agentraft_ray.limits import Price
 

@@ -25,7 +25,7 @@ from agentraft_ray._runtime.commands import end_unattended
 from agentraft_ray._runtime.run_log import RunLogs
 from agentraft_ray.checkpoint.base import AnswerKind
 from agentraft_ray.checkpoint.encryption import NoCipher
-from agentraft_ray.client._coordinator import Coordinator
+from agentraft_ray.coordinator._coordinator import Coordinator
 from agentraft_ray.verifier import CallableVerifier
 
 pytestmark = pytest.mark.usefixtures("fast_polling", "short_drain")

@@ -23,7 +23,7 @@ from agentraft_ray import (
     Verifier,
     wrap,
 )
-from agentraft_ray._runtime import loop_watchdog
+from agentraft_ray._util import loop_watchdog
 from agentraft_ray.verifier import VerifyInput
 
 tenant = contextvars.ContextVar("tenant", default="nobody")

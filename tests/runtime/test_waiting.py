@@ -8,9 +8,9 @@ import time
 import pytest
 
 from agentraft_ray import AgentRaftConfig, Pipeline, RetryPolicy, Step, StepContext, Task, wrap
-from agentraft_ray._identity import OwnerToken
 from agentraft_ray._protocol.messages import AcquirePermit, Call, PermitDenied, PermitGranted
 from agentraft_ray._runtime.local_breakers import LocalBreakers
+from agentraft_ray._util.identity import OwnerToken
 from agentraft_ray.breaker import BreakerPolicy
 
 pytestmark = pytest.mark.usefixtures("fast_polling")

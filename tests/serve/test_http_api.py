@@ -26,9 +26,9 @@ from agentraft_ray import (
     VerificationResult,
     wrap,
 )
-from agentraft_ray._identity import digest
 from agentraft_ray._runtime.compiled_pipeline import RunSettings
-from agentraft_ray.checkpoint._codec import encode_output
+from agentraft_ray._util.identity import digest
+from agentraft_ray._values.codec import encode_output
 from agentraft_ray.client import Client
 from agentraft_ray.cluster._pipeline_references import load_reference
 from agentraft_ray.cluster._settings import load_settings

@@ -16,8 +16,8 @@ from agentraft_ray import (
     VerifyInput,
     wrap,
 )
+from agentraft_ray._values.quoting import evidence_line, quoted
 from agentraft_ray.verifier import CallableVerifier
-from agentraft_ray.verifier._quoting import evidence_line, quoted
 from tests.serve.served import BOSS, READER, SENDER, TOKENS, Served, gate, served
 from tests.serve.support_desk import PIPELINES
 

@@ -23,8 +23,8 @@ from agentraft_ray._protocol.records import StepCommitted
 from agentraft_ray._runtime.compiled_pipeline import HostedPipeline
 from agentraft_ray._runtime.managed_run import ManagedRun
 from agentraft_ray._runtime.manager import RunManager
+from agentraft_ray._values.codec import encode_output
 from agentraft_ray.breaker import Permit
-from agentraft_ray.checkpoint._codec import encode_output
 from agentraft_ray.errors import AgentRaftError, LogCorrupted
 from agentraft_ray.taxonomy import FREE, Cost, VerificationResult
 from agentraft_ray.verifier.base import Verifier, VerifyInput

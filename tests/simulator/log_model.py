@@ -11,7 +11,6 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from agentraft_ray._identity import NO_OWNER, OwnerToken
 from agentraft_ray._protocol.journal import SEGMENT_BYTES
 from agentraft_ray._protocol.plan import PlanSpec, StepSpec
 from agentraft_ray._protocol.records import (
@@ -35,6 +34,7 @@ from agentraft_ray._protocol.records import (
     SuspectCleared,
     Wait,
 )
+from agentraft_ray._util.identity import NO_OWNER, OwnerToken
 
 __all__ = ["Commit", "LogModel", "digest_of"]
 

@@ -13,7 +13,6 @@ from typing import Any
 
 import msgspec
 
-from agentraft_ray._identity import OwnerToken
 from agentraft_ray._protocol import calls, commands, dispatch, transitions, verification
 from agentraft_ray._protocol.attempt import Attempt, Phase
 from agentraft_ray._protocol.history import StepHistory
@@ -47,6 +46,7 @@ from agentraft_ray._runtime.lease import Owner
 from agentraft_ray._runtime.manager import RunManager
 from agentraft_ray._runtime.recovery import Recovered, Recovery
 from agentraft_ray._runtime.scheduler import Scheduler
+from agentraft_ray._util.identity import OwnerToken
 from agentraft_ray.breaker import ScopedBreakers
 from agentraft_ray.checkpoint.base import Answer, AnswerKind, AppendEntry
 from agentraft_ray.checkpoint.memory import LogTable, RunRow

@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Any, cast
 
 import msgspec
 
-from agentraft_ray._identity import digest
 from agentraft_ray._protocol.plan import BudgetSpec, plan_of
 from agentraft_ray._protocol.records import needs_operator
 from agentraft_ray._runtime.commands import command_event, push, wake_command
 from agentraft_ray._runtime.managed_run import RunRequest
+from agentraft_ray._util.identity import digest
 from agentraft_ray.checkpoint.base import Command, RunStore
 from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.client import Client

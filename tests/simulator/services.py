@@ -6,8 +6,6 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
-from agentraft_ray._identity import OwnerToken, digest
-from agentraft_ray._outages import Outage
 from agentraft_ray._protocol.messages import (
     AcquirePermit,
     AnyEvent,
@@ -22,8 +20,10 @@ from agentraft_ray._protocol.messages import (
     Verify,
     WorkerLost,
 )
+from agentraft_ray._util.identity import OwnerToken, digest
+from agentraft_ray._util.outages import Outage
+from agentraft_ray._values.codec import encode_output
 from agentraft_ray.breaker import BreakerState, Denied, Permit
-from agentraft_ray.checkpoint._codec import encode_output
 from agentraft_ray.errors import ErrorType
 from agentraft_ray.taxonomy import (
     APPROVAL_NEEDED,

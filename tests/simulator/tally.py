@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from agentraft_ray._identity import OwnerToken
 from agentraft_ray._protocol.messages import CommandReceived
+from agentraft_ray._util.identity import OwnerToken
 from agentraft_ray.breaker import Permit
 
 __all__ = ["EffectInFlight", "Execution", "Judgement", "Tally", "Violation"]

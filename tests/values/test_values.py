@@ -49,8 +49,8 @@ from agentraft_ray import (
     Vote,
     wrap,
 )
-from agentraft_ray._runtime.outputs import OutputType
 from agentraft_ray._values import annotations
+from agentraft_ray._values.output_type import OutputType
 from agentraft_ray.actors.definitions import pickled
 from agentraft_ray.errors import OutputMismatch, OutputNotEncodable
 from agentraft_ray.verifier import CallableVerifier

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from agentraft_ray._api import wrap
+from agentraft_ray.coordinator._wrap import wrap
 from agentraft_ray.errors import ErrorType, InvalidConfig
 from agentraft_ray.pipeline import Criticality, Pipeline, Step, Task
 from agentraft_ray.taxonomy import Cost, FaultKind, VerdictKind, VerificationResult, VerifierFault

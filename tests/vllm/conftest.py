@@ -18,9 +18,9 @@ import pytest
 
 from agentraft_ray import Step, Task
 from agentraft_ray.verifier import VerifyInput
+from agentraft_ray.verifier._engine_settings import Scores
 from agentraft_ray.verifier._prompt import classifier_texts
 from agentraft_ray.verifier.vllm._command import _is_cpu_build
-from agentraft_ray.verifier.vllm._settings import Scores
 from tests.lean_python import LEAN_PATH
 
 DEADLINE_S = 900  # The limit for one test, which may have to start servers on a busy machine.

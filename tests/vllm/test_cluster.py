@@ -20,7 +20,7 @@ from agentraft_ray.verifier import FleetVerifier, Scaling, VLLMPairClassifier, V
 from tests.fake_vllm import COMMAND, alive
 from tests.lean_ray import lean_ray
 from tests.ray.conftest import running_ray
-from tests.verifier.test_served_models import model
+from tests.verifier.vllm.test_served_models import model
 from tests.vllm import models
 from tests.vllm.conftest import DEADLINE_S, PAIRS, SMALL, assert_same, command_line, until
 from tests.vllm.verifiers import PIPELINE, PairScores

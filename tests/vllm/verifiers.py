@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from agentraft_ray import Pipeline, Step, VerificationResult, Verifier, VerifyInput
 from agentraft_ray.verifier import VLLMPairClassifier
-from agentraft_ray.verifier.vllm._settings import EngineSettings, Scores
+from agentraft_ray.verifier._engine_settings import EngineSettings, Scores
 
 PIPELINE = Pipeline([Step("write", lambda ctx: f"Some words about {ctx.task.goal}.")])
 

@@ -15,10 +15,10 @@ from contextvars import ContextVar
 from functools import partial
 from typing import Any, NamedTuple, Protocol, TypeVar
 
-from agentraft_ray._blocking import is_async
 from agentraft_ray._protocol.run import EFFECT_GRACE_S
 from agentraft_ray._runtime.journal.cancellation import DeferredCancellation
 from agentraft_ray._runtime.sanitize import described
+from agentraft_ray._util.blocking import is_async
 from agentraft_ray.pipeline import StepContext
 
 __all__ = ["AttemptOver", "Bridge", "HostLoop", "Threads", "run_blocking"]

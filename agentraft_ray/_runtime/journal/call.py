@@ -10,7 +10,6 @@ from typing import Any, NamedTuple, NoReturn, Protocol
 
 from msgspec.structs import replace
 
-from agentraft_ray._outages import Outage
 from agentraft_ray._protocol.messages import InnerCall
 from agentraft_ray._protocol.records import CallDetails, CallRecorded, ErrorInfo
 from agentraft_ray._providers.limited_calls import limited
@@ -25,10 +24,12 @@ from agentraft_ray._runtime.journal.recording import (
     tolerating_errors,
 )
 from agentraft_ray._runtime.journal.scopes import Scope, current_scope
-from agentraft_ray._runtime.outputs import AncestorOutputs, OutputType, PastType
+from agentraft_ray._runtime.outputs import AncestorOutputs, PastType
 from agentraft_ray._runtime.sanitize import described, plain_text, type_mismatch_verdict
-from agentraft_ray._tracebacks import brief
-from agentraft_ray.checkpoint._codec import decode_output, encode_output
+from agentraft_ray._util.outages import Outage
+from agentraft_ray._util.tracebacks import brief
+from agentraft_ray._values.codec import decode_output, encode_output
+from agentraft_ray._values.output_type import OutputType
 from agentraft_ray.errors import (
     ActionBlocked,
     CallFailed,

@@ -13,8 +13,6 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from agentraft_ray._identity import digest_of_parts
-from agentraft_ray._outages import Outage
 from agentraft_ray._protocol.journal import enclosing_paths
 from agentraft_ray._protocol.messages import CallAcknowledged, InnerCall, KnownChild, KnownEffect
 from agentraft_ray._protocol.records import (
@@ -32,9 +30,11 @@ from agentraft_ray._runtime.journal.execution import Backoff, Execution, Pause
 from agentraft_ray._runtime.journal.interception import current_interceptor
 from agentraft_ray._runtime.journal.recording import encode_actions
 from agentraft_ray._runtime.journal.scopes import Scope, agent_step
-from agentraft_ray._runtime.outputs import OutputType
 from agentraft_ray._runtime.sanitize import described
-from agentraft_ray.checkpoint._codec import encode_output
+from agentraft_ray._util.identity import digest_of_parts
+from agentraft_ray._util.outages import Outage
+from agentraft_ray._values.codec import encode_output
+from agentraft_ray._values.output_type import OutputType
 from agentraft_ray.errors import (
     AgentRaftError,
     CallFailed,

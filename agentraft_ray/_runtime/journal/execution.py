@@ -13,7 +13,6 @@ from typing import NamedTuple, NoReturn, Protocol
 
 from msgspec.structs import replace
 
-from agentraft_ray._outages import Outage
 from agentraft_ray._protocol.journal import WHOLE_STEP, enclosing_paths
 from agentraft_ray._protocol.messages import CallAcknowledged, InnerCall, Replay, ReplayEntry
 from agentraft_ray._protocol.plan import BudgetSpec
@@ -28,6 +27,7 @@ from agentraft_ray._runtime.journal.recording import ArgumentEncoder
 from agentraft_ray._runtime.journal.scopes import Scope
 from agentraft_ray._runtime.sanitize import described
 from agentraft_ray._runtime.traces import build_trace
+from agentraft_ray._util.outages import Outage
 from agentraft_ray.limits import Limits
 from agentraft_ray.pipeline import Pipeline, Task
 from agentraft_ray.result import RunResult

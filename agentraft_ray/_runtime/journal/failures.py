@@ -13,11 +13,11 @@ from uuid import UUID
 
 import msgspec
 
-from agentraft_ray._outages import Outage, causes_of, endpoint_of, http_response_of, outage_of
 from agentraft_ray._providers.base import fault_of_status
-from agentraft_ray._runtime.import_paths import module_name
 from agentraft_ray._runtime.sanitize import plain_text
-from agentraft_ray.checkpoint._codec import decode_output, encode_output
+from agentraft_ray._util.import_paths import module_name
+from agentraft_ray._util.outages import Outage, causes_of, endpoint_of, http_response_of, outage_of
+from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray.errors import NonRetryableError, OutputNotEncodable
 from agentraft_ray.taxonomy import FaultKind
 

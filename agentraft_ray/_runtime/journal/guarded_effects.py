@@ -16,7 +16,6 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from agentraft_ray._identity import digest_of_parts
 from agentraft_ray._protocol.messages import CallAcknowledged, InnerCall
 from agentraft_ray._protocol.records import (
     CallDetails,
@@ -36,7 +35,8 @@ from agentraft_ray._runtime.journal.questions import as_json, checked_question
 from agentraft_ray._runtime.journal.recording import bound_arguments, encode_leniently
 from agentraft_ray._runtime.journal.scopes import current_scope
 from agentraft_ray._runtime.sanitize import plain_text
-from agentraft_ray._tracebacks import brief
+from agentraft_ray._util.identity import digest_of_parts
+from agentraft_ray._util.tracebacks import brief
 from agentraft_ray.errors import (
     ActionBlocked,
     CallFailed,

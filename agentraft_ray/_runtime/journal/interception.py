@@ -15,7 +15,7 @@ from agentraft_ray._protocol.records import CallDetails, GuardCheck, Payload
 from agentraft_ray._runtime.journal.bridges import Bridge
 from agentraft_ray._runtime.journal.recording import TraceSpec
 from agentraft_ray._runtime.journal.scopes import Scope
-from agentraft_ray._runtime.outputs import OutputType
+from agentraft_ray._values.output_type import OutputType
 from agentraft_ray.guard import RuleVerdict
 from agentraft_ray.pipeline import Pipeline, StepContext
 from agentraft_ray.taxonomy import Cost

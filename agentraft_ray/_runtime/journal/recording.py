@@ -12,10 +12,10 @@ from typing import Any
 
 import msgspec
 
-from agentraft_ray._identity import digest
 from agentraft_ray._protocol.records import Payload
 from agentraft_ray._runtime.sanitize import plain_text
-from agentraft_ray.checkpoint._codec import decode_output, encode_output
+from agentraft_ray._util.identity import digest
+from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray.errors import OutputNotEncodable
 from agentraft_ray.trace import Action, BlockedAction, Redact, TracedCall, TraceKind
 

@@ -9,8 +9,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 
-from agentraft_ray._identity import digest_of_parts
 from agentraft_ray._protocol.journal import SEGMENT_BYTES
+from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray.pipeline import StepContext
 from agentraft_ray.taxonomy import Cost
 

@@ -11,8 +11,6 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from agentraft_ray._identity import digest, digest_of_parts, idempotency_key
-from agentraft_ray._in_evaluation import reject_real_effect
 from agentraft_ray._protocol.messages import InnerCall, Replay
 from agentraft_ray._protocol.records import (
     CallDetails,
@@ -22,7 +20,6 @@ from agentraft_ray._protocol.records import (
     Question,
 )
 from agentraft_ray._runtime.child_runs import ChildDefinitions, child_id, fingerprint_of_child
-from agentraft_ray._runtime.import_paths import module_name
 from agentraft_ray._runtime.journal.bridges import AttemptOver, Bridge
 from agentraft_ray._runtime.journal.call import CallOutcome, CallSpec, StepCall
 from agentraft_ray._runtime.journal.effects import (
@@ -40,11 +37,15 @@ from agentraft_ray._runtime.journal.interception import ChangedArguments
 from agentraft_ray._runtime.journal.questions import AnswerForm, approval_text, checked_question
 from agentraft_ray._runtime.journal.recording import TraceSpec, bound_arguments, is_lasting
 from agentraft_ray._runtime.journal.scopes import Scope, current_scope
-from agentraft_ray._runtime.outputs import OutputType, output_types
+from agentraft_ray._runtime.outputs import output_types
 from agentraft_ray._runtime.rate_limits import check_limit_name
 from agentraft_ray._runtime.sanitize import plain_text
+from agentraft_ray._util.identity import digest, digest_of_parts, idempotency_key
+from agentraft_ray._util.import_paths import module_name
+from agentraft_ray._util.in_evaluation import reject_real_effect
 from agentraft_ray._values.annotations import is_routine
-from agentraft_ray.checkpoint._codec import Codec, encode_output
+from agentraft_ray._values.codec import Codec, encode_output
+from agentraft_ray._values.output_type import OutputType
 from agentraft_ray.errors import (
     AgentRaftError,
     InvalidPipeline,

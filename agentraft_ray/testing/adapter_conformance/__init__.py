@@ -13,7 +13,7 @@ To test an adapter, write a `Driver`:
         report.raise_for_failures()
 """
 
-from agentraft_ray.extras import importing_extra
+from agentraft_ray._util.extras import importing_extra
 
 with importing_extra("The adapter conformance suite", "openai"):
     from agentraft_ray.testing.adapter_conformance._kit import Driver, Kit, State, ToolError

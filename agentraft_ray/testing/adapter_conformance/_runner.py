@@ -21,8 +21,8 @@ from agentraft_ray import (
     VerificationResult,
     wrap,
 )
-from agentraft_ray._api import ClusterPort
 from agentraft_ray._runtime.run_log import RunLogs
+from agentraft_ray.coordinator._wrap import ClusterPort
 from agentraft_ray.limits import Limits
 from agentraft_ray.pipeline import StepFunction
 from agentraft_ray.testing._crashes import CrashingHost, run_answering

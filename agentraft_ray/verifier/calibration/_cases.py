@@ -17,12 +17,12 @@ from decimal import Decimal
 from pathlib import Path
 from typing import Any
 
-from agentraft_ray._private_files import open_private
+from agentraft_ray._util.private_files import open_private
+from agentraft_ray._values.content import strict_json
 from agentraft_ray._values.instances import json_value
 from agentraft_ray.errors import ErrorType, InvalidConfig
 from agentraft_ray.pipeline import Criticality, Step, StepContext, Task
 from agentraft_ray.trace import TracedCall
-from agentraft_ray.verifier._content import strict_json
 from agentraft_ray.verifier.base import VerifyInput
 
 __all__ = [

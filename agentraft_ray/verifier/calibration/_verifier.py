@@ -22,7 +22,7 @@ from agentraft_ray.verifier.calibration._calibration import Calibration
 from agentraft_ray.verifier.calibration._conformal import score_of
 
 if TYPE_CHECKING:
-    from agentraft_ray.verifier.vllm._settings import EngineSettings
+    from agentraft_ray.verifier._engine_settings import EngineSettings
 
 __all__ = ["CalibratedVerifier"]
 

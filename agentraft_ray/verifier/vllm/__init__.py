@@ -7,18 +7,17 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from agentraft_ray._exports import exports
+from agentraft_ray._util.exports import exports
+from agentraft_ray.verifier._engine_settings import Scaling
 
 if TYPE_CHECKING:
     from agentraft_ray.verifier.vllm._served_model import VLLMPairClassifier
-    from agentraft_ray.verifier.vllm._settings import Scaling
     from agentraft_ray.verifier.vllm._verifier import VLLMVerifier
 else:
     __getattr__, __dir__ = exports(
         __name__,
         {
             "_served_model": "VLLMPairClassifier",
-            "_settings": "Scaling",
             "_verifier": "VLLMVerifier",
         },
     )

@@ -8,12 +8,12 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from agentraft_ray._blocking import runtime_threads
-from agentraft_ray._tracebacks import brief
-from agentraft_ray.extras import require_extra
+from agentraft_ray._util.blocking import runtime_threads
+from agentraft_ray._util.extras import require_extra
+from agentraft_ray._util.tracebacks import brief
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
+from agentraft_ray.verifier._engine_settings import Input, Mode, Scores
 from agentraft_ray.verifier.vllm._prompts import LABEL_SYSTEM, LETTERS, JudgeForm, label_shares
-from agentraft_ray.verifier.vllm._settings import Input, Mode, Scores
 
 __all__ = ["ServerClient"]
 

@@ -8,8 +8,8 @@ import sys
 from functools import cache
 from pathlib import Path
 
+from agentraft_ray.verifier._engine_settings import EngineSettings
 from agentraft_ray.verifier.vllm._models import is_quantized
-from agentraft_ray.verifier.vllm._settings import EngineSettings
 
 __all__ = [
     "BASE_MODEL",

@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any, Literal
 
 from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.verifier._engine_settings import MAX_PROMPT_TOKENS, EngineSettings
 from agentraft_ray.verifier._prompt import LABELS, PASS
-from agentraft_ray.verifier.vllm._settings import MAX_PROMPT_TOKENS, EngineSettings
 
 __all__ = [
     "Adapter",

@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from agentraft_ray._values.content import windows
 from agentraft_ray.errors import ErrorType
-from agentraft_ray.verifier._content import windows
 from agentraft_ray.verifier._evidence import Evidence, sentences
 from agentraft_ray.verifier._prompt import CLASSES, LABELS, compact, request_text
 from agentraft_ray.verifier.base import VerifyInput

@@ -13,16 +13,11 @@ from urllib.parse import urlsplit
 
 from agentraft_ray._providers.connections import VerdictScope, current_verdict_scope
 from agentraft_ray._providers.limited_calls import model_names
+from agentraft_ray._util.extras import describe_missing
 from agentraft_ray.errors import InvalidConfig, MissingExtra
-from agentraft_ray.extras import describe_missing
 from agentraft_ray.limits import ProviderLimits
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
-from agentraft_ray.verifier._prompt import PASS
-from agentraft_ray.verifier.vllm._client import ServerClient
-from agentraft_ray.verifier.vllm._models import Kind, ModelFiles, label_of, open_model
-from agentraft_ray.verifier.vllm._prompts import form_of
-from agentraft_ray.verifier.vllm._server import local_engines, probe_inputs
-from agentraft_ray.verifier.vllm._settings import (
+from agentraft_ray.verifier._engine_settings import (
     EngineOptions,
     Engines,
     EngineSettings,
@@ -30,6 +25,11 @@ from agentraft_ray.verifier.vllm._settings import (
     Mode,
     Scores,
 )
+from agentraft_ray.verifier._prompt import PASS
+from agentraft_ray.verifier.vllm._client import ServerClient
+from agentraft_ray.verifier.vllm._models import Kind, ModelFiles, label_of, open_model
+from agentraft_ray.verifier.vllm._prompts import form_of
+from agentraft_ray.verifier.vllm._server import local_engines, probe_inputs
 
 __all__ = ["ServedModel", "VLLMPairClassifier"]
 

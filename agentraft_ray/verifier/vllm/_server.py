@@ -26,11 +26,12 @@ from collections.abc import AsyncIterator, Iterator, Sequence
 from pathlib import Path
 from typing import IO, NamedTuple
 
-from agentraft_ray._blocking import runtime_threads
-from agentraft_ray._private_files import private_folder
 from agentraft_ray._providers.connections import loop_connections
+from agentraft_ray._util.blocking import runtime_threads
+from agentraft_ray._util.private_files import private_folder
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
+from agentraft_ray.verifier._engine_settings import EngineSettings, Input, Scores
 from agentraft_ray.verifier.vllm._client import ServerClient
 from agentraft_ray.verifier.vllm._command import (
     BASE_MODEL,
@@ -39,7 +40,6 @@ from agentraft_ray.verifier.vllm._command import (
     serve_environment,
 )
 from agentraft_ray.verifier.vllm._models import check_adapter, servable_path
-from agentraft_ray.verifier.vllm._settings import EngineSettings, Input, Scores
 
 __all__ = ["LocalEngines", "ServerState", "SupervisedServer", "local_engines", "probe_inputs"]
 

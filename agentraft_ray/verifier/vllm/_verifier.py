@@ -7,12 +7,14 @@ import time
 from collections.abc import Sequence
 from typing import Any, Literal, NamedTuple, Unpack
 
-from agentraft_ray._blocking import in_thread
 from agentraft_ray._providers import LOCAL, MODEL_VARIABLE, PROVIDER_VARIABLE
+from agentraft_ray._util.blocking import in_thread
+from agentraft_ray._util.untrusted_text import visible
+from agentraft_ray._values.content import render, windows
 from agentraft_ray.errors import BudgetExhausted, InvalidConfig, VerifierUnavailable
 from agentraft_ray.limits import Limits, ProviderLimits
 from agentraft_ray.taxonomy import Advice, Cost, ErrorType, VerificationResult, VerifierFault
-from agentraft_ray.verifier._content import render, windows
+from agentraft_ray.verifier._engine_settings import EngineOptions, EngineSettings, Scores
 from agentraft_ray.verifier._prompt import (
     PASS,
     RENDERING_VERSION,
@@ -21,11 +23,9 @@ from agentraft_ray.verifier._prompt import (
     user_prompt,
 )
 from agentraft_ray.verifier._threshold import ThresholdVerifier
-from agentraft_ray.verifier._untrusted_text import visible
 from agentraft_ray.verifier.base import VerifyInput, nonblocking, settable
 from agentraft_ray.verifier.vllm._prompts import LABEL_PROMPT_VERSION, without_specials
 from agentraft_ray.verifier.vllm._served_model import ServedModel
-from agentraft_ray.verifier.vllm._settings import EngineOptions, EngineSettings, Scores
 
 __all__ = ["VLLMVerifier"]
 

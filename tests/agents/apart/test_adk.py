@@ -24,7 +24,7 @@ from agentraft_ray import Pipeline, Price, RulesVerifier, Step, Task, wrap
 from agentraft_ray.agents import adk
 from agentraft_ray.pipeline import StepFunction
 from agentraft_ray.testing.model_server import ModelServer, Reply
-from tests.agents.whole_agents import (
+from tests.agents.whole.whole_agents import (
     MODEL,
     TOOL_RESULT,
     Tool,

@@ -18,7 +18,7 @@ from crewai.tools import tool
 from agentraft_ray import NonRetryableError
 from agentraft_ray.agents import crewai
 from agentraft_ray.pipeline import StepFunction
-from tests.agents.whole_agents import MODEL, Tool, Turn, WholeAgentSuite, assert_charged, run
+from tests.agents.whole.whole_agents import MODEL, Tool, Turn, WholeAgentSuite, assert_charged, run
 
 # Ignore the deprecation warnings about CrewAI's own fields.
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")

@@ -17,7 +17,7 @@ from workflows.events import HumanResponseEvent, InputRequiredEvent, StartEvent,
 from agentraft_ray.agents import llama_index
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline import StepFunction
-from tests.agents.whole_agents import MODEL, Tool, Turn, WholeAgentSuite, assert_charged, run
+from tests.agents.whole.whole_agents import MODEL, Tool, Turn, WholeAgentSuite, assert_charged, run
 
 # LlamaIndex reads every attribute of its agents.
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")

@@ -9,8 +9,8 @@ import functools
 import pytest
 
 from agentraft_ray import InMemoryCheckpointStore, StepContext
-from agentraft_ray._blocking import is_async
 from agentraft_ray._protocol.records import CallRecorded, decode_record
+from agentraft_ray._util.blocking import is_async
 from agentraft_ray.checkpoint.base import Answer, AppendEntry
 from agentraft_ray.errors import CallFailed
 from tests.runtime.journal.helpers import (

@@ -31,11 +31,11 @@ from agentraft_ray._protocol.state import fold
 from agentraft_ray._runtime.compiled_pipeline import RunSettings
 from agentraft_ray._runtime.journal.recording import ArgumentEncoder, decode_view, encode_view
 from agentraft_ray._runtime.run_log import RunLogs
+from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray.actors.definitions import definition_of, load_compiled
 from agentraft_ray.actors.rpc.messages import encode
 from agentraft_ray.agents.agent_run import AgentRun
 from agentraft_ray.agents.transcript import ModelView
-from agentraft_ray.checkpoint._codec import decode_output, encode_output
 from agentraft_ray.checkpoint.encryption import EncryptingCipher, NoCipher
 from agentraft_ray.client import Client
 from agentraft_ray.client._cases import cases_of_run

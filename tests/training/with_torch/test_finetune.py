@@ -13,9 +13,9 @@ from agentraft_ray._training.__main__ import main
 from agentraft_ray._training.finetune import _freeze, _load
 from agentraft_ray._training.train import training_documents
 from agentraft_ray.verifier import VLLMPairClassifier
-from agentraft_ray.verifier._pair_classifier import LocalPairClassifier
+from agentraft_ray.verifier._engine_settings import Scores
 from agentraft_ray.verifier.calibration import read_cases
-from agentraft_ray.verifier.vllm._settings import Scores
+from agentraft_ray.verifier.faithfulness._pair_classifier import LocalPairClassifier
 
 pytestmark = pytest.mark.training
 

@@ -1,0 +1,268 @@
+"""Computes the cost of model calls.
+
+A price comes from the user's table or else from genai-prices (extra ``prices``). Otherwise it is
+unknown.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Mapping
+from contextvars import ContextVar
+from dataclasses import dataclass
+from functools import cache
+from types import MappingProxyType
+from typing import Any
+
+from agentraft_ray._providers.base import MAY_BE_BILLED, Completion
+from agentraft_ray._providers.models import BEDROCK_ID, model_keys
+from agentraft_ray._util.blocking import runtime_threads
+from agentraft_ray._util.extras import missing_modules
+from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.limits import Price
+from agentraft_ray.taxonomy import FREE, Cost, VerifierFault
+
+__all__ = [
+    "OWN_CALL",
+    "Billing",
+    "ModelUsage",
+    "Price",
+    "PriceTable",
+    "checked_prices",
+    "load_catalogue",
+    "pipeline_prices",
+    "usd_of",
+]
+
+_STANDARD_TIERS = frozenset(
+    {"", "auto", "default", "on_demand", "standard", "standard_only", "unspecified"}
+)
+
+PriceTable = Mapping[str, Price]
+"""Prices by model name, or by ``provider:model``."""
+
+pipeline_prices: ContextVar[PriceTable] = ContextVar(
+    "agentraft_pipeline_prices", default=MappingProxyType({})
+)
+"""The table of ``wrap(prices=)`` while a verifier of that pipeline runs."""
+
+
+@dataclass(frozen=True, slots=True)
+class ModelUsage:
+    """The token usage of one model call.
+
+    Attributes:
+        provider: The provider's name, such as "openai" or "bedrock". If empty, the provider is
+            inferred from `model`.
+        model: The model's name, preferably as the response reports it.
+        input_tokens: All input tokens, including cache reads and cache writes.
+        output_tokens: All output tokens, including reasoning tokens.
+        cache_read_tokens: The input tokens that were read from the provider's prompt cache.
+        cache_write_tokens: The input tokens that were written to the provider's prompt cache.
+        service_tier: The tier that served the call, such as "priority" or "flex".
+        base_url: The URL that the client sends requests to. If it is set, it decides which list
+            price applies instead of `provider`. Gateways and self-hosted servers have no list
+            price.
+        requested_model: The model's name in the request, if it may differ from `model`, as the
+            alias of a gateway does.
+    """
+
+    provider: str
+    model: str
+    input_tokens: int
+    output_tokens: int
+    cache_read_tokens: int = 0
+    cache_write_tokens: int = 0
+    service_tier: str | None = None
+    base_url: str | None = None
+    requested_model: str | None = None
+
+
+def checked_prices(prices: PriceTable | None) -> dict[str, Price]:
+    """Return a copy of a user's price table. Raises InvalidConfig if the table is invalid."""
+    example = "Write prices={'my-model': Price(input=0.15, output=0.60)}."
+    if prices is not None and not isinstance(prices, Mapping):
+        raise InvalidConfig(
+            f"prices must be a mapping from model names to Price, got {type(prices).__name__}. "
+            f"{example}"
+        )
+    for name, price in (prices or {}).items():
+        if not isinstance(name, str) or not name or name != name.strip():
+            raise InvalidConfig(
+                f"A key of prices must be a model name or 'provider:model', got {name!r}. {example}"
+            )
+        if not isinstance(price, Price):
+            raise InvalidConfig(
+                f"prices[{name!r}] must be a Price, got {type(price).__name__}. {example}"
+            )
+    return dict(prices or {})
+
+
+def usd_of(usage: ModelUsage, *tables: PriceTable) -> float | None:
+    """Return the cost of a call in US dollars, or None if it is unknown.
+
+    The price comes from the first of `tables` that lists the model, whatever the service tier. If
+    no table lists the model, the provider's list price is used.
+    """
+    models = [name for name in dict.fromkeys((usage.model, usage.requested_model)) if name]
+    own = next(
+        (
+            table[key]
+            for table in tables
+            if table
+            for key in model_keys(usage.provider, models)
+            if key in table
+        ),
+        None,
+    )
+    if not usage.input_tokens + usage.output_tokens:  # the response did not report its usage
+        return 0.0 if own is not None and not own.input + own.output else None
+    if own is not None:
+        return own.of(
+            usage.input_tokens,
+            usage.output_tokens,
+            usage.cache_read_tokens,
+            usage.cache_write_tokens,
+        )
+    return next((usd for model in models if (usd := _list_price(usage, model)) is not None), None)
+
+
+def _list_price(usage: ModelUsage, model: str) -> float | None:
+    catalogue = _catalogue()
+    if catalogue is None:
+        return None
+    tier = (usage.service_tier or "").lower()
+    context = None if tier in _STANDARD_TIERS else {"service_tier": tier}
+    model = model.removeprefix("models/")
+    try:
+        tokens = catalogue.Usage(
+            input_tokens=usage.input_tokens,
+            output_tokens=usage.output_tokens,
+            cache_read_tokens=usage.cache_read_tokens,
+            cache_write_tokens=usage.cache_write_tokens,
+        )
+        found = catalogue.calc_price(tokens, model, price_context=context, **_seller(usage, model))
+    except (LookupError, ValueError):
+        return None
+    if context and not _has_tier(found, tier):
+        return None
+    return float(found.total_price) or None  # The catalogue returns 0 for a model without a price.
+
+
+def _seller(usage: ModelUsage, model: str) -> dict[str, str]:
+    """Return the arguments of `calc_price` that select a provider."""
+    if usage.base_url:
+        return {"provider_api_url": usage.base_url}
+    if usage.provider:
+        return {"provider_id": usage.provider}
+    if BEDROCK_ID.fullmatch(model.rpartition("/")[2]):
+        return {"provider_id": "aws"}
+    # This pseudo-provider reads names such as "provider/model".
+    return {"provider_id": "litellm"} if "/" in model else {}
+
+
+def _has_tier(found: Any, tier: str) -> bool:
+    """Return whether the catalogue has a price for this service tier.
+
+    For other tiers, the catalogue silently returns the standard price.
+    """
+    # A reseller's fallback ignores the tier.
+    is_own = any(found.model is model for model in found.provider.models)
+    return is_own and any(
+        variant.when == {"service_tier": tier} for variant in found.model.price_variants or ()
+    )
+
+
+async def load_catalogue() -> None:
+    """Load the list prices in a thread, because that takes most of a second."""
+    if not _catalogue.cache_info().currsize:
+        await runtime_threads.run(_catalogue)
+
+
+@cache
+def _catalogue() -> Any:
+    if missing_modules("prices"):
+        return None
+    import genai_prices  # noqa: PLC0415 - optional dependency
+
+    with contextlib.suppress(LookupError):
+        # The first lookup loads the price tables.
+        genai_prices.calc_price(genai_prices.Usage(input_tokens=1), "any", provider_id="openai")
+    return genai_prices
+
+
+OWN_CALL = "custom"
+"""The provider name of a user-supplied completion function, which has no list price."""
+
+_CHARS_PER_TOKEN = 4  # an estimate for calls that do not report their token usage
+# UTF-8 bytes, for estimates before a call: 4 to 5 in English, about 3 in Chinese.
+_MIN_BYTES_PER_TOKEN = 3
+
+
+class Billing:
+    """The cost calculator for one model. The user's prices override list prices.
+
+    `max_tokens` is the default limit on output tokens.
+    """
+
+    def __init__(
+        self,
+        provider: str,
+        model: str,
+        max_tokens: int,
+        prices: PriceTable | None,
+        base_url: str | None = None,
+    ) -> None:
+        self._provider = provider
+        self._model = model
+        self._max_tokens = max_tokens
+        self._prices = checked_prices(prices)
+        self._base_url = base_url
+
+    async def max_cost(self, prompt: str, max_tokens: int | None = None) -> Cost:
+        """Return the highest expected cost of a call with this prompt and output limit."""
+        tokens_out = self._max_tokens if max_tokens is None else max_tokens
+        if self._provider != OWN_CALL:
+            await load_catalogue()
+        tokens_in = len(prompt.encode("utf-8", "replace")) // _MIN_BYTES_PER_TOKEN + 1
+        return Cost(tokens_in + tokens_out, self._usd(Completion("", tokens_in, tokens_out)))
+
+    def cost(self, answer: object, prompt: str) -> Cost | None:
+        """Return the cost of a call that returned `answer`, or None if it is unknown.
+
+        `answer` is a `Completion`, a string or a `VerifierFault`.
+        """
+        if isinstance(answer, VerifierFault):
+            return None if answer.kind in MAY_BE_BILLED else FREE
+        if not isinstance(answer, Completion) or not answer.tokens_in + answer.tokens_out:
+            reply_text = (
+                answer.text
+                if isinstance(answer, Completion)
+                else answer
+                if isinstance(answer, str)
+                else ""
+            )
+            return Cost((len(prompt) + len(reply_text)) // _CHARS_PER_TOKEN, None)
+        return Cost(answer.tokens_in + answer.tokens_out, self._usd(answer))
+
+    def _usd(self, answer: Completion) -> float | None:
+        tables = (self._prices, pipeline_prices.get())
+        if self._provider == OWN_CALL and not any(tables):
+            return None
+        tokens = (
+            answer.tokens_in,
+            answer.tokens_out,
+            answer.tokens_cached,
+            answer.tokens_cache_write,
+        )
+        return usd_of(
+            ModelUsage(
+                self._provider,
+                answer.model,
+                *tokens,
+                answer.service_tier,
+                self._base_url,
+                self._model,
+            ),
+            *tables,
+        )

@@ -1,0 +1,1 @@
+"""General-purpose helpers that do not depend on runs, verifiers or stores."""

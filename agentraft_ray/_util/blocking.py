@@ -1,0 +1,57 @@
+"""Helpers that call blocking functions from an event loop.
+
+User code and the runtime use separate thread pools, so neither can starve the other.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+from collections.abc import Callable
+from typing import Any
+
+from agentraft_ray._util.thread_pool import ThreadPool
+
+__all__ = ["default_executor", "in_thread", "is_async", "runtime_threads", "user_threads"]
+
+_MAX_RUNTIME_THREADS = 256
+_MAX_EXECUTOR_THREADS = 10_000  # Linux runs out of memory maps at about 30,000 threads in a process
+
+runtime_threads = ThreadPool(
+    "agentraft-runtime", _MAX_RUNTIME_THREADS, "The store or Ray may be slow to respond."
+)
+"""The threads for the runtime's blocking work, such as store reads, imports and Ray calls."""
+
+user_threads = ThreadPool("agentraft-user")
+"""The threads for steps, verifiers and other user code. Callers limit their own concurrency."""
+
+
+def default_executor() -> ThreadPool:
+    """Return the default executor for an event loop that AgentRaft owns.
+
+    The executor serves `asyncio.to_thread` calls in user code.
+    """
+    return ThreadPool(
+        "asyncio.to_thread", _MAX_EXECUTOR_THREADS, "Add workers, or use an async client."
+    )
+
+
+async def in_thread(function: Callable[..., Any], *arguments: Any) -> Any:
+    """Call a step's or verifier's function and return its result.
+
+    An async function is awaited, and a sync function runs in one of `user_threads`.
+    """
+    if is_async(function):
+        return await function(*arguments)
+    result = await user_threads.run(function, *arguments)
+    return await result if inspect.isawaitable(result) else result
+
+
+def is_async(function: Callable[..., Any]) -> bool:
+    """Return True if `function` is a coroutine function or has an async `__call__`."""
+    # `inspect` does not look for an async `__call__` inside a partial.
+    while isinstance(function, functools.partial):
+        function = function.func
+    return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(
+        getattr(function, "__call__", None)  # noqa: B004
+    )

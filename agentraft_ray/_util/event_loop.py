@@ -1,0 +1,150 @@
+"""An event loop in a background thread, for callers that block."""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import os
+import threading
+from collections.abc import Callable, Coroutine
+from typing import Any, TypeVar
+
+from agentraft_ray._util.blocking import default_executor
+from agentraft_ray.errors import InvalidConfig, StoreUnavailable
+
+__all__ = ["EventLoopThread", "run_sync_loop"]
+
+T = TypeVar("T")
+
+
+class EventLoopThread:
+    """An event loop that runs coroutines in a background thread.
+
+    Args:
+        name: The name of the thread.
+        stopped: The error message for calls made after `stop`.
+        loop: A new event loop to run, or None to create a standard one.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        stopped: str = "this event loop was stopped",
+        loop: asyncio.AbstractEventLoop | None = None,
+    ) -> None:
+        self._stopped = stopped
+        self._loop = loop or asyncio.new_event_loop()
+        self._loop.set_default_executor(default_executor())
+        self._is_stopped = False
+        self._thread = threading.Thread(target=self._serve, name=name, daemon=True)
+        self._thread.start()
+
+    def _serve(self) -> None:
+        asyncio.set_event_loop(self._loop)
+        self._loop.run_forever()
+
+    def start(self, work: Coroutine[Any, Any, T]) -> concurrent.futures.Future[T]:
+        """Schedule `work` and return its future. Raise StoreUnavailable after `stop`."""
+        if self._is_stopped:
+            work.close()
+            raise StoreUnavailable(self._stopped)
+        return asyncio.run_coroutine_threadsafe(work, self._loop)
+
+    def run(
+        self, work: Coroutine[Any, Any, T], timeout_s: float | None = None, *, wait_s: float = 0.0
+    ) -> T:
+        """Run `work` and block until it returns its result.
+
+        Ctrl-C or a timeout cancels the work, which then has `wait_s` seconds to finish.
+
+        Raises:
+            TimeoutError: The work did not finish within `timeout_s` seconds.
+            InvalidConfig: The caller is on this loop's own thread, so the call would deadlock.
+        """
+        if threading.current_thread() is self._thread:
+            work.close()
+            raise InvalidConfig(
+                "this call would block the event loop that runs async steps and the hooks of "
+                "run_sync, and would deadlock. Wrap it in `await asyncio.to_thread(...)`, or use "
+                "`await coordinator.run(task)`."
+            )
+        ended = threading.Event()
+        try:
+            future = self.start(_signalled(work, ended))
+        except StoreUnavailable:
+            work.close()  # Avoid a warning about a coroutine that is never awaited.
+            raise
+        try:
+            return future.result(timeout_s)
+        except BaseException:
+            future.cancel()
+            ended.wait(wait_s)
+            raise
+
+    async def wait(self, work: Coroutine[Any, Any, T]) -> T:
+        """Run `work` and await its result from the caller's loop. Cancellation propagates."""
+        if asyncio.get_running_loop() is self._loop:
+            return await work
+        return await asyncio.wrap_future(self.start(work))
+
+    @property
+    def is_closed(self) -> bool:
+        """True once `stop` has finished."""
+        return self._loop.is_closed()
+
+    def call(self, fn: Callable[[], object]) -> None:
+        """Schedule `fn` with the caller's context. Raise StoreUnavailable once closed."""
+        try:
+            self._loop.call_soon_threadsafe(fn)
+        except RuntimeError:
+            raise StoreUnavailable(self._stopped) from None
+
+    def stop(self) -> None:
+        """Cancel the remaining tasks and stop the thread."""
+        if self._is_stopped:
+            return
+        self._is_stopped = True
+
+        async def end() -> None:
+            tasks = [task for task in asyncio.all_tasks() if task is not asyncio.current_task()]
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+            await self._loop.shutdown_asyncgens()
+
+        asyncio.run_coroutine_threadsafe(end(), self._loop).result(10)
+        self._loop.call_soon_threadsafe(self._loop.stop)
+        self._thread.join(10)
+        self._loop.close()
+
+
+async def _signalled(work: Coroutine[Any, Any, T], ended: threading.Event) -> T:
+    try:
+        return await work
+    finally:
+        ended.set()
+
+
+_run_sync_loop: EventLoopThread | None = None
+_creation_lock = threading.Lock()
+
+
+def run_sync_loop() -> EventLoopThread:
+    """Return the event loop that all `run_sync` calls in this process share.
+
+    The loop is never closed, because provider clients are bound to the loop that created them.
+    """
+    global _run_sync_loop  # noqa: PLW0603 - a process-wide singleton
+    with _creation_lock:
+        if _run_sync_loop is None:
+            _run_sync_loop = EventLoopThread("agentraft run_sync")
+        return _run_sync_loop
+
+
+def _forget() -> None:
+    """Discard the shared loop after a fork, because a child process inherits no threads."""
+    global _run_sync_loop, _creation_lock
+    _run_sync_loop, _creation_lock = None, threading.Lock()
+
+
+os.register_at_fork(after_in_child=_forget)

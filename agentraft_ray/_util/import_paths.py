@@ -1,0 +1,91 @@
+"""Conversion between objects and ``module:attribute`` paths, which work across processes."""
+
+from __future__ import annotations
+
+import importlib
+import sys
+from collections.abc import Iterable, Mapping
+from pathlib import PurePath
+from types import ModuleType
+from typing import Any
+
+from agentraft_ray._util.tracebacks import described
+from agentraft_ray.errors import AgentRaftError, InvalidConfig
+
+__all__ = ["import_object", "module_name", "path_of"]
+
+
+def import_object(path: str) -> Any:
+    """Import the object at ``package.module:attribute``, or raise InvalidConfig.
+
+    >>> import_object("agentraft_ray._util.identity:digest").__name__
+    'digest'
+    """
+    module_name, colon, attribute = path.partition(":")
+    if not colon or not module_name or not attribute:
+        raise InvalidConfig(
+            f"an import path must have the form 'package.module:attribute', got {path!r}."
+        )
+    if "/" in module_name or module_name.endswith(".py"):
+        parts = PurePath(module_name).with_suffix("").parts
+        module = ".".join(parts) if all(map(str.isidentifier, parts)) else parts[-1]
+        raise InvalidConfig(
+            f"an import path must name a module, got the file path {path!r}. Use "
+            f"'{module}:{attribute}'."
+        )
+    try:
+        found: Any = importlib.import_module(module_name)
+    except AgentRaftError:
+        raise
+    except ImportError as error:
+        raise InvalidConfig(
+            f"{path!r} cannot be imported ({error}). Add its module to the Python path of every "
+            "process."
+        ) from error
+    except Exception as error:
+        raise InvalidConfig(f"{path!r} cannot be imported: {described(error)}") from error
+    for name in attribute.split("."):
+        if not hasattr(found, name):
+            raise InvalidConfig(
+                f"{path!r} cannot be imported: {getattr(found, '__name__', found)!r} has no "
+                f"attribute {name!r}. Use the name of a variable in that module."
+            )
+        found = getattr(found, name)
+    return found
+
+
+def path_of(wanted: object, modules: Iterable[str]) -> str:
+    """Return the import path of `wanted` among the variables of the loaded `modules`, or "".
+
+    A variable of the main program has a path only if the program was started with
+    ``python -m package.module``.
+    """
+    for name in dict.fromkeys(modules):
+        module = sys.modules.get(name)
+        known_as = _importable_name(module)
+        if module is None or not known_as:
+            continue
+        for attribute, value in list(vars(module).items()):
+            if value is wanted:
+                return f"{known_as}:{attribute}"
+    return ""
+
+
+def module_name(namespace: Mapping[str, Any]) -> str:
+    """Return the name of the module with these globals, even if it runs as the main program.
+
+    >>> module_name({"__name__": "__main__", "__package__": "shop", "__file__": "shop/orders.py"})
+    'shop.orders'
+    """
+    name, file = str(namespace.get("__name__")), namespace.get("__file__")
+    if name not in ("__main__", "__mp_main__") or not file:
+        return name
+    return ".".join(filter(None, [namespace.get("__package__"), PurePath(file).stem]))
+
+
+def _importable_name(module: ModuleType | None) -> str:
+    """Return the name under which another process can import a module, or ""."""
+    if module is None or module.__name__ != "__main__":
+        return module.__name__ if module is not None else ""
+    spec = getattr(module, "__spec__", None)
+    return spec.name if spec is not None else ""

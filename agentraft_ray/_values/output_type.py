@@ -1,0 +1,404 @@
+"""The declared output type of a step.
+
+An output is converted to its declared type once, before it is verified. For example, a dict from a
+model becomes an instance of the step's declared class.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import inspect
+import logging
+import sys
+import types
+import typing
+import weakref
+from collections import abc
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+
+from agentraft_ray._values.annotations import (
+    UNIONS,
+    classes_within,
+    field_types,
+    is_routine,
+    namespace_of,
+    parts_of,
+    return_type,
+)
+from agentraft_ray._values.codec import Codec, is_kept
+from agentraft_ray._values.instances import (
+    TypeMismatch,
+    family_of,
+    is_data_class,
+    is_pydantic_directive,
+    stored_type_of,
+)
+from agentraft_ray._values.quoting import escaped, evidence_line, quoted_leaves
+from agentraft_ray._values.validation import TypeValidator
+from agentraft_ray.errors import OutputMismatch, OutputNotEncodable
+
+_CONTAINERS = {list, dict, tuple, abc.Sequence, abc.Mapping, types.UnionType, typing.Union}
+_log = logging.getLogger("agentraft_ray")
+_PLAIN = frozenset((str, int, float, bool, bytes))
+_NEVER_KEPT = {
+    abc.Iterator,
+    abc.Generator,
+    abc.AsyncIterator,
+    abc.AsyncGenerator,
+    abc.Callable,
+    abc.Coroutine,
+    type,
+}
+_ABSTRACT = {"collections", "collections.abc", "numbers", "typing", "typing_extensions"}
+
+
+class OutputType:
+    """The output type that a step's function declares.
+
+    Attributes:
+        annotation: The return annotation, or `Any` if there is none.
+        flaw: The reason why the annotation cannot be resolved, or "".
+    """
+
+    def __init__(self, fn: Callable[..., Any], step: str = "", *, votes: bool = False) -> None:
+        """Read the output type from the return annotation of `fn`.
+
+        Set `votes` if the step votes among several samples. A sample of the wrong type is then
+        discarded.
+        """
+        while isinstance(fn, functools.partial):
+            fn = fn.func
+        self._fn: Any = inspect.unwrap(fn if is_routine(fn) else type(fn).__call__)
+        self.step = step
+        self.votes = votes
+        self.annotation, self.flaw = return_type(self._fn)
+        self._types, flaws = classes_within(self.annotation, namespace_of(self._fn))
+        self.flaw = self.flaw or next(iter(flaws), "")
+        self._kinds: dict[str, type] = {}
+        self._names: dict[type, str | None] = {}
+        for kind in self._types:
+            name = kind.__name__
+            # Two classes with the same name are distinguished by their order, which is the same in
+            # every process.
+            while name in self._kinds:
+                name += "'"
+            self._kinds[name], self._names[kind] = kind, name
+        # A cycle would hold a nested function, and the data that it captures, until a garbage
+        # collection.
+        weak = weakref.proxy(self)
+        self._codec = Codec(weak, sort_keys=votes)
+        self._validator = TypeValidator(functools.partial(OutputType._types_of, weak))
+
+    @classmethod
+    def of_annotation(cls, annotation: object) -> OutputType:
+        """Return the output type of a function with this return annotation."""
+
+        def fn() -> None: ...
+
+        fn.__annotations__["return"] = annotation
+        return cls(fn)
+
+    def validate(self, value: Any, subject: str) -> Any:
+        """Return `value` as the declared type, or raise OutputMismatch about `subject`."""
+        try:
+            return self._validator.validate(value, self.annotation)
+        except TypeMismatch as mismatch:
+            flaws, wanted = _flaws_of(mismatch), format_annotation(self.annotation)
+            raise OutputMismatch(
+                f"{subject} must be {wanted}: {'; '.join(flaws)}",
+                step=self.step,
+                type=wanted,
+                flaws=flaws,
+            ) from None
+
+    @property
+    def schema(self) -> str:
+        """The type's name in a plan's fingerprint, or "" if it contains no data class."""
+        return _fingerprint_text(self.annotation)
+
+    @property
+    def has_classes(self) -> bool:
+        """Whether the type contains data classes, which a later release of the code may change."""
+        return bool(self._types)
+
+    @property
+    def unkept(self) -> str:
+        """The reason why the declared type cannot be stored unchanged, or "" if it can."""
+        if self.flaw:
+            return f"its return annotation cannot be resolved: {self.flaw}"
+        fields = (
+            step_type
+            for types_ in self._types.values()
+            for step_type in types_.values()
+            if typing.get_origin(step_type) not in UNIONS
+        )
+        for part in (
+            part for annotation in (self.annotation, *fields) for part in parts_of(annotation)
+        ):
+            if isinstance(part, type) and not self._is_kept(part):
+                return (
+                    f"it declares {format_annotation(self.annotation)}, but a "
+                    f"{part.__module__}.{part.__qualname__} cannot be stored"
+                )
+            if (
+                isinstance(part, type)
+                and part.__module__ not in _ABSTRACT
+                and stored_type_of(part) is not part
+            ):
+                return (
+                    f"it declares {format_annotation(self.annotation)}, but a {part.__qualname__} "
+                    f"is stored as a plain {stored_type_of(part).__name__}"
+                )
+        return ""
+
+    def _is_kept(self, kind: type) -> bool:
+        if kind in _NEVER_KEPT:
+            return False
+        # This includes the variants of such types that pydantic generates.
+        is_text = is_pydantic_directive(kind) and not hasattr(kind, "get_secret_value")
+        is_open = (
+            is_text
+            or kind is Any
+            or inspect.isabstract(kind)
+            or getattr(kind, "_is_protocol", False)
+            or kind.__module__ in _ABSTRACT
+        )
+        return (
+            is_open
+            or kind in self._types
+            or is_kept(kind)
+            or next(_subclasses(kind), None) is not None
+        )
+
+    def encode(self, value: Any) -> bytes:
+        """Convert a returned value to the declared type and encode it.
+
+        A value of the wrong type is encoded unchanged, and rejected during verification.
+
+        Raises:
+            OutputNotEncodable: The value cannot be encoded, or it is a vote of the wrong type.
+        """
+        if self.annotation is not Any and not (
+            type(value) is self.annotation and self.annotation in _PLAIN
+        ):
+            try:
+                value = self._validator.validate(value, self.annotation)
+            except TypeMismatch as mismatch:
+                if self.votes:
+                    raise OutputNotEncodable(
+                        "the output does not match the declared type "
+                        f"{format_annotation(self.annotation)}: {mismatch}",
+                        field="output",
+                    ) from None
+                return self._encode_mismatched(value)
+        return self._codec.encode(value)
+
+    def _encode_mismatched(self, value: Any) -> bytes:
+        """Encode a value of the wrong type, converting it first if its data is valid.
+
+        The conversion happens here, because otherwise each reader would run the constructors again
+        and could get a different value.
+        """
+        data = self._codec.encode(value)
+        with contextlib.suppress(TypeMismatch):
+            return self._codec.encode(
+                self._validator.validate(self._codec.decode(data), self.annotation)
+            )
+        return data
+
+    def decode(self, data: bytes, *, is_new: bool = False) -> Any:
+        """Decode an output into its original classes.
+
+        If `is_new`, the output has not been verified yet and the whole declared type is checked.
+        Otherwise the type is checked only if it contains data classes.
+
+        Raises:
+            OutputMismatch: The value does not match the declared type.
+            LogCorrupted: The bytes cannot be decoded.
+        """
+        value = None
+        try:
+            value = self._codec.decode(data)
+            if type(value) is self.annotation and self.annotation in _PLAIN:
+                return value
+            return (
+                self._validator.validate(value, self.annotation)
+                if self._types or (is_new and self.annotation is not Any)
+                else value
+            )
+        except TypeMismatch as mismatch:
+            flaws, wanted = _flaws_of(mismatch), format_annotation(self.annotation)
+            message = (
+                f"step {self.step!r}: the output does not match the declared type {wanted}: "
+                f"{'; '.join(flaws)}"
+            )
+            # Only the verdict quotes values, because the message may be logged.
+            flaws = _flaws_with_values(mismatch, value) if is_new else flaws
+            raise OutputMismatch(message, step=self.step, type=wanted, flaws=flaws) from None
+
+    # --- classes by their names: see `codec.Classes` ---
+
+    def name_of(self, kind: type) -> str | None:
+        """Return the name that identifies a class in this step's encoded outputs, or None."""
+        if kind not in self._names:
+            self._learn_subclasses()
+            if kind not in self._names:
+                name = self._names[kind] = self._name_in_code(kind)
+                if name is not None:
+                    self._learn(kind, name)
+        return self._names[kind]
+
+    def find(self, name: str) -> type | None:
+        """Return the class with this encoded name, or None.
+
+        It may be a declared class, a subclass of one, or a class in the step function's namespace.
+        """
+        if name not in self._kinds:
+            self._learn_subclasses()
+            outer = name.partition("/")[0]
+            found = _class_at(namespace_of(self._fn), outer)
+            if name not in self._kinds and found is not None:
+                self._learn(found, outer)
+        return self._kinds.get(name)
+
+    def _learn(self, kind: type, name: str) -> None:
+        """Register a class under `name`, and the classes of its fields under nested names."""
+        within: dict[str, type] = {}
+        for inner in classes_within(kind, namespace_of(self._fn))[0]:
+            known_as = f"{name}/{inner.__name__}" if inner is not kind else name
+            while known_as in within:
+                known_as += "'"
+            within[known_as] = inner
+        self._kinds |= within
+        for known_as, inner in within.items():
+            if self._names.get(inner) is None:
+                self._names[inner] = known_as
+
+    def _learn_subclasses(self) -> None:
+        """Register the subclasses of the declared classes, which the step may also return.
+
+        Subclasses with the same name are prefixed with their module.
+        """
+        found: dict[str, dict[str, type]] = {}
+        for part in (*self._types, *filter(_is_user_class, parts_of(self.annotation))):
+            for kind in _subclasses(part):
+                if kind not in self._types:
+                    # A redefined class comes later and replaces the earlier one.
+                    found.setdefault(kind.__qualname__, {})[kind.__module__] = kind
+        for name, by_module in found.items():
+            is_only = len(by_module) == 1 and (
+                name not in self._kinds or self._kinds[name] not in self._types
+            )
+            for module, kind in by_module.items():
+                known_as = name if is_only else f"{module}:{name}"
+                if self._kinds.get(known_as) is not kind:
+                    self._learn(kind, known_as)
+
+    def _name_in_code(self, kind: type) -> str | None:
+        if not is_data_class(kind):
+            return None
+        namespace = namespace_of(self._fn)
+        names = [name for name, value in namespace.items() if value is kind]
+        # The qualified name differs if the class is nested in another class.
+        within = dict.fromkeys([kind.__name__, kind.__qualname__])
+        for name in (*names, *(f"{beside}.{member}" for member in within for beside in namespace)):
+            if self._kinds.get(name, kind) is kind and _class_at(namespace, name) is kind:
+                return name
+        lost = f"{kind.__module__}.{kind.__qualname__}"
+        problem = (
+            "the class is not in the step's annotation or in a module that it uses, so later "
+            "steps receive plain data. Add the class to the return annotation."
+        )
+        _log.warning("step %r returned a %s: %s", self.step, lost, problem)
+        return None
+
+    # --- types of fields ---
+
+    def _types_of(self, kind: type) -> dict[str, Any]:
+        found = self._types.get(kind)
+        return field_types(kind, namespace_of(self._fn))[0] if found is None else found
+
+
+def format_annotation(annotation: Any) -> str:
+    """Format a type annotation for messages."""
+    return (
+        annotation.__qualname__
+        if isinstance(annotation, type)
+        else str(annotation).replace("typing.", "")
+    )
+
+
+def _fingerprint_text(annotation: Any) -> str:
+    """Format a type for a plan's fingerprint. Stored logs depend on this text never changing."""
+    return (
+        getattr(annotation, "__qualname__", str(annotation))
+        if _contains_data_class(annotation)
+        else ""
+    )
+
+
+def _contains_data_class(annotation: Any) -> bool:
+    origin = typing.get_origin(annotation)
+    if origin in _CONTAINERS:
+        return any(map(_contains_data_class, typing.get_args(annotation)))
+    kind = origin or annotation
+    return isinstance(kind, type) and family_of(kind) is not None
+
+
+def _is_user_class(part: Any) -> bool:
+    return (
+        isinstance(part, type)
+        and part is not Any
+        and part.__module__.partition(".")[0] not in sys.stdlib_module_names
+    )
+
+
+def _subclasses(kind: type) -> Iterator[type]:
+    found: list[type] = type.__subclasses__(kind)
+    for below in found:
+        if is_data_class(below) and not below.__name__.startswith("<"):
+            yield below
+        yield from _subclasses(below)
+
+
+def _class_at(namespace: Mapping[str, Any], path: str) -> type | None:
+    """Find a data class by name in a namespace, without importing anything.
+
+    In a dotted name, the first part is a module, or a function or object whose module is searched.
+    """
+    first, _, second = path.partition(".")
+    found = namespace.get(first)
+    if second:
+        # Attribute access on an arbitrary object could run user code.
+        has_module = found if isinstance(found, (type, types.FunctionType)) else type(found)
+        module = (
+            found
+            if isinstance(found, types.ModuleType)
+            else sys.modules.get(has_module.__module__ or "")
+        )
+        found = module
+        for part in second.split("."):
+            found = vars(found).get(part) if isinstance(found, (types.ModuleType, type)) else None
+    return found if isinstance(found, type) and is_data_class(found) else None
+
+
+def _flaws_of(mismatch: TypeMismatch) -> tuple[str, ...]:
+    return tuple(
+        [
+            f"{place.lstrip('.')}: {problem}" if place else problem
+            for place, problem in mismatch.flaws
+        ]
+    )
+
+
+def _flaws_with_values(mismatch: TypeMismatch, value: Any) -> tuple[str, ...]:
+    flaws = [(place.lstrip("."), problem) for place, problem in mismatch.flaws]
+    values = quoted_leaves(value, {place for place, _ in flaws})
+    lines = [
+        (place, f"{escaped(place)}: {problem}" if place else problem) for place, problem in flaws
+    ]
+    return tuple(
+        evidence_line(line, values[place]) if place in values else line for place, line in lines
+    )

@@ -1,0 +1,368 @@
+"""The adapter for LangGraph and LangChain: a compiled graph as a step.
+
+Each execution runs the graph from its start, and the journal replays the nodes, routers, model
+calls and tool calls that have finished.
+
+Private API: the closure of the model node of `create_agent`, to find the default of `returns`. The
+other `_langgraph_*` modules list theirs.
+"""
+
+from __future__ import annotations
+
+import base64
+import dataclasses
+import inspect
+from collections.abc import Callable, Collection, Mapping
+from typing import Any, Literal, TypeAlias, Union
+
+from langchain_core.exceptions import ContextOverflowError
+from langchain_core.messages import BaseMessage, HumanMessage, convert_to_messages
+from langchain_core.messages.base import TextAccessor
+from langchain_core.runnables import RunnableConfig
+from langchain_core.runnables.config import var_child_runnable_config
+from langgraph.errors import GraphRecursionError
+from langgraph.graph import StateGraph
+from langgraph.graph.state import CompiledStateGraph
+from langgraph.pregel import Pregel
+from pydantic import BaseModel
+
+from agentraft_ray._values.annotations import classes_within, is_typed_dict
+from agentraft_ray.agents._langgraph.graphs import (
+    graphs_within,
+    is_prebuilt_agent,
+    tools_of,
+    unsupported_feature,
+)
+from agentraft_ray.agents._langgraph.hooks import install_hooks
+from agentraft_ray.agents._langgraph.interrupts import NegativeAnswer
+from agentraft_ray.agents._langgraph.run import Frame, GraphRun, setting
+from agentraft_ray.agents._langgraph.values import with_stable_ids
+from agentraft_ray.agents._prompts import File, Prompt, prompt_parts
+from agentraft_ray.agents._state import AgentState
+from agentraft_ray.agents.adapter import awaited, describe_rejection, step_function
+from agentraft_ray.agents.agent_run import (
+    AgentRun,
+    check_guard,
+    check_tool_names,
+    describe_effects,
+    other_tools,
+)
+from agentraft_ray.errors import InvalidConfig, NonRetryableError
+from agentraft_ray.guard import Guard
+from agentraft_ray.pipeline import StepContext, StepFunction
+
+__all__ = ["langgraph"]
+
+_Graph: TypeAlias = CompiledStateGraph[Any, Any, Any, Any]
+# These errors are matched by name, because the langchain package is optional.
+_FINAL_ERRORS = ("ModelCallLimitExceededError", "ToolCallLimitExceededError", "PIIDetectionError")
+_RUNNABLE_METHODS = frozenset(
+    {"invoke", "ainvoke", "stream", "astream", "batch", "abatch", "run", "arun"}
+)
+
+
+def langgraph(
+    graph: _Graph,
+    messages: str = "messages",
+    prompt: Prompt = prompt_parts,
+    *,
+    output: str | Callable[[Any], Any] | None = None,
+    returns: Any = None,
+    context: Any = None,
+    effects: Collection[str] = (),
+    repeatable: Collection[str] = (),
+    guard: Guard | None = None,
+    on_outage: Literal["wait", "raise"] = "wait",
+    max_steps: int | None = None,
+) -> StepFunction:
+    """Return a step function that runs a compiled graph, such as the result of `create_agent`.
+
+    Nodes, routers, chat model calls and tool calls are journaled, including those of graphs that
+    nodes and tools invoke. `interrupt()`, static breakpoints and the human-in-the-loop middleware
+    ask a human. After a rejection, the graph continues after the superstep that contains its last
+    effect, and its model calls receive the hint. The graph is not modified.
+
+    Not supported: the functional API, node caches, checkpointers that keep state between
+    invocations, state that cannot be recorded, and nodes that change the state in place without
+    returning it.
+
+    Args:
+        graph: The graph. An `InMemorySaver` is ignored, because the run's log replaces it.
+        messages: The field of the state that holds the conversation, or "" if there is none.
+        prompt: Returns the user's message (text, or a list of text and `File` parts) or the whole
+            input state.
+        output: The field of the final state that is the step's output, or a function of that state.
+            The default is the structured response, else the text of the last message if the graph
+            added it, else the state without the conversation.
+        returns: The type of the output. The default is the `response_format` of an agent.
+        context: The graph's runtime context, or a factory that takes the step context. Changes to a
+            factory's result are restored on replay, and nodes and tools then run one at a time.
+            Changes to any other context fail the step.
+        effects: The names of the tools that must not run twice. A tool call that a human approved
+            is always an effect.
+        repeatable: The names of the effects that may run again when the model repeats a call with
+            equal arguments.
+        guard: A guard whose rules must pass before any tool that it lists runs, even in a
+            sub-agent. Those tools are treated as effects.
+        on_outage: Whether a model call waits for an unavailable provider, or raises so that the
+            graph's own fallback can run.
+        max_steps: Overrides the graph's `recursion_limit`.
+
+    Raises:
+        InvalidConfig: An argument is invalid, or the graph uses an unsupported feature.
+    """
+    _check_graph(graph)
+    _check_options(graph, messages, prompt, output, on_outage)
+    known_tools = _checked_tool_names(graph, effects, repeatable, guard)
+    install_hooks()
+    if isinstance(context, dict) and _has_context_class(graph):
+        context = graph.context_schema(**context)
+
+    async def run(ctx: StepContext) -> Any:
+        state = AgentState.create(context, ctx, "context")
+        if isinstance(state.value, dict) and _has_context_class(graph):
+            raise NonRetryableError(
+                f"The context factory must return a {graph.context_schema.__name__}, got dict. "
+                "Return an instance."
+            )
+        agent = AgentRun(
+            ctx,
+            graph.get_name(),
+            state=None if context is None else state,
+            effects=effects,
+            repeatable=repeatable,
+            guard=guard,
+        )
+        agent.note_tools(known_tools)
+        graph_run = GraphRun(
+            agent, await _hints(agent), agent.effects, on_outage, is_serial=state.is_mutable
+        )
+        config: RunnableConfig = {"configurable": {"thread_id": ctx.run_id}}
+        if max_steps is not None:
+            config["recursion_limit"] = max_steps
+        initial = with_stable_ids(
+            _initial_state(await awaited(prompt(ctx)), messages),
+            graph.channels,
+            graph_run.seed,
+            renew=True,
+        )
+        # A graph around this run must not become the parent of this graph.
+        with (
+            Frame(graph_run, is_graph_only=True).entered(),
+            setting(var_child_runnable_config, None),
+        ):
+            final = await _invoke(graph, initial, config, state.value)
+        if output is None:
+            return _default_output(final, initial, messages)
+        return output(final) if callable(output) else final.get(output)
+
+    undeclared = other_tools(
+        {
+            name: tool
+            for subgraph in graphs_within(graph)
+            for name, tool in tools_of(subgraph).items()
+        },
+        effects,
+        guard,
+    )
+    return step_function(
+        run,
+        f"the graph {graph.get_name()!r}",
+        _output_type(graph, output) if returns is None else returns,
+        undeclared,
+    )
+
+
+async def _invoke(graph: _Graph, state: Any, config: RunnableConfig, context: Any) -> Any:
+    try:
+        return await graph.ainvoke(state, config, context=context)
+    except Exception as error:
+        if (
+            isinstance(error, (GraphRecursionError, ContextOverflowError))
+            or type(error).__name__ in _FINAL_ERRORS
+        ):
+            raise NonRetryableError(
+                f"The graph stopped with {type(error).__name__}: {error}"
+            ) from error
+        raise
+
+
+async def _hints(agent: AgentRun) -> dict[str, str]:
+    journal, hints = agent.journal, {}
+    if journal.has_earlier_effects:
+        hints["effects"] = describe_effects(
+            await journal.execution.host.enter(journal.earlier_effects)
+        )
+    if journal.feedback is not None:
+        hints[f"rejection {journal.feedback[0]}"] = describe_rejection(journal.feedback[1])
+    return hints
+
+
+def _initial_state(request: Any, messages: str) -> Any:
+    if isinstance(request, Mapping):
+        return dict(request)
+    if not messages or not isinstance(request, (str, list)):
+        return request
+    parts = [request] if isinstance(request, str) else request
+    if not all(isinstance(part, (str, File)) for part in parts):
+        return {messages: parts}
+    is_text = len(parts) == 1 and isinstance(parts[0], str)
+    return {
+        messages: [HumanMessage(parts[0] if is_text else [_content_block(part) for part in parts])]
+    }
+
+
+def _content_block(part: str | File) -> dict[str, str]:
+    if isinstance(part, str):
+        return {"type": "text", "text": part}
+    kind = part.media_type.partition("/")[0]
+    block = {
+        "type": kind,
+        "base64": base64.b64encode(part.data).decode(),
+        "mime_type": part.media_type,
+    }
+    return (
+        block
+        if kind in ("image", "audio", "video")
+        else {**block, "type": "file", "filename": f"{part.name}.{part.extension}"}
+    )
+
+
+def _default_output(final: Any, initial: Any, messages: str) -> Any:
+    if not isinstance(final, dict):
+        return final
+    if final.get("structured_response") is not None:
+        return final["structured_response"]
+    if messages not in final:
+        return final
+    given = initial.get(messages) if isinstance(initial, dict) else getattr(initial, messages, None)
+    last = _last_message(final[messages])
+    if (
+        last is not None
+        and last.type not in ("human", "system")
+        and not _is_input(last, final[messages], given)
+    ):
+        return str(last.text)
+    rest = {
+        key: value for key, value in final.items() if key not in (messages, "structured_response")
+    }
+    if not rest:
+        raise NonRetryableError(
+            f"The graph must add a reply to state[{messages!r}], but it added none. Select its "
+            "result with output=."
+        )
+    return rest
+
+
+def _last_message(conversation: Any) -> BaseMessage | None:
+    items = conversation if isinstance(conversation, list) else [conversation]
+    try:
+        return convert_to_messages(items[-1:])[0] if conversation else None
+    except (ValueError, NotImplementedError):
+        return None
+
+
+def _is_input(last: BaseMessage, conversation: Any, given: Any) -> bool:
+    """Return True if the conversation's last message came from the input, not from the graph."""
+    before = _last_message(given)
+    return (
+        before is not None
+        and before.content == last.content
+        and len(conversation) <= (len(given) if isinstance(given, list) else 1)
+    )
+
+
+def _output_type(graph: _Graph, output: str | Callable[[Any], Any] | None) -> Any:
+    """Return the output type of a graph.
+
+    This is an agent's response format, or else a type that accepts any value and names the classes
+    in the graph's state.
+    """
+    if is_prebuilt_agent(graph) and output is None:
+        strategy = inspect.getclosurevars(graph.nodes["model"].bound.func).nonlocals.get(
+            "initial_response_format"
+        )
+        return Any if strategy is None or isinstance(strategy.schema, dict) else strategy.schema
+    found = classes_within(graph.builder.output_schema, {})[0]
+    classes = [
+        kind
+        for kind in found
+        if not is_typed_dict(kind) and kind is not graph.builder.output_schema
+    ]
+    return Union[(Any, BaseMessage, TextAccessor, NegativeAnswer, *classes)]
+
+
+def _has_context_class(graph: _Graph) -> bool:
+    """Return True if LangGraph would convert a dict context to a new, untracked object."""
+    schema = graph.context_schema
+    return isinstance(schema, type) and (
+        dataclasses.is_dataclass(schema) or issubclass(schema, BaseModel)
+    )
+
+
+def _check_graph(graph: object) -> None:
+    if not isinstance(graph, Pregel):
+        advice = (
+            "Call graph.compile() first."
+            if isinstance(graph, StateGraph)
+            else "Pass the result of compile() or create_agent()."
+        )
+        raise InvalidConfig(f"graph must be a compiled graph, got {type(graph).__name__}. {advice}")
+    for subgraph in graphs_within(graph):
+        if problem := unsupported_feature(subgraph):
+            raise InvalidConfig(problem)
+
+
+def _check_options(
+    graph: _Graph, messages: str, prompt: Prompt, output: object, on_outage: str
+) -> None:
+    inputs, outputs = (
+        sorted(graph.builder.schemas[schema])
+        for schema in (graph.builder.input_schema, graph.builder.output_schema)
+    )
+    if prompt is prompt_parts and messages not in inputs:
+        raise InvalidConfig(
+            f"messages must be one of the input fields {inputs}, got {messages!r}. Or build the "
+            "input state with prompt=."
+        )
+    if isinstance(output, str) and output not in outputs:
+        raise InvalidConfig(
+            f"output must be a function or one of the output fields {outputs}, got {output!r}."
+        )
+    if on_outage not in ("wait", "raise"):
+        raise InvalidConfig(f"on_outage must be 'wait' or 'raise', got {on_outage!r}.")
+
+
+def _checked_tool_names(
+    graph: _Graph, effects: Collection[str], repeatable: Collection[str], guard: Guard | None
+) -> set[str]:
+    """Check the tool names in the arguments, and return the names of the graph's known tools.
+
+    The names come from the graph and the guard. They are not collected from tool calls at run time,
+    because a replay skips the calls of finished nodes.
+    """
+    tools = {
+        name: tool for subgraph in graphs_within(graph) for name, tool in tools_of(subgraph).items()
+    }
+    is_complete = is_prebuilt_agent(graph) and not any(map(_may_run_other_tools, tools.values()))
+    check_tool_names(effects, repeatable, tools if is_complete else None)
+    check_guard(guard, tools, is_complete=is_complete)
+    return {*tools, *(() if guard is None else filter(guard.has_function, guard.effects))}
+
+
+def _may_run_other_tools(tool: Any) -> bool:
+    """Return whether a tool might call other tools.
+
+    The result is False only for a function that uses no runnable and no helper that could call one.
+    """
+    function = getattr(tool, "coroutine", None) or getattr(tool, "func", None)
+    if not inspect.isfunction(function):
+        return True
+    try:
+        used = inspect.getclosurevars(function)
+    except ValueError:  # The closure variable is not assigned yet.
+        return True
+    values = (*used.nonlocals.values(), *used.globals.values())
+    return bool(_RUNNABLE_METHODS.intersection(function.__code__.co_names)) or any(
+        map(inspect.isfunction, values)
+    )

@@ -1,0 +1,340 @@
+"""Encoding of graph values, stable message ids, and detection of in-place changes.
+
+LangGraph's own serializer is not used, because it turns tuples into lists and runs constructors and
+validators when it reads.
+"""
+
+from __future__ import annotations
+
+import copy
+import dataclasses
+import importlib
+import itertools
+import operator
+import re
+import sys
+import uuid
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any, NoReturn
+
+from langchain_core.messages import BaseMessage, ToolMessage, convert_to_messages
+from langgraph.channels import BaseChannel, BinaryOperatorAggregate
+from langgraph.graph.message import add_messages
+from langgraph.types import Command, Overwrite, Send
+from pydantic import BaseModel
+
+from agentraft_ray._util.identity import digest, digest_of_parts
+from agentraft_ray._values.codec import Codec
+from agentraft_ray.agents._state import LoadedClasses
+from agentraft_ray.errors import NonRetryableError, OutputNotEncodable
+
+__all__ = [
+    "Containers",
+    "GraphCodec",
+    "LostArtifact",
+    "fingerprint",
+    "has_generated_id",
+    "stable_id",
+    "with_ids",
+    "with_stable_ids",
+]
+
+_ROOT = "__root__"  # the only channel of a state that has no fields
+_GENERATED_ID = re.compile(r"lc_[0-9a-f-]{36}")
+_NewId = Callable[[BaseMessage], str | None]
+
+
+class LostArtifact:
+    """A placeholder for a tool artifact that could not be recorded. Using it fails the step."""
+
+    def __init__(self, kind: str) -> None:
+        self._kind = kind
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_"):
+            raise AttributeError(name)
+        self._fail()
+
+    def _fail(self, *_: object) -> NoReturn:
+        raise NonRetryableError(
+            "The graph uses a tool artifact that was lost in a restart. An artifact must be data "
+            f"or a numpy array to be recorded, got {self._kind}. Return data from the tool."
+        )
+
+    __bool__ = __len__ = __iter__ = __getitem__ = __str__ = _fail
+
+
+@dataclass
+class _Send:
+    node: str
+    arg: Any
+    timeout: Any
+
+
+@dataclass
+class _Array:
+    dtype: str
+    shape: tuple[int, ...]
+    data: bytes
+
+
+@dataclass
+class _Artifact:
+    kind: str
+    token: str
+
+
+class _Classes(LoadedClasses):
+    """A class lookup by name that prefers the classes whose instances it has helped to encode.
+
+    This matters because classes defined inside functions can share a name.
+    """
+
+    def name_of(self, kind: type) -> str | None:
+        name = super().name_of(kind)
+        if name is not None:
+            self._found[name] = kind
+        return name
+
+
+class GraphCodec(Codec):
+    """The output codec, extended with loaded data classes, `Send`, arrays and tool artifacts."""
+
+    def __init__(self, *, sort_keys: bool = False) -> None:
+        super().__init__(_Classes([_Send, _Array, _Artifact]), sort_keys=sort_keys)
+        self._artifacts: dict[str, Any] = {}
+
+    def _special(self, value: Any, kind: type, depth: int) -> Any:
+        numpy = sys.modules.get("numpy")
+        if isinstance(value, Send):
+            value = _Send(value.node, value.arg, value.timeout)
+        elif numpy is not None and kind is numpy.ndarray and value.dtype.kind not in "OV":
+            value = _Array(value.dtype.str, value.shape, value.tobytes())
+        elif isinstance(value, ToolMessage) and value.artifact is not None:
+            value = value.model_copy(update={"artifact": self._recordable(value.artifact)})
+        return super()._special(value, type(value), depth)
+
+    def _recordable(self, artifact: Any) -> Any:
+        """Return a tool artifact if it can be encoded, or else an in-memory reference to it.
+
+        The reference does not survive a restart. The model is unaffected, because it never reads
+        artifacts.
+        """
+        try:
+            self.encode(artifact)
+        except OutputNotEncodable:
+            token = uuid.uuid4().hex
+            self._artifacts[token] = artifact
+            return _Artifact(
+                vars(artifact)["_kind"]
+                if isinstance(artifact, LostArtifact)
+                else type(artifact).__name__,
+                token,
+            )
+        return artifact
+
+    def _restore_instance(self, code: int, name: str, content: Any, *rest: Any) -> Any:
+        value = super()._restore_instance(code, name, content, *rest)
+        if isinstance(value, _Send):
+            return Send(value.node, value.arg, timeout=value.timeout)
+        if isinstance(value, _Array):
+            # Import lazily, because only graphs that use NumPy need it.
+            np = importlib.import_module("numpy")
+            return np.frombuffer(value.data, value.dtype).reshape(value.shape).copy()
+        if isinstance(value, _Artifact):
+            return self._artifacts.get(value.token, LostArtifact(value.kind))
+        if isinstance(value, Command) and value.graph == Command.PARENT:
+            # `ToolNode` compares `Command.PARENT` by identity.
+            return dataclasses.replace(value, graph=Command.PARENT)
+        return value
+
+
+class _FingerprintCodec(GraphCodec):
+    """A codec that omits generated ids and metadata, so that equal messages encode equally."""
+
+    def _special(self, value: Any, kind: type, depth: int) -> Any:
+        if isinstance(value, BaseMessage):
+            return self._tree([value.type, value.content], depth + 1)
+        return super()._special(value, kind, depth)
+
+    def _mapping(self, value: dict[Any, Any], depth: int, *, has_order: bool = False) -> Any:
+        return super()._mapping(
+            {**value, "id": None} if _is_generated(value.get("id")) else value,
+            depth,
+            has_order=has_order,
+        )
+
+
+def fingerprint(value: Any) -> bytes:
+    """Return a digest that is the same for equal values in any process.
+
+    Fields that cannot be encoded are ignored.
+    """
+    try:
+        return digest(_FingerprintCodec(sort_keys=True).encode(value))
+    except OutputNotEncodable:
+        return digest_of_parts(*sorted(fingerprint(field) for field in _fields(value).items()))
+
+
+def has_generated_id(message: BaseMessage) -> bool:
+    """Return True if a message has no id, or a random id from LangChain's constructor."""
+    return message.id is None or _is_generated(message.id)
+
+
+def _is_generated(value: Any) -> bool:
+    return isinstance(value, str) and _GENERATED_ID.fullmatch(value) is not None
+
+
+def stable_id(*seed: bytes) -> str:
+    """Return a message id that depends only on `seed`.
+
+    It looks like a generated id, so LangChain ignores it when it compares messages.
+    """
+    return f"lc_{uuid.UUID(bytes=digest_of_parts(*seed)[:16], version=4)}"
+
+
+def with_stable_ids(
+    update: Any, channels: Mapping[str, Any], seed: bytes, *, renew: bool = False
+) -> Any:
+    """Return an update in which messages without an id have stable ids.
+
+    With `renew`, generated ids are replaced too.
+    """
+    counter = itertools.count()
+
+    def new_id(message: BaseMessage) -> str | None:
+        return (
+            stable_id(seed, b"%d" % next(counter))
+            if message.id is None or (renew and has_generated_id(message))
+            else message.id
+        )
+
+    return with_ids(update, channels, new_id)
+
+
+def with_ids(update: Any, channels: Mapping[str, Any], new_id: _NewId) -> Any:
+    """Return a graph input or node output with its message ids assigned by `new_id`."""
+    if isinstance(update, Command):
+        return dataclasses.replace(update, update=with_ids(update.update, channels, new_id))
+    if isinstance(update, (list, tuple)) and any(isinstance(part, Command) for part in update):
+        return [with_ids(part, channels, new_id) for part in update]
+    if _ROOT in channels:
+        return _identified(update, channels[_ROOT], new_id)
+    if isinstance(update, (list, tuple)) and all(
+        isinstance(pair, tuple) and len(pair) == 2 for pair in update
+    ):
+        return [(key, _identified(value, channels.get(key), new_id)) for key, value in update]
+    fields = {
+        key: _identified(value, channels.get(key), new_id) for key, value in _fields(update).items()
+    }
+    if isinstance(update, dict):
+        return fields
+    update = copy.copy(update) if fields else update
+    for key, value in fields.items():
+        object.__setattr__(update, key, value)
+    return update
+
+
+def _fields(value: Any) -> Mapping[str, Any]:
+    if isinstance(value, dict):
+        return value
+    if isinstance(value, BaseModel):
+        return vars(value)
+    return (
+        {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
+        if dataclasses.is_dataclass(value)
+        else {}
+    )
+
+
+def _reducer(channel: Any) -> Any:
+    return (
+        channel.operator
+        if isinstance(channel, BinaryOperatorAggregate)
+        else getattr(channel, "reducer", None)
+    )
+
+
+def _merges_messages(channel: Any) -> bool:
+    reducer = _reducer(channel)
+    module = getattr(getattr(reducer, "func", reducer), "__module__", None)
+    return module == add_messages.__module__ or type(channel).__name__ == "TranscriptChannel"
+
+
+def _identified(value: Any, channel: BaseChannel[Any, Any, Any] | None, new_id: _NewId) -> Any:
+    """Return a value written to a state channel, with its message ids assigned by `new_id`.
+
+    Message objects for a channel with a custom reducer get ids too, because that reducer may call
+    `add_messages`.
+    """
+    if isinstance(value, Overwrite):
+        return Overwrite(_identified(value.value, channel, new_id))
+    merges = _merges_messages(channel)
+    if value is None or (not merges and _reducer(channel) in (None, operator.add)):
+        return value
+
+    def identified(item: Any) -> Any:
+        if merges and (
+            isinstance(item, (str, tuple)) or (isinstance(item, dict) and "content" in item)
+        ):
+            given = item.get("id") if isinstance(item, dict) else None
+            item = convert_to_messages([item])[0].model_copy(update={"id": given})
+        if not isinstance(item, BaseMessage):
+            return item
+        return (
+            item
+            if (message_id := new_id(item)) == item.id
+            else item.model_copy(update={"id": message_id})
+        )
+
+    return list(map(identified, value)) if isinstance(value, list) else identified(value)
+
+
+class Containers:
+    """A snapshot of the top-level lists, dicts and sets in a node's input.
+
+    It detects in-place changes, which a replay cannot repeat.
+    """
+
+    def __init__(self, state: Any, channels: Mapping[str, Any]) -> None:
+        self._channels = channels
+        # Validation has copied the containers of a model.
+        fields = {} if isinstance(state, BaseModel) else _fields(state)
+        self._copies = [
+            (key, value, value.copy())
+            for key, value in fields.items()
+            if key in channels and type(value) in (list, dict, set)
+        ]
+
+    def undo_changes(self, output: Any) -> str | None:
+        """Undo the in-place changes that `output` also returns as updates.
+
+        Return the name of a field with any other change, or None.
+        """
+        for key, value, before in self._copies:
+            if len(value) == len(before) and all(map(operator.is_, _items(value), _items(before))):
+                continue
+            channel = self._channels[key]
+            if key not in _written_keys(output) or not (
+                _reducer(channel) is None or _merges_messages(channel)
+            ):
+                return key
+            value.clear()
+            (value.extend if isinstance(value, list) else value.update)(before)
+        return None
+
+
+def _items(container: Any) -> Any:
+    return (
+        container.values()
+        if isinstance(container, dict)
+        else container
+        if isinstance(container, list)
+        else ()
+    )
+
+
+def _written_keys(output: Any) -> Iterator[str]:
+    for part in output if isinstance(output, (list, tuple)) else [output]:
+        yield from _fields(part.update if isinstance(part, Command) else part)

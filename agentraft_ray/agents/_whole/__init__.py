@@ -1,0 +1,1 @@
+"""Adapters that run an agent as a whole, without recording its calls."""

@@ -1,0 +1,219 @@
+"""The Parquet format of the archive: one row for each run, with its log as it was stored."""
+
+from __future__ import annotations
+
+import io
+from collections.abc import Callable, Iterator, Sequence
+from functools import cache
+from typing import Any, NamedTuple
+
+from agentraft_ray._protocol.records import AttemptRejected, decode_record
+from agentraft_ray._protocol.state import fold
+from agentraft_ray._util.extras import importing_extra
+from agentraft_ray.errors import LogCorrupted
+
+__all__ = ["FinishedRun", "LogGroup", "encode", "row_groups", "schema"]
+
+# Row groups are small, because reading one run decompresses its whole group.
+_GROUP_BYTES = 2 * 1024 * 1024
+_LOG_COLUMNS = ["run_id", "records", "blobs"]
+
+
+class FinishedRun(NamedTuple):
+    """A finished run in its stored form.
+
+    `finished_us` is the finish time on the store's clock, in microseconds. `restored` is the
+    archive location from which the run was last restored, or empty if it never was.
+    """
+
+    run_id: str
+    outcome: str
+    finished_us: int
+    head: bytes
+    label: bytes
+    committed: int | None
+    restored: bytes
+    size_bytes: int
+    records: Sequence[bytes]
+    blobs: dict[bytes, bytes]
+
+
+def _pyarrow() -> tuple[Any, Any]:
+    with importing_extra("The archive of finished runs", "archive"):
+        import pyarrow as pa  # noqa: PLC0415
+        import pyarrow.parquet as pq  # noqa: PLC0415
+    return pa, pq
+
+
+@cache
+def schema() -> Any:
+    """Return the `pyarrow.Schema` of every file."""
+    pa, _ = _pyarrow()
+    text, count, data, time = pa.string(), pa.int64(), pa.binary(), pa.timestamp("us", "UTC")
+    rejection = pa.struct({"step": text, "attempt": count, "verifier": text, "error_type": text})
+    stored = {
+        "run_id": text,
+        "status": text,
+        "finished_at": time,
+        "record_count": count,
+        "size_bytes": count,
+        "head": data,
+    }
+    task = {"pipeline": text, "goal": text, "parent": text, "forked_from": text, "started_at": time}
+    work = {
+        "steps": count,
+        "committed": count,
+        "attempts": count,
+        "rollbacks": count,
+        "tokens": count,
+        "usd": pa.float64(),
+    }
+    errors = {"error_kind": text, "error": text, "rejections": pa.list_(rejection)}
+    log = {"records": pa.list_(data), "blobs": pa.list_(pa.struct({"name": data, "data": data}))}
+    return pa.schema(stored | task | work | errors | log)
+
+
+def row_groups(runs: Sequence[FinishedRun]) -> Iterator[Sequence[FinishedRun]]:
+    """Split runs into row groups. A large run has a group of its own."""
+    start = size = 0
+    for position, run in enumerate(runs):
+        if size and size + run.size_bytes > _GROUP_BYTES:
+            yield runs[start:position]
+            start, size = position, 0
+        size += run.size_bytes
+    yield runs[start:]
+
+
+def encode(groups: Sequence[Sequence[FinishedRun]]) -> bytes:
+    """Return a Parquet file with these row groups."""
+    pa, pq = _pyarrow()
+    file = io.BytesIO()
+    options = {
+        "use_dictionary": False,
+        "write_statistics": ["run_id", "status", "finished_at", "pipeline"],
+        "write_page_checksum": True,
+    }
+    with pq.ParquetWriter(file, schema(), compression="zstd", **options) as writer:
+        for group in groups:
+            writer.write_table(
+                pa.Table.from_pylist([_row(run) for run in group], schema()),
+                row_group_size=len(group),
+            )
+    return file.getvalue()
+
+
+def _row(run: FinishedRun) -> dict[str, Any]:
+    return {
+        "run_id": run.run_id,
+        "status": run.outcome,
+        "finished_at": run.finished_us,
+        "record_count": len(run.records),
+        "size_bytes": run.size_bytes,
+        "head": run.head,
+        "records": run.records,
+        "blobs": [{"name": name, "data": data} for name, data in run.blobs.items()],
+        **_columns_from_log(run),
+    }
+
+
+def _columns_from_log(run: FinishedRun) -> dict[str, Any]:
+    """Return the columns derived from the log, or {} if the log is encrypted or damaged."""
+    try:
+        records = [decode_record(stored) for stored in run.records]
+        state = fold(run.run_id, zip(records, run.records, strict=True))
+    except LogCorrupted:
+        return {}
+    error = None if state.finished is None else state.finished.error
+    verdicts = [
+        record.certificate
+        for record in records
+        if isinstance(record, AttemptRejected) and record.certificate.run == run.run_id
+    ]
+    return {
+        "pipeline": state.plan.spec.name,
+        "goal": state.task.goal,
+        "parent": state.task.parent or None,
+        "forked_from": None if state.forked_from is None else state.forked_from[0],
+        "started_at": int(state.admitted_at * 1_000_000),
+        "steps": state.plan.size,
+        "committed": state.committed,
+        "attempts": state.attempts_started,
+        "rollbacks": state.rollbacks,
+        "tokens": state.cost.tokens,
+        "usd": state.cost.usd,
+        "error_kind": error and error.kind,
+        "error": error and error.message,
+        "rejections": [
+            {
+                "step": state.plan.name(verdict.step),
+                "attempt": verdict.attempt,
+                "verifier": verdict.verifier,
+                "error_type": verdict.error_type,
+            }
+            for verdict in verdicts
+        ],
+    }
+
+
+class LogGroup:
+    """The logs in one row group.
+
+    Args:
+        read: Returns `length` bytes of the file from `start`.
+        file_bytes: The size of the file.
+        group: The number of the row group.
+
+    Raises:
+        OSError: The file cannot be read, or is damaged.
+    """
+
+    def __init__(self, read: Callable[[int, int], bytes], file_bytes: int, group: int) -> None:
+        pa, pq = _pyarrow()
+        try:
+            with pq.ParquetFile(
+                _Ranges(read, file_bytes), pre_buffer=False, page_checksum_verification=True
+            ) as file:
+                table = file.read_row_group(group, _LOG_COLUMNS, use_threads=False)
+        except pa.ArrowException as error:
+            raise OSError(f"the file is damaged: {error}") from error
+        self._rows = {run_id: row for row, run_id in enumerate(table["run_id"].to_pylist())}
+        self._records, self._blobs = table["records"], table["blobs"]
+
+    def records(self, run_id: str, start: int = 0, count: int | None = None) -> list[bytes]:
+        """Return the records of a run from position `start`."""
+        return list(
+            self._records[self._rows[run_id]]
+            .values[start : None if count is None else start + count]
+            .to_pylist()
+        )
+
+    def blobs(self, run_id: str, name: bytes | None = None) -> dict[bytes, bytes]:
+        """Return all blobs of a run, or only the one with this name."""
+        blobs = self._blobs[self._rows[run_id]].values
+        names, data = blobs.field("name").to_pylist(), blobs.field("data")
+        return {
+            column: data[position].as_py()
+            for position, column in enumerate(names)
+            if name in {None, column}
+        }
+
+
+class _Ranges(io.RawIOBase):
+    """A seekable file that requests only the ranges that are read."""
+
+    def __init__(self, read: Callable[[int, int], bytes], size: int) -> None:
+        self._read = read
+        self._size = size
+        self._position = 0
+
+    def readable(self) -> bool:
+        return True
+
+    def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
+        self._position = offset + (0, self._position, self._size)[whence]
+        return self._position
+
+    def read(self, size: int = -1) -> bytes:
+        data = self._read(self._position, self._size - self._position if size < 0 else size)
+        self._position += len(data)
+        return data

@@ -1,0 +1,272 @@
+"""The catalog of archive files on a Redis server.
+
+The catalog records which files exist and which of their rows are current. It is one hash in the
+same slot as the run index, so a single script can move runs from the index to a file, and lists and
+totals include each run exactly once. Its fields are:
+
+- `version`: changes with every write, so that readers can cache the rest.
+- `p:NAME`: the `FileEntry` of a pending file, whose runs are still in the index.
+- `f:NAME`: the `FileEntry` of a published file.
+- `w:NAME:RUN`: the outcome of a withdrawn row, whose run was retried, deleted or never moved.
+- `n:NAME`: the number of withdrawn rows.
+
+Every script starts with a command that frees memory, because a full server rejects a script whose
+first write could allocate memory.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+import msgspec
+
+from agentraft_ray.checkpoint._archive.files import IndexRow, expiry_of
+from agentraft_ray.checkpoint.base import RunPart
+from agentraft_ray.checkpoint.redis._scripts import INDEX_FUNCTIONS, Keys
+from agentraft_ray.checkpoint.redis._server_calls import ServerCalls
+
+__all__ = ["Catalog", "CatalogFile", "FileEntry", "Survey"]
+
+_FIELDS_PER_SCRIPT = 1_000
+
+# KEYS of all scripts: the catalog, then the index. ARGV: the version that the caller knows.
+_SURVEY = f"""{INDEX_FUNCTIONS}
+local has_more, version = unlist_expired(), redis.call('HGET', KEYS[1], 'version') or ''
+local sizes = {{redis.call('ZCARD', FINISHED), redis.call('ZCARD', FAILED),
+  redis.call('ZCARD', CANCELLED)}}
+return {{has_more and 1 or 0, ms_from_now(0), sizes,
+  version ~= ARGV[1] and redis.call('HGETALL', KEYS[1])}}
+"""
+
+# ARGV: the new version, the name of a file, its expiry time in milliseconds, and then the arguments
+# of the specific script.
+_CHANGE = f"""{INDEX_FUNCTIONS}
+local CATALOG, NAME, EXPIRES_MS = KEYS[1], ARGV[2], ARGV[3]
+redis.call('HDEL', CATALOG, 'version')
+redis.call('HSET', CATALOG, 'version', ARGV[1])
+local ttl_ms = EXPIRES_MS - ms_from_now(0)
+if redis.call('PTTL', CATALOG) < math.max(ttl_ms, 0) then
+  redis.call('PEXPIRE', CATALOG, string.format('%d', math.max(ttl_ms, 1000)))
+end
+
+local function withdraw(run, outcome)
+  local is_new = redis.call('HSETNX', CATALOG, 'w:' .. NAME .. ':' .. run, outcome) == 1
+  return is_new, redis.call('HINCRBY', CATALOG, 'n:' .. NAME, is_new and 1 or 0)
+end
+"""
+
+# ARGV: the entry.
+_ANNOUNCE = f"""{_CHANGE}
+if redis.call('HEXISTS', CATALOG, 'f:' .. NAME) == 0 then
+  redis.call('HSET', CATALOG, 'p:' .. NAME, ARGV[4])
+end
+"""
+
+# ARGV: the entry; then for each row its run id, and '' if its tombstone points to the file, else
+# '-' and its outcome. A file that is no longer pending was published by another archiver, and may
+# have been deleted since.
+_PUBLISH = f"""{_CHANGE}
+if redis.call('HDEL', CATALOG, 'p:' .. NAME) == 0
+    or redis.call('HSETNX', CATALOG, 'f:' .. NAME, ARGV[4]) == 0 then
+  return
+end
+local moved = {{}}
+for i = 5, #ARGV, 2 do
+  if ARGV[i + 1] ~= '' then
+    withdraw(ARGV[i], string.sub(ARGV[i + 1], 2))
+  elseif redis.call('HEXISTS', CATALOG, 'w:' .. NAME .. ':' .. ARGV[i]) == 0 then
+    moved[#moved + 1] = ARGV[i]
+  end
+end
+for from = 1, #moved, 1000 do unlist(unpack(moved, from, math.min(from + 999, #moved))) end
+"""
+
+# ARGV: run id, outcome, and 1 if the run returns to the index. Only the first call lists the run,
+# because it may have been reopened afterwards. A file without an entry was deleted after all its
+# rows were withdrawn.
+_WITHDRAW = f"""{_CHANGE}
+if redis.call('HEXISTS', CATALOG, 'f:' .. NAME)
+    + redis.call('HEXISTS', CATALOG, 'p:' .. NAME) == 0 then
+  return {{0, false}}
+end
+local is_new, count = withdraw(ARGV[4], ARGV[5])
+if is_new and ARGV[6] == '1' then
+  list_finished({{{{ARGV[4], next_score(), ARGV[5], EXPIRES_MS}}}})
+end
+return {{count, redis.call('HGET', CATALOG, 'f:' .. NAME)}}
+"""
+
+# ARGV: the entry. If it has changed, the file was written after all.
+_ABANDON = f"""{_CHANGE}
+if redis.call('HGET', CATALOG, 'p:' .. NAME) == ARGV[4] then
+  redis.call('HDEL', CATALOG, 'p:' .. NAME)
+end
+"""
+
+# ARGV: fields.
+_FORGET = f"""{_CHANGE}
+redis.call('HDEL', CATALOG, unpack(ARGV, 4))
+if redis.call('HLEN', CATALOG) == 1 then redis.call('DEL', CATALOG) end
+"""
+
+
+class FileEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The catalog entry of one archive file.
+
+    It holds the file's location, whether that location was configured explicitly, the range of its
+    runs' finish times, and the number of runs by outcome. `is_written` is set before any tombstone
+    points to the file.
+    """
+
+    url: str
+    is_named: bool
+    oldest_us: int
+    newest_us: int
+    outcomes: dict[str, int]
+    is_written: bool = False
+
+
+@dataclass(slots=True)
+class CatalogFile:
+    """The catalog's data about one archive file.
+
+    `withdrawn` maps the id of each run that is no longer listed from this file to its outcome.
+    """
+
+    name: str
+    entry: FileEntry | None = None
+    is_pending: bool = False
+    withdrawn: dict[str, str] = field(default_factory=dict)
+    # The number of listed rows in each `RunPart`.
+    counts: Counter[str] = field(default_factory=Counter)
+
+
+class Survey(NamedTuple):
+    """A consistent snapshot of the server time, the finished-run counts and the catalog."""
+
+    now_s: float
+    indexed: dict[RunPart, int]
+    files: Sequence[CatalogFile]
+
+    def published(self) -> list[tuple[CatalogFile, FileEntry]]:
+        """Return the published archive files that have not expired, newest first."""
+        return [
+            (file, file.entry)
+            for file in self.files
+            if file.entry and not file.is_pending and expiry_of(file.name) > self.now_s
+        ]
+
+    def counts(self) -> dict[RunPart, int]:
+        """Count the finished, failed and cancelled runs in the store and the archive together."""
+        files = self.published()
+        return {
+            part: count + sum(file.counts[part] for file, _ in files)
+            for part, count in self.indexed.items()
+        }
+
+
+class Catalog:
+    """The archive catalog of one store. Writes are idempotent and durable on return."""
+
+    def __init__(self, calls: ServerCalls, keys: Keys) -> None:
+        self._calls = calls
+        self._keys = (keys.catalog, *keys.index)
+        self._known: tuple[bytes, list[CatalogFile]] = (b"", [])
+
+    async def survey(self) -> Survey:
+        """Remove the expired entries of the index, and return the current state."""
+        while True:
+            known = self._known
+            has_more, now_ms, (finished, failed, cancelled), flat = await self._calls.run_script(
+                _SURVEY, self._keys, (known[0],)
+            )
+            if flat is not None:
+                fields = dict(zip(flat[::2], flat[1::2], strict=True))
+                known = self._known = (fields.pop(b"version", b""), _files_of(fields))
+            if not has_more:
+                return Survey(
+                    int(now_ms) / 1000,
+                    {"finished": finished, "failed": failed, "cancelled": cancelled},
+                    known[1],
+                )
+
+    def url_of(self, name: str) -> str | None:
+        """Return the location of an archive file, or None if unknown. This call blocks."""
+        key = self._keys[0]
+        entries = self._calls.read_blocking(
+            lambda client: client.hmget(key, (f"f:{name}", f"p:{name}")), key
+        )
+        return next((_decode_entry(entry).url for entry in entries if entry), None)
+
+    async def announce(self, name: str, entry: FileEntry) -> None:
+        """Record a pending file, so that another archiver can complete it after a crash."""
+        await self._change(_ANNOUNCE, name, msgspec.msgpack.encode(entry))
+
+    async def publish(
+        self, name: str, entry: FileEntry, rows: Sequence[IndexRow], moved: Sequence[bool]
+    ) -> None:
+        """Mark an archive file as complete, and move its runs from the run index to the file.
+
+        Only the rows for which `moved` is True are listed from the file. Its other rows are marked
+        as withdrawn, so that listings skip them.
+        """
+        pairs = (
+            word
+            for row, is_moved in zip(rows, moved, strict=True)
+            for word in (row.run_id, "" if is_moved else f"-{row.outcome}")
+        )
+        await self._change(_PUBLISH, name, msgspec.msgpack.encode(entry), *pairs)
+
+    async def withdraw(self, name: str, run_id: str, outcome: str, *, to_index: bool) -> bool:
+        """Stop listing a run from its archive file. With `to_index`, list it from the run index.
+
+        Return True if its file has no listed runs left.
+        """
+        count, entry = await self._change(_WITHDRAW, name, run_id, outcome, int(to_index))
+        return bool(entry and count >= sum(_decode_entry(entry).outcomes.values()))
+
+    async def abandon(self, name: str, entry: FileEntry) -> None:
+        """Remove a pending file from the catalog, unless its entry has changed."""
+        await self._change(_ABANDON, name, msgspec.msgpack.encode(entry))
+
+    async def forget(self, file: CatalogFile) -> None:
+        """Remove all catalog fields of a file.
+
+        The entry is removed first, so that withdrawn rows are never listed again.
+        """
+        fields = [
+            *(f"{kind}:{file.name}" for kind in "fpn"),
+            *(f"w:{file.name}:{run_id}" for run_id in file.withdrawn),
+        ]
+        for start in range(0, len(fields), _FIELDS_PER_SCRIPT):
+            await self._change(_FORGET, file.name, *fields[start : start + _FIELDS_PER_SCRIPT])
+
+    async def _change(self, script: str, name: str, *args: str | bytes | int) -> Any:
+        return await self._calls.write_script(
+            script, self._keys, (secrets.token_hex(8), name, expiry_of(name) * 1000, *args)
+        )
+
+
+_decode_entry = msgspec.msgpack.Decoder(FileEntry).decode
+
+
+def _files_of(fields: dict[bytes, bytes]) -> list[CatalogFile]:
+    files: dict[str, CatalogFile] = {}
+    for key, value in fields.items():
+        kind, name, *run_id = key.decode().split(":", 2)
+        file = files.get(name) or files.setdefault(name, CatalogFile(name))
+        if kind == "w":
+            file.withdrawn[run_id[0]] = value.decode()
+        elif kind != "n":
+            file.entry, file.is_pending = _decode_entry(value), kind == "p"
+    for file in files.values():
+        if file.entry is not None:
+            file.counts = Counter(file.entry.outcomes) - Counter(file.withdrawn.values())
+            file.counts["finished"] = file.counts.total()
+    return sorted(
+        files.values(), key=lambda file: file.entry.newest_us if file.entry else 0, reverse=True
+    )

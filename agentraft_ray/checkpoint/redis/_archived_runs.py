@@ -1,0 +1,313 @@
+"""Reading archived runs, and restoring them to the Redis server."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import os
+from bisect import bisect_left
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from functools import lru_cache
+from pathlib import Path
+from typing import ParamSpec, TypeVar
+
+from agentraft_ray._util.blocking import runtime_threads
+from agentraft_ray._util.extras import missing_modules, require_extra
+from agentraft_ray._util.locations import Location, open_location
+from agentraft_ray._util.throttled_log import ThrottledWarning
+from agentraft_ray.checkpoint._archive.files import ArchiveFiles, FileIndex, IndexRow
+from agentraft_ray.checkpoint._archive.parquet import LogGroup
+from agentraft_ray.checkpoint.base import ArchivePointer, RunBrief, RunPart, RunPlace
+from agentraft_ray.checkpoint.redis._archive_catalog import Catalog, CatalogFile
+from agentraft_ray.checkpoint.redis._group_commit import one_write
+from agentraft_ray.checkpoint.redis._scripts import POINTER, Keys, Op, frame_list, refused
+from agentraft_ray.checkpoint.redis._server_calls import ServerCalls
+from agentraft_ray.errors import ArchiveFileMissing, InvalidConfig, StoreUnavailable
+from agentraft_ray.limits import Limits
+
+__all__ = ["ArchiveSettings", "ArchivedRuns", "archive_settings", "limits_for_writes"]
+
+P = ParamSpec("P")
+T = TypeVar("T")
+Listed = tuple[RunPlace, bytes]
+
+_NAMED_RETENTION_S = 365 * 24 * 3600
+_CACHED_INDEXES, _CACHED_ROWS = 200, 20_000
+_CACHED_LOCATIONS = 4
+_CACHED_GROUPS = 4
+
+
+@dataclass(frozen=True, slots=True)
+class ArchiveSettings:
+    """The resolved archive settings of a store object.
+
+    Attributes:
+        location: Where to look for files first, and where to write them.
+        is_named: Whether the location was configured explicitly.
+        is_written: Whether this store object moves runs to the archive.
+        retention_s: How long a run finished through this object is kept, on the server or in the
+            archive.
+    """
+
+    location: Location | None
+    is_named: bool
+    is_written: bool
+    retention_s: int
+
+
+def archive_settings(
+    archive: str | os.PathLike[str] | None, data_directory: Path | None, limits: Limits
+) -> ArchiveSettings:
+    """Resolve a store's `archive` setting. `data_directory` is set for an embedded server.
+
+    Raises:
+        InvalidConfig: The location is invalid, the extra is missing, or a retention is set without
+            an archive.
+    """
+    if archive and archive != "off":
+        require_extra("An archive of finished runs", "archive")
+        return ArchiveSettings(
+            open_location(archive), True, True, limits.archive_retention_s or _NAMED_RETENTION_S
+        )
+    location = None if data_directory is None else open_location(data_directory / "archive")
+    if archive != "off" and limits.archive_retention_s:
+        if location is None:
+            raise InvalidConfig(
+                "archive_retention_s requires an archive. Set archive to a directory or an s3:// "
+                "URL."
+            )
+        require_extra("archive_retention_s", "archive")
+    if archive == "off" or location is None or missing_modules("archive"):
+        return ArchiveSettings(location, False, False, limits.retention_s)
+    return ArchiveSettings(location, False, True, limits.archive_retention_s or limits.retention_s)
+
+
+def limits_for_writes(settings: ArchiveSettings, limits: Limits) -> Limits:
+    """Return `limits` with the archive's retention period.
+
+    A log then stays on the server until it is archived, or until the archive would have deleted it.
+    """
+    return replace(limits, retention_s=settings.retention_s)
+
+
+class ArchivedRuns:
+    """The reader of a store's archive.
+
+    A file is read from `location` if it exists there, and otherwise from the location to which it
+    was written. Methods raise `ArchiveFileMissing` if the file is in neither place,
+    `StoreUnavailable` if it cannot be read, and `MissingExtra` if pyarrow is not installed. Methods
+    that are not coroutines block, so call them through `run`.
+    """
+
+    def __init__(self, calls: ServerCalls, keys: Keys, location: Location | None) -> None:
+        self.catalog = Catalog(calls, keys)
+        self.own_files = None if location is None else ArchiveFiles(location, keys.prefix)
+        self._calls = calls
+        self._keys = keys
+        self.files_at = lru_cache(_CACHED_LOCATIONS)(
+            lambda url: ArchiveFiles(open_location(url), keys.prefix)
+        )
+        # Threads share this dict, so it is replaced instead of modified.
+        self._indexes: dict[str, tuple[ArchiveFiles, FileIndex]] = {}
+        self._group = lru_cache(_CACHED_GROUPS)(self._read_group)
+        self._missing = ThrottledWarning()
+
+    def clear_caches(self) -> None:
+        """Clear the cached file indexes and row groups."""
+        self._indexes = {}
+        self._group.cache_clear()
+
+    async def run(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+        """Call a blocking function in a thread.
+
+        Concurrency is limited, so a hanging archive blocks only a few threads.
+        """
+        async with (await self._calls.loop_state()).archive_reads:
+            return await runtime_threads.run(function, *args, **kwargs)
+
+    # --- Single runs ---
+
+    async def pointer(self, run_id: str) -> ArchivePointer | None:
+        """Return a run's location in the archive, or None if it is not archived."""
+        return ArchivePointer.decode(
+            await self._calls.run_script(POINTER, (self._keys.run(run_id).tombstone,), ())
+        )
+
+    def pointer_blocking(self, run_id: str) -> ArchivePointer | None:
+        """Return a run's location in the archive, or None, without using an event loop."""
+        key = self._keys.run(run_id).tombstone
+        return ArchivePointer.decode(
+            self._calls.read_blocking(lambda client: client.eval(POINTER, 1, key), key)
+        )
+
+    def records(
+        self, pointer: ArchivePointer, start: int = 0, count: int | None = None
+    ) -> list[bytes]:
+        """Return the records of a run from position `start`."""
+        row = self._row(pointer)
+        return self._group(pointer.file, row.group).records(row.run_id, start, count)
+
+    def blobs(self, pointer: ArchivePointer, name: bytes | None = None) -> dict[bytes, bytes]:
+        """Return all blobs of a run, or only the one with this name."""
+        row = self._row(pointer)
+        return self._group(pointer.file, row.group).blobs(row.run_id, name)
+
+    def briefs(self, pointers: Sequence[ArchivePointer]) -> list[RunBrief]:
+        """Return the listing summary of each archived run, empty if the run's file is missing."""
+        found = dict.fromkeys(pointers, RunBrief())
+        for pointer in sorted(pointers):
+            with contextlib.suppress(ArchiveFileMissing):
+                row = self._row(pointer)
+                found[pointer] = RunBrief(row.label, row.committed, row.last)
+        return [found[pointer] for pointer in pointers]
+
+    async def restore(self, run_id: str, pointer: ArchivePointer) -> None:
+        """Copy an archived run back to the server, unless its pointer has changed.
+
+        Raises:
+            StoreFull: The server is out of memory.
+        """
+        try:
+            row, records, blobs = await self.run(
+                lambda: (self._row(pointer), self.records(pointer), self.blobs(pointer))
+            )
+        except ArchiveFileMissing:
+            if await self.pointer(run_id) == pointer:
+                raise
+            return
+        await self.catalog.withdraw(pointer.file, run_id, row.outcome, to_index=True)
+        flat = [part for blob in blobs.items() for part in blob]
+        fields = (
+            pointer.encode(),
+            row.label,
+            b"%d" % (row.committed or 0),
+            *frame_list(records),
+            *frame_list(flat),
+        )
+        reply = await (await self._calls.loop_state()).writer.submit(
+            one_write(Op.RESTORE, run_id, fields, self._keys.run(run_id))
+        )
+        if isinstance(reply, list):
+            raise refused(run_id, reply, self._calls.shown_url)
+
+    # --- Lists ---
+
+    async def merge(
+        self, indexed: list[Listed], part: RunPart, count: int, before: RunPlace | None
+    ) -> list[Listed]:
+        """Merge archived runs into a page of runs from the index.
+
+        The caller must read the index first, so that a run that is being archived is not missed.
+        """
+        found = indexed
+        for file, entry in (await self.catalog.survey()).published():
+            if len(found) >= count and (not found or entry.newest_us < found[-1][0].number):
+                break
+            if file.counts[part] and (before is None or entry.oldest_us <= before.number):
+                archived = await self.run(self._list, file, part, count, before)
+                found = sorted((dict(found) | dict(archived)).items(), reverse=True)[:count]
+        return found
+
+    async def count_missing(self) -> int:
+        """Return the number of runs whose files are missing."""
+        missing = set()
+        for file, _ in (await self.catalog.survey()).published():
+            try:
+                await self.run(self.index, file.name)
+            except ArchiveFileMissing:
+                missing.add(file.name)
+        # Survey again to exclude files that have just expired.
+        survey = await self.catalog.survey()
+        return sum(
+            file.counts["finished"] for file, _ in survey.published() if file.name in missing
+        )
+
+    def _list(
+        self, file: CatalogFile, part: RunPart, count: int, before: RunPlace | None
+    ) -> list[Listed]:
+        try:
+            rows = self.index(file.name).rows
+        except ArchiveFileMissing as error:
+            self._missing.log("Some archived runs are not listed: %s", error)
+            return []
+        end = (
+            len(rows)
+            if before is None
+            else bisect_left(rows, before, key=lambda row: RunPlace(row.finished_us, row.run_id))
+        )
+        wanted = (
+            row
+            for row in reversed(rows[:end])
+            if part in {"finished", row.outcome} and row.run_id not in file.withdrawn
+        )
+        return [
+            (RunPlace(row.finished_us, row.run_id), row.label)
+            for row in itertools.islice(wanted, count)
+        ]
+
+    # --- Files ---
+
+    def index(self, name: str) -> FileIndex:
+        """Return the row index of an archive file."""
+        return self._open(name)[1]
+
+    def delete(self, name: str) -> None:
+        """Delete an archive file if it exists."""
+        with contextlib.suppress(ArchiveFileMissing):
+            files = self._open(name)[0]
+            with _reading(files, name):
+                files.delete(name)
+
+    def _row(self, pointer: ArchivePointer) -> IndexRow:
+        return self.index(pointer.file).rows[pointer.row]
+
+    def _open(self, name: str) -> tuple[ArchiveFiles, FileIndex]:
+        found = self._indexes.get(name)
+        if found is None:
+            found = self._read_index(name)
+            newest = [(name, found), *self._indexes.items()][:_CACHED_INDEXES]
+            rows = itertools.accumulate(len(index.rows) for _, (_, index) in newest)
+            self._indexes = dict(
+                entry for entry, total in zip(newest, rows, strict=True) if total <= _CACHED_ROWS
+            )
+        return found
+
+    def _read_index(self, name: str) -> tuple[ArchiveFiles, FileIndex]:
+        if self.own_files is not None:
+            with contextlib.suppress(ArchiveFileMissing), _reading(self.own_files, name):
+                return self.own_files, self.own_files.index(name)
+        url = self.catalog.url_of(name)
+        files = self.own_files if url is None else self.files_at(url)
+        if files is None:
+            raise ArchiveFileMissing(
+                f"The location of the archive file {name} is unknown. Set archive to its "
+                "directory or URL.",
+                file=name,
+            )
+        with _reading(files, name):
+            return files, files.index(name)
+
+    def _read_group(self, name: str, number: int) -> LogGroup:
+        files, index = self._open(name)
+        with _reading(files, name):
+            return files.group(name, index.file_bytes, number)
+
+
+@contextlib.contextmanager
+def _reading(files: ArchiveFiles, name: str) -> Iterator[None]:
+    url = files.location.url
+    try:
+        yield
+    except FileNotFoundError as error:
+        message = (
+            f"The archive file {name} is not in {url}. If the archive was moved or is mounted "
+            "elsewhere, set archive to its location."
+        )
+        raise ArchiveFileMissing(message, file=name) from error
+    except OSError as error:
+        message = (
+            f"The archive file {name} in {url} cannot be read ({error}). Every client of the "
+            "store needs access to the archive."
+        )
+        raise StoreUnavailable(message, url=url, waited_s=0.0) from error

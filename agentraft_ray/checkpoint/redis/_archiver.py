@@ -1,0 +1,436 @@
+"""The archiver, which moves finished runs from a Redis server to the archive.
+
+The archiver registers each new file in the catalog (the server's list of archive files), writes the
+file, replaces each run's log with a pointer to the file, and marks the file as published. A log is
+replaced only if it has not changed since it was copied. After a crash, the next archiver completes
+the registered file instead of writing its runs again. A lock keeps archivers from duplicating work,
+but no guarantee depends on it. See decision 0060.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import math
+import secrets
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from typing import Any, NamedTuple
+
+import msgspec
+
+from agentraft_ray._util.blocking import runtime_threads
+from agentraft_ray._util.throttled_log import ThrottledWarning
+from agentraft_ray.checkpoint._archive.files import (
+    ArchiveFiles,
+    FileIndex,
+    IndexRow,
+    encode_file,
+    expiry_of,
+    new_name,
+)
+from agentraft_ray.checkpoint._archive.parquet import FinishedRun
+from agentraft_ray.checkpoint.base import ArchivePointer, ArchiveReport, RunMeta, RunPlace
+from agentraft_ray.checkpoint.redis._archive_catalog import CatalogFile, FileEntry
+from agentraft_ray.checkpoint.redis._archived_runs import ArchivedRuns, ArchiveSettings
+from agentraft_ray.checkpoint.redis._group_commit import Write
+from agentraft_ray.checkpoint.redis._scripts import Keys, Op, frame
+from agentraft_ray.checkpoint.redis._server_calls import ServerCalls
+from agentraft_ray.errors import ArchiveFileMissing, StoreError, StoreUnavailable
+
+__all__ = ["FILE_BYTES", "MAX_RUN_BYTES", "Archiver", "Metas"]
+
+Metas = Callable[[Sequence[str]], Awaitable[list[RunMeta | StoreError | None]]]
+
+FILE_BYTES = 32 * 1024 * 1024
+"""The size of the logs in a full file, before compression."""
+
+MAX_RUN_BYTES = 256 * 1024 * 1024
+"""The size limit of an archived run, which one script must be able to restore."""
+
+_MAX_FILE_RUNS = 10_000
+_CHUNK_RUNS = 500  # Runs per round trip.
+_CHUNK_BYTES = 4 * 1024 * 1024
+_PAGE_RECORDS = 5_000
+# How much longer than its retention a run may be kept, to share a file.
+_OVERSTAY_SHARE, _MIN_OVERSTAY_S = 0.05, 60
+
+# KEYS: the lock. ARGV: token, milliseconds (0 releases it). DEL comes first, so that a full server
+# accepts the SET.
+_LOCK = """
+local holder = redis.call('GET', KEYS[1])
+if holder and holder ~= ARGV[1] then return 0 end
+redis.call('DEL', KEYS[1])
+if ARGV[2] ~= '0' then redis.call('SET', KEYS[1], ARGV[1], 'PX', ARGV[2]) end
+return 1
+"""
+
+
+class _Candidate(NamedTuple):
+    position: RunPlace
+    meta: RunMeta
+
+
+class _Exported(NamedTuple):
+    run: FinishedRun
+    retention_s: float
+
+    @property
+    def expires_s(self) -> float:
+        return self.run.finished_us / 1_000_000 + self.retention_s
+
+
+class Archiver:
+    """The writer of one store's archive.
+
+    Its methods raise `StoreError` if the server fails, and `OSError` if the archive fails.
+    """
+
+    def __init__(
+        self,
+        calls: ServerCalls,
+        keys: Keys,
+        archived: ArchivedRuns,
+        metas: Metas,
+        settings: ArchiveSettings,
+        lock_s: float,
+    ) -> None:
+        self._calls = calls
+        self._keys = keys
+        self._archived = archived
+        self._catalog = archived.catalog
+        self._metas = metas
+        self._settings = settings
+        self._lock_s = lock_s
+        self._too_large = ThrottledWarning()
+
+    @property
+    def files(self) -> ArchiveFiles:
+        """The files at this archiver's own location."""
+        assert self._archived.own_files is not None
+        return self._archived.own_files
+
+    @contextlib.asynccontextmanager
+    async def lock(self) -> AsyncIterator[bool]:
+        """Hold the archiver's lock and yield True, or yield False if another archiver holds it."""
+        token = secrets.token_hex(8)
+
+        async def hold(ttl_s: float) -> bool:
+            return bool(
+                await self._calls.run_script(
+                    _LOCK, (self._keys.archiver,), (token, math.ceil(ttl_s * 1000))
+                )
+            )
+
+        async def renew() -> None:
+            while True:
+                await asyncio.sleep(self._lock_s / 4)
+                await hold(self._lock_s)
+
+        if not await hold(self._lock_s):
+            yield False
+            return
+        renewal = asyncio.create_task(renew(), name="archive lock")
+        try:
+            yield True
+        finally:
+            renewal.cancel()
+            await asyncio.gather(renewal, return_exceptions=True)
+            # On failure, the lock expires instead.
+            with contextlib.suppress(StoreError, TimeoutError):
+                async with asyncio.timeout(1):
+                    await hold(0)
+
+    async def archive(
+        self, older_than_s: float, should_continue: Callable[[], bool] = lambda: True
+    ) -> ArchiveReport:
+        """Archive the runs that finished at least `older_than_s` seconds ago.
+
+        Archiving stops early if `should_continue` returns False after a file.
+        """
+        survey = await self._catalog.survey()
+        for file in survey.files:
+            if file.is_pending:
+                await self._recover(file)
+        written: list[tuple[int, int]] = []
+        strays: list[_Candidate] = []
+        async for candidates in self._backlog(
+            math.ceil((survey.now_s - older_than_s) * 1_000_000) + 999, strays
+        ):
+            exported = [
+                export for chunk in _chunks(candidates) for export in await self._export(chunk)
+            ]
+            written += [await self._write(group) for group in _by_expiry(exported)]
+            del exported
+            if not should_continue():
+                break
+        await self._restore(strays)
+        return ArchiveReport(
+            sum(runs for runs, _ in written), len(written), sum(size for _, size in written)
+        )
+
+    # --- Reading from the server ---
+
+    async def _backlog(
+        self, until_us: int, strays: list[_Candidate]
+    ) -> AsyncIterator[list[_Candidate]]:
+        """Yield the finished runs, oldest first, in groups that each fill one file.
+
+        Runs that are already archived but still indexed are added to `strays`.
+        """
+        found: list[_Candidate] = []
+        size, after = 0, "-inf"
+        while positions := await self._positions(after, until_us):
+            after = f"({positions[-1].number}"
+            for position, meta in zip(
+                positions,
+                await self._metas([position.run_id for position in positions]),
+                strict=True,
+            ):
+                if isinstance(meta, StoreUnavailable):
+                    raise meta
+                if not isinstance(meta, RunMeta) or not await self._is_movable(
+                    position.run_id, meta
+                ):
+                    continue
+                if meta.archived is not None:
+                    strays.append(_Candidate(position, meta))
+                    continue
+                found.append(_Candidate(position, meta))
+                size += meta.size_bytes
+                if size >= FILE_BYTES or len(found) == _MAX_FILE_RUNS:
+                    yield found
+                    found, size = [], 0
+        if found:
+            yield found
+
+    async def _positions(self, after: str, until_us: int) -> list[RunPlace]:
+        key = self._keys.finished
+        found = await self._calls.read(
+            lambda client: client.zrangebyscore(
+                key, after, until_us, 0, _CHUNK_RUNS, withscores=True
+            ),
+            key,
+        )
+        return [RunPlace(int(score), name.decode()) for name, score in found]
+
+    async def _is_movable(self, run_id: str, meta: RunMeta) -> bool:
+        if meta.expired or meta.status != "finished":
+            state = await self._calls.loop_state()
+            # Only a Redis Cluster has stale index entries. On a single server, the run has just
+            # changed.
+            if state.connections.is_cluster:
+                state.writer.note("drop" if meta.expired else "reopen", run_id)
+            return False
+        if meta.size_bytes > MAX_RUN_BYTES:
+            self._too_large.log(
+                "Run %s stays in the store, because the archive accepts runs of at most %d MiB.",
+                run_id,
+                MAX_RUN_BYTES >> 20,
+            )
+            return False
+        return True
+
+    async def _export(self, candidates: Sequence[_Candidate]) -> list[_Exported]:
+        """Read the runs' logs in one round trip, omitting runs that have changed meanwhile."""
+
+        async def fetch(client: Any) -> list[Any]:
+            pipeline = client.pipeline(transaction=False)
+            for position, meta in candidates:
+                keys = self._keys.run(position.run_id)
+                pipeline.hmget(keys.meta, ("label", "committed", "restored")).pttl(
+                    keys.meta
+                ).hgetall(keys.blobs)
+                for start in range(0, meta.index, _PAGE_RECORDS):
+                    pipeline.lrange(keys.log, start, min(start + _PAGE_RECORDS, meta.index) - 1)
+            return list(await pipeline.execute())
+
+        seconds, micros = await self._calls.read(lambda client: client.time(), "")
+        replies, found = iter(await self._calls.read(fetch, "")), []
+        for position, meta in candidates:
+            (label, committed, restored), ttl_ms, blobs = itertools.islice(replies, 3)
+            records = [
+                record for _ in range(0, meta.index, _PAGE_RECORDS) for record in next(replies)
+            ]
+            size = sum(map(len, records)) + sum(map(len, blobs.values()))
+            if ttl_ms > 0 and (len(records), size) == (meta.index, meta.size_bytes):
+                fields = (label or b"", committed and int(committed), restored or b"")
+                run = FinishedRun(
+                    position.run_id,
+                    meta.outcome,
+                    position.number,
+                    meta.head,
+                    *fields,
+                    size,
+                    records,
+                    blobs,
+                )
+                retention_s = seconds + (micros - position.number) / 1_000_000 + ttl_ms / 1000
+                found.append(
+                    _Exported(
+                        run,
+                        max(
+                            retention_s,
+                            self._settings.retention_s if self._settings.is_named else 1,
+                        ),
+                    )
+                )
+        return found
+
+    # --- Writing one file ---
+
+    async def _write(self, exported: Sequence[_Exported]) -> tuple[int, int]:
+        """Move runs to a new file, and return the number moved and the file size in bytes."""
+        runs = [export.run for export in exported]
+        name = new_name(
+            runs[0].finished_us, math.ceil(max(export.expires_s for export in exported))
+        )
+        outcomes = dict(Counter(run.outcome for run in runs))
+        entry = FileEntry(
+            self.files.location.url,
+            self._settings.is_named,
+            runs[0].finished_us,
+            runs[-1].finished_us,
+            outcomes,
+        )
+        data, index = await _encode(runs)
+        await self._catalog.announce(name, entry)
+        await runtime_threads.run(self.files.create, name, data, index)
+        return await self._complete(name, entry, index.rows), len(data)
+
+    async def _complete(self, name: str, entry: FileEntry, rows: Sequence[IndexRow]) -> int:
+        """Replace each archived log with a pointer to the written file, and publish the file.
+
+        Returns:
+            The number of runs that moved.
+        """
+        entry = msgspec.structs.replace(entry, is_written=True)
+        # Announce the file again, because another archiver may have abandoned it.
+        await self._catalog.announce(name, entry)
+        expires_ms, run_ids = b"%d" % (expiry_of(name) * 1000), [row.run_id for row in rows]
+        pointers = (
+            ArchivePointer(name, number, row.record_count, row.size_bytes)
+            for number, row in enumerate(rows)
+        )
+        items = [
+            Op.ARCHIVE + frame((row.head, row.restored, at.encode(), expires_ms))
+            for row, at in zip(rows, pointers, strict=True)
+        ]
+        writer = (await self._calls.loop_state()).archive_writer
+        replies = await writer.submit_all(
+            Write(Op.ARCHIVE, run_ids, items, [self._keys.run(run_id) for run_id in run_ids])
+        )
+        for reply in replies:
+            if isinstance(reply, Exception):
+                raise reply
+        await self._catalog.publish(name, entry, rows, [reply == 1 for reply in replies])
+        return replies.count(1)
+
+    async def _recover(self, file: CatalogFile) -> None:
+        """Complete a file whose archiver was interrupted, or discard it if it was not written."""
+        assert file.entry is not None
+        is_own = file.entry.url == self.files.location.url
+        files = self.files if is_own else self._archived.files_at(file.entry.url)
+        try:
+            index = await runtime_threads.run(
+                lambda: files.index(file.name) if files.exists(file.name) else None
+            )
+        except OSError:
+            if is_own:
+                raise
+            return  # A failure at an earlier archive location must not block the current location.
+        if index is not None:
+            await self._complete(file.name, file.entry, index.rows)
+        elif is_own and not file.entry.is_written:
+            # Otherwise another machine or an unmounted volume may have the file.
+            await self._catalog.abandon(file.name, file.entry)
+
+    async def _restore(self, strays: Sequence[_Candidate]) -> None:
+        """Finish copying runs back from the archive after an interrupted retry.
+
+        The runs can then be archived again.
+        """
+        for position, meta in strays:
+            assert meta.archived is not None
+            with contextlib.suppress(ArchiveFileMissing):
+                await self._archived.restore(position.run_id, meta.archived)
+
+    # --- Retention ---
+
+    async def delete_expired(self) -> None:
+        """Delete the archive files that have expired or whose runs were all retried or deleted."""
+        survey = await self._catalog.survey()
+        for file in survey.files:
+            if expiry_of(file.name) < survey.now_s:
+                # Delete a file of the default archive here, because that archive may no longer be
+                # in use.
+                if file.entry is not None and not file.entry.is_named:
+                    await self._archived.run(self._archived.delete, file.name)
+                await self._catalog.forget(file)
+        await runtime_threads.run(self.files.delete_expired, survey.now_s)
+        await self.delete_withdrawn()
+
+    async def delete_withdrawn(self) -> None:
+        """Delete the files whose runs were all retried or deleted."""
+        for file, _ in (await self._catalog.survey()).published():
+            if not file.counts["finished"] and not await self._is_referenced(file):
+                await self._archived.run(self._archived.delete, file.name)
+                await self._catalog.forget(file)
+
+    async def _is_referenced(self, file: CatalogFile) -> bool:
+        """Return True if a run's metadata on the server may still point to this archive file.
+
+        A retried run keeps that pointer until its log has been copied back to the server.
+        """
+        for meta in await self._metas(list(file.withdrawn)):
+            if isinstance(meta, StoreError) or (
+                meta is not None and meta.archived is not None and meta.archived.file == file.name
+            ):
+                return True
+        return False
+
+
+def _by_expiry(exported: Sequence[_Exported]) -> list[list[_Exported]]:
+    """Group runs into files by expiry time, with each group sorted oldest first.
+
+    A file expires with its last run, so its runs must expire at similar times.
+    """
+    groups: list[list[_Exported]] = []
+    deadline_s = -math.inf
+    for export in sorted(exported, key=lambda entry: entry.expires_s):
+        if export.expires_s > deadline_s:
+            groups.append([])
+            deadline_s = math.inf
+        groups[-1].append(export)
+        deadline_s = min(
+            deadline_s,
+            export.expires_s + max(_MIN_OVERSTAY_S, _OVERSTAY_SHARE * export.retention_s),
+        )
+    return [
+        sorted(group, key=lambda entry: (entry.run.finished_us, entry.run.run_id))
+        for group in groups
+    ]
+
+
+def _chunks(candidates: Sequence[_Candidate]) -> Iterator[Sequence[_Candidate]]:
+    start = size = 0
+    for end, candidate in enumerate(candidates, 1):
+        size += candidate.meta.size_bytes
+        if size >= _CHUNK_BYTES or end - start == _CHUNK_RUNS or end == len(candidates):
+            yield candidates[start:end]
+            start, size = end, 0
+
+
+async def _encode(runs: Sequence[FinishedRun]) -> tuple[bytes, FileIndex]:
+    """Encode an archive file in a thread.
+
+    Cancellation waits for the thread, so that the interpreter does not exit while the thread is
+    inside pyarrow.
+    """
+    future = asyncio.wrap_future(runtime_threads.submit(encode_file, runs))
+    try:
+        return await asyncio.shield(future)
+    except asyncio.CancelledError:
+        await asyncio.gather(future, return_exceptions=True)
+        raise

@@ -1,0 +1,416 @@
+"""Connection handling and retries for a Redis store on one event loop."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import random
+import re
+import time
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
+from enum import Enum, auto
+from typing import Any, Protocol
+
+from hiredis import pack_command
+from redis.asyncio.cluster import RedisCluster
+from redis.asyncio.sentinel import SentinelConnectionPool
+from redis.exceptions import (
+    AskError,
+    AuthenticationError,
+    AuthorizationError,
+    ClusterDownError,
+    MasterDownError,
+    MovedError,
+    NoScriptError,
+    OutOfMemoryError,
+    ReadOnlyError,
+    RedisClusterException,
+    RedisError,
+    ResponseError,
+    TryAgainError,
+)
+from redis.exceptions import ConnectionError as ConnectionLost
+from redis.exceptions import TimeoutError as TimedOut
+
+from agentraft_ray.checkpoint.redis._durability import Barrier, promotable_replicas
+from agentraft_ray.errors import (
+    AgentRaftError,
+    DurabilityUnverified,
+    ForeignKey,
+    StoreError,
+    StoreFull,
+    StoreUnavailable,
+)
+
+__all__ = [
+    "OwnServer",
+    "Repair",
+    "Reply",
+    "ServerConnections",
+    "StoreRetries",
+    "as_lost",
+    "is_foreign_type",
+    "pack",
+    "repair_for",
+    "store_error",
+]
+
+_FIRST_PAUSE_S = 0.02
+_LONGEST_PAUSE_S = 1.0
+_SENTINEL_CHECK_S = 1.0  # How long a writer trusts the topology that Sentinel reported.
+_SILENCE_S = 2.0  # Longer waits are logged.
+# Warnings about each store URL are suppressed until this `time.monotonic()` time.
+_quiet_until: dict[str, float] = {}
+_log = logging.getLogger("agentraft_ray")
+# Redis 6.2 wraps errors raised inside scripts, so the error code can be anywhere in the text.
+_TRANSIENT = re.compile(
+    r"\b(MISCONF|NOREPLICAS|MASTERDOWN|CLUSTERDOWN|TRYAGAIN|LOADING|BUSY|UNBLOCKED)\b"
+)
+
+
+class NotDurableYet(RedisError):
+    """An error raised when WAIT or WAITAOF times out before a write is durable enough.
+
+    The write has been applied but may still be lost.
+    """
+
+
+_TRANSIENT_ERRORS = (
+    NotDurableYet,
+    DurabilityUnverified,
+    ClusterDownError,
+    MasterDownError,
+    TryAgainError,
+)
+
+
+class Repair(Enum):
+    """The recovery action for a server or connection error."""
+
+    NONE = auto()
+    WAIT = auto()
+    RECONNECT = auto()
+    LOAD_SCRIPTS = auto()
+    FIND_SLOT = auto()
+
+
+def repair_for(error: Exception) -> Repair:
+    """Return the recovery action for an error, or `Repair.NONE` if retrying cannot help."""
+    text = str(error)
+    if isinstance(error, (AuthenticationError, AuthorizationError)):
+        return Repair.NONE
+    if isinstance(error, NoScriptError) or "NOSCRIPT" in text:
+        return Repair.LOAD_SCRIPTS
+    if isinstance(error, (MovedError, AskError)):
+        return Repair.FIND_SLOT
+    # After a failover, a new connection may reach the new primary.
+    if isinstance(error, (ReadOnlyError, ConnectionLost, TimedOut, OSError)) or "READONLY" in text:
+        return Repair.RECONNECT
+    if isinstance(error, _TRANSIENT_ERRORS) or _is_full(error):
+        return Repair.WAIT
+    return (
+        Repair.WAIT if isinstance(error, ResponseError) and _TRANSIENT.search(text) else Repair.NONE
+    )
+
+
+def as_lost(error: RuntimeError) -> Exception:
+    """Convert uvloop's RuntimeError for a reset connection to a connection error.
+
+    redis-py lets that RuntimeError propagate. Other errors are returned unchanged.
+    """
+    return (
+        ConnectionLost("the connection was reset")
+        if "the handler is closed" in str(error)
+        else error
+    )
+
+
+def _is_full(error: Exception) -> bool:
+    return isinstance(error, OutOfMemoryError) or "-OOM" in str(error)
+
+
+def is_foreign_type(error: Exception) -> bool:
+    """Return True if the error reports a key with an unexpected Redis type."""
+    text = str(error)
+    return "WRONGTYPE" in text or "wrong kind of value" in text
+
+
+def store_error(error: Exception, url: str, waited_s: float, key: str = "") -> AgentRaftError:
+    """Convert a client error to the error raised after `waited_s` seconds of retries."""
+    if isinstance(error, AgentRaftError):
+        return error
+    text = str(error) or type(error).__name__
+    if is_foreign_type(error):
+        return ForeignKey(
+            f"Key {key!r} holds a value of a type that AgentRaft did not write. Choose another "
+            "prefix=.",
+            key=key,
+        )
+    if _is_full(error):
+        return StoreFull(
+            f"The store at {url} has been out of memory for {waited_s:.1f} s. Run `agentraft "
+            "prune` or give the server more memory, then resume the run."
+        )
+    if repair_for(error) is Repair.NONE:
+        return StoreError(
+            f"The store at {url} rejected a command: {text}. Check the server's permissions and "
+            "settings."
+        )
+    return StoreUnavailable(
+        f"The store at {url} did not respond for {waited_s:.1f} s (last error: {text}). Once it "
+        "is available, resume the run or submit it again.",
+        url=url,
+        waited_s=waited_s,
+    )
+
+
+class StoreRetries:
+    """Exponential backoff with jitter, up to a `deadline` in `time.monotonic()` seconds."""
+
+    def __init__(self, url: str, wait_s: float, since: float | None = None) -> None:
+        self.url = url
+        self.since = time.monotonic() if since is None else since
+        self.deadline = self.since + wait_s
+        self._pause_s = _FIRST_PAUSE_S
+
+    async def wait_out(self, error: Exception, key: str = "") -> Repair:
+        """Back off after an error, and return the recovery action to take.
+
+        Raises a store error if retrying cannot help or the deadline has passed.
+        """
+        repair = self._classify(error, key)
+        if repair is not Repair.LOAD_SCRIPTS:
+            await asyncio.sleep(self._next_pause_s())
+        return repair
+
+    def wait_out_blocking(self, error: Exception, key: str = "") -> None:
+        """Back off after an error like `wait_out`, but block the calling thread."""
+        self._classify(error, key)
+        time.sleep(self._next_pause_s())
+
+    def _classify(self, error: Exception, key: str) -> Repair:
+        repair, now = repair_for(error), time.monotonic()
+        if repair is Repair.NONE or now >= self.deadline:
+            raise store_error(error, self.url, now - self.since, key) from error
+        if (
+            max(self.since + _SILENCE_S, _quiet_until.get(self.url, 0.0))
+            <= now
+            <= self.deadline - _SILENCE_S
+        ):
+            _quiet_until[self.url] = self.deadline
+            _log.warning(
+                "Waiting for the store at %s for up to %.0f s more: %s",
+                self.url,
+                self.deadline - now,
+                error,
+            )
+        return repair
+
+    def _next_pause_s(self) -> float:
+        pause_s, self._pause_s = self._pause_s, min(_LONGEST_PAUSE_S, self._pause_s * 2)
+        return pause_s * random.uniform(0.5, 1.0)  # noqa: S311 - jitter
+
+
+Reply = Any
+"""The server's reply to one command: plain data or a `ResponseError`."""
+
+
+def pack(*words: str | bytes | float) -> bytes:
+    """Serialize a command to the Redis wire format.
+
+    redis-py's own packing would cost more than the rest of an append.
+    """
+    packed: bytes = pack_command(words)  # type: ignore[arg-type]  # the stub wrongly declares a 1-tuple
+    return packed
+
+
+class OwnServer(Protocol):
+    """A server that this process manages and restarts if it exits."""
+
+    @property
+    def joined(self) -> bool:
+        """Whether this process is registered as a user of the server."""
+
+    def ensure(self) -> str:
+        """Start or join the server if necessary, and return its URL."""
+
+    def leave(self) -> None:
+        """Stop using the server. The last user shuts it down."""
+
+
+@dataclass(slots=True)
+class WriteConnection:
+    """A connection reserved for writes, with the command that waits for their durability.
+
+    `barrier` is that command (WAIT or WAITAOF), or None if the server's durability must be checked
+    again.
+    """
+
+    connection: Any
+    barrier: Barrier | None = None
+    expires_at: float = math.inf  # When the barrier expires, in `time.monotonic()` seconds.
+
+
+class ServerConnections:
+    """A Redis client with one pinned write connection per server, opened on first use."""
+
+    def __init__(
+        self,
+        client: Any,
+        verify: Callable[[Any, Any, int], Awaitable[Barrier]],
+        revive: Callable[[], Awaitable[None]],
+    ) -> None:
+        self._verify = verify
+        self._revive = revive
+        self._pinned: dict[str, WriteConnection] = {}
+        # Keyed by server, like `_pinned`.
+        self._locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
+        self.client = client
+        # Keys of different slots may live on different servers.
+        self.is_cluster = isinstance(client, RedisCluster)
+        self._has_sentinel = isinstance(
+            getattr(client, "connection_pool", None), SentinelConnectionPool
+        )
+
+    def slot(self, key: str) -> int:
+        """Return the Redis Cluster slot of `key`, or 0 for a single server."""
+        return int(self.client.keyslot(key)) if self.is_cluster else 0
+
+    def server(self, key: str) -> str:
+        """Return the name of the server believed to hold `key`, or "" for a single server."""
+        nodes = (
+            self.client.nodes_manager.slots_cache.get(self.slot(key)) if self.is_cluster else None
+        )
+        return str(nodes[0].name) if nodes else ""
+
+    async def exchange(self, key: str, command: bytes, wait_ms: int = 0, mark: str = "") -> Reply:
+        """Send one packed command and return its reply. See `pipeline`."""
+        return (await self.pipeline(key, [command], wait_ms, mark))[0]
+
+    async def pipeline(
+        self, key: str, commands: Sequence[bytes], wait_ms: int = 0, mark: str = ""
+    ) -> list[Reply]:
+        """Send packed commands to the server of `key` in one round trip and return the replies.
+
+        With `wait_ms`, wait until the writes reach the configured durability. A retried command may
+        write nothing because its first attempt succeeded, so that WAIT or WAITAOF would return
+        immediately. For a retry, pass `mark`: a key that is written after the commands, so that
+        there is a write to wait for.
+
+        Raises:
+            RedisError, OSError: The connection failed or durability was not reached. The outcome is
+                unknown.
+        """
+        try:
+            node = None
+            if self.is_cluster:
+                await self.client.initialize()
+                node = self.client.get_node_from_key(key)
+            async with self._locks[node.name if node else ""]:
+                connection, barrier = await self._pin(node)
+                if not wait_ms or not barrier.command:
+                    return await self._send(connection, commands)
+                marks = [pack("SET", mark, "1", "PX", 1000)] if mark else []
+                replies = await self._send(
+                    connection, [*commands, *marks, pack(*barrier.arguments(wait_ms))]
+                )
+        except RuntimeError as error:
+            raise as_lost(error) from None
+        replies, waits = replies[: len(commands)], replies[len(commands) :]
+        for reply in waits:
+            if isinstance(reply, Exception):
+                raise reply
+        if not barrier.kept(waits[-1]) and not all(
+            isinstance(reply, Exception) for reply in replies
+        ):
+            raise NotDurableYet(
+                f"The write was not confirmed as durable in time: {barrier.command} returned "
+                f"{waits[-1]}, and {barrier.replicas} replicas are required"
+            )
+        return replies
+
+    async def _send(self, connection: Any, commands: Sequence[bytes]) -> list[Reply]:
+        # Use one deadline for the whole exchange. With a socket timeout, redis-py would send from
+        # another task, which runs only after all tasks woken by the previous replies.
+        timeout_s, connection.socket_timeout = connection.socket_timeout, None
+        replies: list[Reply] = []
+        try:
+            async with asyncio.timeout(timeout_s):
+                await connection.send_packed_command(b"".join(commands), check_health=False)
+                for _ in commands:
+                    try:
+                        replies.append(await connection.read_response())
+                    except ResponseError as error_reply:
+                        replies.append(error_reply)
+        except TimeoutError:  # redis-py has closed the connection.
+            raise TimedOut(f"no response within {timeout_s:g} s") from None
+        finally:
+            connection.socket_timeout = timeout_s
+        return replies
+
+    async def _pin(self, node: Any) -> tuple[Any, Barrier]:
+        name = node.name if node else ""
+        pinned = self._pinned.get(name)
+        if pinned is None:
+            pinned = WriteConnection(
+                node.acquire_connection()
+                if node
+                else await self.client.connection_pool.get_connection()
+            )
+            self._pinned[name] = pinned
+        if not pinned.connection.is_connected:
+            pinned.barrier = None
+            await pinned.connection.connect()
+        if pinned.barrier is None or time.monotonic() >= pinned.expires_at:
+            pinned.barrier, replicas = None, 0
+            if self._has_sentinel:
+                pinned.expires_at = time.monotonic() + _SENTINEL_CHECK_S
+                replicas = await promotable_replicas(self.client, pinned.connection)
+            pinned.barrier = await self._verify(self.client, node, replicas)
+        return pinned.connection, pinned.barrier
+
+    async def repair(self, repair: Repair, scripts: Sequence[str] = ()) -> None:
+        """Perform a recovery action, ignoring failures, which the next attempt will report."""
+        try:
+            if repair is Repair.RECONNECT:
+                await self.drop()
+                await self._revive()
+            elif repair is Repair.FIND_SLOT and self.is_cluster:
+                await self.client.nodes_manager.initialize()
+            elif repair is Repair.LOAD_SCRIPTS:
+                for script in scripts:
+                    await self.client.script_load(script)
+        except (RedisError, RedisClusterException, OSError, RuntimeError):  # See `as_lost`.
+            self._reset_barriers()
+
+    async def drop(self) -> None:
+        """Close idle connections, so that the next use reconnects and rechecks durability.
+
+        Connections in use are left alone. Their users detect the failure themselves, and closing
+        them here would make redis-py raise AttributeError.
+        """
+        self._reset_barriers()
+        if self.is_cluster:
+            # This also makes every connection reconnect before its next use.
+            await self.client.nodes_manager.initialize()
+            return
+        # The pool's own `disconnect` would let other tasks take the connections in the meantime.
+        idle = list(self.client.connection_pool._available_connections)
+        if not self._locks[""].locked():
+            idle += [pinned.connection for pinned in self._pinned.values()]
+        for connection in idle:
+            await connection.disconnect(nowait=True)  # This does not yield to other tasks.
+
+    def _reset_barriers(self) -> None:
+        for pinned in self._pinned.values():
+            pinned.barrier = None
+
+    async def close(self) -> None:
+        """Close every connection."""
+        closing, self._pinned = self._pinned, {}
+        for pinned in closing.values():
+            await pinned.connection.disconnect(nowait=True)
+        await self.client.aclose()

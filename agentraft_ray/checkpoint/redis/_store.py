@@ -1,0 +1,1045 @@
+"""The run store for Redis and Valkey.
+
+The store uses only core commands and Lua scripts. One object may be used from several event loops
+concurrently, and each loop gets its own connections.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import secrets
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from copy import copy
+from pathlib import Path
+from typing import Any, Self, TypeVar
+
+from agentraft_ray._util.extras import require_extra
+from agentraft_ray._util.identity import check_run_id, check_run_ids
+from agentraft_ray.checkpoint._logged import LoggedCheckpointStore
+from agentraft_ray.checkpoint.base import (
+    LEASE_REVOKED_S,
+    MAX_INBOX,
+    MAX_QUEUE_ENTRIES,
+    Admission,
+    Answer,
+    AnswerKind,
+    AppendEntry,
+    ArchivePointer,
+    ArchiveReport,
+    Command,
+    NewRun,
+    RunBrief,
+    RunMeta,
+    RunPart,
+    RunPlace,
+    check_document,
+    check_entries,
+    revoked,
+)
+from agentraft_ray.checkpoint.embedded import EmbeddedServer
+from agentraft_ray.checkpoint.memory import inbox_full
+from agentraft_ray.checkpoint.redis._archive_schedule import ArchiveSchedule
+from agentraft_ray.checkpoint.redis._archived_runs import (
+    ArchivedRuns,
+    archive_settings,
+    limits_for_writes,
+)
+from agentraft_ray.checkpoint.redis._archiver import Archiver, Metas
+from agentraft_ray.checkpoint.redis._connections import OwnServer, is_foreign_type, pack
+from agentraft_ray.checkpoint.redis._durability import parse_durability
+from agentraft_ray.checkpoint.redis._group_commit import CommitTally, Write, one_write
+from agentraft_ray.checkpoint.redis._scripts import (
+    DENIED,
+    DOCUMENTS,
+    FIELDS,
+    KEEP_SAVED,
+    NOTIFY,
+    RELEASE,
+    RENEW,
+    REVOKED,
+    SAVE,
+    TRANSITION,
+    Keys,
+    Op,
+    admission_of,
+    admit_item,
+    answer_of,
+    append_item,
+    as_store_error,
+    frame_list,
+    meta_of,
+    refused,
+)
+from agentraft_ray.checkpoint.redis._server_calls import LoopState, ServerAddress, ServerCalls
+from agentraft_ray.errors import (
+    ArchiveFileMissing,
+    ForeignKey,
+    InvalidConfig,
+    StoreError,
+    StoreUnavailable,
+)
+from agentraft_ray.limits import Limits
+
+__all__ = ["RedisCheckpointStore"]
+
+
+T = TypeVar("T")
+_QUEUE_TTL_MS = 600_000
+# Restoring is retried, because an archiver may archive the run again before it is reopened.
+_MAX_RESTORES = 5
+_LOCK_POLL_S = 0.05
+_CHUNK = 500  # Runs checked per round trip of a sweep.
+_MIN_CHUNK = 50  # Fetch extra entries, because some may be stale.
+
+
+class RunIndex:
+    """The run index: one sorted set per `RunPart`, scored by server time in microseconds.
+
+    An entry may be stale, so readers check it against the run's metadata and correct it.
+    """
+
+    def __init__(self, calls: ServerCalls, keys: Keys, metas: Metas) -> None:
+        self._calls = calls
+        self._metas = metas
+        self._keys = keys
+
+    async def open_runs(self) -> list[str]:
+        """Return the ids of all unfinished runs, oldest first, and correct stale entries."""
+        state = await self.indexed()
+        key = self._keys.open
+        found: list[str] = []
+        for names in _chunks(await self._calls.read(lambda client: client.zrange(key, 0, -1), key)):
+            found += await self._in_part(state, "unfinished", names)
+        return found
+
+    async def list_labels(
+        self, part: RunPart, count: int, before: RunPlace | None
+    ) -> list[tuple[RunPlace, bytes]]:
+        """Return one page of the runs with the status `part`, and their labels, newest first."""
+        state = await self.indexed()
+        found: list[tuple[RunPlace, bytes]] = []
+        while len(found) < count:
+            positions = await self._positions(
+                self._keys.parts[part], min(_CHUNK, max(count, _MIN_CHUNK)), before
+            )
+            if not positions:
+                break
+            before = positions[-1]
+            labels = await self._in_part(
+                state,
+                part,
+                [entry_position.run_id for entry_position in positions],
+                with_labels=True,
+            )
+            found += [
+                (entry_position, labels[entry_position.run_id])
+                for entry_position in positions
+                if entry_position.run_id in labels
+            ]
+        return found[:count]
+
+    async def indexed(self) -> LoopState:
+        """Wait until this process's index updates are applied, and return the loop's state."""
+        state = await self._calls.loop_state()
+        await state.writer.indexed()
+        return state
+
+    async def _positions(self, key: str, count: int, before: RunPlace | None) -> list[RunPlace]:
+        """Return the next index entries, including stale ones. Ties are ordered by run id."""
+        if before is None:
+            return await self._range(key, "+inf", "-inf", count)
+        level = [
+            entry_position
+            for entry_position in await self._range(key, before.number, before.number, -1)
+            if entry_position < before
+        ]
+        return (level + await self._range(key, f"({before.number}", "-inf", count))[:count]
+
+    async def _range(
+        self, key: str, newest: str | int, oldest: str | int, count: int
+    ) -> list[RunPlace]:
+        arguments: Any = {
+            "desc": True,
+            "byscore": True,
+            "withscores": True,
+            "offset": 0,
+            "num": count,
+        }
+        found = await self._calls.read(
+            lambda client: client.zrange(key, newest, oldest, **arguments), key
+        )
+        return [RunPlace(int(score), name.decode()) for name, score in found]
+
+    async def _in_part(
+        self, state: LoopState, part: RunPart, run_ids: Sequence[str], *, with_labels: bool = False
+    ) -> dict[str, bytes]:
+        """Return the runs whose status matches `part`, with their labels if requested.
+
+        The index entries of the other runs are stale, so corrections are queued for them.
+        """
+        found: dict[str, bytes] = {}
+        absent = []
+        fields = ("status", "label") if with_labels else ("status",)
+        for run_id, values in zip(run_ids, await self.fields(run_ids, fields), strict=True):
+            status = values[0] if values else None
+            if status is not None and (status == b"finished") == (part != "unfinished"):
+                found[run_id] = values[1] or b"" if with_labels else b""
+            elif part != "unfinished" and status is None:
+                absent.append(run_id)
+            elif part != "unfinished":
+                state.writer.note("reopen", run_id)
+            elif status is None:
+                state.writer.note("sweep", run_id)
+            else:
+                await self._note_end(state, run_id)
+        for run_id, meta in zip(absent, await self._metas(absent), strict=True):
+            # The run is being moved to or from the archive.
+            if isinstance(meta, RunMeta) and not meta.expired:
+                found[run_id] = b""
+            elif isinstance(meta, RunMeta | ForeignKey | None):
+                state.writer.note("drop", run_id)
+            else:
+                raise meta
+        return found
+
+    async def _note_end(self, state: LoopState, run_id: str) -> None:
+        """Queue the index update for a finished run, with the outcome and expiry on the server."""
+        key = self._keys.run(run_id).meta
+        outcome, ttl_ms = await self._calls.read(
+            lambda client: (
+                client.pipeline(transaction=False).hget(key, "outcome").pttl(key).execute()
+            ),
+            key,
+        )
+        if ttl_ms > 0:
+            state.writer.note_end(run_id, (outcome or b"").decode(), ttl_ms)
+
+    async def fields(
+        self, run_ids: Sequence[str], names: Sequence[str]
+    ) -> list[list[bytes | None]]:
+        """Return fields of each run's meta hash, or an empty list for a key of another type."""
+        keys = [self._keys.core(run_id)[0] for run_id in run_ids]
+        if keys and not (await self._calls.loop_state()).connections.is_cluster:
+            return list(await self._calls.run_script(FIELDS, keys, names))
+
+        async def fetch(client: Any) -> list[list[bytes | None]]:
+            pipeline = client.pipeline(transaction=False)
+            for key in keys:
+                pipeline.hmget(key, names)
+            return [
+                _unless_foreign(reply) or []
+                for reply in await pipeline.execute(raise_on_error=False)
+            ]
+
+        return await self._calls.read(fetch, "")
+
+
+def _unless_foreign(reply: Any) -> Any:
+    """Return a pipeline reply, or None if it is a wrong-type error. Raise any other error.
+
+    If another program has overwritten one run's key, the other runs must stay visible. Reading that
+    run directly still raises `ForeignKey`.
+    """
+    if not isinstance(reply, Exception):
+        return reply
+    if is_foreign_type(reply):
+        return None
+    raise reply  # An error does not prove that the run is missing.
+
+
+def _chunks(names: Sequence[bytes]) -> Iterator[list[str]]:
+    """Decode run ids and yield them in chunks, one per round trip."""
+    for start in range(0, len(names), _CHUNK):
+        yield [name.decode() for name in names[start : start + _CHUNK]]
+
+
+class RedisCheckpointStore(LoggedCheckpointStore):
+    """A store of durable run logs on Redis 6.2 or later, or on Valkey.
+
+    Only a run's current owner can append to its log. The appends of all runs on one event loop are
+    sent in shared batches. The store connects on first use.
+
+    Args:
+        url: The server URL. Redis Sentinel and Redis Cluster URLs are supported.
+        prefix: The prefix of all keys.
+        durability: "fsync", "replicated(n)", "memory" or "trust-server". The server's settings are
+            checked against it on every connect.
+        limits: The retention and timeout settings. Defaults to `Limits()`.
+        max_connections: The maximum number of connections per event loop.
+        timeout_s: The timeout of a single command, in seconds.
+        server: An embedded server to join, and to restart if it exits.
+        archive: The directory or `s3://` URL to which finished runs are moved, or "off". An
+            embedded store defaults to `archive` in its data directory if the `archive` extra is
+            installed. Archived runs can be read without this setting. See docs/how-to/archive.md.
+        **options: Further client options, such as `pool_wait_s`.
+
+    Raises:
+        InvalidConfig: The URL, prefix or durability is invalid.
+    """
+
+    def __init__(
+        self,
+        url: str = "redis://localhost:6379/0",
+        *,
+        prefix: str = "agentraft",
+        durability: str = "fsync",
+        limits: Limits | None = None,
+        max_connections: int = 16,
+        timeout_s: float = 5.0,
+        server: OwnServer | None = None,
+        archive: str | os.PathLike[str] | None = None,
+        **options: Any,
+    ) -> None:
+        if not prefix or any(char in prefix for char in "{}* \n"):
+            raise InvalidConfig(
+                "The store prefix must be non-empty and contain no braces, asterisks or "
+                f"whitespace, got {prefix!r}."
+            )
+        self.url = url
+        self.durability = durability
+        self.limits = limits or Limits()
+        self.keys = Keys(prefix)
+        address = ServerAddress(
+            url, parse_durability(durability), max_connections, timeout_s, options, server
+        )
+        self.archive = archive_settings(
+            archive, server.directory if isinstance(server, EmbeddedServer) else None, self.limits
+        )
+        self._calls = calls = ServerCalls(
+            address, self.keys, limits_for_writes(self.archive, self.limits)
+        )
+        self._index = RunIndex(calls, self.keys, self.metas)
+        self._archived = ArchivedRuns(calls, self.keys, self.archive.location)
+        self._archiver = Archiver(
+            calls, self.keys, self._archived, self.metas, self.archive, self.limits.lease_ttl_s
+        )
+        self._schedule = ArchiveSchedule(
+            self._archiver,
+            self._archived.catalog,
+            calls,
+            self.keys,
+            self.metas,
+            self.archive,
+            self.limits.retention_s,
+        )
+
+    @classmethod
+    def embedded(cls, directory: Path | str | None = None, **options: Any) -> Self:
+        """Create a store on the embedded server of a data directory.
+
+        The server starts on demand and is shared by all processes that use the directory.
+
+        Args:
+            directory: The data directory. Defaults to `AGENTRAFT_HOME`, or to `.agentraft` in the
+                working directory.
+            **options: Keyword arguments for the constructor.
+        """
+        server = EmbeddedServer(directory)
+        return cls(server.url, server=server, **options)
+
+    @property
+    def tally(self) -> CommitTally:
+        """The write statistics of this store."""
+        return self._calls.tally
+
+    # --- Lifecycle ---
+
+    async def open(self) -> None:
+        """Connect to the server, and check its durability, permissions and key types.
+
+        Raises:
+            StoreUnavailable: The server cannot be reached.
+            DurabilityUnverified: The server does not provide the configured durability.
+            ForeignKey: A key under the prefix holds a value of an unexpected type.
+            StoreError: The user lacks a required permission.
+        """
+        await self._calls.revive()
+        for key, ours in (
+            *((key, b"zset") for key in self.keys.index),
+            (self.keys.documents, b"hash"),
+            (self.keys.catalog, b"hash"),
+        ):
+            kind = await self._calls.call_as_writer(key, pack("TYPE", key))
+            if kind not in {b"none", ours}:
+                raise ForeignKey(
+                    f"Key {key!r} holds a {kind.decode()} that AgentRaft did not write. Pass a "
+                    "different prefix= to the store.",
+                    key=key,
+                )
+        denied = await self._calls.run_script(DENIED, (self.keys.run("probe").log,), ())
+        if denied:
+            names = ", ".join(name.decode() for name in denied)
+            raise StoreError(
+                f"The Redis user at {self._calls.shown_url} may not use {names}. Grant these "
+                f"commands on the keys {self.keys.prefix}:*"
+            )
+        # Check every server, because a writer checks only the servers that it writes to.
+        await self._calls.read(self._calls.verify, "")
+        await self._calls.load_scripts()
+
+    async def close(self) -> None:
+        """Finish the calls in flight and close all connections. The store can be reopened."""
+        await self._schedule.stop()
+        self._archived.clear_caches()
+        await self._calls.close()
+
+    # --- Writing ---
+
+    async def admit(
+        self,
+        run_id: str,
+        admission: bytes,
+        record: bytes,
+        head: bytes,
+        blobs: Sequence[tuple[bytes, bytes]] = (),
+    ) -> Admission:
+        """Durably create a run with its first record, unless the run exists.
+
+        Args:
+            run_id: The id of the run.
+            admission: The digest of the task.
+            record: The first record of the log.
+            head: The head hash after `record`.
+            blobs: The name and content of each blob.
+        """
+        [answer] = await self.admit_many([NewRun(run_id, admission, record, head, tuple(blobs))])
+        if isinstance(answer, StoreError):
+            raise answer
+        return answer
+
+    async def admit_many(self, admissions: Sequence[NewRun]) -> list[Admission | StoreError]:
+        """Create several runs, and return the result or error for each in order."""
+        if not admissions:
+            return []
+        run_ids = [check_run_id(new.run_id) for new in admissions]
+        state = await self._calls.loop_state()
+        nonces = secrets.token_bytes(8 * len(admissions))
+        items = [
+            admit_item(new, new.nonce or nonces[8 * at : 8 * at + 8])
+            for at, new in enumerate(admissions)
+        ]
+        replies = await state.writer.submit_all(
+            Write(Op.ADMIT, run_ids, items, [self.keys.run(run_id) for run_id in run_ids])
+        )
+        pairs = zip(admissions, replies, strict=True)
+        return [
+            Admission(True, new.meta()) if reply == 1 else self._admitted(state, new.run_id, reply)
+            for new, reply in pairs
+        ]
+
+    def _admitted(self, state: LoopState, run_id: str, reply: Any) -> Admission | StoreError:
+        try:
+            answer = admission_of(run_id, _raised(reply), self._calls.shown_url)
+        except StoreError as error:
+            return error
+        if answer.meta.expired:
+            state.writer.note("drop", run_id)
+        elif answer.meta.status == "finished" and answer.meta.archived is None:
+            state.writer.note("keep", run_id)
+        return answer
+
+    async def append(self, entry: AppendEntry) -> Answer:
+        """Append records to a run's log, if the conditions in the entry hold."""
+        [answer] = await self.append_many([entry])
+        if isinstance(answer, StoreError):
+            raise answer
+        return answer
+
+    async def append_many(self, entries: Sequence[AppendEntry]) -> list[Answer | StoreError]:
+        """Perform several appends, and return the outcome or error for each in order."""
+        answers = await self._send_appends(entries)
+        for position, entry in enumerate(entries):
+            if entry.reopens:
+                try:
+                    answers[position] = await self._reopen_archived(entry, answers[position])
+                except StoreError as error:
+                    answers[position] = error
+        return answers
+
+    async def _reopen_archived(
+        self, entry: AppendEntry, answer: Answer | StoreError
+    ) -> Answer | StoreError:
+        """Copy an archived run back to the server if `entry` reopens it, and resend the entry."""
+        for _ in range(_MAX_RESTORES):
+            if not isinstance(answer, Answer) or answer.kind is not AnswerKind.FINISHED:
+                return answer
+            meta = await self.meta(entry.run_id)
+            if meta is None or meta.expired:
+                return answer
+            if meta.archived is not None:
+                await self._archived.restore(entry.run_id, meta.archived)
+            [answer] = await self._send_appends([entry])
+        if isinstance(answer, Answer) and answer.kind is AnswerKind.FINISHED:
+            raise StoreUnavailable(
+                f"Run {entry.run_id!r} was archived again before it could be reopened. Try again.",
+                url=self._calls.shown_url,
+            )
+        return answer
+
+    async def _send_appends(self, entries: Sequence[AppendEntry]) -> list[Answer | StoreError]:
+        if not entries:
+            return []
+        run_ids = check_run_ids([entry.run_id for entry in entries])
+        check_entries(entries)
+        state = await self._calls.loop_state()
+        claimed = {_claimed_from(entry) for entry in entries if entry.claim is not None} - {""}
+        try:
+            live = await self._live_owners(list(claimed)) if claimed else claimed
+        except StoreError as error:
+            return [copy(error) for _ in entries]  # Raising an exception modifies it, so copy it.
+        encoded = [
+            append_item(entry, entry.claim is not None and _claimed_from(entry) in live, self.keys)
+            for entry in entries
+        ]
+        items, keys = zip(*encoded, strict=True)
+        replies = await state.writer.submit_all(Write(Op.APPEND, run_ids, items, keys))
+        if state.connections.is_cluster:  # On a single server, the script has updated the index.
+            for entry, reply in zip(entries, replies, strict=True):
+                if reply == 1 and entry.status == "finished":
+                    state.writer.note_end(entry.run_id, entry.outcome)
+                elif reply == 1 and entry.reopens:
+                    state.writer.note("reopen", entry.run_id)
+        url = self._calls.shown_url
+        return [answer_of(entry, reply, url) for entry, reply in zip(entries, replies, strict=True)]
+
+    async def push_command(self, run_id: str, command: Command) -> bool:
+        """Add a command to a run's inbox, and return False if it was ignored.
+
+        Args:
+            run_id: The id of the run.
+            command: The command to add.
+        """
+        state = await self._calls.loop_state()
+        fields = (command.id.encode(), command.body, secrets.token_bytes(8))
+        reply = await state.writer.submit(
+            one_write(Op.PUSH, run_id, fields, self.keys.run(check_run_id(run_id)))
+        )
+        if isinstance(reply, list):
+            if reply[0] == b"full":
+                raise inbox_full(run_id, MAX_INBOX)
+            raise refused(run_id, reply, self._calls.shown_url)
+        # On a Redis Cluster the queue is in another slot, so the same script cannot write to it.
+        # The owner is read after the push, because a later owner finds the command when it claims
+        # the run. A repeated push notifies too, in case the first one was interrupted. Errors are
+        # ignored: the command is stored, and the owner's next sweep finds it.
+        with contextlib.suppress(StoreError):
+            meta = await self.meta(run_id)
+            if meta is not None and meta.status != "finished" and meta.token.owner:
+                await self.notify(meta.token.owner, run_id)
+        return bool(reply)
+
+    async def notify(self, owner: str, run_id: str) -> None:
+        """Append a run id to an owner's queue, if the owner's lease is alive.
+
+        Args:
+            owner: The id of the owner.
+            run_id: The run that the owner should check.
+        """
+        await self._calls.run_script(
+            NOTIFY,
+            (self.keys.lease(owner), self.keys.queue(owner)),
+            (run_id, MAX_QUEUE_ENTRIES, _QUEUE_TTL_MS),
+        )
+
+    async def read_queue(self, owner: str, cursor: str, timeout_s: float) -> tuple[str, list[str]]:
+        """Wait for entries in an owner's queue, and return the next cursor and the run ids.
+
+        Args:
+            owner: The id of the owner.
+            cursor: The cursor that the previous call returned, or "" to start at the beginning.
+            timeout_s: The longest time to wait. The call may return earlier without entries.
+        """
+        entries = await self._calls.read_stream(self.keys.queue(owner), cursor or "0", timeout_s)
+        return entries[-1][0].decode() if entries else cursor, [
+            fields[b"run"].decode() for _, fields in entries
+        ]
+
+    async def delete_run(self, run_id: str) -> int:
+        """Delete a finished run's log, keep a summary of the run, and return the bytes freed."""
+        state, keys = await self._calls.loop_state(), self.keys.run(check_run_id(run_id))
+        reply = await state.writer.submit(one_write(Op.DELETE, run_id, (b"",), keys))
+        pointer, is_last = None, False
+        while (
+            isinstance(reply, list)
+            and reply[0] == b"archived"
+            and (pointer := ArchivePointer.decode(reply[1]))
+        ):
+            is_last = await self._archived.catalog.withdraw(
+                pointer.file, run_id, reply[2].decode(), to_index=False
+            )
+            reply = await state.writer.submit(one_write(Op.DELETE, run_id, (reply[1],), keys))
+        if isinstance(reply, list):
+            if reply[0] == b"unfinished":
+                raise StoreError(
+                    f"Run {run_id!r} cannot be deleted while it is {reply[1].decode()}. Cancel it "
+                    "first.",
+                    run_id=run_id,
+                )
+            raise refused(run_id, reply, self._calls.shown_url)
+        state.writer.note("drop", run_id)
+        if is_last:
+            await self._archiver.delete_withdrawn()
+        return int(reply) if pointer is None else pointer.size_bytes
+
+    async def archive_finished(self, older_than_s: float = 0) -> ArchiveReport:
+        """Move finished runs to the archive, after waiting for any other active archiver."""
+        if not self.archive.is_written:
+            require_extra("An archive of finished runs", "archive")
+            raise InvalidConfig(
+                "This store has no archive. Set archive to a directory or an s3:// URL that every "
+                "client can read."
+            )
+        await self._index.open_runs()  # This also indexes runs that have just finished.
+        await self._index.indexed()
+        try:
+            while True:
+                async with self._archiver.lock() as is_held:
+                    if is_held:
+                        await self._archiver.delete_expired()
+                        return await self._archiver.archive(older_than_s)
+                await asyncio.sleep(_LOCK_POLL_S)
+        except OSError as error:
+            url = self._archiver.files.location.url
+            raise StoreUnavailable(
+                f"Finished runs stay in the store, because archiving them to {url} failed: {error}",
+                url=url,
+            ) from error
+
+    # --- Reading ---
+
+    async def meta(self, run_id: str) -> RunMeta | None:
+        """Return a run's metadata, or None if the run does not exist."""
+        [found] = await self.metas([run_id])
+        if isinstance(found, StoreError):
+            raise found
+        return found
+
+    async def metas(self, run_ids: Sequence[str]) -> list[RunMeta | StoreError | None]:
+        """Return the metadata or error of several runs, in order.
+
+        This takes one round trip per 500 runs, and per slot on a Redis Cluster.
+        """
+        state = await self._calls.loop_state()
+        by_slot: dict[int, list[str]] = {}
+        for run_id in dict.fromkeys(map(check_run_id, run_ids)):
+            by_slot.setdefault(state.connections.slot(self.keys.run(run_id).meta), []).append(
+                run_id
+            )
+        parts = [
+            ids[start : start + _CHUNK]
+            for ids in by_slot.values()
+            for start in range(0, len(ids), _CHUNK)
+        ]
+        found: dict[str, RunMeta | StoreError | None] = {}
+        for part in await asyncio.gather(*map(self._metas, parts)):
+            found |= part
+        return [found[run_id] for run_id in run_ids]
+
+    async def _metas(self, run_ids: Sequence[str]) -> dict[str, RunMeta | StoreError | None]:
+        keys = [key for run_id in run_ids for key in self.keys.core(run_id)]
+        try:
+            replies = await self._calls.run_script(
+                TRANSITION, keys, (0, 0, 0, len(run_ids), Op.META * len(run_ids))
+            )
+        except StoreError as error:
+            return dict.fromkeys(run_ids, error)
+        return {
+            run_id: self._meta(run_id, reply)
+            for run_id, reply in zip(run_ids, replies, strict=True)
+        }
+
+    def _meta(self, run_id: str, reply: list[Any]) -> RunMeta | StoreError | None:
+        try:
+            return meta_of(run_id, reply, self._calls.shown_url)
+        except StoreError as error:
+            return error
+
+    async def read(self, run_id: str, start: int = 0, count: int | None = None) -> list[bytes]:
+        """Return up to `count` records of a run, starting at position `start`.
+
+        Args:
+            run_id: The id of the run.
+            start: The position of the first record.
+            count: The maximum number of records, or None for all.
+        """
+        if count == 0:
+            return []
+        key, last = self.keys.run(run_id).log, -1 if count is None else start + count - 1
+        return list(
+            await self._read(
+                run_id,
+                key,
+                lambda client: client.lrange(key, start, last),
+                lambda at: self._archived.records(at, start, count),
+            )
+        )
+
+    async def blob(self, run_id: str, name: bytes) -> bytes | None:
+        """Return a blob of a run, or None if it does not exist.
+
+        Args:
+            run_id: The id of the run.
+            name: The name of the blob.
+        """
+        key = self.keys.run(run_id).blobs
+        return await self._read(
+            run_id,
+            key,
+            lambda client: client.hget(key, name),
+            lambda at: self._archived.blobs(at, name).get(name),
+        )
+
+    def read_blocking(self, run_id: str, index: int) -> bytes | None:
+        """Return one record without using an event loop, or None if it does not exist.
+
+        Args:
+            run_id: The id of the run.
+            index: The position of the record.
+        """
+        return next(iter(self.read_many_blocking(run_id, index, 1)), None)
+
+    def read_many_blocking(self, run_id: str, start: int, count: int) -> list[bytes]:
+        """Return up to `count` records of a run without using an event loop.
+
+        Args:
+            run_id: The id of the run.
+            start: The position of the first record.
+            count: The maximum number of records.
+        """
+        if count <= 0:
+            return []
+        key, last = self.keys.run(run_id).log, start + count - 1
+        return list(
+            self._read_blocking(
+                run_id,
+                key,
+                lambda client: client.lrange(key, start, last),
+                lambda at: self._archived.records(at, start, count),
+            )
+        )
+
+    def blob_blocking(self, run_id: str, name: bytes) -> bytes | None:
+        """Return a blob without using an event loop, or None if it does not exist.
+
+        Args:
+            run_id: The id of the run.
+            name: The name of the blob.
+        """
+        key = self.keys.run(run_id).blobs
+        found: bytes | None = self._read_blocking(
+            run_id,
+            key,
+            lambda client: client.hget(key, name),
+            lambda at: self._archived.blobs(at, name).get(name),
+        )
+        return found
+
+    async def _read(
+        self,
+        run_id: str,
+        key: str,
+        on_server: Callable[[Any], Awaitable[T]],
+        in_archive: Callable[[ArchivePointer], T],
+    ) -> T:
+        """Read from the server, and fall back to the archive.
+
+        The read is retried if the run is restored and its file deleted in the meantime.
+        """
+        while not (found := await self._calls.read(on_server, key)):
+            if (pointer := await self._archived.pointer(run_id)) is None:
+                return await self._calls.read(on_server, key)
+            try:
+                return await self._archived.run(in_archive, pointer)
+            except ArchiveFileMissing:
+                if await self._archived.pointer(run_id) == pointer:
+                    raise
+        return found
+
+    def _read_blocking(
+        self,
+        run_id: str,
+        key: str,
+        on_server: Callable[[Any], T],
+        in_archive: Callable[[ArchivePointer], T],
+    ) -> T:
+        while not (found := self._calls.read_blocking(on_server, key)):
+            if (pointer := self._archived.pointer_blocking(run_id)) is None:
+                return self._calls.read_blocking(on_server, key)
+            try:
+                return in_archive(pointer)
+            except ArchiveFileMissing:
+                if self._archived.pointer_blocking(run_id) == pointer:
+                    raise
+        return found
+
+    async def inbox(self, run_id: str) -> list[Command]:
+        """Return the pending commands of a run, oldest first."""
+        key = self.keys.run(run_id).inbox
+        waiting = await self._calls.read(lambda client: client.hgetall(key), key)
+        ordered = sorted((packed[:12], name, packed[12:]) for name, packed in waiting.items())
+        return [Command(name.decode(), body) for _, name, body in ordered]
+
+    async def inboxes(self, run_ids: Sequence[str]) -> dict[str, list[Command]]:
+        """Return the non-empty inboxes of several runs, by run id.
+
+        This takes one command per 500 empty inboxes, or one round trip per server on a Redis
+        Cluster.
+        """
+        found: dict[str, list[Command]] = {}
+        for start in range(0, len(run_ids), _CHUNK):
+            found |= await self._search_inboxes(run_ids[start : start + _CHUNK])
+        return found
+
+    async def _search_inboxes(self, run_ids: Sequence[str]) -> dict[str, list[Command]]:
+        """Find the non-empty inboxes by bisection.
+
+        Reading hundreds of empty inboxes individually would delay other reads.
+        """
+        keys = [self.keys.run(run_id).inbox for run_id in run_ids]
+        # On a Redis Cluster, the other servers may still be available.
+        with contextlib.suppress(StoreError):
+            count = await self._calls.read(lambda client: client.exists(*keys), "")
+            if not count:
+                return {}
+            if 2 * count < len(run_ids):
+                half = len(run_ids) // 2
+                return await self._search_inboxes(run_ids[:half]) | await self._search_inboxes(
+                    run_ids[half:]
+                )
+        return await super().inboxes(run_ids)
+
+    async def open_runs(self) -> list[str]:
+        """Return the ids of all unfinished runs, oldest first."""
+        return await self._index.open_runs()
+
+    async def finished_runs(self, older_than_s: float = 0) -> list[str]:
+        """Return the runs that finished at least `older_than_s` seconds ago, oldest first."""
+        await self._index.open_runs()  # This also indexes runs that have just finished.
+        await self._index.indexed()
+        seconds, micros = await self._calls.read(lambda client: client.time(), "")
+        found = [RunPlace(seconds * 1_000_000 + micros - int(older_than_s * 1_000_000) + 1, "")]
+        while positions := await self.list_runs("finished", _CHUNK, found[-1]):
+            found += positions
+        return [entry_position.run_id for entry_position in found[:0:-1]]
+
+    async def list_runs(
+        self, part: RunPart, count: int, before: RunPlace | None = None
+    ) -> list[RunPlace]:
+        """Return one page of the runs with a given status, newest first.
+
+        Args:
+            part: "unfinished", "finished" (with any outcome), "failed" or "cancelled".
+            count: The page size. A shorter page is the last one.
+            before: The last entry of the previous page, or None for the first page.
+        """
+        return [entry_position for entry_position, _ in await self.list_labels(part, count, before)]
+
+    async def list_labels(
+        self, part: RunPart, count: int, before: RunPlace | None = None
+    ) -> list[tuple[RunPlace, bytes]]:
+        """Return the same page as `list_runs`, with each run's label.
+
+        Args:
+            part: "unfinished", "finished" (with any outcome), "failed" or "cancelled".
+            count: The page size. A shorter page is the last one.
+            before: The last entry of the previous page, or None for the first page.
+        """
+        indexed = await self._index.list_labels(part, count, before)
+        return (
+            indexed
+            if part == "unfinished"
+            else await self._archived.merge(indexed, part, count, before)
+        )
+
+    async def briefs(self, runs: Sequence[tuple[str, RunMeta]]) -> list[RunBrief]:
+        """Return the data that run lists show for these runs, in order."""
+        pointers = [meta.archived for _, meta in runs if meta.archived is not None]
+        archived = iter(
+            await self._archived.run(self._archived.briefs, pointers) if pointers else ()
+        )
+        stored = iter(await self._briefs([run for run in runs if run[1].archived is None]))
+        return [next(stored if meta.archived is None else archived) for _, meta in runs]
+
+    async def _briefs(self, runs: Sequence[tuple[str, RunMeta]]) -> list[RunBrief]:
+        async def fetch(client: Any) -> list[Any]:
+            pipeline = client.pipeline(transaction=False)
+            for run_id, meta in runs:
+                keys = self.keys.run(run_id)
+                pipeline.hmget(keys.meta, ("label", "committed")).lindex(
+                    keys.log, max(1, meta.index - 1)
+                )
+            return [
+                _unless_foreign(reply) for reply in await pipeline.execute(raise_on_error=False)
+            ]
+
+        replies = await self._calls.read(fetch, "")
+        briefs = []
+        for (_, meta), fields, last in zip(runs, replies[::2], replies[1::2], strict=True):
+            label, committed = fields or (None, None)
+            briefs.append(
+                RunBrief(
+                    label or b"",
+                    None if committed is None else int(committed),
+                    last if last and meta.index > 1 else b"",
+                )
+            )
+        return briefs
+
+    async def count_finished(self) -> dict[RunPart, int]:
+        """Count the "finished", "failed" and "cancelled" runs, including archived ones."""
+        await self._index.indexed()
+        return (await self._archived.catalog.survey()).counts()
+
+    async def count_unlisted(self) -> int:
+        """Count the finished runs that lists omit because their archive files are missing."""
+        return await self._archived.count_missing()
+
+    # --- Leases ---
+
+    async def renew_lease(self, owner: str, ttl_s: float) -> None:
+        """Acquire or renew an owner's lease for `ttl_s` seconds.
+
+        Args:
+            owner: The id of the coordinator.
+            ttl_s: The lease duration in seconds, measured on the server's clock.
+        """
+        if not await self._calls.run_script(
+            RENEW, (self.keys.lease(owner),), (max(1, int(ttl_s * 1000)),), lease=True
+        ):
+            raise revoked(owner)
+        self._schedule.keep_active()  # Lease holders finish runs, so they also archive them.
+
+    async def release_lease(self, owner: str) -> None:
+        """Release a lease, so that others may claim the owner's runs immediately."""
+        await self._calls.run_script(RELEASE, (self.keys.lease(owner),), (), lease=True)
+
+    async def revoke_lease(self, owner: str) -> None:
+        """End an owner's lease and prevent its renewal for a day."""
+        key, ttl_ms = self.keys.lease(owner), int(LEASE_REVOKED_S * 1000)
+        await self._calls.read(lambda client: client.set(key, REVOKED, px=ttl_ms), key, lease=True)
+
+    async def lease_alive(self, owner: str) -> bool:
+        """Return True if the owner holds a live lease."""
+        return bool(await self._live_owners([owner]))
+
+    async def _live_owners(self, owners: Sequence[str]) -> set[str]:
+        """Return the owners that hold a live lease, in one round trip."""
+
+        async def fetch(client: Any) -> list[Any]:
+            pipeline = client.pipeline(transaction=False)
+            for owner in owners:
+                pipeline.get(self.keys.lease(owner))
+            return list(await pipeline.execute())
+
+        found = await self._calls.read(fetch, self.keys.lease(owners[0]))
+        return {
+            owner for owner, held in zip(owners, found, strict=True) if held not in {None, REVOKED}
+        }
+
+    # --- Documents ---
+
+    async def _put_document(self, name: str, data: bytes) -> None:
+        check_document(name, data)
+        state = await self._calls.loop_state()
+        reply = await state.writer.submit(
+            one_write(Op.PUT, DOCUMENTS, (name.encode(), data), (self.keys.documents,))
+        )
+        if isinstance(reply, list):
+            raise refused(f"document {name}", reply, self._calls.shown_url)
+
+    async def _document(self, name: str) -> bytes | None:
+        key = self.keys.documents
+        found: bytes | None = await self._calls.read(lambda client: client.hget(key, name), key)
+        return found
+
+    async def _documents(self) -> dict[str, bytes]:
+        key = self.keys.documents
+        found = await self._calls.read(lambda client: client.hgetall(key), key)
+        return {name.decode(): data for name, data in found.items()}
+
+    # --- Tables ---
+
+    @property
+    def history_s(self) -> int:
+        """How many seconds the store keeps the log, summary or archived copy of a finished run."""
+        return max(self.limits.retention_s, self.limits.idempotency_ttl_s, self.archive.retention_s)
+
+    async def read_table(
+        self, name: str, fields: Sequence[str]
+    ) -> tuple[bytes, list[bytes | None]]:
+        """Atomically read the version and some fields of a table.
+
+        Args:
+            name: The name of the table, which must be a valid run id.
+            fields: The non-empty names of the fields to read.
+        """
+        key = self.keys.table(check_run_id(name))
+        version, *values = await self._calls.read(
+            lambda client: client.hmget(key, ["", *fields]), key
+        )
+        return version or b"", values
+
+    async def write_table(
+        self,
+        name: str,
+        expected: bytes,
+        version: bytes,
+        values: Mapping[str, bytes],
+        ttl_s: int = 0,
+    ) -> bool:
+        """Atomically set the version and some fields of a table, if its version matches.
+
+        Args:
+            name: The name of the table.
+            expected: The version that the table must have.
+            version: The new version, which must be unused and non-empty.
+            values: The fields to set.
+            ttl_s: The table expires after this many seconds without a write. 0 means never.
+        """
+        state = await self._calls.loop_state()
+        pairs = frame_list(
+            [part for field, value in values.items() for part in (field.encode(), value)]
+        )
+        fields = (expected, version, b"%d" % ttl_s, *pairs)
+        reply = await state.writer.submit(
+            one_write(Op.SWAP, check_run_id(name), fields, (self.keys.table(name),))
+        )
+        if isinstance(reply, list):
+            raise refused(f"table {name}", reply, self._calls.shown_url)
+        return bool(reply)
+
+    async def delete_table(self, name: str) -> None:
+        """Delete a table if it exists."""
+        key = self.keys.table(check_run_id(name))
+        await self._calls.read(lambda client: client.unlink(key), key)
+
+    # --- Manually saved checkpoints ---
+
+    async def _save_text(self, task_id: str, step_index: int, text: bytes) -> None:
+        entry = b"%d:%s:%s" % (step_index, secrets.token_hex(8).encode(), text)
+        await self._calls.run_script(SAVE, (self.keys.saved(task_id),), (entry,))
+
+    async def _saved_texts(self, task_id: str) -> list[bytes]:
+        key = self.keys.saved(task_id)
+        return [
+            entry.split(b":", 2)[2]
+            for entry in await self._calls.read(lambda client: client.lrange(key, 0, -1), key)
+        ]
+
+    async def _keep_texts(self, task_id: str, step_index: int | None) -> None:
+        last = "" if step_index is None else str(step_index)
+        await self._calls.run_script(KEEP_SAVED, (self.keys.saved(task_id),), (last,))
+
+
+def _claimed_from(entry: AppendEntry) -> str:
+    """Return the owner from whom the entry takes over the run, or "" if there is none."""
+    claim = entry.claim
+    return "" if claim is None or claim.owner == entry.token.owner else claim.owner
+
+
+def _raised(reply: Any) -> Any:
+    if isinstance(reply, Exception):
+        raise as_store_error(reply)
+    return reply

@@ -1,0 +1,758 @@
+"""`Coordinator` and its run handles.
+
+A coordinator consists of a pipeline, a `Client`, and a connection to the `RunManager` that executes
+its runs in this process or on a cluster.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import contextlib
+import functools
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterable
+from typing import Any, Concatenate, NamedTuple, ParamSpec, Protocol, TypeVar
+
+from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline
+from agentraft_ray._runtime.lending import waits_for_run
+from agentraft_ray._runtime.observers import EventHook, EventSink
+from agentraft_ray._runtime.run_log import run_id_of
+from agentraft_ray._runtime.window import OnWaiting, RunWindow, undecided
+from agentraft_ray._util.event_loop import EventLoopThread
+from agentraft_ray._util.identity import check_run_id
+from agentraft_ray.batch._batch import AsyncBatch, Batch
+from agentraft_ray.batch._input import BatchInput
+from agentraft_ray.batch._table import checked_settings
+from agentraft_ray.client._client import Client
+from agentraft_ray.errors import AgentRaftError, InvalidConfig, RunExpired, RunWaiting
+from agentraft_ray.events import Event
+from agentraft_ray.limits import Budget
+from agentraft_ray.pipeline import Pipeline, Task
+from agentraft_ray.result import RunResult, error_result
+
+__all__ = [
+    "BlockingRunHandle",
+    "Coordinator",
+    "ManagerConnection",
+    "Rewrap",
+    "RunHandle",
+    "Submitted",
+    "background_result",
+    "follow_item",
+    "window_of",
+]
+
+T = TypeVar("T")
+Params = ParamSpec("Params")
+
+_EVENTS_PER_READ = 1_000
+
+
+class Submitted(NamedTuple):
+    """A submitted run: whether it was newly created, and a function that awaits its result."""
+
+    created: bool
+    result: Callable[[], Awaitable[RunResult]]
+
+
+async def background_result(
+    work: asyncio.Task[RunResult], run_id: str, steps_total: int
+) -> RunResult:
+    """Return the result of a background run by awaiting `work`, from any event loop.
+
+    If `work` is cancelled, return a result with the status "waiting".
+    """
+    started = time.perf_counter()
+    if not work.done() and work.get_loop() is asyncio.get_running_loop():
+        await asyncio.wait([work])
+    elif not work.done():
+        ended: concurrent.futures.Future[object] = concurrent.futures.Future()
+        # Keep the future settable even if the caller is cancelled.
+        ended.set_running_or_notify_cancel()
+        work.get_loop().call_soon_threadsafe(work.add_done_callback, ended.set_result)
+        await asyncio.wrap_future(ended)
+    if work.cancelled():
+        error = RunWaiting(
+            f"run {run_id}: the coordinator was closed before the run finished", run_id=run_id
+        )
+        return error_result(run_id, error, steps_total, started)
+    return work.result()
+
+
+class ManagerConnection(Protocol):
+    """A coordinator's connection to the manager that executes its pipeline.
+
+    In the methods below, a `task` of None refers to a run that must already exist.
+    """
+
+    async def run(
+        self,
+        run_id: str,
+        task: Task | None,
+        budget: Budget | None,
+        hook: EventHook | None,
+        on_waiting: OnWaiting | None = None,
+    ) -> RunResult:
+        """Start or resume a run, and return its result when it finishes or has to wait.
+
+        If `on_waiting` is given, it is called when the run has to wait, and this call does not
+        return at that point.
+        """
+
+    async def submit(
+        self, run_id: str, task: Task | None, budget: Budget | None, hook: EventHook | None
+    ) -> Submitted:
+        """Start or resume a run in the background."""
+
+    async def call(self, work: Coroutine[Any, Any, T]) -> T:
+        """Await a call to the coordinator's client on an event loop where its store is open."""
+
+    def follows(self, run_id: str) -> bool:
+        """Return True if a caller of this connection is waiting for the run."""
+
+    async def changed(self, run_id: str, *, created: bool = False) -> None:
+        """Notify a manager in this process that the client has changed or created a run."""
+
+    def block_on(self, work: Coroutine[Any, Any, T], *, may_block_loop: bool = False) -> T:
+        """Run a coroutine to completion from synchronous code.
+
+        `may_block_loop` allows this even if an event loop is running in the calling thread.
+        """
+
+    async def close(self) -> None:
+        """Suspend the runs that execute in this process, or stop waiting for runs on a cluster."""
+
+
+Rewrap = Callable[[Pipeline | str], "Coordinator"]
+"""A function that returns a coordinator with the same settings for another pipeline."""
+
+
+class Coordinator:
+    """The object that runs a pipeline, in this process or on a cluster.
+
+    Create it with `wrap`. Most programs only need `run`.
+
+    A coordinator can be used from any number of threads and event loops. In one process, a run
+    stays on the event loop where it started, and `close` (or ``async with``) suspends the runs of
+    the running loop, so that they can be resumed later.
+
+    Args:
+        compiled: The pipeline, with its verifier and settings.
+        client: The client for the store that holds the runs.
+        connection: The connection to the manager that executes the runs.
+        on_event: A function that receives every `Event`.
+        rewrap: A function that returns a coordinator with the same settings for another pipeline.
+    """
+
+    def __init__(
+        self,
+        compiled: CompiledPipeline,
+        client: Client,
+        connection: ManagerConnection,
+        on_event: EventHook | None = None,
+        rewrap: Rewrap | None = None,
+    ) -> None:
+        self.compiled = compiled
+        self.client = client
+        self.connection = connection
+        self.on_event = on_event
+        self.rewrap = rewrap
+
+    def __new__(cls, *args: object, **_: object) -> Coordinator:
+        """Reject `Coordinator(pipeline, ...)` with an error that points to `wrap`."""
+        if args and isinstance(args[0], Pipeline):
+            raise InvalidConfig(
+                "A Coordinator must be created with wrap(). Use wrap(pipeline, config=config)."
+            )
+        return super().__new__(cls)
+
+    # Running.
+
+    async def run(
+        self, task: Task, *, run_id: str | None = None, budget: Budget | None = None
+    ) -> RunResult:
+        """Run a task until it finishes or has to wait for something external.
+
+        An existing run resumes from its log. A finished run returns its result, and its events are
+        sent again. If another coordinator owns the run, this call waits until the run ends or that
+        coordinator's lease expires. Cancelling the call suspends a run in this process, so that it
+        can be resumed later; a run on a cluster continues.
+
+        Args:
+            task: The task.
+            run_id: The id of the run. Defaults to `task.id`.
+            budget: The budget of a new run, instead of the one given to `wrap`.
+
+        Returns:
+            The result. A failed run is returned, not raised.
+
+        Raises:
+            InvalidConfig: The run id is invalid.
+            OutputNotEncodable: The task's inputs are not plain data.
+            RunIdConflict: The id belongs to another task.
+        """
+        return await self.connection.run(
+            check_run_id(run_id_of(task, run_id)), task, budget, self.on_event
+        )
+
+    def run_sync(self, task: Task, *, run_id: str | None = None) -> RunResult:
+        """Run a task from synchronous code, in any thread. See `run`.
+
+        Args:
+            task: The task.
+            run_id: The id of the run. Defaults to `task.id`.
+
+        Raises:
+            InvalidConfig: An event loop is running in this thread, and the run would execute in
+                this process.
+        """
+        return self.connection.block_on(self.run(task, run_id=run_id))
+
+    async def run_or_raise(self, task: Task, *, run_id: str | None = None) -> Any:
+        """Run a task and return its output, or raise an error if the run does not succeed.
+
+        Args:
+            task: The task.
+            run_id: The id of the run. Defaults to `task.id`.
+
+        Raises:
+            AgentRaftError: The run's error, such as `MaxRetriesExceeded`, `CircuitBreakerOpen` or
+                `RunWaiting`.
+        """
+        result = await self.run(task, run_id=run_id)
+        result.raise_for_error()
+        return result.output
+
+    async def stream(self, task: Task, *, run_id: str | None = None) -> AsyncIterator[Event]:
+        """Run a task and yield its events as they happen, starting with RUN_START.
+
+        Leaving the loop early has the same effect as cancelling `run`.
+
+        Args:
+            task: The task.
+            run_id: The id of the run. Defaults to `task.id`.
+        """
+        queue: asyncio.Queue[Event | None] = asyncio.Queue()
+
+        def hook(event: Event) -> Awaitable[None] | None:
+            queue.put_nowait(event)
+            return None if self.on_event is None else self.on_event(event)
+
+        work = asyncio.create_task(
+            self.connection.run(check_run_id(run_id_of(task, run_id)), task, None, hook)
+        )
+        work.add_done_callback(lambda _: queue.put_nowait(None))
+        try:
+            while (event := await queue.get()) is not None:
+                yield event
+            await work
+        finally:
+            work.cancel()
+            with contextlib.suppress(asyncio.CancelledError):
+                await work
+
+    async def map(
+        self, tasks: Iterable[Task], *, max_concurrency: int | None = None
+    ) -> AsyncIterator[RunResult]:
+        """Run many tasks, and yield their results in the order in which the runs end.
+
+        A task that cannot start gives a failed result. `map` waits through transient failures such
+        as provider outages. Runs that wait for a human do not count toward `max_concurrency`, and
+        continue as soon as the human decides. They are yielded as waiting results when nothing else
+        is running, or when there are a thousand of them.
+
+        After a crash, you can map tasks with their own ids again. Finished runs return their stored
+        results, and the others resume.
+
+        Args:
+            tasks: The tasks. The next one is taken only when it can start.
+            max_concurrency: The maximum number of runs in progress. By default it is 1,000, and
+                reaching it logs a warning.
+
+        Raises:
+            InvalidConfig: An item is not a `Task`, or `max_concurrency` is less than 1.
+        """
+        async with contextlib.aclosing(
+            window_of(self, max_concurrency).results(map(_checked, tasks))
+        ) as results:
+            async for result in results:
+                yield result
+
+    def batch(
+        self,
+        rows: BatchInput | None = None,
+        *,
+        name: str,
+        id_column: str | None = None,
+        goal: str | None = None,
+        budget: Budget | None = None,
+        max_concurrency: int | None = None,
+        max_failure_rate: float | None = None,
+        canary: int | None = None,
+    ) -> Batch:
+        """Return a named, durable batch that runs the pipeline once for each row.
+
+        Nothing is read or stored until `Batch.run`. The settings are stored with the batch, and
+        None keeps the stored value.
+
+        Args:
+            rows: An iterable of dicts or `Task` objects, a pandas or Arrow table, a Ray Dataset, or
+                the path or `s3://` URL of Parquet, JSONL or CSV files. A row becomes the inputs of
+                its task. None continues the rows that the batch already has.
+            name: The name of the batch: up to 64 letters, digits, `_` and `-`.
+            id_column: The column that identifies a row. By default a `Task` is identified by its
+                id, and any other row by its content.
+            goal: The goal of every row. By default it is read from the column "goal".
+            budget: The `tokens` and `usd` that all rows together may spend, over all restarts and
+                retries. `reserve` is the most that one attempt can cost. `Budget()` removes it.
+            max_concurrency: The maximum number of rows in progress in each process that runs the
+                batch. Defaults to 100.
+            max_failure_rate: The batch pauses when more than this share of its last 20 to 100 rows
+                has failed. Defaults to 0.5, and 1 disables the check.
+            canary: The number of rows that must end within `max_failure_rate` before others start.
+
+        Raises:
+            InvalidConfig: The name or a setting is invalid.
+        """
+        settings = checked_settings(
+            id_column=id_column,
+            goal=goal,
+            budget=budget,
+            max_concurrency=max_concurrency,
+            max_failure_rate=max_failure_rate,
+            canary=canary,
+        )
+        return Batch(
+            AsyncBatch(self.client, name, coordinator=self, source=rows, settings=settings),
+            self.connection,
+        )
+
+    async def submit(
+        self, task: Task, *, run_id: str | None = None, budget: Budget | None = None
+    ) -> RunHandle:
+        """Start a run in the background, and return as soon as it is stored.
+
+        The run continues automatically when approvals arrive, and retries an unavailable verifier
+        every `Limits.verifier_park_retry_s` seconds.
+
+        Args:
+            task: The task.
+            run_id: The id of the run. Defaults to `task.id`.
+            budget: The budget of a new run, instead of the one given to `wrap`.
+
+        Returns:
+            A handle for awaiting and managing the run.
+        """
+        run_id = check_run_id(run_id_of(task, run_id))
+        return RunHandle(
+            self, run_id, await self.connection.submit(run_id, task, budget, self.on_event)
+        )
+
+    async def recover(self, run_id: str) -> RunHandle:
+        """Resume an existing run in the background, like `submit`.
+
+        A run that is waiting because it repeatedly crashed its coordinator, or because its log has
+        lost records, needs `resume` instead.
+
+        Raises:
+            RunNotFound: There is no such run.
+            RunExpired: The run's log has expired.
+            FingerprintMismatch: The run was started with another pipeline.
+        """
+        await self.connection.call(self.client.check_pipeline_unchanged(run_id, self.compiled))
+        return RunHandle(
+            self, run_id, await self.connection.submit(run_id, None, None, self.on_event)
+        )
+
+    def handle(self, run_id: str) -> RunHandle:
+        """Return a handle for an existing run, without resuming it.
+
+        Waiting for the handle's result resumes the run, like `recover`.
+        """
+        return RunHandle(self, check_run_id(run_id), None)
+
+    async def resume(self, run_id: str) -> RunResult:
+        """Resume a run from its log until it finishes or has to wait.
+
+        If the log has lost records that were acknowledged to this coordinator, the run waits with
+        the reason "rewound", and the next call continues it. This method raises the same errors as
+        `recover`.
+        """
+        return await self.connection.run(check_run_id(run_id), None, None, self.on_event)
+
+    async def retry(
+        self, run_id: str, *, budget: Budget | None = None, by: str = "", fresh: bool = False
+    ) -> RunResult:
+        """Run a failed or cancelled run again until it finishes or has to wait.
+
+        The run keeps its id, committed outputs and idempotency keys, and the failed step gets new
+        retries. Effects never run again.
+
+        Args:
+            run_id: The id of the run.
+            budget: Higher limits for the run. Earlier spending still counts.
+            by: The name to record in the log.
+            fresh: Whether to start the failed step without replaying its recorded calls. Its
+                effects are still not repeated. By default, the recorded results are reused up to
+                the step's last effect, including the calls that ran in parallel with it or in the
+                same agent turn.
+
+        Raises:
+            AgentRaftError: The run has succeeded, is running or is waiting. See also `recover`.
+        """
+        await self.reopen(run_id, budget=budget, by=by, fresh=fresh)
+        return await self.resume(run_id)
+
+    async def reopen(
+        self, run_id: str, *, budget: Budget | None = None, by: str = "", fresh: bool = False
+    ) -> None:
+        """Prepare a `retry` without running it. The run then waits for `resume` or `recover`.
+
+        Args:
+            run_id: The id of the run.
+            budget: Higher limits for the run. Earlier spending still counts.
+            by: The name to record in the log.
+            fresh: See `retry`.
+        """
+        await self.connection.call(
+            self.client.check_pipeline_unchanged(run_id, self.compiled, even_finished=True)
+        )
+        await self.connection.call(self.client.retry(run_id, budget=budget, by=by, fresh=fresh))
+
+    # Reading and reviewing.
+
+    async def result(self, run_id: str) -> RunResult:
+        """Return the current state of a run from its log. Raises RunNotFound or RunExpired."""
+        return await self.connection.call(self.client.result(run_id, self.compiled))
+
+    async def has_ended(self, run_id: str) -> bool:
+        """Return True if a run of any pipeline has finished. Raises RunNotFound."""
+        return await self.connection.call(self.client.has_ended(run_id))
+
+    async def events(self, run_id: str, after: str | None = None) -> AsyncIterator[Event]:
+        """Yield the events in a run's log, each once, in order, and with its original id.
+
+        Args:
+            run_id: The id of the run.
+            after: The id of the last known event. Only later events are yielded, so nothing is
+                missed after a reconnect.
+
+        Raises:
+            InvalidConfig: `after` belongs to another run.
+            LogRewound: The log ends before `after`.
+        """
+        events = self.client.events(run_id, after)
+        while batch := await self.connection.call(_take(events, _EVENTS_PER_READ)):
+            for event in batch:
+                yield event
+
+    async def approve(
+        self, run_id: str, step: str, *, by: str = "", note: str = "", digest: str | None = ""
+    ) -> None:
+        """Approve the output, or the start, of a step that is waiting for review.
+
+        A submitted run then continues automatically. For other runs, call `resume`.
+
+        Args:
+            run_id: The id of the run.
+            step: The name of the step.
+            by: The reviewer's name, for the log.
+            note: A comment for the log.
+            digest: The digest of the output that was reviewed, as in `WaitView.digest`. None
+                approves only the start of the step, and "" approves whatever is waiting.
+
+        Raises:
+            AgentRaftError: The step is not waiting for approval, or `digest` does not match.
+        """
+        await self.connection.call(
+            self.client.approve(run_id, step, by=by, note=note, digest=digest)
+        )
+        await self.connection.changed(run_id)
+
+    async def deny(
+        self, run_id: str, step: str, *, by: str = "", note: str = "", digest: str = ""
+    ) -> None:
+        """Deny the output, or the start, of a step that is waiting for review.
+
+        A denied output is discarded and the step is retried. Denying the start of a step ends the
+        run.
+
+        Args:
+            run_id: The id of the run.
+            step: The name of the step.
+            by: The reviewer's name, for the log.
+            note: The reason, which the retry receives as its hint.
+            digest: The digest of the output that was reviewed, or "" for any output.
+
+        Raises:
+            AgentRaftError: The step is not waiting for approval, or `digest` does not match.
+        """
+        await self.connection.call(self.client.deny(run_id, step, by=by, note=note, digest=digest))
+        await self.connection.changed(run_id)
+
+    async def answer(self, run_id: str, answer: str, *, question: str = "", by: str = "") -> None:
+        """Answer a question (`StepContext.ask`) from a run or one of its child runs.
+
+        Only the first answer counts.
+
+        Args:
+            run_id: The id of the run.
+            answer: The answer.
+            question: The text or id of the question, if there are several.
+            by: The name to record in the log.
+
+        Raises:
+            AgentRaftError: There is no such open question, or `answer` is not one of its options.
+        """
+        await self.connection.call(self.client.answer(run_id, answer, question=question, by=by))
+        await self.connection.changed(run_id)
+
+    async def cancel(self, run_id: str, *, by: str = "", by_parent: bool = False) -> None:
+        """Cancel a run of any pipeline. A finished run is left unchanged.
+
+        Args:
+            run_id: The id of the run.
+            by: The name to record in the log.
+            by_parent: Whether this is a child run whose parent has ended. Such a run is retried
+                automatically when its parent is.
+        """
+        events: list[Event] = []
+        # If the run is followed here, its follower receives the events.
+        is_followed = self.connection.follows(run_id)
+        with contextlib.suppress(RunExpired):
+            await self.connection.call(
+                self.client.cancel(run_id, by=by, by_parent=by_parent, on_event=events.append)
+            )
+        if self.on_event is not None and not is_followed:
+            sink = EventSink(self.on_event)
+            for event in events:
+                sink.put(event)
+            await sink.flush()
+        await self.connection.changed(run_id)
+
+    async def fork(
+        self, run_id: str, step: str, *, new_id: str | None = None, new_keys: bool = False
+    ) -> str:
+        """Create a copy of a run without the results of one step and its dependents.
+
+        Call `resume` to run the copy. The pipeline may have changed since the original run, and
+        unchanged steps keep their outputs. However, the steps before `step` must not have changed,
+        and each recorded rollback must still be valid under the new retry limits.
+
+        Args:
+            run_id: The id of the original run.
+            step: The name of the first step to run again.
+            new_id: The id of the new run. With an id, the call is safe to repeat and completes an
+                interrupted copy.
+            new_keys: Whether the fork gets its own idempotency keys. By default it uses those of
+                the original run, so that a payment is not made twice.
+
+        Returns:
+            The id of the new run.
+
+        Raises:
+            FingerprintMismatch: The pipeline has changed in a way that the fork cannot follow.
+            RunIdConflict: `new_id` belongs to another run.
+        """
+        fork_id = await self.connection.call(
+            self.client.fork(
+                run_id, step, new_id=new_id, plan=self.compiled.plan, new_keys=new_keys
+            )
+        )
+        await self.connection.changed(fork_id, created=True)
+        return fork_id
+
+    async def close(self) -> None:
+        """Suspend the runs in this process, so that they can be resumed, and release the store.
+
+        A pending `run` call returns a waiting result. Runs on a cluster continue.
+        """
+        await self.connection.close()
+
+    async def __aenter__(self) -> Coordinator:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+
+def window_of(
+    coordinator: Coordinator,
+    max_concurrency: int | None,
+    on_change: Callable[[], None] = lambda: None,
+) -> RunWindow:
+    """Return a `RunWindow` that limits the number of this coordinator's concurrent runs."""
+    store, call = coordinator.client.store, coordinator.connection.call
+    return RunWindow(
+        functools.partial(follow_item, coordinator),
+        lambda run_ids: call(undecided(store, run_ids)),
+        max_concurrency,
+        on_change,
+    )
+
+
+async def follow_item(
+    coordinator: Coordinator, item: Task | str, on_waiting: OnWaiting | None
+) -> RunResult:
+    """Run a task, or resume a run by its id. See `ManagerConnection.run`."""
+    run_id, task = (item.id, item) if isinstance(item, Task) else (item, None)
+    return await coordinator.connection.run(
+        check_run_id(run_id), task, None, coordinator.on_event, on_waiting
+    )
+
+
+def _checked(task: Task) -> Task:
+    run_id_of(task, None)
+    return task
+
+
+async def _take(events: AsyncIterator[Event], count: int) -> list[Event]:
+    batch: list[Event] = []
+    while len(batch) < count and (event := await anext(events, None)) is not None:
+        batch.append(event)
+    return batch
+
+
+def _progress_of(result: RunResult) -> tuple[object, ...]:
+    return result.status, result.error, result.verified_count, result.rollbacks, result.cost
+
+
+class RunHandle:
+    """A handle for a run that executes in the background.
+
+    Obtain it from `Coordinator.submit`, `Coordinator.recover` or `Coordinator.handle`.
+
+    Args:
+        coordinator: The coordinator that executes the run.
+        run_id: The id of the run, with which other processes can also read and manage it.
+        submitted: The submission, or None if the run has not been resumed.
+
+    Attributes:
+        created: Whether the submission created the run.
+    """
+
+    def __init__(self, coordinator: Coordinator, run_id: str, submitted: Submitted | None) -> None:
+        self.coordinator = coordinator
+        self.run_id = run_id
+        self.created = submitted is not None and submitted.created
+        self._submitted = submitted
+
+    def __repr__(self) -> str:
+        return f"RunHandle({self.run_id!r})"
+
+    async def result(self) -> RunResult:
+        """Wait until the run has finished, even while it waits for a human or a verifier.
+
+        Cancelling the call does not affect the run. If the coordinator is closed or the run's event
+        loop ends, the result has the status "waiting", and the next call recovers the run. If the
+        run has failed and has since been retried, the call waits for the result of the retry.
+        """
+        with waits_for_run():
+            result = await (self._submitted or await self._follow()).result()
+            return (
+                await (await self._follow()).result() if await self._is_outdated(result) else result
+            )
+
+    async def _follow(self) -> Submitted:
+        self._submitted = await self.coordinator.connection.submit(
+            self.run_id, None, None, self.coordinator.on_event
+        )
+        return self._submitted
+
+    async def _is_outdated(self, known: RunResult) -> bool:
+        """Return True if the run was retried after this result."""
+        if known.status not in ("failed", "cancelled"):
+            return False
+        try:
+            return _progress_of(await self.status()) != _progress_of(known)
+        except AgentRaftError:  # The log has expired or cannot be read.
+            return False
+
+    async def status(self) -> RunResult:
+        """Return the current state of the run from its log."""
+        return await self.coordinator.result(self.run_id)
+
+    async def approve(
+        self, step: str, *, by: str = "", note: str = "", digest: str | None = ""
+    ) -> None:
+        """Approve a step's output or start. See `Coordinator.approve`.
+
+        Args:
+            step: The name of the step.
+            by: The reviewer's name, for the log.
+            note: A comment for the log.
+            digest: The digest of the reviewed output, None for the step's start, or "" for either.
+        """
+        await self.coordinator.approve(self.run_id, step, by=by, note=note, digest=digest)
+
+    async def deny(self, step: str, *, by: str = "", note: str = "", digest: str = "") -> None:
+        """Deny a step's output or start. See `Coordinator.deny`.
+
+        Args:
+            step: The name of the step.
+            by: The reviewer's name, for the log.
+            note: The reason, which the retry receives as its hint.
+            digest: The digest of the reviewed output, or "" for any output.
+        """
+        await self.coordinator.deny(self.run_id, step, by=by, note=note, digest=digest)
+
+    async def answer(self, answer: str, *, question: str = "", by: str = "") -> None:
+        """Answer a question from the run. See `Coordinator.answer`.
+
+        Args:
+            answer: The answer.
+            question: The text or id of the question, if there are several.
+            by: The name to record in the log.
+        """
+        await self.coordinator.answer(self.run_id, answer, question=question, by=by)
+
+    async def cancel(self, *, by: str = "") -> None:
+        """Cancel the run. See `Coordinator.cancel`."""
+        await self.coordinator.cancel(self.run_id, by=by)
+
+
+def _blocking(
+    method: Callable[Concatenate[RunHandle, Params], Coroutine[Any, Any, T]],
+) -> Callable[Concatenate[BlockingRunHandle, Params], T]:
+    def call(self: BlockingRunHandle, /, *args: Params.args, **kwargs: Params.kwargs) -> T:
+        return self.loop.run(method(self.handle, *args, **kwargs))
+
+    functools.update_wrapper(call, method)
+    return call
+
+
+class BlockingRunHandle:
+    """A `RunHandle` with blocking methods, as returned by `Cluster.submit`.
+
+    In a coroutine, ``await handle`` returns the result.
+
+    Args:
+        handle: The asynchronous handle.
+        loop: The thread whose event loop runs the handle's methods.
+    """
+
+    def __init__(self, handle: RunHandle, loop: EventLoopThread) -> None:
+        self.handle = handle
+        self.loop = loop
+        self.run_id = handle.run_id
+
+    def __repr__(self) -> str:
+        return f"BlockingRunHandle({self.run_id!r})"
+
+    def __await__(self) -> Generator[Any, None, RunResult]:
+        return self.loop.wait(self.handle.result()).__await__()
+
+    def result(self, timeout_s: float | None = None) -> RunResult:
+        """Wait until the run has finished, and return its result.
+
+        Raises:
+            TimeoutError: The run did not finish within `timeout_s` seconds. It keeps running.
+        """
+        return self.loop.run(self.handle.result(), timeout_s)
+
+    status = _blocking(RunHandle.status)
+    approve = _blocking(RunHandle.approve)
+    deny = _blocking(RunHandle.deny)
+    answer = _blocking(RunHandle.answer)
+    cancel = _blocking(RunHandle.cancel)

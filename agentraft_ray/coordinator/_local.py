@@ -1,0 +1,513 @@
+"""The connection of a coordinator whose runs execute in this process.
+
+It hosts one `RunManager` on each event loop that uses it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import threading
+import time
+from collections.abc import Callable, Coroutine
+from functools import partial
+from typing import Any, TypeVar
+
+from agentraft_ray._protocol.messages import Announce
+from agentraft_ray._protocol.plan import Plan
+from agentraft_ray._protocol.records import needs_human
+from agentraft_ray._protocol.state import RunState
+from agentraft_ray._runtime.commands import end_unattended
+from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline, budget_spec
+from agentraft_ray._runtime.definitions import DefinitionRecorder
+from agentraft_ray._runtime.executor import LocalExecutor, LocalPipeline
+from agentraft_ray._runtime.lease import Owner
+from agentraft_ray._runtime.managed_run import ManagedRun, RunReport, RunRequest
+from agentraft_ray._runtime.manager import RunManager
+from agentraft_ray._runtime.observers import EventHook, EventSequencer, Mirror
+from agentraft_ray._runtime.recovery import changed_pipeline
+from agentraft_ray._runtime.run_log import Acknowledged, AcknowledgedLogs, task_record
+from agentraft_ray._runtime.window import OnWaiting, RunWait
+from agentraft_ray._util.event_loop import run_sync_loop
+from agentraft_ray._util.in_evaluation import reject_in_evaluation
+from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
+from agentraft_ray.client._client import Client
+from agentraft_ray.coordinator._coordinator import Submitted, background_result
+from agentraft_ray.errors import (
+    AgentRaftError,
+    DurabilityUnverified,
+    InvalidConfig,
+    RunWaiting,
+    StoreError,
+)
+from agentraft_ray.limits import Budget
+from agentraft_ray.pipeline import Task
+from agentraft_ray.result import RunResult, add_actions, error_result, result_with
+from agentraft_ray.telemetry._tracing import current_trace
+
+__all__ = ["LocalConnection"]
+
+_log = logging.getLogger("agentraft_ray")
+
+T = TypeVar("T")
+
+_INTERRUPT_DRAIN_S = 10.0  # The time for an interrupted `run_sync` to release its run.
+
+
+class _Host:
+    """One event loop's `RunManager`, and the asyncio tasks that await its background runs."""
+
+    def __init__(self, manager: RunManager[LocalPipeline], hosted: LocalPipeline) -> None:
+        self.manager = manager
+        self.hosted = hosted
+        self.background: dict[str, asyncio.Task[RunResult]] = {}
+        self.callers = 0
+        self.has_no_callers = asyncio.Event()
+
+    def forget(self, run_id: str, work: asyncio.Task[RunResult]) -> None:
+        if self.background.get(run_id) is work:
+            del self.background[run_id]
+
+    async def close(self) -> None:
+        # Let new tasks start, because a task that is cancelled before it starts would not release
+        # its run.
+        await asyncio.sleep(0)
+        background = list(self.background.values())
+        for work in background:
+            work.cancel()
+        await asyncio.gather(*background, return_exceptions=True)
+        left = await self.manager.close()
+        if self.callers:  # Callers may still be waiting for cancelled steps and event hooks.
+            self.has_no_callers.clear()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(2 * self.manager.scheduler.drain_s):
+                    await self.has_no_callers.wait()
+        if left or self.callers:
+            _log.warning(
+                "%d runs did not stop when their coordinator was closed. Closing the store anyway.",
+                left or self.callers,
+            )
+        await self.manager.owner.release()
+        await self.hosted.children.close()
+
+
+class _Caller:
+    """A caller in this process that waits for a run's result. Implements `Follower`.
+
+    It keeps this process's lease in the store alive from `start` until `result` returns.
+    """
+
+    __slots__ = (
+        "_client",
+        "_events",
+        "_host",
+        "_on_waiting",
+        "_outcome",
+        "_run",
+        "_run_id",
+        "_started",
+        "_task",
+        "_woken",
+    )
+
+    def __init__(
+        self,
+        host: _Host,
+        client: Client,
+        run_id: str,
+        hook: EventHook | None,
+        on_waiting: OnWaiting | None,
+    ) -> None:
+        self._host = host
+        self._client = client
+        self._run_id = run_id
+        self._on_waiting = on_waiting  # If None, the call returns when the run has to wait.
+        self._events = (
+            None if hook is None else EventSequencer(client.logs, run_id, host.hosted.plan, hook)
+        )
+        self._started = time.perf_counter()
+        self._task: asyncio.Task[Any] | None = None
+        self._run: ManagedRun[Any] | None = None
+        self._outcome: RunReport | RunResult | Exception | None = None
+        # An `asyncio.Event` would add a kilobyte to each live run.
+        self._woken: asyncio.Future[None] | None = None
+
+    async def start(self, submission: RunRequest[LocalPipeline]) -> bool:
+        """Submit the run, and return whether it was created. The caller must then call `result`."""
+        host = self._host
+        submission.follower, submission.listening = self, self._events is not None
+        await host.manager.owner.enter()
+        host.callers += 1
+        try:
+            return _raise_if_error((await host.manager.submit([submission]))[0])
+        except BaseException:
+            await self._leave()
+            raise
+
+    async def result(self) -> RunResult:
+        """Wait for the run's result.
+
+        Cancelling this call suspends the run, unless another caller is also waiting for it.
+        """
+        manager = self._host.manager
+        self._task = asyncio.current_task()
+        try:
+            await self._wait()
+            return await self._result()
+        except (StoreError, RunWaiting) as error:
+            commits = None if self._run is None else self._run.commits
+            return error_result(
+                self._run_id, error, self._host.hosted.plan.size, self._started, commits
+            )
+        except asyncio.CancelledError:
+            self._run = self._run or manager.runs.get(self._run_id)
+            if self._outcome is None and manager.release(self._run_id, self):
+                self._on_waiting = None
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(manager.scheduler.drain_s):
+                        await self._wait()
+            raise
+        finally:
+            await self._leave()
+
+    async def _wait(self) -> None:
+        if self._outcome is None:
+            self._woken = asyncio.get_running_loop().create_future()
+            await self._woken
+
+    async def _leave(self) -> None:
+        host, outcome = self._host, self._outcome
+        manager = host.manager
+        if outcome is None:
+            manager.unfollow(self._run_id, self)
+        elif isinstance(outcome, RunReport) and outcome.run is not None:
+            outcome.run.remove(self)  # A reference cycle would delay freeing the run's data.
+        try:
+            # A step that ignores its cancellation is left behind.
+            if self._run is not None and self._run.stopping:
+                await asyncio.wait(self._run.stopping, timeout=manager.scheduler.drain_s)
+            await manager.stop_if_idle()
+        finally:
+            try:
+                await manager.owner.leave(
+                    keeps_lease=isinstance(outcome, RunReport) and outcome.output is not None
+                )
+                if self._events is not None:
+                    await self._events.flush()
+            finally:
+                host.callers -= 1
+                if not host.callers:
+                    host.has_no_callers.set()
+
+    async def _result(self) -> RunResult:
+        outcome, run = self._outcome, self._run
+        if isinstance(outcome, Exception):
+            raise outcome
+        if isinstance(outcome, RunReport):
+            assert outcome.commits is not None
+            state = outcome.state
+            outputs = (
+                self._client.outputs_of(state, self._host.hosted.compiled)
+                if outcome.run is None
+                else outcome.run.outputs
+            )
+            result = result_with(state, outputs, outcome.commits, self._started, outcome.output)
+        else:
+            assert outcome is not None
+            assert run is not None
+            result, state, outputs = outcome, run.state, run.outputs
+        if state.may_have_actions:
+            add_actions(result, await outputs.actions())
+        return result
+
+    def _end(self, outcome: RunReport | RunResult | Exception, run: ManagedRun[Any] | None) -> None:
+        self._outcome, self._run = outcome, run or self._run
+        if self._woken is not None and not self._woken.done():
+            self._woken.set_result(None)
+
+    # The `Follower` interface.
+
+    @property
+    def is_cancelled(self) -> bool:
+        return self._task is not None and self._task.cancelling() > 0
+
+    def attached(self, run_id: str, index: int, admitted: RunState | None) -> None:
+        if self._events is not None:
+            self._events.attached(index, admitted)
+
+    def event(self, run_id: str, announce: Announce) -> None:
+        if self._events is not None:
+            self._events.event(announce)
+
+    def waiting(self, run: ManagedRun[Any]) -> bool:
+        waits = run.state.parked or ()
+        if self._on_waiting is None or run.is_gone or any(wait.kind == "rewound" for wait in waits):
+            self._end_waiting(run)
+            return False
+        stop = (
+            partial(self._stop_following, run) if needs_human(waits, run.machine.wake_at) else None
+        )
+        self._on_waiting(RunWait(waits, run.machine.wake_at, stop))
+        return True
+
+    def _stop_following(self, run: ManagedRun[Any]) -> None:
+        """Give the caller a "waiting" result, unless the run has continued in the meantime."""
+        is_idle = run.is_gone or (run.ready is None and run.machine.idle)
+        if (
+            self._outcome is None
+            and is_idle
+            and run.state.parked is not None
+            and needs_human(run.state.parked, run.machine.wake_at)
+        ):
+            self._end_waiting(run)
+            self._host.manager.unfollow(self._run_id, self)
+
+    def _end_waiting(self, run: ManagedRun[Any]) -> None:
+        assert run.commits is not None
+        result = result_with(run.state, run.outputs, run.commits, self._started, None)
+        result.resume_at = run.machine.wake_at
+        self._end(result, run)
+
+    def finished(self, report: RunReport) -> None:
+        self._end(report, report.run)
+
+    def failed(self, run_id: str, error: Exception, run: ManagedRun[Any] | None) -> None:
+        self._end(error, run)
+
+
+class _LoopState:
+    """One event loop's `_Host`, and the number of `run_sync` calls that use the loop."""
+
+    def __init__(self) -> None:
+        self.host: _Host | None = None
+        self.blocked = 0
+        self.lock = asyncio.Lock()
+
+
+class LocalConnection:
+    """A `ManagerConnection` for runs that execute in this process.
+
+    Args:
+        compiled: The pipeline.
+        client: The client for the store.
+        make_pipeline: Prepares the pipeline for execution on the running event loop.
+        mirror: A custom checkpoint store to keep up to date.
+        owns_store: Whether `close` closes the store.
+        recorder: Writes the pipeline's definition when the store is first opened.
+    """
+
+    def __init__(
+        self,
+        compiled: CompiledPipeline,
+        client: Client,
+        make_pipeline: Callable[[], LocalPipeline],
+        *,
+        mirror: Mirror | None = None,
+        owns_store: bool = False,
+        recorder: DefinitionRecorder | None = None,
+    ) -> None:
+        self._compiled = compiled
+        self._client = client
+        self._make_pipeline = make_pipeline
+        self._mirror = mirror
+        self._owns_store = owns_store
+        self._recorder = recorder
+        self._known = AcknowledgedLogs()
+        self._loops: dict[asyncio.AbstractEventLoop, _LoopState] = {}
+        self._loops_lock = threading.Lock()
+
+    async def run(
+        self,
+        run_id: str,
+        task: Task | None,
+        budget: Budget | None,
+        hook: EventHook | None,
+        on_waiting: OnWaiting | None = None,
+    ) -> RunResult:
+        """Run a task until it finishes or has to wait. See `ManagerConnection.run`."""
+        started = time.perf_counter()
+        try:
+            host = await self._open()
+            caller = _Caller(host, self._client, run_id, hook, on_waiting)
+            await caller.start(self._submission(host, run_id, task, budget, in_background=False))
+        except DurabilityUnverified:
+            raise
+        except StoreError as error:
+            return error_result(run_id, error, self._compiled.plan.size, started)
+        return await caller.result()
+
+    async def submit(
+        self, run_id: str, task: Task | None, budget: Budget | None, hook: EventHook | None
+    ) -> Submitted:
+        """Start or resume a run in the background."""
+        created, work = await self._follow(run_id, task, budget, hook)
+
+        async def result() -> RunResult:
+            nonlocal work
+            if work.cancelled():  # Cancelled by `close`, or when its event loop ended.
+                _, work = await self._follow(run_id, None, None, hook)
+            return await background_result(work, run_id, self._compiled.plan.size)
+
+        return Submitted(created, result)
+
+    async def _follow(
+        self, run_id: str, task: Task | None, budget: Budget | None, hook: EventHook | None
+    ) -> tuple[bool, asyncio.Task[RunResult]]:
+        """Submit a run, and return whether it was created and the task that awaits it."""
+        host = await self._open()
+        submission, created = (
+            self._submission(host, run_id, task, budget, in_background=True),
+            False,
+        )
+        work = host.background.get(run_id)
+        if work is None or work.done():
+            caller = _Caller(host, self._client, run_id, hook, lambda _: None)
+            created = await caller.start(submission)
+            work = host.background[run_id] = asyncio.create_task(
+                caller.result(), name=f"run {run_id}"
+            )
+            work.add_done_callback(lambda done: host.forget(run_id, done))
+            # The task must have started before the event loop can shut down, or it would not
+            # release the run.
+            await asyncio.sleep(0)
+        elif submission.task is not None:
+            # This raises RunIdConflict if the id belongs to another task.
+            await self._client.logs.admit(run_id, submission.task, host.hosted.plan)
+        return created, work
+
+    def _submission(
+        self,
+        host: _Host,
+        run_id: str,
+        task: Task | None,
+        budget: Budget | None,
+        *,
+        in_background: bool,
+    ) -> RunRequest[LocalPipeline]:
+        if self._mirror is not None or not isinstance(self._client.store, InMemoryCheckpointStore):
+            reject_in_evaluation(
+                "start a run in a durable store, which would record stubbed effects as real"
+            )
+        return RunRequest(
+            run_id,
+            host.hosted,
+            None if task is None else task_record(task, self._compiled.limits),
+            budget=None if budget is None else budget_spec(budget),
+            trace=current_trace(),
+            restart=not in_background,
+            passive=in_background and task is None,
+        )
+
+    async def call(self, work: Coroutine[Any, Any, T]) -> T:
+        """Open the store on the running event loop, and then await `work`."""
+        with contextlib.closing(work):
+            await self._open()
+            return await work
+
+    def follows(self, run_id: str) -> bool:
+        """Return True if a manager in this process holds the run."""
+        return any(
+            state.host is not None and state.host.manager.holds(run_id)
+            for state in self._loops.values()
+        )
+
+    async def changed(self, run_id: str, *, created: bool = False) -> None:
+        """Make the local manager react to a run that the client has changed or created."""
+        manager = await self.manager()
+        with contextlib.suppress(StoreError):  # The change itself is already stored.
+            if manager.holds(run_id):
+                await manager.deliver([run_id])
+                return
+            meta = await manager.logs.meta(run_id)
+            # This manager dropped the run after an error, but its lease still excludes other
+            # owners.
+            if meta.status == "open" and meta.token.owner == manager.owner.id:
+                async with manager.owner as owner:
+                    await end_unattended(manager.logs, owner.id, run_id, poll_s=manager.poll_s)
+            elif created and meta.status != "finished" and self._known.get(run_id) is None:
+                self._known.remember(run_id, Acknowledged(meta.token, meta.index, meta.head))
+
+    def block_on(self, work: Coroutine[Any, Any, T], *, may_block_loop: bool = False) -> T:
+        """Run a coroutine to completion on this process's long-lived background event loop."""
+        with contextlib.suppress(RuntimeError):
+            asyncio.get_running_loop()  # Raises RuntimeError if no loop is running.
+            if not may_block_loop:
+                work.close()
+                raise InvalidConfig(
+                    "run_sync() must not be called inside a running event loop. Use `await "
+                    "coordinator.run(task)`."
+                )
+        return run_sync_loop().run(self._close_after(work), wait_s=_INTERRUPT_DRAIN_S)
+
+    async def _close_after(self, work: Coroutine[Any, Any, T]) -> T:
+        state = self._state()
+        state.blocked += 1
+        try:
+            return await work
+        finally:
+            state.blocked -= 1
+            if not state.blocked:
+                await self.close()
+
+    async def close(self) -> None:
+        """Suspend the runs of the running event loop, and close the store if it is unused."""
+        state = self._state()
+        async with state.lock:
+            host, state.host = state.host, None
+            if host is not None:
+                await host.close()
+                # If other loops still use the store, each releases it when it ends.
+                if self._owns_store and not any(other.host for other in self._loops.values()):
+                    await self._client.store.close()
+
+    async def manager(self) -> RunManager[LocalPipeline]:
+        """Return the manager of the running event loop."""
+        return (await self._open()).manager
+
+    def _state(self) -> _LoopState:
+        loop = asyncio.get_running_loop()
+        state = self._loops.get(loop)
+        if state is None:
+            state = _LoopState()
+            with self._loops_lock:
+                self._loops = {
+                    other: connection
+                    for other, connection in self._loops.items()
+                    if not other.is_closed()
+                } | {loop: state}
+        return state
+
+    async def _open(self) -> _Host:
+        state = self._state()
+        if state.host is None:
+            async with state.lock:  # Runs that start together must share one manager and one lease.
+                if state.host is None:
+                    await self._client.store.open()
+                    if self._recorder is not None:
+                        await self._recorder.record(self._client.store)
+                    state.host = self._new_host()
+        return state.host
+
+    def _new_host(self) -> _Host:
+        logs = self._client.logs
+        manager: RunManager[LocalPipeline] = RunManager(
+            logs,
+            Owner(logs.store, self._client.lease_ttl_s),
+            LocalExecutor,
+            self._find_pipeline,
+            persistent=False,
+            known=self._known,
+            mirror=self._mirror,
+            collects_commits=True,
+        )
+        return _Host(manager, self._make_pipeline())
+
+    async def _find_pipeline(self, admitted: Plan) -> LocalPipeline:
+        raise changed_pipeline(admitted, self._compiled.plan)
+
+
+def _raise_if_error(response: bool | AgentRaftError) -> bool:
+    if isinstance(response, AgentRaftError):
+        raise response
+    return response

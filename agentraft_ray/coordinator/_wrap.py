@@ -1,0 +1,584 @@
+"""The `wrap` function, which builds a coordinator from a pipeline and its settings.
+
+This module reads the environment variables and assembles the store, verifier and runtime.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Protocol, TypedDict
+
+from agentraft_ray._providers.connections import guard_process
+from agentraft_ray._providers.prices import checked_prices
+from agentraft_ray._runtime.child_runs import ChildRuns
+from agentraft_ray._runtime.compiled_pipeline import (
+    ROLLBACK_DEPTH,
+    CompiledPipeline,
+    RunSettings,
+    compile_pipeline,
+)
+from agentraft_ray._runtime.definitions import DefinitionRecorder
+from agentraft_ray._runtime.executor import LocalPipeline
+from agentraft_ray._runtime.local_breakers import LocalBreakers
+from agentraft_ray._runtime.observers import EventHook, Mirror
+from agentraft_ray._runtime.provider_guard import ProcessGuard
+from agentraft_ray._runtime.rate_limits import checked_rate_limits
+from agentraft_ray._runtime.step_runner import StepRunner
+from agentraft_ray._runtime.step_threads import StepThreads
+from agentraft_ray._util.import_paths import import_object
+from agentraft_ray.breaker import CircuitBreaker
+from agentraft_ray.checkpoint._logged import LoggedCheckpointStore
+from agentraft_ray.checkpoint.base import CheckpointStore, RunStore
+from agentraft_ray.checkpoint.encryption import Cipher, EncryptingCipher, NoCipher
+from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
+from agentraft_ray.client._client import Client
+from agentraft_ray.config import AgentRaftConfig
+from agentraft_ray.coordinator._coordinator import Coordinator, Rewrap
+from agentraft_ray.coordinator._local import LocalConnection
+from agentraft_ray.errors import InvalidConfig, VerifierUnavailable
+from agentraft_ray.events import Event
+from agentraft_ray.limits import (
+    DEPLOYMENT_LIMITS,
+    Budget,
+    FreshCalibration,
+    Limits,
+    OnBreakerOpen,
+    OnUndecided,
+    Price,
+    RateLimit,
+    changed_limits,
+    policy_of,
+)
+from agentraft_ray.pipeline import Pipeline
+from agentraft_ray.trace import Redact
+from agentraft_ray.verifier.base import Verifier
+from agentraft_ray.verifier.rules import RulesVerifier
+from agentraft_ray.verifier.tiered import TieredVerifier
+
+__all__ = [
+    "ClusterPort",
+    "PolicyOptions",
+    "coordinator_of",
+    "default_verifier",
+    "pipeline_factory",
+    "wrap",
+]
+
+_log = logging.getLogger("agentraft_ray")
+
+
+class _Unset:
+    """The default of a keyword argument, so that an explicit value can override `config`."""
+
+    def __repr__(self) -> str:
+        return "default"
+
+
+_UNSET: Any = _Unset()
+
+
+class ClusterPort(Protocol):
+    """The interface that `wrap(cluster=)` requires of a cluster."""
+
+    def coordinator(
+        self,
+        pipeline: Pipeline | str,
+        verifier: Verifier | str | None,
+        settings: RunSettings,
+        on_event: EventHook | None,
+    ) -> Coordinator:
+        """Return a coordinator whose runs execute on the cluster.
+
+        A pipeline that is given as an import path is registered under that path.
+        """
+
+
+class PolicyOptions(TypedDict, total=False):
+    """The keyword arguments of `wrap` that `Cluster.map` and `Cluster.submit` accept."""
+
+    verifier: Verifier | str | None
+    max_retries: int
+    failure_threshold: int
+    cooldown_seconds: float
+    rollback_on_failure: bool
+    config: AgentRaftConfig | None
+    on_breaker_open: OnBreakerOpen
+    outage_timeout_s: float
+    budget: Budget | None
+    prices: Mapping[str, Price] | None
+    rate_limits: Mapping[str, RateLimit] | None
+    require_model: bool
+    require_calibration: FreshCalibration | None
+    max_rollback_depth: int
+    rollback_on_exhaustion: bool
+    keep_rejected: bool
+    on_undecided: OnUndecided | None
+    redact: Redact | str | None
+    limits: Limits | None
+
+
+def wrap(
+    pipeline: Pipeline | str,
+    *,
+    verifier: Verifier | str | None = None,
+    store: CheckpointStore | str | Path | None = None,
+    max_retries: int = _UNSET,
+    failure_threshold: int = _UNSET,
+    cooldown_seconds: float = _UNSET,
+    rollback_on_failure: bool = _UNSET,
+    on_event: Callable[[Event], Awaitable[None] | None] | None = None,
+    config: AgentRaftConfig | None = None,
+    durability: str | None = None,
+    archive: str | Path | None = None,
+    on_breaker_open: OnBreakerOpen = "park",
+    outage_timeout_s: float = 900.0,
+    budget: Budget | None = None,
+    prices: Mapping[str, Price] | None = None,
+    rate_limits: Mapping[str, RateLimit] | None = None,
+    require_model: bool = False,
+    require_calibration: FreshCalibration | None = None,
+    max_rollback_depth: int = ROLLBACK_DEPTH,
+    rollback_on_exhaustion: bool = False,
+    keep_rejected: bool = False,
+    on_undecided: OnUndecided | None = None,
+    encryption_key: bytes | str | None = None,
+    redact: Redact | str | None = None,
+    limits: Limits | None = None,
+    cluster: ClusterPort | None = None,
+) -> Coordinator:
+    """Return a coordinator that runs a pipeline and verifies every output before it is committed.
+
+    `store`, `durability`, `archive`, `encryption_key` and `cluster` select the deployment. The
+    other settings are the pipeline's policy, which has the same effect in one process and on a
+    cluster.
+
+    Args:
+        pipeline: A `Pipeline`, or its import path ``"package.module:attribute"``.
+        verifier: The verifier for every output, or its import path. The default applies rules, and
+            then the model that the environment configures, if any.
+        store: A store object, "memory", "embedded" (a local server with its data in `.agentraft`),
+            a `Path` for that data, or the URL of a Redis or Valkey server. Defaults to `REDIS_URL`
+            if it is set, and otherwise to "memory".
+        max_retries: The number of retries for each step. Defaults to 2. `Step(max_retries=)`
+            overrides it.
+        failure_threshold: The number of consecutive rejections, from at least three runs, that
+            opens a step's breaker. Defaults to 5.
+        cooldown_seconds: How long a step's breaker stays open. Defaults to 30.
+        rollback_on_failure: Whether to roll back to a checkpoint before a retry, or to an earlier
+            step that a verdict blames.
+        on_event: A sync or async function that receives every `Event`.
+        config: An `AgentRaftConfig`. Keyword arguments override its fields.
+        durability: "fsync" (the default for durable stores), "replicated(n)", "memory" or
+            "trust-server".
+        archive: The directory or `s3://` URL to which finished runs are moved, or "off". Defaults
+            to `AGENTRAFT_ARCHIVE`, and for an embedded store to `archive` in its data directory if
+            the extra `archive` is installed.
+        on_breaker_open: Whether a run waits for an open breaker to close ("park") or fails
+            ("fail").
+        outage_timeout_s: How long to keep retrying when a service used by a step or verifier is
+            unavailable, in seconds. The run then waits for `resume`. A service that has never
+            responded is retried for at most a minute, because its address may be wrong.
+        budget: The limits on one run's attempts, tokens, cost and time, across crashes and resumes.
+        prices: Prices by model name or ``provider:model``, for gateways, self-hosted models and
+            negotiated rates. They override list prices for agents, verifiers and child runs. A name
+            also matches its dated versions. Changing prices does not change the pipeline's
+            fingerprint.
+        rate_limits: Limits by name, shared by all runs of this process or cluster. A provider, a
+            model, ``provider:model`` or a host matches the model calls of agents and verifiers. Any
+            name matches ``ctx.call(rate_limit=name)``.
+        require_model: Whether to raise an error instead of a warning if only rules would verify a
+            HIGH step.
+        require_calibration: The calibration that a model must have to verify HIGH steps. If it
+            expires during a run, the run waits.
+        max_rollback_depth: How many steps a verdict may roll the run back. 0 disables rollbacks to
+            earlier steps.
+        rollback_on_exhaustion: Whether a step that has run out of retries has the previous step
+            verified again, and rolled back if that step is rejected.
+        keep_rejected: Whether to store rejected outputs for as long as their run, for
+            ``agentraft verifier logs``. Otherwise the log holds only their digests.
+        on_undecided: Whether to ask a human ("ask", the default) or to fail the run ("fail") when
+            verifiers abstain or a step repeats a rejected output. Approving the output later
+            resumes the run in both cases.
+        encryption_key: A key of 32 bytes, raw or in base64, with which records and blobs are
+            encrypted (AES-GCM).
+        redact: A function `(name, arguments) -> arguments`, or its import path, that masks the
+            arguments of a call before they are recorded. The call itself receives the real
+            arguments. If the function raises, all arguments of that call are masked.
+        limits: See `Limits`. For a store that `wrap` opens, `AGENTRAFT_RETENTION_S` and
+            `AGENTRAFT_ARCHIVE_RETENTION_S` replace the defaults of these fields.
+        cluster: An `agentraft_ray.cluster.Cluster` to run on instead of this process. A cluster has
+            its own store and key.
+
+    Returns:
+        The coordinator. It connects to its store on first use.
+
+    Raises:
+        InvalidConfig: A setting is invalid, or cannot take effect in this deployment.
+        VerifierUnavailable: The provider that the environment selects is not installed.
+
+    >>> from agentraft_ray import Pipeline, Step, Task
+    >>> greet = Step("greet", lambda ctx: f"Hello, {ctx.task.goal}.")
+    >>> coordinator = wrap(Pipeline([greet]), store="memory")
+    >>> coordinator.run_sync(Task("world")).output
+    'Hello, world.'
+    """
+    found = import_object(pipeline) if isinstance(pipeline, str) else pipeline
+    loaded_verifier = import_object(verifier) if isinstance(verifier, str) else verifier
+    _check_types(found, loaded_verifier, on_event, config)
+    given = config or AgentRaftConfig()
+    store = given.store if store is None else store
+    limits = given.limits if limits is None else limits
+    if not isinstance(limits, Limits):
+        raise InvalidConfig(
+            f"limits must be a Limits object, got {type(limits).__name__}. Use limits=Limits(...)."
+        )
+    settings = RunSettings(
+        retry=given.retry
+        if max_retries is _UNSET
+        else replace(given.retry, max_retries=max_retries),
+        failure_threshold=5 if failure_threshold is _UNSET else failure_threshold,
+        cooldown_seconds=30.0 if cooldown_seconds is _UNSET else cooldown_seconds,
+        rollback_on_failure=given.rollback_on_failure
+        if rollback_on_failure is _UNSET
+        else rollback_on_failure,
+        on_breaker_open=on_breaker_open,
+        outage_timeout_s=outage_timeout_s,
+        budget=budget,
+        require_model=require_model,
+        require_calibration=require_calibration,
+        max_rollback_depth=max_rollback_depth,
+        rollback_on_exhaustion=rollback_on_exhaustion,
+        limits=policy_of(limits),
+        keep_rejected=keep_rejected,
+        on_undecided=on_undecided,
+        prices=checked_prices(prices),
+        rate_limits=checked_rate_limits(rate_limits),
+        redact=redact,
+    )
+    hook = on_event or given.on_event
+    if cluster is not None:
+        _reject_cluster_settings(
+            store=store,
+            durability=durability,
+            archive=archive,
+            encryption_key=encryption_key,
+            breaker=given.breaker,
+        )
+        _reject_deployment_limits(limits)
+        return cluster.coordinator(
+            pipeline, given.verifier if verifier is None else verifier, settings, hook
+        )
+    plain = _plain_breaker(given.breaker, failure_threshold, cooldown_seconds)
+    compiled = compile_pipeline(
+        found,
+        _verifier_or_default(given.verifier if loaded_verifier is None else loaded_verifier),
+        settings,
+        plain,
+    )
+    _warn_about_missing(compiled.own_verifiers)
+    cipher: Cipher = NoCipher() if encryption_key is None else EncryptingCipher(encryption_key)
+    limits = (
+        _limits_with_store(limits, store)
+        if isinstance(store, RunStore)
+        else _with_retention(limits)
+    )
+    run_store, mirror = _open_store(store, durability, limits, archive)
+    owns_store = not isinstance(store, RunStore)
+
+    def host(
+        reference: Pipeline | str, compiled: CompiledPipeline, *, owns_store: bool
+    ) -> Coordinator:
+        recorder = None
+        # A definition cannot hold a breaker object.
+        if not isinstance(run_store, InMemoryCheckpointStore) and plain is None:
+            recorder = DefinitionRecorder(
+                reference, given.verifier if verifier is None else verifier, settings, compiled.plan
+            )
+        return coordinator_of(
+            compiled,
+            run_store,
+            cipher,
+            hook,
+            mirror=mirror,
+            owns_store=owns_store,
+            lease_ttl_s=limits.lease_ttl_s,
+            recorder=recorder,
+            rewrap=rewrap,
+        )
+
+    def rewrap(other: Pipeline | str) -> Coordinator:
+        found = import_object(other) if isinstance(other, str) else other
+        _check_types(found, None, None, None)
+        return host(
+            other, compile_pipeline(found, compiled.verifier, settings, plain), owns_store=False
+        )
+
+    return host(pipeline, compiled, owns_store=owns_store)
+
+
+def coordinator_of(
+    compiled: CompiledPipeline,
+    store: RunStore,
+    cipher: Cipher,
+    on_event: EventHook | None = None,
+    *,
+    mirror: Mirror | None = None,
+    owns_store: bool = False,
+    lease_ttl_s: float = Limits.lease_ttl_s,
+    recorder: DefinitionRecorder | None = None,
+    rewrap: Rewrap | None = None,
+) -> Coordinator:
+    """Return an in-process coordinator for a compiled pipeline.
+
+    If `owns_store` is true, closing the coordinator also closes the store.
+
+    Raises:
+        InvalidConfig: A step requests resources or a process of its own.
+    """
+    client = Client(store, cipher, lease_ttl_s=lease_ttl_s)
+    make_pipeline = pipeline_factory(compiled, client, on_event)
+    connection = LocalConnection(
+        compiled, client, make_pipeline, mirror=mirror, owns_store=owns_store, recorder=recorder
+    )
+    return Coordinator(compiled, client, connection, on_event, rewrap)
+
+
+def pipeline_factory(
+    compiled: CompiledPipeline, client: Client, on_event: EventHook | None
+) -> Callable[[], LocalPipeline]:
+    """Return a function that prepares a pipeline for execution on the running event loop.
+
+    All pipelines that the function returns share the same breakers.
+
+    Raises:
+        InvalidConfig: A step requests resources or a process of its own.
+    """
+    _check_placement(compiled.pipeline)
+    store, cipher = client.store, client.logs.cipher
+    if isinstance(store, LoggedCheckpointStore):
+        store.own_cipher = cipher
+    breakers = LocalBreakers(compiled.policy, compiled.plain)
+
+    def child(pipeline: Pipeline) -> Coordinator:
+        """Return a coordinator for a child pipeline.
+
+        The child has its own threads, because the waiting parent step occupies a thread.
+        """
+        inner = compile_pipeline(pipeline, compiled.verifier, compiled.child_settings)
+        return coordinator_of(inner, store, cipher, on_event, lease_ttl_s=client.lease_ttl_s)
+
+    def make_pipeline() -> LocalPipeline:
+        guard_process(ProcessGuard())
+        runner = StepRunner(
+            StepThreads(compiled.limits.max_step_threads), compiled.limits.max_payload_bytes
+        )
+        return LocalPipeline(compiled, breakers, runner, ChildRuns(child))
+
+    return make_pipeline
+
+
+def _verifier_or_default(verifier: Verifier | None) -> Verifier:
+    """Return the given verifier, or the default verifier if none is given.
+
+    Missing requirements of a given verifier only cause a warning, because the caller may still
+    provide them before the first run.
+    """
+    if verifier is None:
+        found = default_verifier()
+        for line in found.missing():  # Only a provider that was selected explicitly can be missing.
+            raise VerifierUnavailable(line)
+        return found
+    _warn_about_missing([verifier])
+    return verifier
+
+
+def _warn_about_missing(verifiers: Iterable[Verifier]) -> None:
+    for line in dict.fromkeys(line for verifier in verifiers for line in verifier.missing()):
+        _log.warning("%s", line)
+
+
+def default_verifier() -> Verifier:
+    """Return the default verifier: rules, then the model that the environment configures."""
+    from agentraft_ray.verifier.llm import detect  # noqa: PLC0415 - slow import
+
+    return TieredVerifier(l1=RulesVerifier(), l2=detect(os.environ))
+
+
+def _reject_cluster_settings(**given: object) -> None:
+    """Raise InvalidConfig if a cluster-wide setting is given for a single pipeline."""
+    wrong = [name for name, value in given.items() if value is not None]
+    if wrong:
+        raise InvalidConfig(
+            f"{', '.join(wrong)} must be left unset with cluster=, because a cluster has its own "
+            "store, key and breakers. Configure the store and key in Cluster.launch(...), and "
+            "breakers with failure_threshold= and cooldown_seconds=."
+        )
+
+
+def _reject_deployment_limits(limits: Limits) -> None:
+    for name, value in changed_limits(limits).items():
+        if name in DEPLOYMENT_LIMITS:
+            raise InvalidConfig(
+                f"Limits.{name} must be left unset with cluster=, got {value!r}. All pipelines of "
+                f"a cluster share its store: use Cluster.launch({name}=...)."
+            )
+
+
+def _limits_with_store(limits: Limits, store: RunStore) -> Limits:
+    """Return the effective limits for a store object that the caller created.
+
+    `lease_ttl_s` may be set either in `limits` or in the store.
+
+    Raises:
+        InvalidConfig: A store limit is set only in `limits`, or a policy limit only in the store.
+    """
+    store_limits: Limits = getattr(store, "limits", Limits())
+    for name, value in changed_limits(limits).items():
+        if (
+            name in DEPLOYMENT_LIMITS
+            and name != "lease_ttl_s"
+            and value != getattr(store_limits, name)
+        ):
+            raise InvalidConfig(
+                f"Limits.{name} must match the store object ({getattr(store_limits, name)!r}), got "
+                f"{value!r}. Pass the limits to the store's constructor."
+            )
+    for name, value in changed_limits(store_limits).items():
+        if name not in DEPLOYMENT_LIMITS and value != getattr(limits, name):
+            raise InvalidConfig(
+                f"Limits.{name} must be passed to wrap(limits=). It is set to {value!r} only on "
+                "the store object, which ignores this limit."
+            )
+    return (
+        limits
+        if "lease_ttl_s" in changed_limits(limits)
+        else replace(limits, lease_ttl_s=store_limits.lease_ttl_s)
+    )
+
+
+def _check_types(pipeline: object, verifier: object, on_event: object, config: object) -> None:
+    if not isinstance(pipeline, Pipeline):
+        raise InvalidConfig(
+            f"wrap() expects a Pipeline, got {type(pipeline).__name__}. Use wrap(Pipeline([...]))."
+        )
+    if config is not None and not isinstance(config, AgentRaftConfig):
+        raise InvalidConfig(f"config must be an AgentRaftConfig, got {type(config).__name__}.")
+    if verifier is not None and not isinstance(verifier, Verifier):
+        if isinstance(verifier, type) and issubclass(verifier, Verifier):
+            raise InvalidConfig(
+                f"verifier must be a Verifier instance, got the class {verifier.__name__}. Use "
+                f"{verifier.__name__}()."
+            )
+        raise InvalidConfig(
+            f"verifier must be a Verifier, got {type(verifier).__name__}. To use a function, wrap "
+            "it in CallableVerifier."
+        )
+    if on_event is not None and not callable(on_event):
+        raise InvalidConfig(
+            f"on_event must be a function that takes an Event, got {type(on_event).__name__}."
+        )
+
+
+def _plain_breaker(
+    given: CircuitBreaker | None, failure_threshold: int, cooldown_seconds: float
+) -> CircuitBreaker | None:
+    """Return the config's breaker, or a copy if keyword arguments override its settings."""
+    if given is None or (failure_threshold is _UNSET and cooldown_seconds is _UNSET):
+        return given
+    return CircuitBreaker(
+        failure_threshold=given.failure_threshold
+        if failure_threshold is _UNSET
+        else failure_threshold,
+        cooldown_seconds=given.cooldown_seconds if cooldown_seconds is _UNSET else cooldown_seconds,
+    )
+
+
+def _check_placement(pipeline: Pipeline) -> None:
+    isolated = [step.name for step in pipeline.block if step.isolate is not None]
+    if isolated:
+        raise InvalidConfig(
+            f"Step {isolated[0]!r} sets isolate=, which requires a cluster. Pass cluster= to "
+            "wrap(), or remove isolate=."
+        )
+    placed = [
+        step.name for step in pipeline.block if step.num_cpus or step.num_gpus or step.resources
+    ]
+    if placed:
+        raise InvalidConfig(
+            f"Step {placed[0]!r} sets num_cpus, num_gpus or resources, which require a cluster. "
+            "Pass cluster= to wrap(), or remove these arguments."
+        )
+
+
+def _with_retention(limits: Limits) -> Limits:
+    """Apply the retention environment variables to the fields that `limits` leaves unset."""
+    for name in {"retention_s", "archive_retention_s"} - changed_limits(limits).keys():
+        variable = f"AGENTRAFT_{name.upper()}"
+        if text := os.environ.get(variable):
+            if not text.isdecimal() or int(text) < 1:
+                raise InvalidConfig(
+                    f"{variable} must be a positive integer (seconds), got {text!r}."
+                )
+            limits = replace(limits, **{name: int(text)})
+    return limits
+
+
+def _open_store(
+    store: CheckpointStore | str | Path | None,
+    durability: str | None,
+    limits: Limits,
+    archive: str | Path | None,
+) -> tuple[RunStore, Mirror | None]:
+    if store is None:
+        store = os.environ.get("REDIS_URL") or "memory"
+    if archive not in {None, "off"} and (
+        not isinstance(store, str | Path) or str(store) == "memory"
+    ):
+        raise InvalidConfig(
+            "archive requires store='embedded', a directory or a URL. If you create the store "
+            "yourself, pass archive= to the store's constructor instead."
+        )
+    if isinstance(store, RunStore):
+        if durability is not None and durability != store.durability:
+            raise InvalidConfig(
+                f"durability must match the store object ({store.durability!r}), got "
+                f"{durability!r}. Pass it to the store's constructor."
+            )
+        return store, None
+    if isinstance(store, CheckpointStore):
+        if durability not in {None, "memory"}:
+            raise InvalidConfig(
+                "durability must be 'memory' with the custom checkpoint store "
+                f"{type(store).__name__}, got {durability!r}. A custom store only mirrors an "
+                "in-memory log. For a durable log, pass store='embedded' or a server's URL."
+            )
+        return InMemoryCheckpointStore(limits=limits), Mirror(store)
+    if str(store) == "memory":
+        if durability not in {None, "memory"}:
+            raise InvalidConfig(
+                f"durability={durability!r} requires a durable store. Pass store='embedded' or a "
+                "server's URL."
+            )
+        return InMemoryCheckpointStore(limits=limits), None
+    from agentraft_ray.checkpoint.redis import RedisCheckpointStore  # noqa: PLC0415
+    from agentraft_ray.checkpoint.redis._url import redact  # noqa: PLC0415 - slow import
+
+    options: dict[str, Any] = {
+        "durability": durability or "fsync",
+        "limits": limits,
+        "archive": archive or os.environ.get("AGENTRAFT_ARCHIVE"),
+    }
+    if str(store) == "embedded":
+        return RedisCheckpointStore.embedded(**options), None
+    if "://" in str(store):
+        return RedisCheckpointStore(str(store), **options), None
+    if isinstance(store, Path):
+        return RedisCheckpointStore.embedded(store, **options), None
+    raise InvalidConfig(
+        "store must be a store object, 'memory', 'embedded', a directory (Path) or a redis:// "
+        f"URL, got {redact(str(store))!r}."
+    )

@@ -1,0 +1,567 @@
+"""A verifier that prompts a language model and parses its reply strictly.
+
+The provider clients are in `agentraft_ray._providers`.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import time
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import replace
+from functools import partial
+from typing import Any, Self
+
+import msgspec
+
+from agentraft_ray._providers import (
+    DEFAULT_MODELS,
+    LOCAL,
+    PROVIDERS,
+    Completion,
+    FoundModel,
+    ProviderConfig,
+    StopReason,
+    base_url_in,
+    choose,
+    complete,
+    find,
+    output_limit,
+    without_secrets,
+)
+from agentraft_ray._providers.context_window import truncation_of
+from agentraft_ray._providers.endpoint import send_limited
+from agentraft_ray._providers.limited_calls import model_names
+from agentraft_ray._providers.prices import OWN_CALL, Billing, PriceTable, checked_prices
+from agentraft_ray._util.blocking import in_thread
+from agentraft_ray._util.identity import digest
+from agentraft_ray._util.tracebacks import described
+from agentraft_ray._util.untrusted_text import visible
+from agentraft_ray._values.content import render, windows
+from agentraft_ray._values.quoting import evidence_line, quoted
+from agentraft_ray.errors import AgentRaftError, BudgetExhausted, InvalidConfig
+from agentraft_ray.limits import Limits, ProviderLimits
+from agentraft_ray.taxonomy import (
+    FREE,
+    MAX_EVIDENCE,
+    MAX_HINT_CHARS,
+    Advice,
+    Cost,
+    ErrorType,
+    FaultKind,
+    VerdictKind,
+    VerificationResult,
+    VerifierFault,
+)
+from agentraft_ray.verifier._prompt import (
+    MAX_CONTEXT_CHARS,
+    PROMPT_VERSION,
+    PromptContext,
+    question,
+    system_prompt,
+    user_prompt,
+)
+from agentraft_ray.verifier._threshold import DEFAULT_THRESHOLD, ThresholdVerifier
+from agentraft_ray.verifier.base import Spending, Verifier, VerifyInput, nonblocking, settable
+from agentraft_ray.verifier.llm._parse import Judgement, ParseFailure, parse_reply
+
+__all__ = ["DEFAULT_MODELS", "Completion", "LLMVerifier", "detect"]
+
+CompleteFunction = Callable[
+    [str, str], "str | Completion | VerifierFault | Awaitable[str | Completion | VerifierFault]"
+]
+
+_MAX_REASON_CHARS = 500
+_DEADLINE_S = Limits().verifier_timeout_s
+_TIME_SHARE = 0.98
+_IN_QUOTES = re.compile(r'["\u201c]([^"\u201c\u201d\n]+)["\u201d]')
+_LONG_CHARS = 100_000  # longer outputs are sanitized in a thread
+
+
+class LLMVerifier(ThresholdVerifier):
+    """A verifier that requests a verdict from a language model.
+
+    A reply that cannot be parsed is a fault, never a pass. An empty output is rejected as
+    INCOMPLETE without a call. A long output is verified in overlapping windows, in order, and the
+    first window that does not pass decides the verdict.
+
+    The verifier abstains if a retry would not help: the model refuses, the provider's content
+    filter blocks the request, the prompt is too long, or there is no time for all windows. It also
+    abstains if the server at `base_url` truncates the prompt silently, as Ollama does. Detecting
+    that can take extra requests, which count toward the verdict's cost.
+
+    The provider's SDK and credentials are not needed until the first verdict.
+
+    Args:
+        provider: "bedrock", "openai", "anthropic" or "gemini". Defaults to the provider that
+            `detect` finds in the environment.
+        model: The model's name. Defaults to the provider's entry in `DEFAULT_MODELS`.
+        api_key: The provider's API key. Defaults to the SDK's credentials.
+        region: The AWS region, for Bedrock.
+        temperature: The sampling temperature, or None to use the provider's default.
+        max_tokens: The limit on output tokens per call.
+        pass_threshold: A PASS with a lower confidence is rejected as INCOMPLETE.
+        complete_fn: A function ``(system, user)`` that replaces the network call, and returns a
+            string, a `Completion` or a `VerifierFault`. A sync function runs in a thread.
+        base_url: The URL of a compatible server. Defaults to
+            ``OPENAI_BASE_URL`` or ``ANTHROPIC_BASE_URL``.
+        limits: Concurrency, timeouts and breaker settings.
+        rubric: Your own criteria, such as a policy, which are added to the system prompt and to the
+            verifier's identity. The rubric is trusted, so do not build it from a run's input.
+        prices: Your own prices, by model. Other prices come from genai-prices (extra ``prices``),
+            or are unknown.
+        context_chars: The limit on the characters shown from the task's goal and inputs, the step's
+            calls and earlier outputs. The verdict's evidence lists anything omitted.
+        window_chars: The size of a window of the output, in characters.
+        window_overlap_chars: The overlap between windows. Must be less than half of `window_chars`.
+        max_windows: The verifier abstains on an output that needs more windows than this.
+
+    Raises:
+        InvalidConfig: An argument is invalid.
+        VerifierUnavailable: No provider is given or found, and there is no `complete_fn`.
+    """
+
+    def __init__(
+        self,
+        *,
+        provider: str | None = None,
+        model: str | None = None,
+        api_key: str | None = None,
+        region: str | None = None,
+        temperature: float | None = 0.0,
+        max_tokens: int = 400,
+        pass_threshold: float = DEFAULT_THRESHOLD,
+        complete_fn: CompleteFunction | None = None,
+        base_url: str | None = None,
+        limits: ProviderLimits | None = None,
+        rubric: str = "",
+        prices: PriceTable | None = None,
+        context_chars: int = MAX_CONTEXT_CHARS,
+        window_chars: int = 24_000,
+        window_overlap_chars: int = 1_000,
+        max_windows: int = 64,
+    ) -> None:
+        if provider is None:
+            found = FoundModel(OWN_CALL) if complete_fn is not None else choose(os.environ)
+            provider, model, region = found.provider, model or found.model, region or found.region
+        if complete_fn is None and provider not in PROVIDERS:
+            raise InvalidConfig(
+                f"provider must be one of {', '.join(PROVIDERS)}, got {provider!r}. For another "
+                "provider, pass complete_fn=."
+            )
+        if base_url is not None and model is None:
+            raise InvalidConfig(
+                "model is required with base_url. Pass model= with the name of the model served "
+                f"at {base_url}."
+            )
+        if (
+            not 0.0 <= pass_threshold <= 1.0
+            or max_tokens < 1
+            or max_windows < 1
+            or context_chars < 0
+        ):
+            raise InvalidConfig(
+                "pass_threshold must be from 0 to 1, max_tokens and max_windows must be positive, "
+                f"and context_chars must not be negative, got pass_threshold={pass_threshold}, "
+                f"max_tokens={max_tokens}, max_windows={max_windows}, "
+                f"context_chars={context_chars}."
+            )
+        if not 0 <= window_overlap_chars < window_chars // 2:
+            raise InvalidConfig(
+                "window_overlap_chars must be at least 0 and less than half of window_chars "
+                f"({window_chars}), got {window_overlap_chars}."
+            )
+        if not isinstance(rubric, str):
+            raise InvalidConfig(
+                f"rubric must be a string, got {type(rubric).__name__}. Join a list of criteria "
+                "with newlines."
+            )
+        self._rubric = f", rubric={digest(rubric.encode()).hex()}" if rubric else ""
+        self._system = system_prompt(rubric)
+        self.provider = provider
+        self.model = model or DEFAULT_MODELS.get(provider, OWN_CALL)
+        self.region = region
+        self._api_key = api_key
+        self._temperature = temperature
+        self._max_tokens = max_tokens
+        self._complete_fn = complete_fn
+        self._context_chars = context_chars
+        self._window = (window_chars, window_overlap_chars)
+        self._max_windows = max_windows
+        self._prices = checked_prices(prices)
+        config = ProviderConfig(
+            provider,
+            self.model,
+            api_key,
+            region,
+            base_url,
+            temperature,
+            max_tokens,
+            limits or ProviderLimits(),
+        )
+        self._initial_config = self._with_url_from_environment(config)
+        self._set_threshold(pass_threshold)
+
+    @classmethod
+    def bedrock(
+        cls, model: str | None = None, *, region: str | None = None, **options: Any
+    ) -> Self:
+        """Create a verifier that uses a chat model on Amazon Bedrock.
+
+        Args:
+            model: The ID of the model or inference profile.
+            region: The AWS region.
+            **options: Further arguments of `LLMVerifier`.
+        """
+        return cls(provider="bedrock", model=model, region=region, **options)
+
+    @classmethod
+    def openai(cls, model: str | None = None, **options: Any) -> Self:
+        """Create a verifier that uses OpenAI or, with `base_url`, a compatible server."""
+        return cls(provider="openai", model=model, **options)
+
+    @classmethod
+    def anthropic(cls, model: str | None = None, **options: Any) -> Self:
+        """Create a verifier that uses a Claude model through Anthropic's API."""
+        return cls(provider="anthropic", model=model, **options)
+
+    @classmethod
+    def gemini(cls, model: str | None = None, **options: Any) -> Self:
+        """Create a verifier that uses a Google Gemini model."""
+        return cls(provider="gemini", model=model, **options)
+
+    @settable
+    def name(self) -> str:
+        """The verifier's name in verdicts."""
+        return f"llm-{self.provider}:{self.model}"
+
+    @property
+    def identity(self) -> str:
+        """A string that identifies this verifier by its name and settings."""
+        return (
+            f"{self.name}(prompt={PROMPT_VERSION}, temperature={self._temperature}, "
+            f"max_tokens={self._max_tokens}, pass_threshold={self._threshold}, "
+            f"window={self._window}, context={self._context_chars}{self._rubric})"
+        )
+
+    @property
+    def _config(self) -> ProviderConfig:
+        """The request settings.
+
+        If no URL was known at construction, it is read from the environment of the current process,
+        such as a cluster node.
+        """
+        return self._with_url_from_environment(self._initial_config)
+
+    def _with_url_from_environment(self, config: ProviderConfig) -> ProviderConfig:
+        url = (
+            base_url_in(self.provider, os.environ)
+            if config.base_url is None and self._complete_fn is None
+            else None
+        )
+        return config if url is None else replace(config, base_url=url)
+
+    @property
+    def _billing(self) -> Billing:
+        return Billing(
+            self.provider, self.model, self._max_tokens, self._prices, self._config.base_url
+        )
+
+    def missing(self) -> tuple[str, ...]:
+        """Return one message for each package or credential that this process lacks."""
+        if self._complete_fn is not None:
+            return ()
+        has_key = self._api_key is not None or self._config.base_url is not None
+        problem = PROVIDERS[self.provider].missing(os.environ, has_key=has_key)
+        return (f"the verifier {self.name} {problem}",) if problem else ()
+
+    def __repr__(self) -> str:
+        return f"<LLMVerifier {self.name}>"  # must not reveal the API key
+
+    @nonblocking
+    async def verify(self, request: VerifyInput) -> VerificationResult:
+        """Request the model's verdict on each window of the output."""
+        if request.is_unexpectedly_empty:
+            return VerificationResult.fail(
+                ErrorType.INCOMPLETE,
+                reasoning="the output is empty",
+                verifier=self.name,
+                is_fact=True,
+            )
+        started, spending = time.perf_counter(), request.spending.part()
+        context, parts = await self._prepared(request)
+        notes = (
+            f"not shown to the model: {context.left_out} (context_chars={self._context_chars})",
+        ) * bool(context.left_out)
+        facts: dict[str, Any] = {
+            "verifier": self.name,
+            "prompt": PROMPT_VERSION,
+        }
+        if len(parts) > self._max_windows:
+            reasoning = (
+                f"the output needs {len(parts)} windows, more than "
+                f"max_windows={self._max_windows}. Split the step or raise max_windows."
+            )
+            return VerificationResult.abstain(reasoning, evidence=notes, **facts)
+        lowest = 1.0
+        reasons: list[str] = []
+        for number, part in enumerate(parts, 1):
+            left_s = self._time_left(request, started)
+            judgement = await self._judge(
+                user_prompt(context, part, number, len(parts)), left_s, spending
+            )
+            if (
+                isinstance(judgement, VerifierFault)
+                and judgement.kind is FaultKind.TIMEOUT
+                and left_s < self._time_of(request) / 2
+            ):
+                reason = f"the previous {number - 1} windows used most of the time limit"
+                judgement = VerifierFault(FaultKind.TOO_LONG, reason, self._source)
+            facts["cost"] = spending.so_far() + Cost(0, 0.0, time.perf_counter() - started)
+            if not isinstance(judgement, Judgement) or self._rejects(judgement):
+                where = (f"window {number} of {len(parts)}",) * (len(parts) > 1)
+                if number < len(parts):
+                    # A calibrated threshold must not pass windows that were never read.
+                    facts["score"] = 1.0
+                return self._not_passed(
+                    judgement, facts | {"evidence": notes + where + _quoted_in(judgement, part)}
+                )
+            lowest = min(lowest, judgement.confidence)
+            reasons.append(judgement.reasoning)
+        return VerificationResult.ok(
+            confidence=lowest, reasoning=" ".join(reasons)[:MAX_HINT_CHARS], evidence=notes, **facts
+        )
+
+    async def _prepared(self, request: VerifyInput) -> tuple[PromptContext, list[str]]:
+        """Return the prompt context and the output's windows, using a thread if it is slow."""
+        text = render(request.output)
+        size, overlap = self._window
+        # A longer output has too many windows whatever it contains, so skip sanitizing it.
+        is_judged = len(text) <= size * self._max_windows
+
+        def prepare() -> tuple[PromptContext, list[str]]:
+            return question(request, self._context_chars), list(
+                windows(visible(text) if is_judged else text, size, overlap)
+            )
+
+        if (
+            isinstance(request.history, (list, tuple))
+            and len(text) < _LONG_CHARS
+            and not request.calls
+        ):
+            return prepare()
+        prepared: tuple[PromptContext, list[str]] = await in_thread(prepare)
+        return prepared
+
+    async def _judge(
+        self, user: str, timeout_s: float, spending: Spending
+    ) -> Judgement | ParseFailure | VerifierFault | BudgetExhausted:
+        """Return the model's judgement of one window, or the reason why there is none."""
+        config, deadline = self._config, time.monotonic() + timeout_s
+
+        async def probe(system: str, user: str) -> Completion | VerifierFault:
+            reply = await self._request(
+                replace(config, is_probe=True), system, user, deadline, spending
+            )
+            assert isinstance(reply, (Completion, VerifierFault))
+            return reply
+
+        try:
+            limit = self._output_limit(config)
+            reply = await self._request(config, self._system, user, deadline, spending)
+            if (
+                isinstance(reply, Completion)
+                and reply.stop is StopReason.TRUNCATED
+                and self._output_limit(config) > limit
+            ):
+                # Retry with the higher limit, which includes reasoning tokens.
+                reply = await self._request(config, self._system, user, deadline, spending)
+            if (
+                isinstance(reply, Completion)
+                and reply.stop is not StopReason.TOO_LONG
+                and self._complete_fn is None
+            ):
+                reply = await truncation_of(config, self._system, user, reply, probe) or reply
+        except BudgetExhausted as short:
+            return short
+        if isinstance(reply, VerifierFault):
+            return msgspec.structs.replace(reply, message=without_secrets(reply.message, config))
+        return self._read(reply) if isinstance(reply, Completion) else parse_reply(reply)
+
+    async def _request(
+        self, config: ProviderConfig, system: str, user: str, deadline: float, spending: Spending
+    ) -> object:
+        """Send one request and charge it to `spending`.
+
+        Raises:
+            BudgetExhausted: The budget does not cover the request.
+        """
+        billing = self._billing
+        max_cost = await billing.max_cost(system + user, self._output_limit(config))
+        with spending.call(max_cost) as call:
+            try:
+                left_s = max(0.001, deadline - time.monotonic())
+                if self._complete_fn is not None:
+                    send = partial(in_thread, self._complete_fn, system, user)
+                    reply = await send_limited(
+                        send,
+                        self._source,
+                        model_names(self.provider, self.model),
+                        max_cost.tokens,
+                        left_s,
+                        left_s,
+                    )
+                else:
+                    reply = await complete(config, system, user, left_s, max_cost.tokens)
+            except AgentRaftError as problem:
+                call.cost = FREE
+                return VerifierFault(FaultKind.UNAVAILABLE, str(problem), self._source)
+            except Exception as problem:  # noqa: BLE001 - SDKs and user functions may raise anything
+                return VerifierFault(
+                    FaultKind.OTHER, described(problem, _MAX_REASON_CHARS), self._source
+                )
+            call.cost = billing.cost(reply, system + user)
+        return reply
+
+    def _output_limit(self, config: ProviderConfig) -> int:
+        return self._max_tokens if self._complete_fn is not None else output_limit(config)
+
+    def _read(self, completion: Completion) -> Judgement | ParseFailure | VerifierFault:
+        kind = completion.stop.fault
+        if kind is not None:
+            return VerifierFault(
+                kind,
+                completion.detail or f"the model stopped: {completion.stop.value}",
+                self._source,
+            )
+        return parse_reply(
+            completion.text if completion.verdict is None else json.dumps(completion.verdict)
+        )
+
+    def _rejects(self, judgement: Judgement) -> bool:
+        return judgement.error_type is not ErrorType.NONE or judgement.confidence < self._threshold
+
+    def _not_passed(
+        self,
+        judgement: Judgement | ParseFailure | VerifierFault | BudgetExhausted,
+        facts: dict[str, Any],
+    ) -> VerificationResult:
+        if isinstance(judgement, BudgetExhausted):
+            return VerificationResult.fault(
+                str(judgement), short_of=judgement.fields["resource"], **facts
+            )
+        if isinstance(judgement, VerifierFault):
+            unable = (
+                VerificationResult.abstain
+                if judgement.kind.advice is Advice.ASK_ANOTHER
+                else VerificationResult.fault
+            )
+            return unable(
+                f"the model gave no verdict ({judgement.kind.value}): {judgement.message}",
+                failure=judgement,
+                **facts,
+            )
+        if isinstance(judgement, ParseFailure):
+            # A reply without a verdict is marked INCOMPLETE. It is still a verifier fault, so it
+            # does not use up the step's retries.
+            error_type = ErrorType.NONE if judgement.malformed else ErrorType.INCOMPLETE
+            failure = VerifierFault(FaultKind.MALFORMED, judgement.reason, self._source)
+            return VerificationResult(
+                False,
+                error_type,
+                0.0,
+                reasoning=judgement.reason,
+                kind=VerdictKind.FAULT,
+                failure=failure,
+                **facts,
+            )
+        facts |= {"confidence": judgement.confidence, "blame": judgement.blame}
+        if judgement.error_type is ErrorType.NONE:
+            facts.setdefault("score", 1.0 - judgement.confidence)
+            reasoning = (
+                f"the model passed the output with a confidence of {judgement.confidence}, under "
+                f"the threshold of {self._threshold}. {judgement.reasoning}"
+            )
+            return VerificationResult.fail(
+                ErrorType.INCOMPLETE,
+                hint=_cut(judgement.hint),
+                reasoning=reasoning[:MAX_HINT_CHARS],
+                **facts,
+            )
+        # Models also report a low confidence to mean "probably wrong", so no rejection may score as
+        # a confident pass does.
+        facts.setdefault("score", (1.0 + judgement.confidence) / 2)
+        return VerificationResult.fail(
+            judgement.error_type,
+            hint=_cut(judgement.hint),
+            reasoning=judgement.reasoning[:MAX_HINT_CHARS],
+            **facts,
+        )
+
+    @property
+    def _source(self) -> str:
+        return f"{self.provider}:{self.model}"
+
+    def _time_left(self, request: VerifyInput, started: float) -> float:
+        """Return the timeout of the next model call in seconds, including any queueing.
+
+        The timeout expires just before the verdict's deadline, so that the resulting fault can
+        report why the call was slow.
+        """
+        return max(0.001, self._time_of(request) - (time.perf_counter() - started))
+
+    def _time_of(self, request: VerifyInput) -> float:
+        return _TIME_SHARE * (_DEADLINE_S if request.deadline_s is None else request.deadline_s)
+
+
+def _quoted_in(judgement: object, output: str) -> tuple[str, ...]:
+    """Return evidence for each part of the output that the model's hint quotes."""
+    phrases = _IN_QUOTES.findall(judgement.hint or "") if isinstance(judgement, Judgement) else []
+    values = (
+        quoted(phrase, text=output, start=output.index(phrase))
+        for phrase in dict.fromkeys(phrases)
+        if phrase in output
+    )
+    return tuple(evidence_line("named by the model", value) for value in values)[:MAX_EVIDENCE]
+
+
+def _cut(hint: str | None) -> str | None:
+    return hint[:MAX_HINT_CHARS] if hint else None
+
+
+def detect(environ: Mapping[str, str]) -> Verifier | None:
+    """Create the model verifier that the environment selects, without using the network.
+
+    ``AGENTRAFT_VERIFIER_PROVIDER`` forces a provider. "none" means rules only, and "local" means
+    your own model on vLLM. ``AGENTRAFT_VERIFIER_MODEL`` names the model, and is required with
+    "local".
+
+    Otherwise, the first provider with both credentials and an installed package is used, in the
+    order Bedrock, OpenAI, Anthropic, Gemini. Set ``AGENTRAFT_USE_BEDROCK=1`` if the machine has an
+    IAM role for Bedrock, which no variable reveals. A warning, logged once per process, names the
+    provider and region that will receive the outputs. Credentials without the package also cause
+    one warning, and the result is None, because an unusable verifier would block every step.
+
+    Args:
+        environ: The environment variables, such as `os.environ`.
+
+    Returns:
+        The verifier, or None if only rules should be used.
+
+    Raises:
+        VerifierUnavailable: A forced provider is unknown, or lacks its package or credentials.
+            Bedrock's credentials need not be in `environ`.
+        InvalidConfig: A local model is missing or incomplete.
+    """
+    found = find(environ)
+    if found is not None and found.provider == LOCAL:
+        from agentraft_ray.verifier.vllm._verifier import VLLMVerifier  # noqa: PLC0415 - only needed for a local model
+
+        return VLLMVerifier(found.model)
+    return (
+        None
+        if found is None
+        else LLMVerifier(provider=found.provider, model=found.model, region=found.region)
+    )
