@@ -197,6 +197,7 @@ class RunState:
         "trace",
         "traced_epochs",
         "waits_since",
+        "was_reopened",
     )
 
     def __init__(self, run_id: str) -> None:
@@ -227,6 +228,7 @@ class RunState:
         # The (step, lineage) pairs that were approved to run.
         self.approved_to_run: Set[tuple[int, int]] = _NOTHING
         self.commands: Set[str] = _NOTHING
+        self.was_reopened = False
         # The last known cost of each child run whose result no step has received yet.
         self.children: dict[str, Cost] = {}
         # The reservations of this epoch, by (step, attempt, sample).
@@ -807,7 +809,7 @@ class RunState:
         self.finished = record
 
     def _reopened(self, record: RunReopened) -> None:
-        finished, self.finished = self.finished, None
+        finished, self.finished, self.was_reopened = self.finished, None, True
         if finished is None or finished.outcome == "succeeded":
             self._reject_record("only a failed or cancelled run can be retried")
         else:  # The run has no owner yet, and the time since it ended does not count.

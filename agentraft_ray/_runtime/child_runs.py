@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
-import logging
 import re
 from collections import OrderedDict
 from collections.abc import Callable, Coroutine, Iterator
@@ -16,7 +15,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Literal, Protocol, TypeVar
 
 from agentraft_ray._protocol.plan import BudgetSpec
-from agentraft_ray._runtime.commands import add_parent, has_other_parent
+from agentraft_ray._runtime.commands import add_parent, cancel_if_abandoned
 from agentraft_ray._runtime.lending import waits_for_run
 from agentraft_ray._runtime.outputs import output_types
 from agentraft_ray._runtime.run_log import RunLogs
@@ -31,8 +30,6 @@ from agentraft_ray.taxonomy import FREE, Cost
 __all__ = ["ChildDefinitions", "ChildMode", "ChildRuns", "child_id", "fingerprint_of_child"]
 
 T = TypeVar("T")
-
-_log = logging.getLogger("agentraft_ray")
 
 _MAX_DEPTH = 5  # Each level of nesting multiplies the retries of the levels below it.
 _MAX_ORIGIN_CHARS = 100
@@ -84,10 +81,6 @@ class _Coordinator(Protocol):
     async def result(self, run_id: str) -> RunResult: ...
 
     async def reopen(self, run_id: str, *, budget: Budget | None = None) -> None: ...
-
-    async def has_ended(self, run_id: str) -> bool: ...
-
-    async def cancel(self, run_id: str, *, by_parent: bool = False) -> None: ...
 
     async def close(self) -> None: ...
 
@@ -189,12 +182,8 @@ class ChildRuns:
             )
             work.add_done_callback(lambda done: self._forget(run_id, done))
         wrapped.use_for(work)
-        try:
-            with waits_for_run():
-                return await asyncio.shield(work)
-        except asyncio.CancelledError:
-            wrapped.use_for(self._clean_up(_leave(coordinator, work, run_id, task.parent)))
-            raise
+        with waits_for_run():
+            return await asyncio.shield(work)
 
     async def close(self) -> None:
         """Release the child runs in progress, so that another coordinator can resume them."""
@@ -222,12 +211,11 @@ class ChildRuns:
         self._coordinators[id(pipeline)] = wrapped
         return wrapped
 
-    def _clean_up(self, work: Coroutine[Any, Any, None]) -> asyncio.Future[None]:
+    def _clean_up(self, work: Coroutine[Any, Any, None]) -> None:
         """Run `work` in a task that `close` waits for."""
         task = asyncio.ensure_future(work)
         self._leaving.add(task)
         task.add_done_callback(self._leaving.discard)
-        return task
 
     def _forget(self, run_id: str, work: asyncio.Future[RunResult]) -> None:
         if self._running.get(run_id) is work:
@@ -253,9 +241,9 @@ async def _drive(
             elif result.status not in ("running", "waiting"):
                 return result
             # The origin of a fork must not cancel a child that the fork is waiting for.
-            await coordinator.connection.call(
-                add_parent(coordinator.client.logs, run_id, task.parent)
-            )
+            logs = coordinator.client.logs
+            await coordinator.connection.call(add_parent(logs, run_id, task.parent))
+            await coordinator.connection.call(cancel_if_abandoned(logs, run_id, task.parent))
             result = await coordinator.resume(run_id)
         if result.status not in ("running", "waiting") or (
             result.is_parked and all(wait.kind != "drained" for wait in result.waits)
@@ -269,37 +257,6 @@ async def _result_if_exists(coordinator: _Coordinator, run_id: str) -> RunResult
     with contextlib.suppress(RunNotFound):
         return await coordinator.result(run_id)
     return None
-
-
-async def _leave(
-    coordinator: _Coordinator, work: asyncio.Future[RunResult], run_id: str, parent: str
-) -> None:
-    """Cancel an abandoned child run if its parent has ended.
-
-    The child may have been created after the parent cancelled its other children.
-    """
-    try:
-        while not await _exists(coordinator, run_id) and not work.done():
-            await asyncio.wait([work], timeout=_POLL_S)
-        logs = coordinator.client.logs
-        if await coordinator.has_ended(parent) and not await coordinator.connection.call(
-            has_other_parent(logs, run_id, parent)
-        ):
-            await coordinator.cancel(run_id, by_parent=True)
-    except AgentRaftError as error:
-        _log.warning(
-            "run %s could not be cancelled with its parent and may still be running: %s",
-            run_id,
-            error,
-            extra={"run_id": run_id},
-        )
-
-
-async def _exists(coordinator: _Coordinator, run_id: str) -> bool:
-    with contextlib.suppress(RunNotFound):
-        await coordinator.has_ended(run_id)
-        return True
-    return False
 
 
 def _limits(budget: BudgetSpec | None, spent: Cost) -> Budget | None:

@@ -52,10 +52,10 @@ __all__ = [
     "asking_run",
     "cancel_children",
     "cancel_command",
+    "cancel_if_abandoned",
     "command_event",
     "end_children",
     "end_unattended",
-    "has_other_parent",
     "is_undecided",
     "open_question",
     "push",
@@ -71,6 +71,8 @@ _MAX_TEXT_CHARS = 2_000
 MAX_ANSWER_CHARS = 100_000
 # The prefix of the id of a command that registers a parent. The parent's run id follows.
 _ADDED_PARENT = "parent "
+# The kind of a command without effect that marks a run as about to end.
+_ENDING = "ending"
 
 
 class _Body(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -312,28 +314,44 @@ def cancel_command(by: str = "", *, by_parent: bool = False) -> Command:
     return Command(uuid.uuid4().hex, msgspec.msgpack.encode(body))
 
 
-async def has_other_parent(logs: RunLogs, run_id: str, parent: str) -> bool:
+async def _has_other_parent(logs: RunLogs, run_id: str, parent: str) -> bool:
     """Return True if a run other than `parent`, such as its fork, still waits for this child."""
     for other in {
         (await logs.first_record(run_id)).task.parent,
         *await added_parents(logs, run_id),
     } - {parent, ""}:
         with contextlib.suppress(RunNotFound, RunExpired):
-            # Read the inbox before the log, because a command moves from the inbox to the log.
-            commands = await logs.store.inbox(other)
-            state = await logs.fold(other)
-            is_cancelled = any(
-                command_event(other, command, logs.cipher).kind == "cancel" for command in commands
-            )
-            if state.finished is None and run_id in state.children and not is_cancelled:
+            if not await _is_ending(logs, other) and run_id in (await logs.fold(other)).children:
                 return True
     return False
+
+
+async def _is_ending(logs: RunLogs, run_id: str) -> bool:
+    """Return True if a run has ended or is about to end."""
+    # Read the inbox first, because the append that ends a run removes its commands.
+    commands = await logs.store.inbox(run_id)
+    kinds = {command_event(run_id, command, logs.cipher).kind for command in commands}
+    return bool(kinds & {"cancel", _ENDING}) or (await logs.meta(run_id)).status == "finished"
+
+
+async def _cancel_child(logs: RunLogs, run_id: str, parent: str) -> None:
+    if not await _has_other_parent(logs, run_id, parent):
+        await push(logs, run_id, cancel_command(by_parent=True), wakes_parent=False)
+
+
+async def cancel_if_abandoned(logs: RunLogs, run_id: str, parent: str) -> None:
+    """Cancel a child run that was created or reopened too late for `cancel_children` to find it."""
+    with contextlib.suppress(RunNotFound, RunExpired):
+        if await _is_ending(logs, parent) and run_id in (await logs.fold(parent)).children:
+            await _cancel_child(logs, run_id, parent)
 
 
 async def cancel_children(logs: RunLogs, parent: RunState) -> None:
     """Cancel the child runs of a run that is about to end, unless another run waits for them.
 
-    `ChildRuns` cancels the children that have not been created yet.
+    A child may not exist yet. The parent is therefore marked as ending before it looks for its
+    children, and a child's owner calls `cancel_if_abandoned` after the child exists. In any order
+    of these operations, at least one side finds the other.
 
     Raises:
         StoreUnavailable: The store cannot be reached, so the parent must not end yet.
@@ -342,8 +360,8 @@ async def cancel_children(logs: RunLogs, parent: RunState) -> None:
 
     async def cancel(run_id: str) -> None:
         try:
-            if not await has_other_parent(logs, run_id, parent.run_id):
-                await push(logs, run_id, cancel_command(by_parent=True), wakes_parent=False)
+            with contextlib.suppress(RunNotFound):
+                await _cancel_child(logs, run_id, parent.run_id)
         except (StoreUnavailable, StoreFull):
             raise
         except AgentRaftError as error:
@@ -354,7 +372,10 @@ async def cancel_children(logs: RunLogs, parent: RunState) -> None:
                 extra={"run_id": run_id},
             )
 
-    await asyncio.gather(*map(cancel, parent.children))
+    if parent.children:
+        mark = Command(uuid.uuid4().hex, msgspec.msgpack.encode(_Body(_ENDING, by_parent=True)))
+        await push(logs, parent.run_id, mark, wakes_parent=False)
+        await asyncio.gather(*map(cancel, parent.children))
 
 
 async def end_unattended(

@@ -33,7 +33,7 @@ from agentraft_ray._protocol.records import (
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._runtime.append_queue import AppendQueue
 from agentraft_ray._runtime.command_queue import QueueReader
-from agentraft_ray._runtime.commands import command_event, wake_parent
+from agentraft_ray._runtime.commands import cancel_if_abandoned, command_event, wake_parent
 from agentraft_ray._runtime.compiled_pipeline import HostedPipeline
 from agentraft_ray._runtime.lease import Owner
 from agentraft_ray._runtime.log_watcher import Condition, LogWatcher
@@ -439,6 +439,11 @@ class RunManager(Generic[P]):
         )
         run.commits, run.lapses = commits, self.owner.lapses
         self._queue.start()
+        # A user may retry a child after its parent has ended.
+        if (parent := state.task.parent) and not state.was_reopened:
+            self.spawn(
+                self._through_outages(partial(cancel_if_abandoned, self.logs, run.run_id, parent))
+            )
         return run
 
     def _new_commits(self) -> Commits | None:

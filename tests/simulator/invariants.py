@@ -280,17 +280,17 @@ def outcome_is_justified(log: LogModel, record: Record, tally: Tally) -> str | N
 
 
 def ends_after_its_children(log: LogModel, record: Record, tally: Tally) -> str | None:
-    """Check that a run cancels its children before it ends, so that a crash leaves no orphans."""
+    """Check that a run cancels its children before it ends, so that a crash leaves no orphans.
+
+    A child that is created after the run was marked as ending is cancelled by its own owner.
+    """
     if not isinstance(record, RunFinished):
         return None
     cancelled_runs = {
         run for (run, _), command in tally.commands.items() if command.kind == "cancel"
     }
-    return (
-        f"the run ends without cancelling its children {sorted(log.children - cancelled_runs)}"
-        if log.children - cancelled_runs
-        else None
-    )
+    left = (log.children & tally.existing_at_end.get(log.run, log.children)) - cancelled_runs
+    return f"the run ends without cancelling its children {sorted(left)}" if left else None
 
 
 def effects_are_awaited(log: LogModel, record: Record, tally: Tally) -> str | None:

@@ -274,6 +274,8 @@ class Operators:
         if is_new and (run, command.id) in world.tally.commands and world.checkers.failovers:
             world.tally.repeated_commands.add((run, command.id))
         world.tally.commands[run, command.id] = event
+        if is_new and event.kind == "ending":
+            world.tally.existing_at_end[run] = set(world.store.table.runs)
         if is_new:
             world.note("command", run, event)
             world.seen[f"command {event.kind}"] += 1

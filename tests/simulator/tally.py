@@ -106,6 +106,8 @@ class Tally:
     commands: dict[tuple[str, str], CommandReceived] = field(default_factory=dict)
     # The commands that a store accepted again after losing them.
     repeated_commands: set[tuple[str, str]] = field(default_factory=set)
+    # For each run, the runs that existed when it was last marked as ending.
+    existing_at_end: dict[str, set[str]] = field(default_factory=dict)
     permits: dict[int, Permit] = field(default_factory=dict)  # granted and not settled, by number
     # By run and effect id.
     effects: dict[tuple[str, bytes], EffectInFlight] = field(default_factory=dict)

@@ -21,9 +21,12 @@ from agentraft_ray import (
     Task,
     wrap,
 )
-from agentraft_ray.checkpoint.base import Command
+from agentraft_ray._runtime.commands import command_event
+from agentraft_ray.checkpoint.base import Answer, AppendEntry, Command
+from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.client import Client
 from agentraft_ray.errors import NonRetryableError, StoreUnavailable
+from agentraft_ray.testing.store_conformance import until
 from tests.runtime.journal.helpers import (
     TASK,
     Service,
@@ -118,7 +121,7 @@ async def test_cancelling_parent_through_its_owner_ends_waiting_child() -> None:
     class SlowPush(InMemoryCheckpointStore):
         async def push_command(self, run_id: str, command: Command) -> bool:
             is_pushed = await super().push_command(run_id, command)
-            if run_id == TASK.id:
+            if run_id == TASK.id and command_event(run_id, command, NoCipher()).kind == "cancel":
                 await asyncio.wait_for(handle.result(), 60)
             return is_pushed
 
@@ -410,3 +413,75 @@ async def test_answer_to_child_of_original_run_wakes_the_fork(
             fork if is_origin_cancelled else TASK.id
         )
         assert (await coordinator.resume(fork)).output == "bought oak"
+
+
+class LateChildStore(InMemoryCheckpointStore):
+    """A store that creates a child between its parent's search for it and its parent's end."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.is_requested, self.is_ending, self.may_end = (asyncio.Event() for _ in range(3))
+        self.child = ""
+
+    def append_now(self, entries: Any) -> None:
+        return None
+
+    async def admit_many(self, admissions: Any) -> Any:
+        if admissions[0].run_id != TASK.id:
+            self.child = admissions[0].run_id
+            self.is_requested.set()
+            await self.is_ending.wait()
+        return await super().admit_many(admissions)
+
+    async def append(self, entry: AppendEntry) -> Answer:
+        if entry.run_id == TASK.id and entry.status == "finished":
+            self.is_ending.set()
+            await self.may_end.wait()
+        return await super().append(entry)
+
+    async def child_is_cancelled(self) -> bool:
+        return self.child in self.table.runs and self.table.runs[self.child].outcome == "cancelled"
+
+
+@pytest.mark.parametrize("outcome", ["succeeded", "failed"])
+async def test_child_created_just_before_its_parent_ends_is_cancelled(outcome: str) -> None:
+    store = LateChildStore()
+
+    async def abandon(ctx: StepContext) -> str:
+        call = asyncio.ensure_future(furnish(ctx))
+        await store.is_requested.wait()
+        call.cancel()
+        if outcome == "failed":
+            raise NonRetryableError("no budget")
+        return "no desk"
+
+    async with coordinator_for(abandon, store=store) as coordinator:
+        run = await coordinator.submit(TASK)
+        try:
+            await until(store.child_is_cancelled, "the child to be cancelled")
+        finally:
+            store.may_end.set()
+        assert (await run.result()).status == outcome
+
+
+async def test_next_owner_cancels_a_child_whose_parent_has_ended() -> None:
+    class Deaf(InMemoryCheckpointStore):
+        is_deaf = True
+
+        async def push_command(self, run_id: str, command: Command) -> bool:
+            is_lost = self.is_deaf and run_id != TASK.id
+            return is_lost or await super().push_command(run_id, command)
+
+    store = Deaf()
+    async with coordinator_for(furnish, store=store) as coordinator:
+        await coordinator.run(TASK)
+        child = await waiting_child(coordinator)
+        await coordinator.cancel(TASK.id)
+    store.is_deaf = False
+    async with wrap(PURCHASE, store=store, verifier=RulesVerifier()) as coordinator:
+        assert not await coordinator.has_ended(child)
+        assert (await coordinator.resume(child)).status == "cancelled"
+        # An explicit retry of the child is not cancelled again.
+        assert (await coordinator.retry(child)).is_parked
+        await coordinator.answer(child, "oak")
+        assert (await coordinator.resume(child)).output == "bought oak"
