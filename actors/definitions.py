@@ -28,7 +28,7 @@ from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline import Pipeline
 from agentraft_ray.verifier.base import Verifier
 
-__all__ = ["definition_of", "load_compiled", "pickled"]
+__all__ = ["PickledDefinition", "definition_of", "load_compiled", "pickled"]
 
 _IDENTITIES: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
 _STRUCTS: WeakValueDictionary[str, Any] = WeakValueDictionary()
@@ -197,6 +197,16 @@ def _add_methods(kind: Any, methods: dict[str, Any]) -> None:
         setattr(kind, name, value)
 
 
+class PickledDefinition(Definition, frozen=True):
+    """A definition that a program sends to the actors of its cluster. It is never stored.
+
+    Attributes:
+        value: A pickled dict of the objects that have no import path, or b"".
+    """
+
+    value: bytes = b""
+
+
 def definition_of(
     pipeline: Pipeline | str, verifier: Verifier | str | None, settings: RunSettings
 ) -> Definition:
@@ -229,20 +239,24 @@ def definition_of(
     encodable = with_redact_path(settings, modules)
     if encodable is None:
         by_value["redact"], encodable = settings.redact, replace(settings, redact=None)
-    return Definition(
-        pipeline_path, verifier_path, encodable, _pickled(by_value, found.name) if by_value else b""
-    )
+    if by_value:
+        return PickledDefinition(
+            pipeline_path, verifier_path, encodable, _pickled(by_value, found.name)
+        )
+    return Definition(pipeline_path, verifier_path, encodable)
 
 
 def load_compiled(data: bytes) -> CompiledPipeline:
     """Load and compile an encoded definition in this process.
+
+    This may unpickle `data`. For a stored definition, encode the result of `definition_in`.
 
     Raises:
         InvalidConfig: The pipeline or verifier cannot be imported or unpickled.
         InvalidPipeline: The pipeline does not compile.
         VerifierUnavailable: The verifier cannot be used in this process.
     """
-    definition: Definition = decode(data, Definition)
+    definition: PickledDefinition = decode(data, PickledDefinition)
     by_value = _unpickled(definition.value) if definition.value else {}
     pipeline = by_value.get("pipeline") or import_object(definition.pipeline)
     verifier = by_value.get("verifier")

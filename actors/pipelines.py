@@ -14,11 +14,11 @@ from weakref import WeakValueDictionary
 
 from agentraft_ray._protocol.plan import Plan
 from agentraft_ray._runtime.compiled_pipeline import HostedPipeline
-from agentraft_ray._runtime.definitions import Definition, definition_in, document_name
+from agentraft_ray._runtime.definitions import definition_in, document_name
 from agentraft_ray._runtime.run_log import changed_between
 from agentraft_ray._util.blocking import runtime_threads
-from agentraft_ray.actors.definitions import load_compiled
-from agentraft_ray.actors.rpc.messages import Loaded, decode
+from agentraft_ray.actors.definitions import PickledDefinition, load_compiled
+from agentraft_ray.actors.rpc.messages import Loaded, decode, encode
 from agentraft_ray.actors.rpc.names import group_of
 from agentraft_ray.actors.rpc.peer import Peer, PeerLost
 from agentraft_ray.actors.rpc.timings import Timings
@@ -195,7 +195,10 @@ class LoadedPipelines:
         Raises:
             StoreError: The definition could not be saved.
         """
-        if hosted.identity not in self._known and _decoded(hosted.definition).is_by_path:
+        if (
+            hosted.identity not in self._known
+            and not decode(hosted.definition, PickledDefinition).value
+        ):
             await self._store.put_document(document_name(hosted.fingerprint), hosted.definition)
         self._add(hosted)
 
@@ -211,16 +214,16 @@ class LoadedPipelines:
         found = self.latest(fingerprint)
         if found is not None:
             return found
-        definition = await definition_in(self._store, admitted)
+        definition = await definition_in(self._store, fingerprint)
         if definition is None:
             raise FingerprintMismatch(
                 "The run's pipeline has no import path and is no longer loaded on the cluster. "
                 "Submit the run again from a program that has the pipeline, or move the pipeline "
                 "into a module and refer to it as 'package.module:attribute'."
             )
-        path = _decoded(definition).pipeline
+        path = definition.pipeline
         try:
-            hosted = await runtime_threads.run(LoadedPipeline, definition)
+            hosted = await runtime_threads.run(LoadedPipeline, encode(definition))
         except AgentRaftError:
             raise
         except Exception as error:
@@ -254,8 +257,3 @@ class LoadedPipelines:
 
 def _nothing(hosted: LoadedPipeline) -> None:
     """Do nothing. This is the default `on_loaded` hook."""
-
-
-def _decoded(definition: bytes) -> Definition:
-    decoded: Definition = decode(definition, Definition)
-    return decoded

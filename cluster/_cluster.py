@@ -457,7 +457,9 @@ class Cluster(ClusterClient):
 
     async def _coordinator_of(self, run_id: str) -> Coordinator:
         plan = await RunLogs(self._store, self._cipher).admitted_plan(run_id)
-        known = self._definitions.get(plan.fingerprint) or await definition_in(self._store, plan)
+        known = self._definitions.get(plan.fingerprint)
+        if known is None and (stored := await definition_in(self._store, plan.fingerprint)):
+            known = encode(stored)
         if known is None:
             raise FingerprintMismatch(
                 f"The pipeline of run {run_id} has no import path, so this program cannot load "

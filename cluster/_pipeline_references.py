@@ -15,7 +15,7 @@ from agentraft_ray._runtime.definitions import Definition, definition_in, docume
 from agentraft_ray._runtime.rate_limits import checked_rate_limits
 from agentraft_ray._runtime.run_log import RunLogs, changed_between
 from agentraft_ray.actors.definitions import definition_of, load_compiled
-from agentraft_ray.actors.rpc.messages import decode, encode
+from agentraft_ray.actors.rpc.messages import encode
 from agentraft_ray.checkpoint.base import RunStore
 from agentraft_ray.checkpoint.encryption import Cipher
 from agentraft_ray.errors import FingerprintMismatch, InvalidConfig
@@ -59,7 +59,7 @@ def load_reference(
         InvalidPipeline: The pipeline does not compile.
         VerifierUnavailable: The verifier cannot be used in this process.
     """
-    return _loaded(encode(definition_of(path, verifier or None, settings or RunSettings())))
+    return _loaded(definition_of(path, verifier or None, settings or RunSettings()))
 
 
 async def keep(store: RunStore, known: PipelineReference) -> None:
@@ -83,9 +83,9 @@ async def reference_of_run(
     """
     logs = RunLogs(store, cipher)
     admitted = await logs.admitted_plan(run_id)
-    data = await definition_in(store, admitted)
+    stored = await definition_in(store, admitted.fingerprint)
     try:
-        found = _recorded(run_id, data)
+        found = _recorded(run_id, stored)
     except (FingerprintMismatch, InvalidConfig):
         for other in others:
             if other.fingerprint == admitted.fingerprint:
@@ -146,7 +146,7 @@ def with_settings(base: RunSettings, given: Mapping[str, Any]) -> RunSettings:
     return replace(base, **changes)
 
 
-def _recorded(run_id: str, definition: bytes | None) -> PipelineReference:
+def _recorded(run_id: str, definition: Definition | None) -> PipelineReference:
     if definition is None:
         raise FingerprintMismatch(
             f"The pipeline of run {run_id} is not recorded in the store or in [serve.pipelines] "
@@ -156,8 +156,6 @@ def _recorded(run_id: str, definition: bytes | None) -> PipelineReference:
     return _loaded(definition)
 
 
-def _loaded(definition: bytes) -> PipelineReference:
-    decoded: Definition = decode(definition, Definition)
-    return PipelineReference(
-        decoded.pipeline, decoded.verifier, definition, load_compiled(definition)
-    )
+def _loaded(definition: Definition) -> PipelineReference:
+    data = encode(definition)
+    return PipelineReference(definition.pipeline, definition.verifier, data, load_compiled(data))

@@ -30,7 +30,9 @@ __all__ = [
 
 
 class Definition(msgspec.Struct, frozen=True, array_like=True):
-    """A serializable description of a wrapped pipeline.
+    """The import paths and settings of a wrapped pipeline.
+
+    Definitions are read from the store, so this type must never have a field that holds code.
 
     If it specifies no verifier, each process chooses the default as `wrap` does. Processes that
     choose differently get different fingerprints.
@@ -39,18 +41,11 @@ class Definition(msgspec.Struct, frozen=True, array_like=True):
         pipeline: The pipeline's import path, or "" if it has none.
         verifier: The verifier's import path, or "" if it has none.
         settings: The settings of `wrap`.
-        value: A pickled dict with the "pipeline" or "verifier" that has no path, or b"".
     """
 
     pipeline: str
     verifier: str
     settings: RunSettings
-    value: bytes = b""
-
-    @property
-    def is_by_path(self) -> bool:
-        """Whether the definition consists only of import paths, so any cluster can load it."""
-        return not self.value
 
 
 def document_name(fingerprint: bytes) -> str:
@@ -58,9 +53,17 @@ def document_name(fingerprint: bytes) -> str:
     return f"definition:{fingerprint.hex()}"
 
 
-async def definition_in(store: RunStore, plan: Plan) -> bytes | None:
-    """Return the stored definition of a plan's pipeline, or None. May raise StoreError."""
-    return await store.document(document_name(plan.fingerprint))
+async def definition_in(store: RunStore, fingerprint: bytes) -> Definition | None:
+    """Return a pipeline's stored definition, or None if it is missing or invalid.
+
+    Raises:
+        StoreError: The store cannot be read.
+    """
+    data = await store.document(document_name(fingerprint))
+    try:
+        return None if data is None else msgspec.msgpack.decode(data, type=Definition)
+    except msgspec.DecodeError:
+        return None
 
 
 def step_modules(pipeline: Pipeline) -> list[str]:
@@ -84,9 +87,7 @@ def with_redact_path(settings: RunSettings, modules: list[str]) -> RunSettings |
 def importable_part(compiled: CompiledPipeline) -> Definition:
     """Return a definition with only the pipeline's settings and known import paths."""
     if compiled.definition:
-        return msgspec.structs.replace(
-            msgspec.msgpack.decode(compiled.definition, type=Definition), value=b""
-        )
+        return msgspec.msgpack.decode(compiled.definition, type=Definition)
     modules = application_modules(step_modules(compiled.pipeline))
     settings = with_redact_path(compiled.settings, modules) or replace(
         compiled.settings, redact=None
@@ -119,7 +120,7 @@ class DefinitionRecorder:
         if self._is_done:
             return
         definition = self._definition()
-        if definition is not None and await definition_in(store, self._plan) is None:
+        if definition is not None and await definition_in(store, self._plan.fingerprint) is None:
             # Ignore a full store, so that its runs can still be read.
             with contextlib.suppress(StoreFull):
                 await store.put_document(

@@ -68,10 +68,7 @@ class LoggedCheckpointStore(CheckpointStore, RunStore):
         """
         texts = await self._saved_texts(check_run_id(task_id))
         if texts:
-            plain = [
-                text if text[:1] == b"{" else self._cipher.decrypt_blob(task_id, _CHECKPOINT, text)
-                for text in texts
-            ]
+            plain = [self._cipher.decrypt_blob(task_id, _CHECKPOINT, text) for text in texts]
             return [Checkpoint.from_dict(json.loads(text)) for text in plain]
         return await read_checkpoints(self, self._cipher, task_id)
 
@@ -111,6 +108,8 @@ class LoggedCheckpointStore(CheckpointStore, RunStore):
     async def document(self, name: str) -> bytes | None:
         """Return the decrypted content of a document, or None if it does not exist.
 
+        With a key, plain documents are ignored, because they can be written without the key.
+
         Args:
             name: The name of the document.
         """
@@ -120,17 +119,16 @@ class LoggedCheckpointStore(CheckpointStore, RunStore):
                 stored = await self._document(_ENCRYPTED + blob_name.hex())
                 if stored is not None:
                     return self._decrypt_document(_ENCRYPTED + blob_name.hex(), stored)[1]
-        return await self._document(name)  # The document may have been written without encryption.
+            return None
+        return await self._document(name)
 
     async def documents(self) -> dict[str, bytes]:
-        """Return all documents by name. Without a key, encrypted documents are omitted."""
+        """Return the documents by name: the encrypted ones with a key, and else the plain ones."""
         found = await self._documents()
         encrypted = {name: found.pop(name) for name in list(found) if name.startswith(_ENCRYPTED)}
-        return found | dict(
-            self._decrypt_document(*item)
-            for item in encrypted.items()
-            if isinstance(self._cipher, EncryptingCipher)
-        )
+        if isinstance(self._cipher, EncryptingCipher):
+            return dict(self._decrypt_document(*item) for item in encrypted.items())
+        return found
 
     @property
     def _cipher(self) -> Cipher:

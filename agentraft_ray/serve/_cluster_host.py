@@ -99,7 +99,7 @@ class ClusterHost:
         """Resume a run on the cluster."""
         plan = await self._client.logs.admitted_plan(run_id)
         # A run that a script started may have no stored definition, which the cluster needs.
-        if await definition_in(self._client.store, plan) is None:
+        if await definition_in(self._client.store, plan.fingerprint) is None:
             for known in self._coordinators.values():
                 if known.compiled.plan.fingerprint == plan.fingerprint:
                     await self._client.store.put_document(

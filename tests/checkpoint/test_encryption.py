@@ -111,23 +111,32 @@ async def test_approve_and_cancel_require_the_key() -> None:
 
 async def test_documents_and_manual_checkpoints_are_encrypted() -> None:
     store = InMemoryCheckpointStore(limits=QUICK)
-    before = Checkpoint("by-hand", 0, "first", "written without a key", 1)
-    await store.save(before)
-    await store.put_document("definition:old", b"plain")
     store.own_cipher = EncryptingCipher(KEY)
     after = Checkpoint("by-hand", 1, "second", "the merger", 1)
     await store.save(after)
     await store.put_document("definition:new", b"the merger")
-    assert await store.history("by-hand") == [before, after]
-    assert [
-        await store.document(name) for name in ("definition:old", "definition:new", "none")
-    ] == [b"plain", b"the merger", None]
-    assert await store.documents() == {"definition:old": b"plain", "definition:new": b"the merger"}
+    assert await store.history("by-hand") == [after]
+    assert [await store.document(name) for name in ("definition:new", "none")] == [
+        b"the merger",
+        None,
+    ]
+    assert await store.documents() == {"definition:new": b"the merger"}
     left = repr((store.table.documents, store._saved))
     assert "merger" not in left
     assert "definition:new" not in left
     store.own_cipher = EncryptingCipher([bytes(32), KEY])  # Rotate to a new key.
     assert await store.document("definition:new") == b"the merger"
+
+
+async def test_plain_data_is_not_accepted_when_a_key_is_set() -> None:
+    store = InMemoryCheckpointStore(limits=QUICK)
+    await store.save(Checkpoint("by-hand", 0, "first", "written without a key", 1))
+    await store.put_document("definition:old", b"plain")
+    store.own_cipher = EncryptingCipher(KEY)
+    assert await store.document("definition:old") is None
+    assert await store.documents() == {}
+    with pytest.raises(LogCorrupted, match="is not encrypted"):
+        await store.history("by-hand")
 
 
 async def test_encrypted_run_from_first_release_can_resume() -> None:

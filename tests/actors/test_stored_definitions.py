@@ -1,0 +1,50 @@
+"""Tests that a definition from the store supplies only import paths and settings."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+
+import pytest
+from msgspec import msgpack
+
+from agentraft_ray import InMemoryCheckpointStore, Pipeline, Step, Task, wrap
+from agentraft_ray.actors.pipelines import LoadedPipelines
+from agentraft_ray.checkpoint.encryption import NoCipher
+from agentraft_ray.client import Client
+from agentraft_ray.cluster._pipeline_references import reference_of_run
+from agentraft_ray.errors import FingerprintMismatch
+
+PIPELINE = Pipeline([Step("reply", lambda ctx: "On its way.")])
+Load = Callable[[InMemoryCheckpointStore], Awaitable[Pipeline]]
+
+
+async def from_command_line(store: InMemoryCheckpointStore) -> Pipeline:
+    return (await reference_of_run(store, NoCipher(), "r")).compiled.pipeline
+
+
+async def from_coordinator(store: InMemoryCheckpointStore) -> Pipeline:
+    plan = await Client(store).logs.admitted_plan("r")
+    return (await LoadedPipelines(store).find(plan)).compiled.pipeline
+
+
+pytestmark = pytest.mark.parametrize("load", [from_command_line, from_coordinator])
+
+
+async def store_with(definition: bytes) -> InMemoryCheckpointStore:
+    store = InMemoryCheckpointStore()
+    async with wrap(PIPELINE, store=store) as coordinator:
+        await coordinator.run(Task("Reply", id="r"))
+    await store.put_document(
+        f"definition:{coordinator.compiled.plan.fingerprint.hex()}", definition
+    )
+    return store
+
+
+async def test_stored_bytes_are_never_unpickled(load: Load) -> None:
+    definition = msgpack.encode([f"{__name__}:PIPELINE", "", {}, b"unpickling this would raise"])
+    assert await load(await store_with(definition)) is PIPELINE
+
+
+async def test_damaged_definition_counts_as_missing(load: Load) -> None:
+    with pytest.raises(FingerprintMismatch, match="package.module:attribute"):
+        await load(await store_with(b"damaged"))
