@@ -170,7 +170,7 @@ class ArchiveFiles:
     def delete_expired(self, now_s: float) -> None:
         """Delete the files whose retention has passed, even if no store refers to them."""
         for file in self.location.files(self.folder):
-            base = file.name.rpartition("/")[2]
+            base = file.name.removeprefix(f"{self.folder}/").removeprefix("_index/")
             match = _NAME.fullmatch(base.removesuffix(".parquet"))
             if (
                 int(match[1]) < now_s

@@ -70,7 +70,7 @@ def archive_settings(
         return ArchiveSettings(
             open_location(archive), True, True, limits.archive_retention_s or _NAMED_RETENTION_S
         )
-    location = None if data_directory is None else open_location(data_directory / "archive")
+    location = _default_location(data_directory)
     if archive != "off" and limits.archive_retention_s:
         if location is None:
             raise InvalidConfig(
@@ -81,6 +81,10 @@ def archive_settings(
     if archive == "off" or location is None or missing_modules("archive"):
         return ArchiveSettings(location, False, False, limits.retention_s)
     return ArchiveSettings(location, False, True, limits.archive_retention_s or limits.retention_s)
+
+
+def _default_location(data_directory: Path | None) -> Location | None:
+    return None if data_directory is None else open_location(data_directory / "archive")
 
 
 def limits_for_writes(settings: ArchiveSettings, limits: Limits) -> Limits:
@@ -100,9 +104,16 @@ class ArchivedRuns:
     that are not coroutines block, so call them through `run`.
     """
 
-    def __init__(self, calls: ServerCalls, keys: Keys, location: Location | None) -> None:
+    def __init__(
+        self, calls: ServerCalls, keys: Keys, location: Location | None, data_directory: Path | None
+    ) -> None:
         self.catalog = Catalog(calls, keys)
         self.own_files = None if location is None else ArchiveFiles(location, keys.prefix)
+        self._deletable = {
+            own.url: ArchiveFiles(own, keys.prefix)
+            for own in (location, _default_location(data_directory))
+            if own is not None
+        }
         self._calls = calls
         self._keys = keys
         self.files_at = lru_cache(_CACHED_LOCATIONS)(
@@ -252,12 +263,25 @@ class ArchivedRuns:
         """Return the row index of an archive file."""
         return self._open(name)[1]
 
-    def delete(self, name: str) -> None:
-        """Delete an archive file if it exists."""
-        with contextlib.suppress(ArchiveFileMissing):
-            files = self._open(name)[0]
-            with _reading(files, name):
+    def delete(self, name: str, url: str) -> bool:
+        """Delete a file from the configured archive and from the embedded store's own archive.
+
+        The file is never deleted from another location, because the catalog of a restored backup
+        points to the files of the original store.
+
+        Args:
+            name: The name of the file.
+            url: The location that the catalog records for the file.
+
+        Returns:
+            False if the file remains in another location.
+        """
+        is_deleted = url in self._deletable
+        for files in self._deletable.values():
+            with contextlib.suppress(ArchiveFileMissing), _reading(files, name):
+                is_deleted = is_deleted or files.exists(name)
                 files.delete(name)
+        return is_deleted
 
     def _row(self, pointer: ArchivePointer) -> IndexRow:
         return self.index(pointer.file).rows[pointer.row]

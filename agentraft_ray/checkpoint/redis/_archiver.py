@@ -104,6 +104,8 @@ class Archiver:
         self._settings = settings
         self._lock_s = lock_s
         self._too_large = ThrottledWarning()
+        self._not_deleted = ThrottledWarning()
+        self._foreign: set[str] = set()  # The files that this archiver must not delete.
 
     @property
     def files(self) -> ArchiveFiles:
@@ -366,17 +368,33 @@ class Archiver:
                 # Delete a file of the default archive here, because that archive may no longer be
                 # in use.
                 if file.entry is not None and not file.entry.is_named:
-                    await self._archived.run(self._archived.delete, file.name)
+                    await self._archived.run(self._archived.delete, file.name, file.entry.url)
                 await self._catalog.forget(file)
         await runtime_threads.run(self.files.delete_expired, survey.now_s)
         await self.delete_withdrawn()
 
     async def delete_withdrawn(self) -> None:
-        """Delete the files whose runs were all retried or deleted."""
-        for file, _ in (await self._catalog.survey()).published():
-            if not file.counts["finished"] and not await self._is_referenced(file):
-                await self._archived.run(self._archived.delete, file.name)
+        """Delete the files whose runs were all retried or deleted.
+
+        A file in another location stays in the catalog, for a process that archives there.
+        """
+        for file, entry in (await self._catalog.survey()).published():
+            if (
+                file.counts["finished"]
+                or file.name in self._foreign
+                or await self._is_referenced(file)
+            ):
+                continue
+            if await self._archived.run(self._archived.delete, file.name, entry.url):
                 await self._catalog.forget(file)
+            else:
+                self._foreign.add(file.name)
+                self._not_deleted.log(
+                    "Files of deleted runs remain in %s, which is not the configured archive. If "
+                    "that location belongs to this store, set archive to it and run "
+                    "`agentraft archive`.",
+                    entry.url,
+                )
 
     async def _is_referenced(self, file: CatalogFile) -> bool:
         """Return True if a run's metadata on the server may still point to this archive file.

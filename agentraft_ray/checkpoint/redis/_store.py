@@ -304,14 +304,13 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         address = ServerAddress(
             url, parse_durability(durability), max_connections, timeout_s, options, server
         )
-        self.archive = archive_settings(
-            archive, server.directory if isinstance(server, EmbeddedServer) else None, self.limits
-        )
+        directory = server.directory if isinstance(server, EmbeddedServer) else None
+        self.archive = archive_settings(archive, directory, self.limits)
         self._calls = calls = ServerCalls(
             address, self.keys, limits_for_writes(self.archive, self.limits)
         )
         self._index = RunIndex(calls, self.keys, self.metas)
-        self._archived = ArchivedRuns(calls, self.keys, self.archive.location)
+        self._archived = ArchivedRuns(calls, self.keys, self.archive.location, directory)
         self._archiver = Archiver(
             calls, self.keys, self._archived, self.metas, self.archive, self.limits.lease_ttl_s
         )

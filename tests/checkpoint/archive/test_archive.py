@@ -570,6 +570,49 @@ async def test_prune_deletes_a_file_with_its_last_run(
     assert [path for path in (tmp_path / "archive").rglob("*") if path.is_file()] == []
 
 
+@pytest.mark.parametrize("archive", ["elsewhere", "off", None])
+async def test_prune_leaves_a_file_to_the_owner_of_its_location(
+    open_store: Open, tmp_path: Path, archive: str | None, caplog: pytest.LogCaptureFixture
+) -> None:
+    await finish(owner := open_store(), "good")
+    await owner.archive_finished()
+    other = open_store(archive=tmp_path / archive if archive == "elsewhere" else archive)
+    assert (await Client(other).prune()).run_ids == ("good",)
+    assert rows(tmp_path / "archive") == ["good"]
+    assert str(tmp_path / "archive") in caplog.text
+    await owner.archive_finished()
+    assert rows(tmp_path / "archive") == []
+
+
+@pytest.mark.parametrize("copies_archive", [False, True])
+async def test_restored_copy_deletes_only_its_own_files(
+    tmp_path: Path, copies_archive: bool
+) -> None:
+    original, copy = tmp_path / "original", tmp_path / "copy"
+    async with wrap(PIPELINE, store=original) as runner:
+        await runner.run(task("good"))
+        await runner.client.archive()
+    skipped = ["*.sock"] if copies_archive else ["*.sock", "archive"]
+    shutil.copytree(original, copy, ignore=shutil.ignore_patterns(*skipped))
+    async with wrap(PIPELINE, store=copy, archive=tmp_path / "new") as runner:
+        assert (await runner.result("good")).success
+        assert (await runner.client.prune()).runs == 1
+        await runner.client.archive()
+    assert (rows(original / "archive"), rows(copy / "archive")) == (["good"], [])
+
+
+async def test_expiry_keeps_copies_in_other_folders(
+    store: RedisCheckpointStore, tmp_path: Path
+) -> None:
+    await finish(store, "good")
+    await store.archive_finished()
+    [file] = (tmp_path / "archive").rglob("*.parquet")
+    (file.parent / "legal-hold").mkdir()
+    copy = Path(shutil.copy(file, file.parent / "legal-hold"))
+    store._archiver.files.delete_expired(expiry_of(file.stem) + 1)
+    assert [path for path in file.parent.rglob("*") if path.is_file()] == [copy]
+
+
 async def test_archived_runs_expire_after_retention(
     server: TestServer, open_store: Open, tmp_path: Path
 ) -> None:
