@@ -311,10 +311,6 @@ class _Job:
         **source: Any,
     ) -> int:
         """Call `start` with the batch, print the result, and return the exit code."""
-        from agentraft_ray.batch._export import check_destination  # noqa: PLC0415 - slow import
-
-        if self._output is not None:
-            check_destination(self._output, source.get("rows"))
         # A console script does not have the working directory on its path.
         sys.path.insert(0, str(Path.cwd()))
         with (
@@ -325,6 +321,10 @@ class _Job:
             self._coordinator(pipeline) as coordinator,
         ):
             opened = coordinator.batch(name=self._name, **source, **self._limits).aio
+            if self._output is not None:
+                coordinator.connection.block_on(
+                    opened.check_export(self._output), may_block_loop=False
+                )
             try:
                 (status, causes), is_interrupted = (
                     coordinator.connection.block_on(self._run(opened, start), may_block_loop=False),
@@ -438,7 +438,7 @@ class _Job:
 
     async def _last_definition(self, client: Client) -> Definition | None:
         """Return the settings of the batch's last run, and its import paths if they are known."""
-        from agentraft_ray._runtime.definitions import Definition, document_name  # noqa: PLC0415
+        from agentraft_ray._runtime.definitions import Definition, definition_in  # noqa: PLC0415
         from agentraft_ray.actors.rpc.messages import decode  # noqa: PLC0415
 
         head = await BatchTable(client.logs, self._name).head()
@@ -447,11 +447,9 @@ class _Job:
         own: Definition = decode(head.definition, Definition)
         # All pipelines with this fingerprint share one stored definition. It exists only if their
         # verifier can be imported.
-        if (shared := await client.store.document(document_name(head.fingerprint))) is None:
+        if (shared := await definition_in(client.store, head.fingerprint)) is None:
             return Definition("", own.verifier, own.settings)
-        return Definition(
-            own.pipeline, own.verifier or decode(shared, Definition).verifier, own.settings
-        )
+        return Definition(own.pipeline, own.verifier or shared.verifier, own.settings)
 
 
 class _FirstWarnings(logging.Handler):

@@ -213,6 +213,7 @@ class _S3Prefix(Location):
                 "NoSuchKey": FileNotFoundError,
                 "PreconditionFailed": FileExistsError,
                 "AccessDenied": PermissionError,
+                "InvalidRange": EOFError,
             }
             raise kinds.get(error.response.get("Error", {}).get("Code"), OSError)(
                 f"{self.url}/{name}: {error}"
@@ -239,12 +240,10 @@ class _S3Prefix(Location):
             return b""
         last = "" if length is None else start + length - 1
         span = {"Range": f"bytes={start}-{last}"} if start or length else {}
-        with self._calling(name) as client:
-            return bytes(
-                client.get_object(Bucket=self._bucket, Key=self._prefix + name, **span)[
-                    "Body"
-                ].read()
-            )
+        with contextlib.suppress(EOFError), self._calling(name) as client:
+            response = client.get_object(Bucket=self._bucket, Key=self._prefix + name, **span)
+            return bytes(response["Body"].read())
+        return b""  # S3 rejects a range that starts at the end, even for an empty object.
 
     def delete(self, name: str) -> None:
         with self._calling(name) as client:

@@ -36,7 +36,7 @@ from agentraft_ray._util.extras import importing_extra, require_extra
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray.batch._display import batch_html
 from agentraft_ray.batch._driver import BatchDriver
-from agentraft_ray.batch._export import Exporter, check_destination
+from agentraft_ray.batch._export import Exporter, check_destination, input_urls
 from agentraft_ray.batch._input import BatchInput, RowReader, key_of, text_of_id
 from agentraft_ray.batch._limits import LAST_FAILURE, pause, unpause
 from agentraft_ray.batch._outcomes import FINISHED, read_output, refresh
@@ -76,6 +76,7 @@ _log = logging.getLogger("agentraft_ray")
 T = TypeVar("T")
 Params = ParamSpec("Params")
 
+_MAX_INPUTS = 32  # The number of input locations that a batch remembers.
 # The number of driver leases that are checked to find out whether a batch is running.
 _MAX_DRIVERS = 8
 _MAX_DECISIONS = 32  # The number of concurrent approvals or cancellations.
@@ -189,7 +190,7 @@ class AsyncBatch:
                 available.
         """
         if output is not None:
-            check_destination(output, self._source)
+            await self.check_export(output)
         if self._is_consumed:
             raise InvalidConfig(
                 "The input iterator of this batch is already partly consumed. Create the batch "
@@ -374,6 +375,7 @@ class AsyncBatch:
 
             def start(head: Head) -> None:
                 self._configure(head, runner)
+                head.inputs = tuple(dict.fromkeys(input_urls(source) + head.inputs))[:_MAX_INPUTS]
                 head.drivers = (*head.drivers, owner.id)[-_MAX_DRIVERS:]
                 if not is_driven:
                     head.started = (time.time(), head.ended)
@@ -639,6 +641,13 @@ class AsyncBatch:
 
         return await self._call(read)
 
+    async def check_export(self, destination: str | os.PathLike[str]) -> None:
+        """Raise InvalidConfig if `export` would reject a destination, without writing anything."""
+        inputs = input_urls(self._source)
+        with contextlib.suppress(BatchNotFound):
+            inputs += (await self._call(BatchTable.head)).inputs
+        await runtime_threads.run(check_destination, destination, self.name, inputs)
+
     async def export(
         self, destination: str | os.PathLike[str], **filters: Unpack[RowFilter]
     ) -> int:
@@ -653,15 +662,15 @@ class AsyncBatch:
             The number of rows.
 
         Raises:
-            InvalidConfig: The destination is invalid, or is part of the input.
+            InvalidConfig: The destination is invalid, is part of an input, or holds other data.
             OSError: The files cannot be written.
             RunExpired: See `rows`.
         """
-        check_destination(destination, self._source)
+        await self.check_export(destination)
 
         async def write(table: BatchTable) -> int:
             with contextlib.closing(
-                Exporter(destination, (await table.head()).columns)
+                Exporter(destination, self.name, (await table.head()).columns)
             ) as exporter:
                 count = await self._each_chunk(table, filters, exporter.write)
                 await runtime_threads.run(exporter.commit)
@@ -1086,6 +1095,7 @@ class Batch:
     to_arrow = _blocking(AsyncBatch.to_arrow)
     to_pandas = _blocking(AsyncBatch.to_pandas)
     to_ray = _blocking(AsyncBatch.to_ray)
+    check_export = _blocking(AsyncBatch.check_export)
     export = _blocking(AsyncBatch.export)
     retry = _blocking(AsyncBatch.retry)
     fork = _blocking(AsyncBatch.fork)

@@ -5,18 +5,19 @@ All functions in this module block.
 
 from __future__ import annotations
 
+import contextlib
 import csv
 import json
 import os
 import re
 import secrets
 import tempfile
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path, PurePosixPath
 from typing import IO, Any
 
 from agentraft_ray._util.extras import require_extra
-from agentraft_ray._util.locations import open_location
+from agentraft_ray._util.locations import Location, open_location
 from agentraft_ray._values.instances import json_value
 from agentraft_ray.batch._results import BatchRow
 from agentraft_ray.batch._schema import (
@@ -28,12 +29,14 @@ from agentraft_ray.batch._schema import (
 )
 from agentraft_ray.errors import InvalidConfig
 
-__all__ = ["Exporter", "check_destination"]
+__all__ = ["Exporter", "check_destination", "input_urls"]
 
 _SUFFIXES = (".parquet", ".jsonl", ".csv")
 _PART = re.compile(r"part-\d{5,}\.parquet")
+_BATCH_KEY = b"agentraft.batch"  # The Parquet metadata that names the batch of a part.
 _MAX_PART_BYTES = 32 * 1024 * 1024
 _MAX_GROUP_BYTES = 4 * 1024 * 1024  # The maximum size of a Parquet row group in memory.
+_MAX_LINE_BYTES = 64 * 1024 * 1024
 
 
 def _suffix(destination: str | os.PathLike[str]) -> str:
@@ -48,32 +51,98 @@ def _suffix(destination: str | os.PathLike[str]) -> str:
     return suffix
 
 
-def check_destination(destination: str | os.PathLike[str], source: object = None) -> None:
-    """Raise InvalidConfig or MissingExtra if results cannot be exported to `destination`.
+def _resolved(location: str | os.PathLike[str]) -> str:
+    url = open_location(location).url
+    return url if url.startswith("s3://") else os.path.realpath(url)
 
-    The destination must not overlap `source`, the input of the batch.
+
+def input_urls(source: object) -> tuple[str, ...]:
+    """Return the absolute location of a batch's input, or nothing if it is not in files."""
+    return (_resolved(source),) if isinstance(source, (str, os.PathLike)) else ()
+
+
+def check_destination(
+    destination: str | os.PathLike[str], batch: str, inputs: Iterable[str]
+) -> None:
+    """Check that a batch can be exported without damaging other data.
+
+    Args:
+        destination: The file or directory to write.
+        batch: The name of the batch.
+        inputs: The locations from which the batch reads or has read its rows.
+
+    Raises:
+        InvalidConfig: The destination is invalid, overlaps an input, or holds other data.
+        MissingExtra: The format or location needs the extra `batch`.
     """
-    if isinstance(source, (str, os.PathLike)) and _overlaps(destination, source):
-        raise InvalidConfig(
-            f"The output must be outside the input {os.fspath(source)!r}, got "
-            f"{os.fspath(destination)!r}. The results would replace the rows, or be read as new "
-            "rows."
-        )
+    for source in inputs:
+        if _overlaps(destination, source):
+            raise InvalidConfig(
+                f"The output must be outside the input {source!r}, got "
+                f"{os.fspath(destination)!r}. The results would replace the rows, or be read as "
+                "new rows."
+            )
     if open_location(destination).url.startswith("s3://") or _suffix(destination) in (
         "",
         ".parquet",
     ):
         _suffix(destination)
         require_extra("Exporting a batch to Parquet or S3", "batch")
+    _earlier_export(*_split(destination), batch)
 
 
-def _overlaps(destination: str | os.PathLike[str], source: str | os.PathLike[str]) -> bool:
+def _split(destination: str | os.PathLike[str]) -> tuple[Location, str]:
+    """Return the folder of a destination, and its file name or "" for a directory."""
+    url = open_location(destination).url
+    folder, _, name = url.rpartition("/") if _suffix(destination) else (url, "", "")
+    return open_location(folder or "/"), name
+
+
+def _earlier_export(folder: Location, name: str, batch: str) -> list[str]:
+    """Return the existing files that an export replaces.
+
+    Raises:
+        InvalidConfig: The named file is not an export, or a part belongs to something else.
+    """
+    found = []
+    for file in [name] if name else filter(_PART.fullmatch, (info.name for info in folder.files())):
+        with contextlib.suppress(FileNotFoundError, NotADirectoryError):
+            if folder.read(file, 0, 1) and not _is_export(folder, file, None if name else batch):
+                raise InvalidConfig(
+                    f"{folder.url}/{file} exists and is not an export of "
+                    f"{'a batch' if name else f'batch {batch!r}'}. Choose another output, or "
+                    "delete the file."
+                )
+            found.append(file)
+    return found
+
+
+def _is_export(folder: Location, name: str, batch: str | None) -> bool:
+    """Return True if a file has the columns of an export, and belongs to `batch` if given."""
+    try:
+        if name.lower().endswith(".parquet"):
+            from pyarrow import parquet  # noqa: PLC0415
+
+            system, root = folder.arrow()
+            footer = parquet.read_metadata(f"{root}/{name}", filesystem=system)
+            if batch is not None and (footer.metadata or {}).get(_BATCH_KEY) != batch.encode():
+                return False
+            columns = footer.schema.to_arrow_schema().names
+        else:
+            line = folder.read(name, 0, _MAX_LINE_BYTES).partition(b"\n")[0].decode()
+            columns = (
+                next(csv.reader([line]))
+                if name.lower().endswith(".csv")
+                else json.loads(line).keys()
+            )
+    except (ValueError, AttributeError, csv.Error):
+        return False
+    return [column for column in columns if not column.startswith("output_")] == column_names({})
+
+
+def _overlaps(destination: str | os.PathLike[str], source: str) -> bool:
     """Return True if an export would replace the input, or add files to it."""
-    output, rows = (
-        url if (url := open_location(location).url).startswith("s3://") else os.path.realpath(url)
-        for location in (destination, source)
-    )
-    written, read = PurePosixPath(output), PurePosixPath(rows)
+    written, read = PurePosixPath(_resolved(destination)), PurePosixPath(source)
     if written.is_relative_to(read):
         return not any(part.startswith((".", "_")) for part in written.relative_to(read).parts)
     return read.parent == written and _PART.fullmatch(read.name) is not None
@@ -82,14 +151,14 @@ def _overlaps(destination: str | os.PathLike[str], source: str | os.PathLike[str
 class Exporter:
     """A writer of one file or of numbered Parquet files, which replace an earlier export."""
 
-    def __init__(self, destination: str | os.PathLike[str], columns: Mapping[str, str]) -> None:
-        check_destination(destination)
+    def __init__(
+        self, destination: str | os.PathLike[str], batch: str, columns: Mapping[str, str]
+    ) -> None:
+        self._batch = batch
         self._columns = columns
         self._suffix = _suffix(destination)
-        url = open_location(destination).url
-        folder, _, self._name = url.rpartition("/") if self._suffix else (url, "", "")
-        self._location = open_location(folder or "/")
-        self._is_local = not url.startswith("s3://")
+        self._location, self._name = _split(destination)
+        self._is_local = not self._location.url.startswith("s3://")
         self._staged: list[Path] = []
         self._file: IO[Any] | None = None
         self._parquet: Any = None
@@ -138,6 +207,7 @@ class Exporter:
     def _end_file(self) -> None:
         if self._parquet is not None:
             self._write_group()
+            self._parquet.add_key_value_metadata({_BATCH_KEY: self._batch})
             self._parquet.close()
         if self._file is not None:
             self._file.close()
@@ -148,15 +218,15 @@ class Exporter:
         if not self._staged:
             self._start_file()
         self._end_file()
+        earlier = _earlier_export(self._location, self._name, self._batch)
         names = [self._name or f"part-{number:05}.parquet" for number in range(len(self._staged))]
         for name, path in zip(names, self._staged, strict=True):
             if self._is_local:
                 path.replace(path.with_name(name))
             else:
                 self._location.write(name, path.read_bytes())
-        for file in () if self._suffix else self._location.files():
-            if _PART.fullmatch(file.name) and file.name not in names:
-                self._location.delete(file.name)
+        for name in set(earlier) - set(names):
+            self._location.delete(name)
 
     def close(self) -> None:
         """Delete the temporary files."""

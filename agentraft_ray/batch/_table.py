@@ -253,6 +253,7 @@ class Head(msgspec.Struct):
         definition: The encoded import paths and settings with which the batch last ran, so that the
             command line can load its pipeline.
         retention_s: How long the batch stays after its last change once it has finished, or 0.
+        inputs: The files and directories that the batch has read most recently.
     """
 
     salt: bytes
@@ -284,6 +285,7 @@ class Head(msgspec.Struct):
     canary_started: int | None = 0
     definition: bytes = b""
     retention_s: int = 0
+    inputs: tuple[str, ...] = ()
 
     @property
     def is_finished(self) -> bool:

@@ -238,6 +238,12 @@ async def test_batch_reads_from_and_exports_to_s3(s3: str) -> None:
     async with coordinator_of(*Shop().steps()) as coordinator:
         await batch_of(coordinator, f"{s3}/in/a.parquet").run(output=f"{s3}/out/")
         await batch_of(coordinator, f"{s3}/in/").run(output=f"{s3}/out/")
+        batch = batch_of(coordinator, None)
+        for status, count in [("failed", 0), ("succeeded", 4), ("failed", 0)]:
+            assert await batch.export(f"{s3}/out.jsonl", status=status) == count
+        location.write("other/part-00003.parquet", location.read("in/a.parquet"))
+        with pytest.raises(InvalidConfig, match="not an export"):
+            await batch.export(f"{s3}/other/")
     assert [file.name for file in location.files("out")] == ["out/part-00000.parquet"]
     assert pq.read_table(pa.BufferReader(location.read("out/part-00000.parquet")))[
         "id"
@@ -300,6 +306,81 @@ async def test_export_does_not_replace_a_part_that_is_the_input(tmp_path: Path) 
     async with coordinator_of(*Shop().steps()) as coordinator:
         with pytest.raises(InvalidConfig, match="outside the input"):
             await batch_of(coordinator, tmp_path / "part-00001.parquet").run(output=tmp_path)
+
+
+def contents(folder: Path) -> dict[Path, bytes]:
+    return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+
+
+@pytest.mark.parametrize("output", ["monday", "monday/rows.jsonl", "tuesday/out.csv"])
+async def test_reopened_batch_protects_all_its_inputs(tmp_path: Path, output: str) -> None:
+    async with coordinator_of(*Shop().steps()) as coordinator:
+        for number, day in enumerate(["monday", "tuesday"]):
+            (tmp_path / day).mkdir()
+            (tmp_path / day / "rows.jsonl").write_text(json.dumps({"id": number}))
+            await (batch := batch_of(coordinator, tmp_path / day)).run()
+        before = contents(tmp_path)
+        with pytest.raises(InvalidConfig, match="outside the input"):
+            await coordinator.batch(name=batch.name).aio.export(tmp_path / output)
+    assert contents(tmp_path) == before
+
+
+@pytest.mark.parametrize(
+    "name", ["part-00000.parquet", "part-00007.parquet", "a.parquet", "a.csv", "a.jsonl"]
+)
+@pytest.mark.parametrize("is_readable", [True, False])
+async def test_export_replaces_no_foreign_file(
+    tmp_path: Path, name: str, is_readable: bool
+) -> None:
+    shop, file = Shop(), tmp_path / name
+    if not is_readable:
+        file.write_bytes(b"\xff\xfe notes")
+    elif file.suffix == ".parquet":
+        pq.write_table(pa.Table.from_pylist(tickets(1)), file)
+    else:
+        file.write_text("id,status\n1,open\n" if file.suffix == ".csv" else '{"id": 1}\n')
+    before, output = contents(tmp_path), tmp_path if name.startswith("part") else file
+    async with coordinator_of(*shop.steps()) as coordinator:
+        batch = batch_of(coordinator, tickets(1))
+        with pytest.raises(InvalidConfig, match=name):
+            await batch.run(output=output)
+        assert not shop.calls
+        await batch.run()
+        with pytest.raises(InvalidConfig, match=name):
+            await batch.export(output)
+    assert contents(tmp_path) == before
+
+
+async def test_export_keeps_the_parts_of_another_batch(tmp_path: Path) -> None:
+    async with coordinator_of(*Shop().steps()) as coordinator:
+        await coordinator.batch(tickets(2), name="monday", goal="Reply").aio.run(output=tmp_path)
+        with pytest.raises(InvalidConfig, match="not an export of batch 'tuesday'"):
+            await coordinator.batch(tickets(1), name="tuesday", goal="Reply").aio.run(
+                output=tmp_path
+            )
+    assert pq.read_table(tmp_path).num_rows == 2
+
+
+async def test_export_keeps_a_part_that_was_rewritten(tmp_path: Path) -> None:
+    part = tmp_path / "part-00000.parquet"
+    async with coordinator_of(*Shop().steps()) as coordinator:
+        batch = batch_of(coordinator, tickets(1))
+        await batch.run(output=tmp_path)
+        pq.write_table(pq.read_table(part).append_column("label", [["right"]]), part)
+        with pytest.raises(InvalidConfig, match=part.name):
+            await batch.export(tmp_path)
+
+
+@pytest.mark.parametrize("name", ["out.parquet", "out.csv", "out.jsonl"])
+async def test_export_replaces_a_named_export(tmp_path: Path, name: str) -> None:
+    async with coordinator_of(*Shop().steps()) as coordinator:
+        batch = batch_of(coordinator, tickets(2))
+        await batch.run(output=tmp_path / name)
+        complete = contents(tmp_path)
+        assert await batch.export(tmp_path / name, status="failed") == 0
+        assert contents(tmp_path) != complete
+        assert await batch.export(tmp_path / name) == 2
+    assert contents(tmp_path) == complete
 
 
 @pytest.mark.parametrize(
