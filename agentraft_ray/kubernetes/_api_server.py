@@ -105,11 +105,15 @@ class ApiServer:
         return await self._json("PATCH", item, changes, content_type="application/merge-patch+json")
 
     async def delete(self, item: Manifest, propagation: str = "Background") -> None:
-        """Delete an object if it exists."""
+        """Delete an object that was read from the server, but no later object with its name."""
+        options = {
+            "propagationPolicy": propagation,
+            "preconditions": {"uid": item["metadata"]["uid"]},
+        }
         try:
-            await self._request("DELETE", item, propagationPolicy=propagation)
+            await self._request("DELETE", item, options)
         except ApiError as error:
-            if error.status_code != 404:
+            if error.status_code not in (404, 409):
                 raise
 
     async def log_tail(self, pod: Manifest, lines: int) -> str:

@@ -129,7 +129,8 @@ async def _apply(
         if is_new or desired["kind"] != "Job" or "field is immutable" not in str(error):
             raise
         # The next Job has the same batch name, so it continues where this one stops.
-        await reconciler.api.delete(desired, "Foreground")
+        for job in await reconciler.owned("Job", resource):
+            await reconciler.api.delete(job, "Foreground")
         return _RESTARTING
     # A suspended CronJob does not suspend the Jobs that it has started.
     await _suspend(reconciler, await reconciler.owned("Job", live), batch.spec.suspend)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.kubernetes._api_server import ApiError, reference
+from agentraft_ray.kubernetes._api_server import ApiError
 from agentraft_ray.kubernetes._objects import Manifest
 from agentraft_ray.kubernetes._reconciler import (
     Reconciler,
@@ -17,7 +17,6 @@ from agentraft_ray.kubernetes._reconciler import (
 )
 from agentraft_ray.kubernetes._render import render_cluster
 from agentraft_ray.kubernetes._render_secrets import generate_secrets
-from agentraft_ray.kubernetes._render_stores import log_claim_name
 from agentraft_ray.kubernetes._resources import AgentRaftCluster
 
 _APPLIED_REASONS = ("Ready", "Progressing", "PodsRejected")
@@ -119,20 +118,4 @@ async def _finalize(reconciler: Reconciler, resource: Manifest) -> None:
         uses_cluster = batch["spec"]["cluster"] == metadata["name"]
         if uses_cluster and is_deleted(batch) and has_finalizer(batch):
             return  # The deleted batch still needs the store to cancel its runs.
-    if resource["spec"].get("deletionPolicy") == "Delete":
-        await _delete_data(reconciler, AgentRaftCluster.parse(resource))
     await reconciler.set_finalizer(resource, is_set=False)
-
-
-async def _delete_data(reconciler: Reconciler, cluster: AgentRaftCluster) -> None:
-    """Delete the store's volume and the Secrets.
-
-    These objects have no owner reference, so Kubernetes does not delete them. An owner reference
-    would be unsafe, because it could still be out of date if a cluster were deleted right after its
-    `deletionPolicy` changed.
-    """
-    if cluster.spec.store.external is None:
-        claim = reference("PersistentVolumeClaim", cluster.namespace, log_claim_name(cluster))
-        await reconciler.api.delete(claim)
-    for secret in generate_secrets(cluster):
-        await reconciler.api.delete(secret)

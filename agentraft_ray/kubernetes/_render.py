@@ -7,6 +7,7 @@ references; the operator adds them. Secrets are random, and come from `_render_s
 from __future__ import annotations
 
 from collections.abc import Sequence
+from pathlib import PurePosixPath
 from typing import Any
 
 from agentraft_ray.errors import InvalidConfig
@@ -60,13 +61,21 @@ def render_batch(batch: AgentRaftBatch, cluster: AgentRaftCluster) -> list[Manif
     head is lost.
 
     Raises:
-        InvalidConfig: The output would be lost with the head pod.
+        InvalidConfig: The output would be lost with the head pod, or shared by several batches.
     """
     spec = batch.spec
     if spec.output is not None and not cluster.spec.is_durable(spec.output):
         raise InvalidConfig(
             "output must be an s3:// URL or a path in a writable volume of AgentRaftCluster "
             f"{cluster.name!r}, got {spec.output!r}."
+        )
+    is_directory = spec.output and (
+        spec.output.endswith("/") or not PurePosixPath(spec.output).suffix
+    )
+    if spec.schedule and is_directory and "{batch}" not in str(spec.output):
+        raise InvalidConfig(
+            f"The output directory of a scheduled batch must contain {{batch}}, got "
+            f"{spec.output!r}. An execution does not replace the files of an earlier one."
         )
     labels = selector_of(cluster, "batch") | {BATCH_LABEL: batch.name}
     failure_rules = [

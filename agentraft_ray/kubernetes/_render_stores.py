@@ -57,11 +57,6 @@ def render_log_store(cluster: AgentRaftCluster) -> list[Manifest]:
     ]
 
 
-def log_claim_name(cluster: AgentRaftCluster) -> str:
-    """Return the name of the PersistentVolumeClaim that holds the managed store's data."""
-    return f"data-{name_of(cluster, 'log')}-0"
-
-
 def render_gcs_store(cluster: AgentRaftCluster) -> list[Manifest]:
     """Return the store from which a new head pod restores Ray's state."""
     container = restricted_container("250m", "512Mi") | {

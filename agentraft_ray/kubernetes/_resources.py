@@ -323,10 +323,6 @@ class ClusterSpec(RayPods):
         default=None, description="Serves the HTTP API and the monitor on a second Ray cluster."
     )
     network: Network = Field(default=Network(), description="The network policies.")
-    deletion_policy: Literal["Retain", "Delete"] = Field(
-        default="Retain",
-        description="Whether the store's volume and the secrets outlive the resource.",
-    )
 
     def is_durable(self, location: str) -> bool:
         """Return whether a location is on S3 or in a writable volume, and so outlives a pod."""

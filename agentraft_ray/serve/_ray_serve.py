@@ -93,7 +93,7 @@ def run(
             ready(ListenAddress(_get_global_client().root_url, token))
             wait_for_stop_signal()
         finally:
-            if is_shared:
-                serve.delete(_APPLICATION)
-            else:
+            serve.delete(_APPLICATION)
+            # Other applications may have been deployed in the meantime.
+            if not is_shared and not serve.status().applications:
                 serve.shutdown()

@@ -191,7 +191,7 @@ def test_external_store_replaces_the_managed_one() -> None:
 
 
 def test_deleting_the_store_keeps_its_volume() -> None:
-    server = find(render_cluster(cluster(deletionPolicy="Delete")), "StatefulSet", "demo-log")
+    server = find(render_cluster(cluster()), "StatefulSet", "demo-log")
     assert server["spec"]["persistentVolumeClaimRetentionPolicy"]["whenDeleted"] == "Retain"
 
 
@@ -247,6 +247,12 @@ def test_output_outside_writable_volumes_is_rejected(output: str) -> None:
     ]
     with pytest.raises(InvalidConfig, match="writable volume"):
         render_batch(batch(output=output), cluster(volumes=volumes))
+
+
+@pytest.mark.parametrize("output", ["s3://bucket/results", "s3://bucket/results.d/"])
+def test_scheduled_executions_cannot_share_a_directory(output: str) -> None:
+    with pytest.raises(InvalidConfig, match="must contain {batch}"):
+        render_batch(batch(schedule="@daily", output=output), cluster())
 
 
 def test_user_text_cannot_expand_variables() -> None:

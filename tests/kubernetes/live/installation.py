@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
 import os
-import signal
 import subprocess
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
@@ -90,17 +87,6 @@ class Operators:
 
         before = passes()
         until(lambda: passes() > before + count, "the operator's next passes")
-
-    @contextlib.contextmanager
-    def stopped(self) -> Iterator[None]:
-        """Freeze all replicas for the duration of the block."""
-        try:
-            for replica in self.replicas:
-                replica.process.send_signal(signal.SIGSTOP)
-            yield
-        finally:
-            for replica in self.replicas:
-                replica.process.send_signal(signal.SIGCONT)
 
     def stop(self) -> None:
         for replica in self.replicas:

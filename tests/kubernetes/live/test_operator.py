@@ -151,43 +151,51 @@ def test_spec_changes_are_applied(namespace: Namespace) -> None:
     assert not namespace.get("RayService", "demo-api")
 
 
-def test_latest_deletion_policy_decides_if_secrets_and_volume_are_kept(
-    namespace: Namespace, operators: Operators
-) -> None:
+def test_secrets_and_volume_outlive_the_cluster(namespace: Namespace, operators: Operators) -> None:
     def claims() -> list[str]:
         return [item["metadata"]["name"] for item in namespace.items("PersistentVolumeClaim")]
 
-    def delete_with(policy: str) -> None:
-        with operators.stopped():  # both changes arrive between two passes
-            namespace.patch(CLUSTER, "demo", spec={"deletionPolicy": policy})
-            namespace.plane.http.delete(namespace.path(CLUSTER, "demo"))
+    def delete() -> None:
+        namespace.delete(CLUSTER, "demo")
         until(lambda: not rendered_objects(namespace), "the garbage collector")
         until(lambda: "data-demo-gcs-0" not in claims(), "the deletion of the GCS claim")
         operators.wait_for_passes()
 
     namespace.kubectl("create", "secret", "generic", "demo-encryption", "--from-literal=key=mine")
-    start_cluster(namespace, deletionPolicy="Delete")
+    start_cluster(namespace)
     until(lambda: len(namespace.items("Pod")) == 2, "the pods of the stores")
     operators.wait_for_passes()
     secrets = secrets_of(namespace)
     assert secrets["demo-encryption"] == {"key": "bWluZQ=="}
-    delete_with("Retain")
+    delete()
     assert claims() == ["data-demo-log-0"]
 
     start_cluster(namespace)
     until(lambda: len(namespace.items("Pod")) == 2, "the pods of the stores")
     operators.wait_for_passes()
     assert secrets_of(namespace) == secrets
-    delete_with("Delete")
-    assert secrets_of(namespace) == {}
-    until(lambda: not claims(), "the deletion of the claim")
+
+
+async def test_delete_spares_a_new_object_with_the_same_name(namespace: Namespace) -> None:
+    path = namespace.plane.kubeconfig("deleting", namespace.plane.token, namespace.name)
+    client = await kr8s.asyncio.api(kubeconfig=str(path))
+    namespace.kubectl("create", "configmap", "notes")
+    old = namespace.get("ConfigMap", "notes")
+    await ApiServer(client).delete(old)
+    namespace.kubectl("create", "configmap", "notes")
+    await ApiServer(client).delete(old)
+    assert namespace.get("ConfigMap", "notes")
+    await client._session.aclose()
 
 
 def test_object_with_another_owner_is_not_overwritten(namespace: Namespace) -> None:
     namespace.kubectl("create", "configmap", "demo-log", "--from-literal=mine=yes")
+    namespace.kubectl("create", "secret", "generic", "demo-encryption", "--from-literal=key=mine")
     namespace.apply(cluster_document())
     [ready] = namespace.wait_for(CLUSTER, "demo", "InvalidConfig")["conditions"]
     assert "ConfigMap 'demo-log' exists and does not belong" in ready["message"]
+    namespace.delete(CLUSTER, "demo")
+    assert secrets_of(namespace)["demo-encryption"] == {"key": "bWluZQ=="}
     assert namespace.get("ConfigMap", "demo-log")["data"] == {"mine": "yes"}
 
 
@@ -221,6 +229,7 @@ def test_operator_has_minimal_permissions(plane: ControlPlane, operators: Operat
 
     assert allows("create", "secrets")
     assert not any(allows(verb, "secrets") for verb in ("get", "list", "watch", "patch", "update"))
+    assert not any(allows("delete", data) for data in ("secrets", "persistentvolumeclaims"))
     assert not allows("create", "pods", "exec")
     assert not allows("create", "rolebindings", group="rbac.authorization.k8s.io")
     assert not allows("patch", "leases", group="coordination.k8s.io")

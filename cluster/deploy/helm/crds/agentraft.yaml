@@ -508,13 +508,6 @@ spec:
                 default:
                   kuberayNamespace: kuberay-operator
                   monitoringNamespace: monitoring
-              deletionPolicy:
-                default: Retain
-                description: Whether the store's volume and the secrets outlive the resource.
-                enum:
-                - Retain
-                - Delete
-                type: string
             required:
             - image
             type: object

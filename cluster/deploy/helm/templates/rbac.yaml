@@ -45,14 +45,10 @@ rules:
   - apiGroups: [batch]
     resources: [jobs]
     verbs: [get, list, create, patch, delete]
-  # Secrets are never read or changed. `delete` is for `deletionPolicy: Delete`.
+  # Secrets are never read, changed or deleted.
   - apiGroups: [""]
     resources: [secrets]
-    verbs: [create, delete]
-  # For `deletionPolicy: Delete`.
-  - apiGroups: [""]
-    resources: [persistentvolumeclaims]
-    verbs: [delete]
+    verbs: [create]
   # Pods are created only in dry runs, to report why admission would reject them.
   - apiGroups: [""]
     resources: [pods]
