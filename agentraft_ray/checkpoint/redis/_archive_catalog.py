@@ -26,92 +26,19 @@ import msgspec
 
 from agentraft_ray.checkpoint._archive.files import IndexRow, expiry_of
 from agentraft_ray.checkpoint.base import RunPart
-from agentraft_ray.checkpoint.redis._scripts import INDEX_FUNCTIONS, Keys
+from agentraft_ray.checkpoint.redis._scripts import Keys, lua
 from agentraft_ray.checkpoint.redis._server_calls import ServerCalls
 
 __all__ = ["Catalog", "CatalogFile", "FileEntry", "Survey"]
 
 _FIELDS_PER_SCRIPT = 1_000
 
-# KEYS of all scripts: the catalog, then the index. ARGV: the version that the caller knows.
-_SURVEY = f"""{INDEX_FUNCTIONS}
-local has_more, version = unlist_expired(), redis.call('HGET', KEYS[1], 'version') or ''
-local sizes = {{redis.call('ZCARD', FINISHED), redis.call('ZCARD', FAILED),
-  redis.call('ZCARD', CANCELLED)}}
-return {{has_more and 1 or 0, ms_from_now(0), sizes,
-  version ~= ARGV[1] and redis.call('HGETALL', KEYS[1])}}
-"""
-
-# ARGV: the new version, the name of a file, its expiry time in milliseconds, and then the arguments
-# of the specific script.
-_CHANGE = f"""{INDEX_FUNCTIONS}
-local CATALOG, NAME, EXPIRES_MS = KEYS[1], ARGV[2], ARGV[3]
-redis.call('HDEL', CATALOG, 'version')
-redis.call('HSET', CATALOG, 'version', ARGV[1])
-local ttl_ms = EXPIRES_MS - ms_from_now(0)
-if redis.call('PTTL', CATALOG) < math.max(ttl_ms, 0) then
-  redis.call('PEXPIRE', CATALOG, string.format('%d', math.max(ttl_ms, 1000)))
-end
-
-local function withdraw(run, outcome)
-  local is_new = redis.call('HSETNX', CATALOG, 'w:' .. NAME .. ':' .. run, outcome) == 1
-  return is_new, redis.call('HINCRBY', CATALOG, 'n:' .. NAME, is_new and 1 or 0)
-end
-"""
-
-# ARGV: the entry.
-_ANNOUNCE = f"""{_CHANGE}
-if redis.call('HEXISTS', CATALOG, 'f:' .. NAME) == 0 then
-  redis.call('HSET', CATALOG, 'p:' .. NAME, ARGV[4])
-end
-"""
-
-# ARGV: the entry; then for each row its run id, and '' if its tombstone points to the file, else
-# '-' and its outcome. A file that is no longer pending was published by another archiver, and may
-# have been deleted since.
-_PUBLISH = f"""{_CHANGE}
-if redis.call('HDEL', CATALOG, 'p:' .. NAME) == 0
-    or redis.call('HSETNX', CATALOG, 'f:' .. NAME, ARGV[4]) == 0 then
-  return
-end
-local moved = {{}}
-for i = 5, #ARGV, 2 do
-  if ARGV[i + 1] ~= '' then
-    withdraw(ARGV[i], string.sub(ARGV[i + 1], 2))
-  elseif redis.call('HEXISTS', CATALOG, 'w:' .. NAME .. ':' .. ARGV[i]) == 0 then
-    moved[#moved + 1] = ARGV[i]
-  end
-end
-for from = 1, #moved, 1000 do unlist(unpack(moved, from, math.min(from + 999, #moved))) end
-"""
-
-# ARGV: run id, outcome, and 1 if the run returns to the index. Only the first call lists the run,
-# because it may have been reopened afterwards. A file without an entry was deleted after all its
-# rows were withdrawn.
-_WITHDRAW = f"""{_CHANGE}
-if redis.call('HEXISTS', CATALOG, 'f:' .. NAME)
-    + redis.call('HEXISTS', CATALOG, 'p:' .. NAME) == 0 then
-  return {{0, false}}
-end
-local is_new, count = withdraw(ARGV[4], ARGV[5])
-if is_new and ARGV[6] == '1' then
-  list_finished({{{{ARGV[4], next_score(), ARGV[5], EXPIRES_MS}}}})
-end
-return {{count, redis.call('HGET', CATALOG, 'f:' .. NAME)}}
-"""
-
-# ARGV: the entry. If it has changed, the file was written after all.
-_ABANDON = f"""{_CHANGE}
-if redis.call('HGET', CATALOG, 'p:' .. NAME) == ARGV[4] then
-  redis.call('HDEL', CATALOG, 'p:' .. NAME)
-end
-"""
-
-# ARGV: fields.
-_FORGET = f"""{_CHANGE}
-redis.call('HDEL', CATALOG, unpack(ARGV, 4))
-if redis.call('HLEN', CATALOG) == 1 then redis.call('DEL', CATALOG) end
-"""
+_SURVEY = lua("index_functions", "catalog_survey")
+_ANNOUNCE = lua("index_functions", "catalog_functions", "catalog_announce")
+_PUBLISH = lua("index_functions", "catalog_functions", "catalog_publish")
+_WITHDRAW = lua("index_functions", "catalog_functions", "catalog_withdraw")
+_ABANDON = lua("index_functions", "catalog_functions", "catalog_abandon")
+_FORGET = lua("index_functions", "catalog_functions", "catalog_forget")
 
 
 class FileEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):

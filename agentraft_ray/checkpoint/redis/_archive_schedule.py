@@ -24,7 +24,7 @@ from agentraft_ray.checkpoint.base import RunMeta
 from agentraft_ray.checkpoint.redis._archive_catalog import Catalog, Survey
 from agentraft_ray.checkpoint.redis._archived_runs import ArchiveSettings
 from agentraft_ray.checkpoint.redis._archiver import FILE_BYTES, MAX_RUN_BYTES, Archiver, Metas
-from agentraft_ray.checkpoint.redis._scripts import Keys
+from agentraft_ray.checkpoint.redis._scripts import Keys, lua
 from agentraft_ray.checkpoint.redis._server_calls import ServerCalls
 from agentraft_ray.errors import StoreError
 
@@ -47,14 +47,7 @@ _FINISH_S = 10.0  # How long closing the store or exiting waits for the file in 
 _SAMPLE_RUNS = 32
 _OVERHEAD_BYTES = 1_500  # The approximate memory overhead of one run's keys.
 
-# KEYS: finished. ARGV: ranks. Returns the run id and the score at each rank.
-_AT_RANKS = """
-local found = {}
-for i, rank in ipairs(ARGV) do
-  found[i] = redis.call('ZRANGE', KEYS[1], rank, rank, 'WITHSCORES')
-end
-return found
-"""
+_AT_RANKS = lua("at_ranks")
 
 
 class Backlog(NamedTuple):

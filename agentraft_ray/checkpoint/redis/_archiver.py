@@ -35,7 +35,7 @@ from agentraft_ray.checkpoint.base import ArchivePointer, ArchiveReport, RunMeta
 from agentraft_ray.checkpoint.redis._archive_catalog import CatalogFile, FileEntry
 from agentraft_ray.checkpoint.redis._archived_runs import ArchivedRuns, ArchiveSettings
 from agentraft_ray.checkpoint.redis._group_commit import Write
-from agentraft_ray.checkpoint.redis._scripts import Keys, Op, frame
+from agentraft_ray.checkpoint.redis._scripts import Keys, Op, frame, lua
 from agentraft_ray.checkpoint.redis._server_calls import ServerCalls
 from agentraft_ray.errors import ArchiveFileMissing, StoreError, StoreUnavailable
 
@@ -56,15 +56,7 @@ _PAGE_RECORDS = 5_000
 # How much longer than its retention a run may be kept, to share a file.
 _OVERSTAY_SHARE, _MIN_OVERSTAY_S = 0.05, 60
 
-# KEYS: the lock. ARGV: token, milliseconds (0 releases it). DEL comes first, so that a full server
-# accepts the SET.
-_LOCK = """
-local holder = redis.call('GET', KEYS[1])
-if holder and holder ~= ARGV[1] then return 0 end
-redis.call('DEL', KEYS[1])
-if ARGV[2] ~= '0' then redis.call('SET', KEYS[1], ARGV[1], 'PX', ARGV[2]) end
-return 1
-"""
+_LOCK = lua("archiver_lock")
 
 
 class _Candidate(NamedTuple):
