@@ -12,8 +12,13 @@ DEV := $(VENV)/.ready
 SOURCES := agentraft_ray examples benchmarks
 CONDA := micromamba create --yes --quiet --channel conda-forge --prefix
 # Plugins are loaded by name, because pytest recompiles every package that it autoloads one from.
+# Native tracebacks avoid ast.parse, which can raise SystemError in Python 3.11 beside Ray's threads.
 PYTEST := $(RUN) pytest --disable-plugin-autoload -p asyncio -p hypothesispytest -p xdist.plugin \
-	-W ignore::pytest.PytestAssertRewriteWarning
+	-W ignore::pytest.PytestAssertRewriteWarning $(if $(CI),--tb=native)
+# These tests have targets of their own. `test-release` runs the cluster commands.
+SEPARATE := agents/apart cli/test_cluster_commands.py kubernetes/live model_servers release \
+	training/with_torch vllm
+TIER := $(PYTEST) $(addprefix --ignore=tests/,$(SEPARATE)) -n $(JOBS) --dist loadgroup --no-loadscope-reorder
 CORE_TESTS := $(addprefix tests/,breaker client coordinator guard protocol runtime util values)
 
 # Container images often set this. Every process of a cluster would then recompile the package.
@@ -26,8 +31,9 @@ help: ## List the targets
 
 $(VENV)/.ready-to-run: PACKAGES := --editable '.[cluster,grounding,serve]'
 $(VENV)/.ready-for-core: PACKAGES := --editable '.[anthropic,cluster,grounding,openai]' --group core-test
+$(VENV)/.ready-to-test: PACKAGES := --editable . --group test
 $(DEV): PACKAGES := --editable . --group dev
-$(DEV) $(VENV)/.ready-to-run $(VENV)/.ready-for-core: pyproject.toml constraints.txt
+$(DEV) $(VENV)/.ready-to-run $(VENV)/.ready-to-test $(VENV)/.ready-for-core: pyproject.toml constraints.txt
 	@$(PYTHON) -c 'import sys; sys.version_info < (3, 11) and sys.exit("Python must be 3.11 or newer. Use make PYTHON=...")'
 	@test -x $(VENV)/bin/python || $(PYTHON) -m venv $(VENV)
 	@echo "Installing packages into $(VENV) (first run only) ..."
@@ -37,14 +43,25 @@ $(DEV) $(VENV)/.ready-to-run $(VENV)/.ready-for-core: pyproject.toml constraints
 run: $(VENV)/.ready-to-run ## Audit real documents on a local Ray cluster (ARGS=FOLDER for your own)
 	@$(RUN) examples.audit_documents $(ARGS)
 
-test: $(DEV) ## Run the tests, on real servers and a real Ray cluster
-	@$(PYTEST) -m "not drill" -n $(JOBS) --dist loadgroup --no-loadscope-reorder $(ARGS)
+test: $(VENV)/.ready-to-test ## Run the fast tests, and a sample on real Valkey and Ray
+	@$(TIER) -m "not slow" $(ARGS)
+
+test-slow: $(DEV) ## Run the slow tests, including browsers and cluster drills
+	@$(TIER) -m slow $(ARGS)
+
+test-all: test test-slow test-agents test-release test-kubernetes test-vllm test-servers ## Run every test (needs micromamba)
 
 test-core: $(VENV)/.ready-for-core ## Run the tests of the in-process library
 	@$(PYTEST) $(CORE_TESTS) $(ARGS)
 
-drills: $(DEV) ## Run the tests that start their own clusters
-	@$(PYTEST) -m drill -n 2 --dist loadfile $$(grep -rl --include='test_*.py' mark.drill tests) $(ARGS)
+test-newest-python: ## Run test-core on Python 3.14
+	@$(MAKE) --no-print-directory test-core PYTHON=python3.14 VENV=.venv-python3.14
+
+test-release: $(DEV) ## Test the wheel: its size, the newest dependencies and a Ray job
+	@$(PYTEST) tests/release -rP $(ARGS)
+
+programs: kubernetes-programs ## Install the optional programs of the tests (needs apt and micromamba)
+	@.ci/programs
 
 test-agents: $(DEV) ## Test the CrewAI, Google ADK and LlamaIndex adapters in .venv-agents
 	@$(RUN) benchmarks.environments agents
@@ -53,6 +70,9 @@ test-agents: $(DEV) ## Test the CrewAI, Google ADK and LlamaIndex adapters in .v
 vllm-env: ## Install the CPU build of vLLM into .venv-vllm
 	@$(PYTHON) -m benchmarks.environments vllm
 
+# Compiling vLLM's sampler would take a minute, to generate a dozen tokens.
+test-vllm: export TORCH_COMPILE_DISABLE ?= 1
+test-vllm: export OMP_NUM_THREADS ?= 1
 test-vllm: vllm-env ## Test fine-tuning, and verifiers on a real vLLM engine
 	@.venv-vllm/bin/python -m pytest tests/vllm tests/training/with_torch $(ARGS)
 
@@ -70,6 +90,9 @@ test-kubernetes: $(DEV) kubernetes-programs ## Test the operator on a real contr
 
 lint: $(DEV) ## Check style, docstrings and formatting
 	@$(RUN) ruff check . && $(RUN) ruff format --check .
+
+lint-lua: ## Check the Redis scripts (needs luacheck)
+	@luacheck --quiet agentraft_ray/checkpoint/redis/lua
 
 format: $(DEV) ## Format the code and apply safe lint fixes
 	@$(RUN) ruff format . && $(RUN) ruff check --fix .
@@ -90,6 +113,9 @@ conformance: $(DEV) ## Replay AGENTS generated agents for each framework
 
 chaos: $(DEV) ## Kill, stop and stall a live cluster (1 hour; 3 minutes with ARGS=--quick)
 	@$(RUN) benchmarks chaos $(ARGS)
+
+chaos-quick: $(DEV) ## Run both chaos plans briefly
+	@$(RUN) benchmarks chaos --quick && $(RUN) benchmarks chaos --quick --plan cascade
 
 failovers: $(DEV) ## Run 20 planned Sentinel failovers under load (10 minutes)
 	@$(RUN) tests.checkpoint.redis.failovers $(ARGS)

@@ -1,4 +1,4 @@
-"""Hypothesis profiles, test order and shared fixtures."""
+"""Hypothesis profiles, test tiers, test order and shared fixtures."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ import shutil
 import signal
 import sys
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, Phase, settings
@@ -42,11 +43,15 @@ RAY_GROUPS = {
     "tests/ray/test_programs.py": "own rays",
     "tests/ray/test_ray_data.py": "own rays",
     "tests/ray/test_telemetry.py": "own rays",
+    "tests/ray/test_ticket_batch.py": "own rays",
     "tests/ray/": "shared ray",
     "tests/hosts/": "own rays",
-    "tests/cli/test_cluster_commands.py": "own rays",
     "tests/examples/test_audit_documents.py": "own rays",
 }
+
+# All tests in these paths are slow. They need packages or programs that `make test` does not
+# install, so it does not import them.
+SLOW_PATHS = ("tests/browser", "tests/deploy", "tests/hosts", "tests/typing/test_type_checkers.py")
 
 
 @pytest.fixture
@@ -104,6 +109,19 @@ def pytest_make_collect_report(collector: pytest.Collector) -> Iterator[None]:
     with collector.path.open() as file:
         fcntl.flock(file, fcntl.LOCK_EX)
         return (yield)
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    is_slow = any(collection_path == config.rootpath / path for path in SLOW_PATHS)
+    return (is_slow and config.getoption("markexpr") == "not slow") or None
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """Mark the tests that need Ray, S3 or development tools as slow, except for the sample."""
+    marks = {mark.name for mark in item.iter_markers()}
+    needs_s3 = "s3_server" in getattr(item, "fixturenames", ())
+    if ("ray" in marks and "smoke" not in marks) or needs_s3 or item.nodeid.startswith(SLOW_PATHS):
+        item.add_marker(pytest.mark.slow)
 
 
 def _uses_shared_deployment(item: pytest.Item) -> bool:

@@ -14,36 +14,38 @@ concurrency:
 
 jobs:
   make:
-    name: make ${{ matrix.target }} (Python ${{ matrix.python }})
+    name: make ${{ matrix.target }}
     runs-on: ubuntu-24.04
     timeout-minutes: 40
     strategy:
       fail-fast: false
       matrix:
-        include:
-          - { python: "3.11", target: lint types docs }
-          - { python: "3.11", target: test, conda: seaweedfs, apt: redis-server }
-          - { python: "3.14", target: test-core }
-          - { python: "3.11", target: drills, conda: seaweedfs }
-          - { python: "3.11", target: test-agents, conda: temporalio-cli }
-          - { python: "3.11", target: test-kubernetes }
-          - { python: "3.11", target: sim SEEDS=1000 }
-          - { python: "3.11", target: chaos ARGS=--quick }
+        target: # the targets of .ci/run
+          - lint lint-lua types docs
+          - test
+          - test-slow
+          - test-newest-python
+          - test-agents
+          - test-release
+          - test-kubernetes
+          - test-vllm
+          - chaos-quick
+          - sim FROM=200 SEEDS=500
+    env:
+      RAY_worker_niceness: 5
     steps:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: ${{ matrix.python }}
+          python-version: "3.11"
       - uses: astral-sh/setup-uv@v6
       - uses: mamba-org/setup-micromamba@v2
-      - name: Install servers from Ubuntu
-        if: matrix.apt
-        run: sudo apt-get update && sudo apt-get install --yes ${{ matrix.apt }}
-      - name: Install servers from conda-forge
-        if: matrix.conda
-        run: |
-          micromamba create --yes --channel conda-forge --prefix "$RUNNER_TEMP/servers" ${{ matrix.conda }}
-          echo "$RUNNER_TEMP/servers/bin" >> "$GITHUB_PATH"
-      - run: make ${{ matrix.target }}
+      - run: .ci/programs
+      - name: Select the CPU build of torch
+        if: matrix.target == 'test-vllm'
+        env:
+          INDEX: ${{ vars.TORCH_CPU_INDEX }} # see docs/how-to/vllm.md
+        run: echo PIP_EXTRA_INDEX_URL="$INDEX" >> "$GITHUB_ENV"
+      - run: PATH="$PATH:$PWD/build/programs/bin" make ${{ matrix.target }}

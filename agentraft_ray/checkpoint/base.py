@@ -5,7 +5,7 @@ only receives a copy of each committed step output.
 
 To add a store, implement `RunStore`, test it with `agentraft_ray.testing.store_conformance`, and
 pass it as `wrap(store=...)`. The reference implementations of the ownership check (fencing) are in
-`_scripts.py` (Lua, for Redis) and `memory.py`.
+`redis/lua/transition.lua` and `memory.py`.
 
 A log is a hash-chained list of records. The records are opaque to the store, which only controls
 who may append, at which position, and that each append happens once. Every call that changes a log

@@ -108,7 +108,6 @@ def run_through_server(directory: Path, run_id: str) -> None:
             server.communicate(timeout=WAIT_S)
 
 
-@pytest.mark.drill
 def test_cluster_starts_reports_status_runs_pipeline_and_stops(directory: Path) -> None:
     (directory / "tiny.py").write_text(
         "from agentraft_ray import Pipeline, Step\n\nsay = Pipeline([Step('say', lambda ctx: "

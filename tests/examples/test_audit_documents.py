@@ -242,7 +242,6 @@ def test_second_audit_reuses_run_unless_fresh(documents: Path, tmp_path: Path) -
     ("how", "code", "where"),
     [(signal.SIGKILL, -signal.SIGKILL, []), (signal.SIGINT, 130, ["--in-process"])],
 )
-@pytest.mark.drill
 def test_interrupted_audit_resumes(
     tmp_path: Path, how: signal.Signals, code: int, where: list[str]
 ) -> None:

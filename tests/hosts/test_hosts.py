@@ -20,7 +20,6 @@ def directory() -> Iterator[Path]:
 
 
 @pytest.mark.slow
-@pytest.mark.drill
 def test_runs_continue_when_hosts_are_cut_off_or_lost(directory: Path) -> None:
     if why := missing():
         pytest.skip(why)

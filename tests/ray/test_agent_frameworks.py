@@ -37,15 +37,7 @@ def own(nodes: Any, module_directory: Path) -> Iterator[Cluster]:
         yield found
 
 
-# Each new worker imports its framework again, so `make test` runs one framework and `make drills`
-# runs the others.
-@pytest.mark.parametrize(
-    "framework",
-    [
-        pytest.param(name, marks=() if name == "pydantic_ai" else pytest.mark.drill)
-        for name in FRAMEWORKS
-    ],
-)
+@pytest.mark.parametrize("framework", FRAMEWORKS)
 async def test_agent_survives_killed_workers(own: Cluster, framework: str) -> None:
     report = await check_agent(driver_for(framework), AGENT, cluster=own, timeout_s=240)
     report.raise_for_failures()
@@ -54,7 +46,6 @@ async def test_agent_survives_killed_workers(own: Cluster, framework: str) -> No
     )
 
 
-@pytest.mark.drill
 async def test_mcp_results_stay_with_their_run_and_tool_error_fails_run(own: Cluster) -> None:
     async with (
         wrap("tests.ray.mcp_pipelines:ADDING", cluster=own) as adding,

@@ -62,7 +62,6 @@ def found_in(paths: Iterable[Path]) -> list[tuple[str, str]]:
     return found
 
 
-@pytest.mark.drill
 def test_secrets_appear_in_no_file_or_command_line(tmp_path: Path, short_directory: Path) -> None:
     """Check with Ray's state on an external server, as on Kubernetes, and actor restarts.
 

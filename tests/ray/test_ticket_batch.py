@@ -31,7 +31,7 @@ from examples import ticket_batch
 from tests.lean_ray import lean_ray
 from tests.ray.conftest import PYDANTIC_AI, _open, running_ray
 
-pytestmark = [pytest.mark.ray, pytest.mark.drill]
+pytestmark = pytest.mark.ray
 
 ROOT = Path(__file__).resolve().parents[2]
 CLEAN_ROWS = 20

@@ -11,7 +11,7 @@ from pathlib import Path
 
 MAX_PACKAGES = 20
 MAX_MEGABYTES = 50
-QUICKSTART = Path(__file__).resolve().parents[1] / "docs" / "tutorials" / "quickstart.md"
+QUICKSTART = Path(__file__).resolve().parents[2] / "docs" / "tutorials" / "quickstart.md"
 
 
 def installed_bytes(package: Distribution) -> int:
@@ -45,7 +45,7 @@ def check_first_example() -> None:
     with tempfile.TemporaryDirectory() as directory:
         example = Path(directory, "example.py")
         example.write_text(code)
-        printed = subprocess.check_output(  # noqa: S603
+        printed = subprocess.check_output(
             [sys.executable, example], cwd=directory, env={}, text=True
         )
     assert printed.splitlines() == expected, printed

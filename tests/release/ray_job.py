@@ -14,7 +14,7 @@ sys.path.insert(0, str(Path(__file__).parent))
 
 @ray.remote
 def on_worker() -> dict[str, object]:
-    sys.path.insert(0, str(Path.cwd() / ".ci"))
+    sys.path.insert(0, str(Path.cwd() / "tests" / "release"))
     import quickstart
 
     return quickstart.main()

@@ -1,0 +1,120 @@
+"""Tests of the installed wheel. `make test-release` runs them, and needs a package index."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import secrets
+import shutil
+import signal
+import subprocess
+import sys
+import sysconfig
+import tempfile
+import venv
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from tenacity import Retrying, retry_if_exception_message, stop_after_delay, wait_fixed
+
+from tests.ports import free_port
+
+HERE = Path(__file__).resolve().parent
+ROOT = HERE.parents[1]
+PIP = (sys.executable, "-m", "pip", "--disable-pip-version-check")
+RAY = ("-m", "ray.scripts.scripts")
+
+
+def run(*command: str | Path, **variables: str) -> str:
+    """Run a command in the checkout, and return its output."""
+    result = subprocess.run(
+        command,
+        cwd=ROOT,
+        env=os.environ | {"PYTHONPATH": ""} | variables,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        timeout=500,
+        check=False,
+    )
+    assert result.returncode == 0, result.stdout
+    return result.stdout
+
+
+@pytest.fixture(scope="module")
+def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    source = tmp_path_factory.mktemp("source")
+    for name in run("git", "ls-files", "-co", "--exclude-standard").splitlines():
+        (source / name).parent.mkdir(parents=True, exist_ok=True)
+        with contextlib.suppress(FileNotFoundError):
+            shutil.copy(ROOT / name, source / name, follow_symlinks=False)
+    run(*PIP, "wheel", "--no-deps", "--no-build-isolation", "--wheel-dir", source, source)
+    return next(source.glob("*.whl"))
+
+
+@pytest.fixture(scope="module")
+def python(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Return an interpreter with the wheel and the dependencies of the current environment."""
+    venv.create(folder := tmp_path_factory.mktemp("pinned"), symlinks=True)
+    python = folder / "bin" / "python"
+    run(*PIP, "--python", python, "install", "--no-deps", "--no-index", wheel)
+    # Python does not process nested .pth files, so the editable install is not inherited.
+    [packages] = folder.glob("lib/python*/site-packages")
+    (packages / "shared.pth").write_text(sysconfig.get_path("purelib"))
+    return python
+
+
+def test_pipeline_runs_from_wheel_and_from_checkout(python: Path) -> None:
+    assert str(python.parents[1]) in run(python, HERE / "quickstart.py")
+    assert str(ROOT / "agentraft_ray") in run(python, HERE / "quickstart.py", PYTHONPATH=str(ROOT))
+
+
+def test_newest_releases_of_dependencies(wheel: Path, tmp_path: Path) -> None:
+    venv.create(tmp_path, symlinks=True, with_pip=True)
+    python = tmp_path / "bin" / "python"
+    run(".ci/install", python, wheel)
+    print(run(python, HERE / "core_install.py"))
+    run(".ci/install", python, f"{wheel}[cluster]", "hypothesis", "pytest", "pytest-asyncio")
+    print(run(python, "-m", "pytest", "-q", "-Wdefault", "tests/cli/test_cluster_commands.py"))
+
+
+@pytest.fixture
+def dashboard(python: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
+    """Start an unmodified Ray head, and yield the URL of its dashboard."""
+    monkeypatch.setenv("RAY_AUTH_MODE", "token")
+    monkeypatch.setenv("RAY_AUTH_TOKEN", secrets.token_hex(32))
+    # Otherwise Ray replaces 127.0.0.1 with a public address.
+    monkeypatch.setenv("RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER", "0")
+    monkeypatch.setenv("RAY_ENABLE_UV_RUN_RUNTIME_ENV", "0")
+    monkeypatch.setenv("RAY_USAGE_STATS_ENABLED", "0")
+    port = free_port()
+    # Use a short path, because it contains Ray's Unix sockets.
+    with tempfile.TemporaryDirectory(dir="/tmp", ignore_cleanup_errors=True) as folder:
+        options = (
+            f"start --head --block --node-ip-address=127.0.0.1 --port={free_port()} "
+            f"--dashboard-host=127.0.0.1 --dashboard-port={port} --num-cpus=1 "
+            f"--dashboard-agent-listen-port={free_port()} --object-store-memory=100000000 "
+            f"--temp-dir={folder}"
+        )
+        with subprocess.Popen([python, *RAY, *options.split()], start_new_session=True) as head:
+            yield f"http://127.0.0.1:{port}"
+            head.terminate()  # `ray start --block` also stops its children.
+            try:
+                head.wait(60)
+            finally:
+                with contextlib.suppress(ProcessLookupError):
+                    os.killpg(head.pid, signal.SIGKILL)
+
+
+def test_ray_job_imports_the_whole_package(python: Path, dashboard: str) -> None:
+    until_started = Retrying(stop=stop_after_delay(180), wait=wait_fixed(1), reraise=True)
+    until_started(run, python, *RAY, "job", "list", "--address", dashboard)
+    # The job agent can start later than the dashboard.
+    has_no_agent = retry_if_exception_message(match="(?s).*No available agent to submit job")
+    submit = ("job", "submit", "--address", dashboard, "--working-dir", ".", "--")
+    output = until_started.copy(retry=has_no_agent)(
+        run, python, *RAY, *submit, python, "tests/release/ray_job.py"
+    )
+    assert "on a Ray worker:" in output
+    assert "on a cluster of this job:" in output
