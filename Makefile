@@ -19,6 +19,7 @@ PYTEST := $(RUN) pytest --disable-plugin-autoload -p asyncio -p hypothesispytest
 SEPARATE := agents/apart cli/test_cluster_commands.py kubernetes/live model_servers release \
 	training/with_torch vllm
 TIER := $(PYTEST) $(addprefix --ignore=tests/,$(SEPARATE)) -n $(JOBS) --dist loadgroup --no-loadscope-reorder
+FRAMEWORKS := langchain langchain-openai langgraph openai-agents pydantic-ai-slim 'strands-agents[openai]'
 CORE_TESTS := $(addprefix tests/,breaker client coordinator guard protocol runtime util values)
 
 # Container images often set this. Every process of a cluster would then recompile the package.
@@ -110,6 +111,12 @@ sim: $(DEV) ## Run SEEDS seeds of the deterministic simulations, starting at FRO
 
 conformance: $(DEV) ## Replay AGENTS generated agents for each framework
 	@$(RUN) tests.agents.campaign --agents $(AGENTS) --seed $(SEED) $(ARGS)
+
+conformance-newest: ## Test the adapters on the newest framework releases, beyond the caps
+	@$(MAKE) --no-print-directory .venv-frameworks/.ready-to-test VENV=.venv-frameworks
+	@.ci/install .venv-frameworks/bin/python --upgrade $(FRAMEWORKS)
+	@.venv-frameworks/bin/python -m pip freeze | grep -E '^(lang|openai-agents|pydantic.ai|strands)'
+	@.venv-frameworks/bin/python -m tests.agents.campaign --agents $(AGENTS) --seed $(SEED) $(ARGS)
 
 chaos: $(DEV) ## Kill, stop and stall a live cluster (1 hour; 3 minutes with ARGS=--quick)
 	@$(RUN) benchmarks chaos $(ARGS)

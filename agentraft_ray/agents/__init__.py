@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from agentraft_ray.agents._prompts import File, prompt_of, prompt_parts
 from agentraft_ray.agents._releases import check_release
 from agentraft_ray.agents.adapter import current_step
+from agentraft_ray.errors import InvalidConfig
 
 if TYPE_CHECKING:
     from agentraft_ray.agents._langgraph.agent import langgraph
@@ -58,20 +59,26 @@ class TestedReleases(NamedTuple):
 TESTED_RELEASES = {
     "adk": TestedReleases("_whole.adk_agent", "google-adk", "2.17", "2.18"),
     "crewai": TestedReleases("_whole.crewai_agent", "crewai", "1.15", "1.16"),
-    "langgraph": TestedReleases("_langgraph.agent", "langgraph", "1.3", "2"),
+    "langgraph": TestedReleases("_langgraph.agent", "langgraph", "1.3", "1.4"),
     "llama_index": TestedReleases("_whole.llama_index_agent", "llama-index-core", "0.14", "0.15"),
-    "mcp_tool": TestedReleases("mcp_tools", "mcp", "2.1", "3"),
+    "mcp_tool": TestedReleases("mcp_tools", "mcp", "2.1", "2.4"),
     "openai_agents": TestedReleases("_openai.agent", "openai-agents", "0.28", "0.29"),
-    "pydantic_ai": TestedReleases("_pydantic_ai.agent", "pydantic-ai-slim", "2.75", "3"),
+    "pydantic_ai": TestedReleases("_pydantic_ai.agent", "pydantic-ai-slim", "2.75", "2.76"),
     "smolagents": TestedReleases("_whole.smolagents_agent", "smolagents", "1.26", "1.27"),
     "strands": TestedReleases("_strands.agent", "strands-agents", "1.70", "1.71"),
 }
 
 
 def __getattr__(name: str) -> Any:
-    """Import an adapter on first use. Raise InvalidConfig if its framework is missing or old."""
+    """Import an adapter on first use. Raise InvalidConfig if its framework is not supported."""
     if name not in TESTED_RELEASES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    releases = TESTED_RELEASES[name]
-    check_release(*releases[1:])
-    return getattr(import_module(f"{__name__}.{releases.module}"), name)
+    module, package, first, below = TESTED_RELEASES[name]
+    check_release(package, first, below)
+    try:
+        return getattr(import_module(f"{__name__}.{module}"), name)
+    except ImportError as error:
+        raise InvalidConfig(
+            f"The adapter {name} does not work with the installed packages: {error}. Install the "
+            f"adapter's extra, which selects {package}>={first},<{below}."
+        ) from error

@@ -1,7 +1,9 @@
-"""The check of an agent framework's installed release."""
+"""The checks of an agent framework's installed release."""
 
 from __future__ import annotations
 
+import inspect
+import pkgutil
 import re
 import warnings
 from functools import cache
@@ -9,7 +11,7 @@ from importlib.metadata import PackageNotFoundError, version
 
 from agentraft_ray.errors import InvalidConfig
 
-__all__ = ["check_release"]
+__all__ = ["check_release", "require_private_api"]
 
 
 @cache
@@ -41,6 +43,29 @@ def check_release(package: str, first: str, below: str) -> None:
             f"If the adapter misbehaves, run: pip install '{package}>={first},<{below}'",
             stacklevel=3,
         )
+
+
+def require_private_api(*uses: str) -> None:
+    """Check that a framework still has the private members that an adapter uses.
+
+    Args:
+        uses: Paths of the form ``module:attribute``, each followed by optional words. The words
+            must be the attribute's value, or names or constants in the code of that function.
+
+    Raises:
+        ImportError: A member is missing.
+    """
+    for use in uses:
+        path, *words = use.split()
+        try:
+            found = inspect.unwrap(pkgutil.resolve_name(path))
+        except AttributeError:
+            raise ImportError(f"{path} does not exist") from None
+        known: tuple[object, ...] = (found,)
+        if code := getattr(found, "__code__", None):
+            known = code.co_names + code.co_varnames + code.co_cellvars + code.co_consts
+        if missing := [word for word in words if word not in known]:
+            raise ImportError(f"{path} does not use {missing[0]!r}")
 
 
 def _numbers(release: str) -> tuple[int, ...]:

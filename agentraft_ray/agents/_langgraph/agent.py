@@ -2,9 +2,6 @@
 
 Each execution runs the graph from its start, and the journal replays the nodes, routers, model
 calls and tool calls that have finished.
-
-Private API: the closure of the model node of `create_agent`, to find the default of `returns`. The
-other `_langgraph_*` modules list theirs.
 """
 
 from __future__ import annotations
@@ -27,6 +24,7 @@ from langgraph.pregel import Pregel
 from pydantic import BaseModel
 
 from agentraft_ray._values.annotations import classes_within, is_typed_dict
+from agentraft_ray.agents._langgraph import private
 from agentraft_ray.agents._langgraph.graphs import (
     graphs_within,
     is_prebuilt_agent,
@@ -279,9 +277,7 @@ def _output_type(graph: _Graph, output: str | Callable[[Any], Any] | None) -> An
     in the graph's state.
     """
     if is_prebuilt_agent(graph) and output is None:
-        strategy = inspect.getclosurevars(graph.nodes["model"].bound.func).nonlocals.get(
-            "initial_response_format"
-        )
+        strategy = private.response_format(graph)
         return Any if strategy is None or isinstance(strategy.schema, dict) else strategy.schema
     found = classes_within(graph.builder.output_schema, {})[0]
     classes = [

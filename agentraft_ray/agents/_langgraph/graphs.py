@@ -2,11 +2,6 @@
 
 A node is identified by its graph, its superstep and its task path. A superstep is a turn: after a
 rejection, the graph continues after the superstep that contains its last effect.
-
-Private API: `PregelNode.copy`, `.bound` and `.writers`; the `BranchSpec` behind a router;
-`RunnableCallable.func` and `.afunc`;
-``config["configurable"]["__pregel_call"]``; and the `_wrap_tool_call` and `_awrap_tool_call`
-attributes of `ToolNode`.
 """
 
 from __future__ import annotations
@@ -22,9 +17,8 @@ from weakref import WeakKeyDictionary
 
 from langchain_core.messages import AIMessage, BaseMessage
 from langchain_core.runnables import Runnable, RunnableConfig
-from langchain_core.runnables.config import ensure_config, run_in_executor
+from langchain_core.runnables.config import ensure_config
 from langgraph.checkpoint.memory import InMemorySaver
-from langgraph.constants import START
 from langgraph.errors import ParentCommand
 from langgraph.graph.state import CompiledStateGraph
 from langgraph.prebuilt import ToolNode
@@ -34,6 +28,7 @@ from agentraft_ray._runtime.journal.bridges import run_blocking
 from agentraft_ray._runtime.journal.call import CallSpec
 from agentraft_ray._runtime.journal.scopes import Scope, current_scope
 from agentraft_ray._util.identity import digest_of_parts
+from agentraft_ray.agents._langgraph import private
 from agentraft_ray.agents._langgraph.interrupts import ask, with_interrupts
 from agentraft_ray.agents._langgraph.run import (
     Frame,
@@ -56,7 +51,6 @@ from agentraft_ray.agents.agent_run import label
 __all__ = ["graphs_within", "is_prebuilt_agent", "start_graph", "tools_of", "unsupported_feature"]
 
 _INVOCATION = "__agentraft_invocation"
-_PURE_ROUTERS = ("langchain.agents.factory", "langgraph.prebuilt.")
 _HOOK_NODES = (".before_agent", ".before_model", ".after_model", ".after_agent")
 _REPLAYABLE_STREAMS = {"values", "updates"}
 _journaled_nodes: WeakKeyDictionary[Any, dict[str, Any]] = WeakKeyDictionary()
@@ -97,14 +91,14 @@ def _saver_message(graph: Pregel[Any, Any, Any, Any]) -> str:
 def graphs_within(graph: Pregel[Any, Any, Any, Any]) -> Iterator[Pregel[Any, Any, Any, Any]]:
     """Yield a graph and the graphs that are its nodes, at any depth."""
     yield graph
-    for node in graph.nodes.values():
-        if isinstance(node.bound, Pregel):
-            yield from graphs_within(node.bound)
+    for node in private.runnables_of(graph):
+        if isinstance(node, Pregel):
+            yield from graphs_within(node)
 
 
 def tools_of(graph: Pregel[Any, Any, Any, Any]) -> dict[str, Any]:
     """Return the tools in the tool nodes of a graph, by name."""
-    nodes = [node.bound for node in graph.nodes.values() if isinstance(node.bound, ToolNode)]
+    nodes = [node for node in private.runnables_of(graph) if isinstance(node, ToolNode)]
     return {name: tool for node in nodes for name, tool in node.tools_by_name.items()}
 
 
@@ -147,7 +141,8 @@ async def start_graph(
     )
     if graph not in _journaled_nodes:
         _journaled_nodes[graph] = {
-            name: _journaled(name, node) for name, node in graph.nodes.items()
+            name: private.wrapped_node(name, node, _Node, _Router)
+            for name, node in graph.nodes.items()
         }
     journaled = copy.copy(graph)
     journaled.nodes, journaled.checkpointer = _journaled_nodes[graph], False
@@ -276,8 +271,10 @@ class _Task(Runnable[Any, Any]):  # type: ignore[misc,unused-ignore]
     def __init__(self, node: str, inner: Runnable[Any, Any]) -> None:
         self.name = node
         self._node = node
-        self._inner = _reporting_start(inner) if _runs_in_thread(inner) else inner
-        self._may_queue = _runs_in_thread(inner) or isinstance(inner, ToolNode)
+        self._inner = (
+            private.reporting_start(inner, note_started) if private.runs_in_thread(inner) else inner
+        )
+        self._may_queue = private.runs_in_thread(inner) or isinstance(inner, ToolNode)
 
     def invoke(self, input: Any, config: RunnableConfig | None = None, **kwargs: Any) -> Any:  # noqa: A002 - LangChain's name
         return run_blocking(
@@ -303,7 +300,7 @@ class _Task(Runnable[Any, Any]):  # type: ignore[misc,unused-ignore]
 
         config = {
             **config,
-            "configurable": {**config["configurable"], "__pregel_call": reject_task},
+            "configurable": {**config["configurable"], private.TASK_CALLER: reject_task},
         }
         return await self._execute(invocation, invoke, state, config)
 
@@ -366,7 +363,7 @@ class _Node(_Task):
             )
             frame.approved.update(call_key(call["name"], call["args"]) for call in calls)
         # This node is not recorded, because its output follows from the recorded calls inside it.
-        if is_subgraph or _only_calls_tools(inner):
+        if is_subgraph or private.only_calls_tools(inner):
             containers = Containers(None if is_subgraph else state, invocation.channels)
             with frame.entered(), setting(current_scope, scope):
                 output = await resolved(invoke(state, config))
@@ -374,7 +371,7 @@ class _Node(_Task):
         else:
             scope.is_queued = self._may_queue
             # The argument of a `Send` is not the state.
-            is_sent = metadata["langgraph_path"][0] == "__pregel_push"
+            is_sent = metadata["langgraph_path"][0] == private.SENT_TASK
             output = await _record(
                 invocation,
                 frame,
@@ -469,44 +466,4 @@ def _tool_calls(state: Any) -> list[Any]:
             if isinstance(message, AIMessage)
         ),
         [],
-    )
-
-
-def _runs_in_thread(node: Any) -> bool:
-    return getattr(getattr(node, "afunc", None), "func", None) is run_in_executor
-
-
-def _reporting_start(node: Any) -> Any:
-    """Return a copy of a sync node that calls `note_started` when it starts in its thread."""
-
-    def started(*args: Any, **kwargs: Any) -> Any:
-        note_started()
-        return node.func(*args, **kwargs)
-
-    reporting = copy.copy(node)
-    reporting.func, reporting.afunc = started, functools.partial(run_in_executor, None, started)
-    return reporting
-
-
-def _only_calls_tools(node: Any) -> bool:
-    return type(node) is ToolNode and node._wrap_tool_call is None and node._awrap_tool_call is None
-
-
-def _journaled(name: str, node: Any) -> Any:
-    writers = [_journaled_writer(name, writer) for writer in node.writers]
-    return node.copy(
-        {"writers": writers}
-        if name == START
-        else {"writers": writers, "bound": _Node(name, node.bound)}
-    )
-
-
-def _journaled_writer(node: str, writer: Any) -> Any:
-    branch: Any = getattr(writer.func, "__self__", None)
-    if not hasattr(branch, "path") or str(
-        getattr(getattr(branch.path, "func", None), "__module__", "")
-    ).startswith(_PURE_ROUTERS):
-        return writer
-    return branch._replace(path=_Router(node, branch.path)).run(
-        writer.kwargs["writer"], writer.kwargs["reader"]
     )

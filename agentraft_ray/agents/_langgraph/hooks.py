@@ -4,9 +4,6 @@ LangChain's callbacks can observe a call but cannot replace its result, and midd
 before an agent is compiled. Neither reaches an object that a node holds in a closure. So the first
 call of `langgraph()` wraps the methods below on their classes. Outside a graph step, each wrapper
 only calls the original method. See docs/decisions/0040-graphs-replay-from-the-start.md.
-
-Public methods: `Pregel.stream`, `BaseChatModel.generate`, `BaseChatModel.stream`, `BaseTool.run`,
-and their async versions. Private methods: `ToolNode._run_one` and `ToolNode._arun_one`.
 """
 
 from __future__ import annotations
@@ -24,6 +21,7 @@ from langgraph.prebuilt import ToolNode
 from langgraph.pregel import Pregel
 
 from agentraft_ray._runtime.journal.bridges import run_blocking
+from agentraft_ray.agents._langgraph import private
 from agentraft_ray.agents._langgraph.graphs import start_graph
 from agentraft_ray.agents._langgraph.models import generate, stream
 from agentraft_ray.agents._langgraph.run import Frame, Original, current_frame
@@ -60,8 +58,8 @@ def install_hooks() -> None:
             (BaseChatModel, "astream", _async_iterator, _stream),
             (BaseTool, "run", _function, _tool),
             (BaseTool, "arun", _coroutine, _tool),
-            (ToolNode, "_run_one", _function, _tool_call),
-            (ToolNode, "_arun_one", _coroutine, _tool_call),
+            (ToolNode, private.RUN_TOOL_CALL, _function, _tool_call),
+            (ToolNode, private.RUN_TOOL_CALL_ASYNC, _coroutine, _tool_call),
         ):
             original = getattr(owner, name)
             setattr(owner, name, functools.wraps(original)(wrap(original, hook)))

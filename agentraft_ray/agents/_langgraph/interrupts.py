@@ -2,16 +2,12 @@
 
 An interrupt is answered where it is raised, and only that node or tool restarts, so no checkpointer
 is needed.
-
-Private API: the `resume` and `interrupt_counter` fields of the scratchpad in
-``config["configurable"]["__pregel_scratchpad"]``.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import dataclasses
 import functools
 import itertools
 import json
@@ -27,6 +23,7 @@ from langgraph.types import Interrupt
 from agentraft_ray._runtime.journal.call import CallSpec
 from agentraft_ray._runtime.journal.questions import AnswerForm, checked_question
 from agentraft_ray._runtime.journal.scopes import Scope
+from agentraft_ray.agents._langgraph import private
 from agentraft_ray.agents._langgraph.run import Frame, GraphRun, has_event_loop, resolved, setting
 from agentraft_ray.agents.agent_run import as_json
 
@@ -34,7 +31,6 @@ __all__ = ["NegativeAnswer", "ask", "invalid_answers_escaping", "with_interrupts
 
 T = TypeVar("T")
 
-_SCRATCHPAD = "__pregel_scratchpad"
 _BOOLEANS = {"true": True, "yes": True, "y": True, "false": False, "no": False, "n": False}
 _REFUSAL = re.compile(
     r"\W*(0\W*$|(n|no|nope|nah|not|none|never|negative|false|don['\u2019]?t|do not|reject(ed)?|"
@@ -104,7 +100,7 @@ async def with_interrupts(
             await resolved(run.journal.skip_to(path, scope))
         else:
             counter = itertools.count()
-            resumable = _with_answers(config, answers, counter)
+            resumable = private.with_answers(config, answers, counter)
             try:
                 with setting(var_child_runnable_config, resumable), invalid_answers_escaping():
                     return await work(resumable)
@@ -148,18 +144,6 @@ async def ask(
 
 async def _as_data(request: _Request) -> tuple[Any, ...]:
     return tuple(request)
-
-
-def _with_answers(
-    config: RunnableConfig, answers: list[Any], counter: Iterator[int]
-) -> RunnableConfig:
-    configurable = config.get("configurable", {})
-    if _SCRATCHPAD not in configurable:
-        return config
-    scratchpad = dataclasses.replace(
-        configurable[_SCRATCHPAD], resume=list(answers), interrupt_counter=counter.__next__
-    )
-    return {**config, "configurable": {**configurable, _SCRATCHPAD: scratchpad}}
 
 
 def _describe(interrupt: Interrupt[Any], position: int) -> _Request:

@@ -3,8 +3,6 @@
 A hint never enters the graph's state, where middleware and routers would mistake it for the user's
 message. The first response that follows a hint carries it in its metadata, and later requests
 insert the hint before that response.
-
-The private method `BaseChatModel._get_ls_params` supplies the provider's name for rate limits.
 """
 
 from __future__ import annotations
@@ -29,6 +27,7 @@ from langchain_core.prompt_values import PromptValue
 
 from agentraft_ray._providers.limited_calls import limited, limits_for, model_names
 from agentraft_ray._runtime.journal.call import CallSpec
+from agentraft_ray.agents._langgraph import private
 from agentraft_ray.agents._langgraph.run import Frame, Original, has_event_loop, resolved
 from agentraft_ray.agents._langgraph.values import fingerprint
 from agentraft_ray.agents.adapter import CUT_OFF_REASONS, AgentUnfinished
@@ -310,9 +309,7 @@ def _name_of(model: BaseChatModel) -> str:
 
 
 def _limit_names(model: BaseChatModel) -> Iterator[str]:
-    yield from model_names(
-        model._get_ls_params().get("ls_provider", ""), _name_of(model), _base_url(model)
-    )
+    yield from model_names(private.provider_of(model), _name_of(model), _base_url(model))
 
 
 def _base_url(model: BaseChatModel) -> str | None:

@@ -1,12 +1,8 @@
-"""Journals the calls of LangChain tools, whether a `ToolNode` or the code of a node makes them.
-
-Private API: `BaseTool._filter_injected_args` and `BaseTool._parse_input`.
-"""
+"""Journals the calls of LangChain tools, whether a `ToolNode` or the code of a node makes them."""
 
 from __future__ import annotations
 
 import contextlib
-import copy
 import dataclasses
 import functools
 from collections.abc import Mapping
@@ -23,6 +19,7 @@ from langgraph.types import Command
 from agentraft_ray._runtime.journal.call import CallSpec
 from agentraft_ray._runtime.journal.recording import ErrorResult, ToolReport
 from agentraft_ray._runtime.journal.scopes import Scope, current_scope
+from agentraft_ray.agents._langgraph import private
 from agentraft_ray.agents._langgraph.interrupts import invalid_answers_escaping, with_interrupts
 from agentraft_ray.agents._langgraph.run import (
     Frame,
@@ -107,7 +104,7 @@ async def run_tool(
     note_started()
     run, call_id = frame.run, options.get("tool_call_id")
     arguments = (
-        tool._filter_injected_args(tool_input) if isinstance(tool_input, dict) else tool_input
+        private.without_injected(tool, tool_input) if isinstance(tool_input, dict) else tool_input
     )
     is_effect = (
         frame.is_approved
@@ -204,10 +201,10 @@ def _received(tool: BaseTool, tool_input: Any, call_id: str | None) -> Any:
     Invalid arguments are returned unchanged, because the tool rejects them itself.
     """
     with contextlib.suppress(ValueError):
-        tool_input = tool._parse_input(copy.copy(tool_input), call_id)
+        tool_input = private.parsed_input(tool, tool_input, call_id)
     if not isinstance(tool_input, dict):
         tool_input = {next(iter(tool.args), "input"): tool_input}
-    return tool._filter_injected_args(tool_input)
+    return private.without_injected(tool, tool_input)
 
 
 def schema_of(tool: BaseTool) -> dict[str, Any]:

@@ -1,8 +1,4 @@
-"""The adapter for the OpenAI Agents SDK.
-
-`_openai_run`, `_openai_model` and `_openai_tools` list the private parts of the SDK that they use.
-This module reads `_agent_instance`.
-"""
+"""The adapter for the OpenAI Agents SDK."""
 
 from __future__ import annotations
 
@@ -26,6 +22,7 @@ from agents import (
 )
 from agents.run import DEFAULT_MAX_TURNS
 
+from agentraft_ray.agents._openai import private
 from agentraft_ray.agents._openai.run import (
     SdkRun,
     StepSettings,
@@ -231,11 +228,7 @@ def _reachable(agent: Agent[Any], *, through_tools: bool) -> list[Agent[Any]]:
     """Return an agent and all agents reachable through handoffs and, optionally, `as_tool`."""
     found = [agent]
     for current in found:
-        sub_agents = (
-            [getattr(tool, "_agent_instance", None) for tool in current.tools]
-            if through_tools
-            else []
-        )
+        sub_agents = [private.agent_of(tool) for tool in current.tools] if through_tools else []
         for other in (*map(handoff_target, current.handoffs), *sub_agents):
             if other is not None and not any(other is known for known in found):
                 found.append(other)

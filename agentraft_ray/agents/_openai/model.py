@@ -1,8 +1,7 @@
 """Journaling, cost accounting and truncation checks for OpenAI Agents SDK model calls.
 
-`ModelResponse` has no finish reason, service tier or model name, so they are read from the private
-method `_fetch_response`. The private attributes `_client` and `ModelBehaviorError._terminal_usage`
-supply the base URL and the usage of a failed response.
+`ModelResponse` has no finish reason, service tier or model name, so they are read from the
+provider's raw response.
 """
 
 from __future__ import annotations
@@ -19,6 +18,7 @@ from agents.usage import deserialize_usage, serialize_usage
 from openai.types.responses import Response, ResponseCompletedEvent
 
 from agentraft_ray._providers.limited_calls import limited, model_names
+from agentraft_ray.agents._openai import private
 from agentraft_ray.agents.adapter import CUT_OFF_REASONS, AgentUnfinished
 from agentraft_ray.agents.costs import ModelUsage, charge
 
@@ -100,35 +100,16 @@ class _ObservedStream:
         return chunk
 
 
-@functools.lru_cache(maxsize=64)
-def _observing_class(kind: Any) -> Any:
-    async def fetch_response(self: Any, *args: Any, **kwargs: Any) -> Any:
-        raw, receipt = await kind._fetch_response(self, *args, **kwargs), _receipt.get()
-        # This is a Chat Completions response. A streamed response arrives in a tuple.
-        if isinstance(raw, tuple) or hasattr(raw, "choices"):
-            receipt.finish_reason = None
-        if isinstance(raw, tuple):
-            return raw[0], _ObservedStream(raw[1], receipt)
-        receipt.read(raw)
-        return raw
-
-    return type(kind.__name__, (kind,), {"_fetch_response": fetch_response})
-
-
-def _observed(model: Model) -> Any:
-    """Return a proxy for a model that copies response details into the current `_Receipt`.
-
-    The proxy shares the model's attributes, and the model is not modified.
-    """
-    if not any(
-        "_fetch_response" in vars(kind) and kind.__module__.startswith("agents.")
-        for kind in type(model).__mro__
-    ):
-        return model
-    kind: Any = type(model)
-    view = object.__new__(_observing_class(kind))
-    view.__dict__ = vars(model)
-    return view
+def _observe(raw: Any) -> Any:
+    """Copy the details of a provider's response into the current `_Receipt`."""
+    receipt = _receipt.get()
+    # This is a Chat Completions response. A streamed response arrives in a tuple.
+    if isinstance(raw, tuple) or hasattr(raw, "choices"):
+        receipt.finish_reason = None
+    if isinstance(raw, tuple):
+        return raw[0], _ObservedStream(raw[1], receipt)
+    receipt.read(raw)
+    return raw
 
 
 class JournaledSdkModel(Model):  # type: ignore[misc]
@@ -138,12 +119,7 @@ class JournaledSdkModel(Model):  # type: ignore[misc]
         self._model: Model = model._model if isinstance(model, JournaledSdkModel) else model
         self._journal = journal
         self._name = str(getattr(self._model, "model", type(self._model).__name__))
-        for name in (
-            "get_default_model_settings",
-            "get_retry_advice",
-            "_get_request_settings",
-            "_cleanup_on_run_end",
-        ):
+        for name in ("get_default_model_settings", "get_retry_advice", *private.MODEL_METHODS):
             setattr(self, name, getattr(self._model, name))
 
     def __getattr__(self, name: str) -> Any:
@@ -154,7 +130,7 @@ class JournaledSdkModel(Model):  # type: ignore[misc]
         options = dict(zip(_PARAMETERS, args, strict=False)) | kwargs
 
         async def send(receipt: _Receipt, items: Any, tracing: ModelTracing) -> dict[str, Any]:
-            response = await _observed(self._model).get_response(
+            response = await private.observed(self._model, _observe).get_response(
                 **options | {"input": items, "tracing": tracing}
             )
             receipt.usage = response.usage
@@ -209,7 +185,9 @@ class JournaledSdkModel(Model):  # type: ignore[misc]
     ) -> dict[str, Any]:
         options = options | {"input": items, "tracing": tracing}
         positional, output, last = [options.pop(name) for name in _PARAMETERS], [], None
-        async for event in _observed(self._model).stream_response(*positional, **options):
+        async for event in private.observed(self._model, _observe).stream_response(
+            *positional, **options
+        ):
             if event.type == "response.output_item.done":
                 output.append(event.item)
             if event.type != "response.completed" and event.type not in _FAILED_EVENTS:
@@ -246,7 +224,7 @@ class JournaledSdkModel(Model):  # type: ignore[misc]
                 receipt.usage = receipt.usage or Usage()  # Empty usage makes the cost unknown.
                 return data
             except ModelBehaviorError as error:
-                receipt.usage = receipt.usage or error._terminal_usage
+                receipt.usage = receipt.usage or private.usage_of(error)
                 raise
             finally:
                 _receipt.reset(token)
@@ -262,7 +240,7 @@ class JournaledSdkModel(Model):  # type: ignore[misc]
 
     def _provider(self) -> tuple[str, object]:
         """Return the name of the provider, or "" if it is unknown, and its base URL."""
-        client = getattr(self._model, "_client", None)
+        client = private.client_of(self._model)
         return "" if client is None else "openai", getattr(client or self._model, "base_url", None)
 
     def _usage(self, receipt: _Receipt, settings: Any) -> ModelUsage:

@@ -1,9 +1,7 @@
 """Runs of OpenAI Agents SDK agents inside a step, including runs that their tools start.
 
 Nested runs inherit no hooks, so they are intercepted with the SDK's experimental
-`set_default_agent_runner`. Outside an agent step, that runner delegates to the previous one. This
-module also uses the private `Handoff._agent_ref`, `RunState._starting_agent` and
-`agents.tracing.scope`.
+`set_default_agent_runner`. Outside an agent step, that runner delegates to the previous one.
 """
 
 from __future__ import annotations
@@ -12,7 +10,6 @@ import asyncio
 import contextlib
 import copy
 import threading
-import weakref
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
@@ -33,9 +30,9 @@ from agents import (
 from agents.lifecycle import AgentHooksBase, RunHooksBase
 from agents.run import AgentRunner, get_default_agent_runner, set_default_agent_runner
 from agents.tool_context import ToolContext
-from agents.tracing.scope import Scope as TraceScope
 
 from agentraft_ray._runtime.journal.failures import explicit_causes, is_final
+from agentraft_ray.agents._openai import private
 from agentraft_ray.agents._openai.model import JournaledProvider, JournaledSdkModel, Request
 from agentraft_ray.agents._openai.tools import (
     JournaledTool,
@@ -137,7 +134,7 @@ def _check_other_tool(agent: Agent[Any], tool: Any) -> None:
 
 def handoff_target(handoff: Agent[Any] | Handoff[Any, Any]) -> Agent[Any]:
     """Return the target agent of a handoff, or raise InvalidConfig if it is not fixed."""
-    target = handoff if isinstance(handoff, Agent) else handoff._agent_ref and handoff._agent_ref()
+    target = handoff if isinstance(handoff, Agent) else private.target_of(handoff)
     if target is None:
         raise InvalidConfig(
             f"The handoff {handoff.tool_name!r} must have a fixed target. Create it with "
@@ -348,7 +345,7 @@ class SdkRun:
         if config is None:
             yield None
             return
-        token = TraceScope.set_current_span(None)
+        token = private.TraceScope.set_current_span(None)
         try:
             with agents.trace(
                 config.workflow_name,
@@ -362,7 +359,7 @@ class SdkRun:
                     else ModelTracing.ENABLED_WITHOUT_DATA
                 )
         finally:
-            TraceScope.reset_current_span(token)
+            private.TraceScope.reset_current_span(token)
 
     # --- tools and callbacks ---
 
@@ -494,7 +491,8 @@ class SdkRun:
             await call.turn.tool(call.index, handoff.tool_name, call.arguments, invoke)
             return target
 
-        wrapper.on_invoke_handoff, wrapper._agent_ref = on_invoke_handoff, weakref.ref(target)
+        wrapper.on_invoke_handoff = on_invoke_handoff
+        private.set_target(wrapper, target)
         if callable(handoff.is_enabled):
             wrapper.is_enabled = self.callback(
                 f"is_enabled of {handoff.tool_name}", handoff.is_enabled, bool, bool
@@ -613,7 +611,7 @@ def _enter_nested(
     if parent is None:
         return agent, options
     run: SdkRun | None = (
-        getattr(items._starting_agent, _OWNER, None)
+        getattr(private.starting_agent(items), _OWNER, None)
         if isinstance(items, RunState)
         else parent.nested(agent, options.get("context"))
     )

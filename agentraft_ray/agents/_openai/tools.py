@@ -1,10 +1,7 @@
 """The function tools of the OpenAI Agents SDK adapter, including MCP tools and `Agent.as_tool`.
 
 The SDK turns a tool's exception into text before a wrapper can see it. So a copy of the tool runs
-without its error function inside the journal, and the error function is applied afterwards. This
-uses the unexported helpers that are imported from `agents.tool`, `agents.agent_tool_state`,
-`agents.mcp._compat` and `agents.util._approvals`, and the attributes `_is_agent_tool`,
-`_output_type_adapter` and `_on_handled_error`.
+without its error function inside the journal, and the error function is applied afterwards.
 """
 
 from __future__ import annotations
@@ -25,27 +22,17 @@ from agents import (
     ToolGuardrailFunctionOutput,
     ToolTimeoutError,
     UserError,
+    default_tool_error_function,
     function_span,
 )
-from agents.agent_tool_state import get_agent_tool_state_scope, peek_agent_tool_run_result
 from agents.function_schema import function_schema
-from agents.mcp._compat import result_is_error
-from agents.tool import (
-    _DEFAULT_FAILURE_HANDLED_ATTR,
-    default_tool_error_function,
-    default_tool_timeout_error_message,
-    invoke_function_tool,
-    maybe_invoke_function_tool_failure_error_function,
-    resolve_function_tool_failure_error_function,
-    set_function_tool_failure_error_function,
-)
 from agents.tool_context import ToolContext
-from agents.util._approvals import evaluate_function_tool_approval
 
 from agentraft_ray._runtime.journal.recording import ToolReport
 from agentraft_ray._values.annotations import is_routine
 from agentraft_ray._values.codec import Codec
 from agentraft_ray._values.instances import TypeMismatch
+from agentraft_ray.agents._openai import private
 from agentraft_ray.agents._state import LoadedClasses
 from agentraft_ray.agents.adapter import awaited
 from agentraft_ray.agents.agent_run import AgentRun, Turn
@@ -144,7 +131,7 @@ class WatchedMcpServer:
     async def call_tool(self, *args: Any, **kwargs: Any) -> Any:
         """Call a tool of the server."""
         result = await self._server.call_tool(*args, **kwargs)
-        if result_is_error(result):
+        if private.result_is_error(result):
             _mcp_errors.get([]).append(result)
         return result
 
@@ -164,7 +151,7 @@ class JournaledTool:
         """Return a copy of a tool whose calls, guardrails and conditions are journaled in `run`."""
         journaled, invoker = copy.copy(tool), cls(tool, run)
         journaled.on_invoke_tool, journaled.timeout_seconds = invoker, None
-        set_function_tool_failure_error_function(journaled, invoker._describe_cancellation)
+        private.set_function_tool_failure_error_function(journaled, invoker._describe_cancellation)
         journaled.tool_input_guardrails = [
             invoker._guardrail(guardrail) for guardrail in tool.tool_input_guardrails or ()
         ]
@@ -194,7 +181,7 @@ class JournaledTool:
             call.is_interrupted = True
             return None
         except (ActionBlocked, _McpError) as blocked:
-            setattr(context, _DEFAULT_FAILURE_HANDLED_ATTR, True)
+            setattr(context, private.HAS_DEFAULT_ERROR, True)
             return str(blocked)
         except Exception as error:
             if not self._is_handled(context, error):
@@ -205,7 +192,7 @@ class JournaledTool:
             if text is None:
                 raise
             # Exempts the text from the tool's output schema.
-            setattr(context, _DEFAULT_FAILURE_HANDLED_ATTR, is_default)
+            setattr(context, private.HAS_DEFAULT_ERROR, is_default)
             return text
 
     async def _journaled(self, call: ToolCall, context: ToolContext[Any], arguments: str) -> Any:
@@ -239,14 +226,14 @@ class JournaledTool:
             call.arguments,
             invoke,
             is_effect=is_effect,
-            is_sub_agent=tool._is_agent_tool,
+            is_sub_agent=private.is_agent_tool(tool),
             view=lambda data: data["shown"],
             schema=tool.params_json_schema,
             received=lambda: self._received(call.arguments),
             passthrough=(_Interrupted,),
         )
         if isinstance(data, str):  # the result of an effect was lost
-            setattr(context, _DEFAULT_FAILURE_HANDLED_ATTR, True)
+            setattr(context, private.HAS_DEFAULT_ERROR, True)
             return data
         return await self._result(context, data, live)
 
@@ -295,7 +282,7 @@ class JournaledTool:
 
     async def _invoke(self, context: ToolContext[Any], arguments: str) -> Any:
         """Run the tool with its timeout, and let its exceptions propagate."""
-        tool = set_function_tool_failure_error_function(copy.copy(self.original), None)
+        tool = private.set_function_tool_failure_error_function(copy.copy(self.original), None)
         tool.timeout_behavior = "raise_exception"
         if not self._handles_errors:
             tool.on_invoke_tool = self.original.on_invoke_tool
@@ -304,7 +291,7 @@ class JournaledTool:
                 self._run.in_tool(context) as needs_span,
                 function_span(self._name) if needs_span else contextlib.nullcontext(),
             ):
-                return await invoke_function_tool(
+                return await private.invoke_function_tool(
                     function_tool=tool, context=context, arguments=arguments
                 )
         except Exception as error:
@@ -316,7 +303,7 @@ class JournaledTool:
         try:
             schema = {
                 "output_json_schema": tool.output_json_schema,
-                "output_type_adapter": tool._output_type_adapter,
+                "output_type_adapter": private.output_adapter(tool),
             }
             return ItemHelpers.tool_call_output_item(context.tool_call, value, **schema)["output"]
         except UserError:
@@ -336,7 +323,8 @@ class JournaledTool:
             return bool(self.original.timeout_behavior != "raise_exception")
         return (
             self._handles_errors
-            and resolve_function_tool_failure_error_function(self.original, context) is not None
+            and private.resolve_function_tool_failure_error_function(self.original, context)
+            is not None
         )
 
     async def _describe(
@@ -345,18 +333,17 @@ class JournaledTool:
         """Return the text for an error, and whether it is the SDK's default text."""
         tool = self.original
         if self._is_timeout(error) and tool.timeout_error_function is None:
-            return default_tool_timeout_error_message(
+            return private.default_tool_timeout_error_message(
                 tool_name=tool.name, timeout_seconds=tool.timeout_seconds
             ), True
         if self._is_timeout(error):
             return await awaited(tool.timeout_error_function(context, error)), False
-        text = await maybe_invoke_function_tool_failure_error_function(
+        text = await private.maybe_invoke_function_tool_failure_error_function(
             function_tool=tool, context=context, error=error
         )
-        if text is not None and hasattr(tool.on_invoke_tool, "_on_handled_error"):
-            # Logs the error.
-            tool.on_invoke_tool._on_handled_error(tool, error, context.tool_arguments, context)
-        return text, getattr(context, _DEFAULT_FAILURE_HANDLED_ATTR, False)
+        if text is not None:
+            private.log_handled_error(tool, error, context)
+        return text, getattr(context, private.HAS_DEFAULT_ERROR, False)
 
     async def _describe_cancellation(
         self, context: ToolContext[Any], error: Exception
@@ -365,10 +352,10 @@ class JournaledTool:
 
         The end of the attempt also cancels tools, which must not be reported as a tool failure.
         """
-        function = resolve_function_tool_failure_error_function(self.original, context)
+        function = private.resolve_function_tool_failure_error_function(self.original, context)
         if function is None or self._run.journal.journal.execution.is_closed:
             return None
-        setattr(context, _DEFAULT_FAILURE_HANDLED_ATTR, function is default_tool_error_function)
+        setattr(context, private.HAS_DEFAULT_ERROR, function is default_tool_error_function)
         text: str | None = await awaited(function(context, error))
         return text
 
@@ -380,7 +367,7 @@ class JournaledTool:
             # function would then see other values.
             return bool(
                 (
-                    await evaluate_function_tool_approval(
+                    await private.evaluate_function_tool_approval(
                         self.original, context, call.raw_arguments, call_id
                     )
                 ).outcome
@@ -408,8 +395,8 @@ class JournaledTool:
 
 def _interruptions(context: ToolContext[Any]) -> list[ToolApprovalItem]:
     """Return the approvals that the sub-agent of a tool call is waiting for."""
-    result = peek_agent_tool_run_result(
-        context.tool_call, scope_id=get_agent_tool_state_scope(context)
+    result = private.peek_agent_tool_run_result(
+        context.tool_call, scope_id=private.get_agent_tool_state_scope(context)
     )
     return list(getattr(result, "interruptions", ()))
 

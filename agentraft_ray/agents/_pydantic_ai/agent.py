@@ -1,7 +1,4 @@
-"""The adapter that runs a PydanticAI agent as a step.
-
-`_pydantic_ai_capability` and `_pydantic_ai_tools` list the private extension points in use.
-"""
+"""The adapter that runs a PydanticAI agent as a step."""
 
 from __future__ import annotations
 

@@ -1,16 +1,10 @@
-"""A PydanticAI capability that journals the calls of an agent and of its sub-agents.
-
-Private extension point: `Agent._prepare_run` is wrapped, because PydanticAI does not pass
-capabilities on to an agent that a tool or a hook starts. The wrapper is installed by the first call
-of `pydantic_ai()`, and changes nothing outside a step that this adapter runs.
-"""
+"""A PydanticAI capability that journals the calls of an agent and of its sub-agents."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import functools
-import inspect
 import json
 from collections.abc import Awaitable, Callable, Collection, Iterator
 from contextvars import ContextVar
@@ -26,6 +20,7 @@ from pydantic_ai.tools import DeferredToolRequests, DeferredToolResults, RunCont
 from pydantic_ai.toolsets import AbstractToolset
 
 from agentraft_ray._values.output_type import OutputType
+from agentraft_ray.agents._pydantic_ai import private
 from agentraft_ray.agents._pydantic_ai.model import JournaledModel
 from agentraft_ray.agents._pydantic_ai.outputs import annotation_of, possible_outputs
 from agentraft_ray.agents._pydantic_ai.tools import (
@@ -445,28 +440,17 @@ def check_capability(capability: AbstractCapability[Any]) -> None:
 def install_sub_agent_hook() -> None:
     """Make the agents that start inside a step of this adapter use the journal.
 
-    Raises:
-        InvalidConfig: The installed PydanticAI release lacks the required hook.
+    PydanticAI does not pass capabilities on to an agent that a tool or a hook starts.
     """
-    prepare_run = getattr(Agent, "_prepare_run", None)
-    if (
-        prepare_run is None
-        or not {"capabilities", "deps", "output_type"}
-        <= inspect.signature(prepare_run).parameters.keys()
-    ):
-        raise InvalidConfig(
-            "This release of PydanticAI lacks the hook that journals sub-agents. Install an older "
-            "pydantic-ai-slim."
-        )
 
-    @functools.wraps(prepare_run)
-    async def with_journal(agent: Agent[Any, Any], *args: Any, **kwargs: Any) -> Any:
-        main, given = _main.get(), kwargs.get("capabilities") or ()
+    def add_journal(agent: Agent[Any, Any], options: dict[str, Any]) -> None:
+        main, given = _main.get(), options.get("capabilities") or ()
         if main is not None and all(map(_is_other, given)):
             journaled = main.for_sub_agent(
-                agent.name or "", kwargs.get("deps"), kwargs.get("output_type") or agent.output_type
+                agent.name or "",
+                options.get("deps"),
+                options.get("output_type") or agent.output_type,
             )
-            kwargs["capabilities"] = given if journaled is None else [*given, journaled]
-        return await prepare_run(agent, *args, **kwargs)
+            options["capabilities"] = given if journaled is None else [*given, journaled]
 
-    Agent._prepare_run = with_journal
+    private.before_each_run(add_journal)

@@ -2,9 +2,6 @@
 
 A record holds the tool's result or control-flow exception (such as `ModelRetry`), and its changes
 to the run's usage and message queue.
-
-Private extension point: `PendingMessage`, the type of the entries of the public
-`RunContext.pending_messages`.
 """
 
 from __future__ import annotations
@@ -18,7 +15,6 @@ from dataclasses import dataclass, field, fields
 from typing import Any, NoReturn
 
 from pydantic import ConfigDict, TypeAdapter, ValidationError
-from pydantic_ai._enqueue import PendingMessage
 from pydantic_ai.exceptions import (
     ApprovalRequired,
     CallDeferred,
@@ -34,6 +30,7 @@ from pydantic_ai.usage import RunUsage
 from pydantic_core import PydanticCustomError, to_jsonable_python
 
 from agentraft_ray._runtime.journal.recording import ToolReport
+from agentraft_ray.agents._pydantic_ai.private import PendingMessage
 from agentraft_ray.errors import NonRetryableError
 
 __all__ = [

@@ -11,9 +11,6 @@ adapter:
 - `Agent.__call__`, to reject a blocking call on the event loop that writes the journal;
 - `ModelProxy.__init__`, which is private, to journal the model calls of context managers and other
   parts of Strands.
-
-Interrupts are matched to tool calls by the undocumented format of their ids. The arguments of a
-guarded tool are validated with the private `DecoratedFunctionTool._metadata`.
 """
 
 from __future__ import annotations
@@ -29,7 +26,6 @@ from pydantic import BaseModel
 from strands import Agent
 from strands.agent import AgentResult
 from strands.agent.conversation_manager import SummarizingConversationManager
-from strands.models._model_proxy import ModelProxy
 from strands.models.routing import ModelRouter
 from strands.types.agent import Limits
 from strands.types.exceptions import ContextWindowOverflowException, EventLoopException
@@ -40,6 +36,7 @@ from agentraft_ray.agents._prompts import File, Prompt, prompt_parts
 from agentraft_ray.agents._state import AgentState, takes_context
 from agentraft_ray.agents._strands.conversation import Conversation, StrandsSettings, Team
 from agentraft_ray.agents._strands.models import was_blocked
+from agentraft_ray.agents._strands.private import ModelProxy
 from agentraft_ray.agents.adapter import awaited, running_step, step_function
 from agentraft_ray.agents.agent_run import check_guard, check_tool_names
 from agentraft_ray.errors import InvalidConfig, NonRetryableError

@@ -40,6 +40,7 @@ from agentraft_ray._runtime.journal.step_journal import journal_of
 from agentraft_ray._util.blocking import user_threads
 from agentraft_ray.agents._locks import SubAgentLocks, ToolLock
 from agentraft_ray.agents._state import AgentState
+from agentraft_ray.agents._strands import private
 from agentraft_ray.agents._strands.models import Chunk, Request, journaled_model
 from agentraft_ray.agents._strands.state import ConversationState, own_values
 from agentraft_ray.agents.adapter import AgentUnfinished
@@ -676,11 +677,8 @@ class Conversation:
         return {"interruptResponse": {"interruptId": interrupt.id, "response": response}}
 
     def _calls_of(self, interrupt: Interrupt) -> list[_ToolCall]:
-        """Return the tool calls that wait for an interrupt.
-
-        The interrupt's id has the form ``v1:<source>:<tool-call id>:<uuid>``.
-        """
-        source, _, rest = interrupt.id.removeprefix("v1:").partition(":")
+        """Return the tool calls that wait for an interrupt."""
+        source, call_id = private.origin_of(interrupt)
         ids = [call.requested["toolUseId"] for call in self._calls]
         if source in ("before_model_call", "middleware_agent_stream"):
             return []
@@ -692,7 +690,7 @@ class Conversation:
         return [
             call
             for call in self._calls
-            if source == "before_tools" or rest.rpartition(":")[0] == call.tool_use["toolUseId"]
+            if source == "before_tools" or call_id == call.tool_use["toolUseId"]
         ]
 
 
@@ -726,7 +724,7 @@ def _received(tool: Any, arguments: Any) -> Any:
     """
     if isinstance(tool, DecoratedFunctionTool):
         with contextlib.suppress(ValueError):
-            arguments = tool._metadata.validate_input(arguments)
+            arguments = private.validated(tool, arguments)
     return arguments
 
 

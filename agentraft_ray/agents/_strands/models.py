@@ -11,6 +11,7 @@ from strands.types.exceptions import ModelThrottledException
 
 from agentraft_ray._providers.limited_calls import limited, model_names
 from agentraft_ray._util.outages import outage_of
+from agentraft_ray.agents._strands import private
 from agentraft_ray.agents.adapter import CUT_OFF_REASONS, AgentUnfinished
 from agentraft_ray.agents.costs import ModelUsage, charge
 from agentraft_ray.agents.transcript import Message, ModelView, Response, text_of
@@ -234,7 +235,7 @@ def _limit_names(model: Any) -> Iterator[str]:
 
 
 def _base_url(model: Any) -> str | None:
-    client = getattr(model, "client", None) or getattr(model, "_custom_client", None)
+    client = getattr(model, "client", None) or private.custom_client(model)
     arguments = getattr(model, "client_args", None) or {}
     url = getattr(getattr(client, "meta", None), "endpoint_url", None) or getattr(
         client, "base_url", None
