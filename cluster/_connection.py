@@ -14,12 +14,13 @@ from functools import partial
 from typing import Any, TypeVar
 
 from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline
+from agentraft_ray._runtime.connection import Submitted
 from agentraft_ray._runtime.lending import waits_for_run
 from agentraft_ray._runtime.observers import EventHook, EventSink
 from agentraft_ray._runtime.window import OnWaiting, RunWait
 from agentraft_ray.client._client import Client
 from agentraft_ray.cluster._client import ClusterClient, Subscriber
-from agentraft_ray.coordinator._coordinator import Coordinator, Submitted, background_result
+from agentraft_ray.coordinator._coordinator import Coordinator, background_result
 from agentraft_ray.errors import StoreError, StoreUnavailable
 from agentraft_ray.events import Event
 from agentraft_ray.limits import Budget

@@ -42,7 +42,7 @@ from agentraft_ray._cli.output import (
 from agentraft_ray._cli.run import cluster_of, resolve_invocation
 from agentraft_ray._protocol.records import abbreviated
 from agentraft_ray._util.display import cost_text
-from agentraft_ray.batch import ROW_STATUSES, AsyncBatch, BatchStatus, RowFilter
+from agentraft_ray.batch import ROW_STATUSES, AsyncBatch, BatchStatus, RowFilter, list_batches
 from agentraft_ray.batch._display import progress_text
 from agentraft_ray.batch._table import BatchTable
 from agentraft_ray.cluster._progress import ProgressLine
@@ -505,7 +505,7 @@ def list_command(printer: Printer, deployment: ClusterSettings) -> int:
     Examples:
       agentraft batch list --json
     """  # noqa: D301
-    found = _with_client(deployment, lambda client: client.batches())
+    found = _with_client(deployment, list_batches)
     if printer.as_json:
         printer.document({"batches": [status.to_dict() for status in found]})
     elif not found:
@@ -560,7 +560,7 @@ def status_command(name: str, wait: bool, printer: Printer, deployment: ClusterS
     """  # noqa: D301
 
     async def read(client: Client) -> tuple[BatchStatus, dict[str, int]]:
-        opened, line = client.batch(name), ProgressLine()
+        opened, line = AsyncBatch(client, name), ProgressLine()
         while wait and (status := await opened.status(refresh=False)).state == "running":
             line(progress_text(status))
             await asyncio.sleep(_POLL_S)
@@ -607,7 +607,7 @@ def rows_command(
     """  # noqa: D301
     rows = _with_client(
         deployment,
-        lambda client: client.batch(name).rows(
+        lambda client: AsyncBatch(client, name).rows(
             start=start, limit=limit, with_inputs=printer.as_json, **filters
         ),
     )
@@ -653,7 +653,7 @@ def export(
     """  # noqa: D301
 
     async def write(client: Client) -> tuple[int, BatchStatus]:
-        opened = client.batch(name)
+        opened = AsyncBatch(client, name)
         return await opened.export(destination, **filters), await opened.status(refresh=False)
 
     with _file_errors():
@@ -702,7 +702,8 @@ def approve(
         printer,
         "Approved",
         _with_client(
-            deployment, lambda client: client.batch(name).approve(step, by=by, note=note, **filters)
+            deployment,
+            lambda client: AsyncBatch(client, name).approve(step, by=by, note=note, **filters),
         ),
     )
 
@@ -738,7 +739,7 @@ def cancel(
     return _print_count(
         printer,
         "Cancelled",
-        _with_client(deployment, lambda client: client.batch(name).cancel(by=by, **filters)),
+        _with_client(deployment, lambda client: AsyncBatch(client, name).cancel(by=by, **filters)),
     )
 
 

@@ -1,6 +1,6 @@
 """Batch jobs, which run a pipeline on each row of a table. See `Coordinator.batch`."""
 
-from agentraft_ray.batch._batch import AsyncBatch, Batch, RowFilter
+from agentraft_ray.batch._batch import AsyncBatch, Batch, RowFilter, list_batches
 from agentraft_ray.batch._input import BatchInput
 from agentraft_ray.batch._results import (
     ROW_STATUSES,
@@ -24,4 +24,5 @@ __all__ = [
     "RowEffect",
     "RowFilter",
     "RowStatus",
+    "list_batches",
 ]

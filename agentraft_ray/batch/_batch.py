@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypedDict, TypeVa
 from msgspec import msgpack
 from msgspec.structs import replace
 
+from agentraft_ray._runtime.connection import ManagerConnection
 from agentraft_ray._runtime.definitions import importable_part
 from agentraft_ray._runtime.lease import Owner
 from agentraft_ray._runtime.lending import waits_for_run
@@ -34,13 +35,13 @@ from agentraft_ray._runtime.outputs import PastType
 from agentraft_ray._util.blocking import runtime_threads, user_threads
 from agentraft_ray._util.extras import importing_extra, require_extra
 from agentraft_ray._values.codec import decode_output
+from agentraft_ray.batch._coordinator_port import CoordinatorPort
 from agentraft_ray.batch._display import batch_html
 from agentraft_ray.batch._driver import BatchDriver
 from agentraft_ray.batch._export import Exporter, check_destination, input_urls
 from agentraft_ray.batch._input import BatchInput, RowReader, key_of, text_of_id
 from agentraft_ray.batch._limits import LAST_FAILURE, pause, unpause
 from agentraft_ray.batch._outcomes import FINISHED, read_output, refresh
-from agentraft_ray.batch._ports import ClientPort, ConnectionPort, CoordinatorPort, DatasetPort
 from agentraft_ray.batch._results import ROW_STATUSES, BatchRow, BatchState, BatchStatus, RowStatus
 from agentraft_ray.batch._schema import arrow_schema, arrow_table, concatenated, data_frame, merged
 from agentraft_ray.batch._table import (
@@ -53,6 +54,7 @@ from agentraft_ray.batch._table import (
     Redo,
     batch_names,
 )
+from agentraft_ray.client import Client
 from agentraft_ray.errors import (
     AgentRaftError,
     BatchNotFound,
@@ -106,10 +108,11 @@ class RowFilter(TypedDict, total=False):
 
 
 class AsyncBatch:
-    """A named, durable batch with async methods. Get one from `Client.batch` or `Batch.aio`.
+    """A named, durable batch with async methods.
 
-    A batch that was opened by a `Client` has no pipeline, so it cannot run rows: `retry` and `fork`
-    only mark them for the next `run`. Methods raise `BatchNotFound` until the batch has first run.
+    Use `Batch.aio`, or open an existing batch with ``AsyncBatch(client, name)``. A batch without a
+    coordinator has no pipeline, so it cannot run rows: `retry` and `fork` only mark them for the
+    next `run`. Methods raise `BatchNotFound` until the batch has first run.
 
     Args:
         client: The client of the store that holds the batch.
@@ -124,7 +127,7 @@ class AsyncBatch:
 
     def __init__(
         self,
-        client: ClientPort,
+        client: Client,
         name: str,
         *,
         coordinator: CoordinatorPort | None = None,
@@ -311,7 +314,7 @@ class AsyncBatch:
                 created with rows, or an argument is invalid.
         """
         runner, taken = self._require_runner(), (await self.schema()).names
-        if not isinstance(runner.connection, DatasetPort):
+        if runner.connection.map_dataset is None:
             raise InvalidConfig(
                 "map_dataset requires a cluster. Pass cluster= to wrap(), or pass the dataset to "
                 "batch() and call run()."
@@ -921,7 +924,7 @@ class AsyncBatch:
         await self._call(delete)
 
 
-async def _cancel_run(client: ClientPort, run_id: str, by: str) -> None:
+async def _cancel_run(client: Client, run_id: str, by: str) -> None:
     for tries_left in reversed(range(_CANCEL_TRIES)):
         try:
             await client.cancel(run_id, by=by)
@@ -1025,7 +1028,7 @@ def _status_of(name: str, head: Head, *, is_driven: bool) -> BatchStatus:
     )
 
 
-async def list_batches(client: ClientPort) -> list[BatchStatus]:
+async def list_batches(client: Client) -> list[BatchStatus]:
     """Return the status of every batch from its counters, newest first."""
     found = []
     for name in reversed(await batch_names(client.logs)):
@@ -1060,7 +1063,7 @@ class Batch:
         aio: The same batch with async methods.
     """
 
-    def __init__(self, aio: AsyncBatch, connection: ConnectionPort) -> None:
+    def __init__(self, aio: AsyncBatch, connection: ManagerConnection) -> None:
         self.name = aio.name
         self.aio = aio
         self._connection = connection

@@ -22,6 +22,7 @@ from msgspec.structs import replace
 from agentraft_ray._protocol.records import Wait, waits_only_for_humans
 from agentraft_ray._runtime.window import OnWaiting, RunWait, RunWindow, undecided
 from agentraft_ray._util.blocking import user_threads
+from agentraft_ray.batch._coordinator_port import CoordinatorPort
 from agentraft_ray.batch._input import InputRow, RowReader
 from agentraft_ray.batch._limits import RowBudget, admit, note_end, pause
 from agentraft_ray.batch._outcomes import (
@@ -34,7 +35,6 @@ from agentraft_ray.batch._outcomes import (
     refresh,
     wait_text,
 )
-from agentraft_ray.batch._ports import CoordinatorPort
 from agentraft_ray.batch._redo import apply_redo
 from agentraft_ray.batch._results import RowStatus
 from agentraft_ray.batch._table import CHUNK_ROWS, NOTHING, BatchTable, Entry, Head, Transaction

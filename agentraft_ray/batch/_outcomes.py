@@ -17,10 +17,10 @@ from agentraft_ray._protocol.totals import RunTotals
 from agentraft_ray._runtime.sanitize import plain_text
 from agentraft_ray._values.instances import json_value
 from agentraft_ray.batch._limits import note_end
-from agentraft_ray.batch._ports import ClientPort
 from agentraft_ray.batch._results import RowEffect, RowStatus
 from agentraft_ray.batch._table import NOTHING, Amount, BatchTable, Entry, Head
 from agentraft_ray.checkpoint.base import RunMeta
+from agentraft_ray.client import Client
 from agentraft_ray.errors import AgentRaftError, LogCorrupted, RunExpired, RunNotFound, StoreError
 from agentraft_ray.result import RunResult, add_actions, status_result_of
 
@@ -57,12 +57,12 @@ class RunOutcome:
     has_default: bool = False
 
 
-async def read_outcome(client: ClientPort, run_id: str) -> RunOutcome:
+async def read_outcome(client: Client, run_id: str) -> RunOutcome:
     """Read a run from its log. Raises RunNotFound, RunExpired and StoreError."""
     return await outcome_from(client, await client.logs.fold(run_id))
 
 
-async def outcome_from(client: ClientPort, state: RunState) -> RunOutcome:
+async def outcome_from(client: Client, state: RunState) -> RunOutcome:
     """Return the outcome of a run, including its output and effects."""
     result = status_result_of(state)
     result.totals = RunTotals.of(state).with_output(
@@ -78,7 +78,7 @@ async def outcome_from(client: ClientPort, state: RunState) -> RunOutcome:
     )
 
 
-async def read_output(client: ClientPort, state: RunState) -> bytes:
+async def read_output(client: Client, state: RunState) -> bytes:
     """Return the encoded output of a run that has succeeded."""
     last = state.plan.size - 1
     return (await client.outputs_of(state, None).fetch((last,)))[last]
@@ -201,7 +201,7 @@ def lost(error: AgentRaftError, run: Entry, head: Head, entry: Entry) -> Entry |
     )
 
 
-async def refresh(client: ClientPort, table: BatchTable, entries: Sequence[Entry]) -> None:
+async def refresh(client: Client, table: BatchTable, entries: Sequence[Entry]) -> None:
     """Update the rows whose runs have changed, for example by a decision while no driver ran."""
     entries = [entry for entry in entries if entry.has_run and entry.redo is None]
     metas = await client.store.metas([table.run_id(entry) for entry in entries])

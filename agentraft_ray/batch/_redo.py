@@ -16,9 +16,9 @@ from agentraft_ray._protocol.state import RunState
 from agentraft_ray._runtime.compiled_pipeline import budget_spec
 from agentraft_ray._runtime.forking import first_step_to_run
 from agentraft_ray._runtime.run_log import is_partial
+from agentraft_ray.batch._coordinator_port import CoordinatorPort
 from agentraft_ray.batch._limits import RowBudget
 from agentraft_ray.batch._outcomes import applied, outcome_from
-from agentraft_ray.batch._ports import CoordinatorPort
 from agentraft_ray.batch._table import BatchTable, Entry, Head
 from agentraft_ray.errors import AgentRaftError, RunIdConflict, RunWaiting
 

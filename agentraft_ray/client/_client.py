@@ -42,8 +42,6 @@ from agentraft_ray._runtime.run_log import RunLogs, is_partial
 from agentraft_ray._runtime.traces import ActionCache, CallReader
 from agentraft_ray._util.identity import check_run_id
 from agentraft_ray._values.codec import decode_output
-from agentraft_ray.batch._batch import AsyncBatch, list_batches
-from agentraft_ray.batch._results import BatchStatus
 from agentraft_ray.checkpoint.base import (
     ArchiveReport,
     Command,
@@ -439,19 +437,6 @@ class Client:
     async def export(self, run_id: str) -> str:
         """Return a run's log as text that `audit_file` can check without the store."""
         return await auditing.export(self.logs, check_run_id(run_id))
-
-    # Batches.
-
-    def batch(self, name: str) -> AsyncBatch:
-        """Return an existing batch, to read, export and review its rows.
-
-        Its methods raise `BatchNotFound` if the store has no batch of that name.
-        """
-        return AsyncBatch(self, name)
-
-    async def batches(self) -> list[BatchStatus]:
-        """Return the stored counters of all batches, newest first."""
-        return await list_batches(self)
 
     # Managing runs.
 

@@ -12,9 +12,10 @@ import contextlib
 import functools
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterable
-from typing import Any, Concatenate, NamedTuple, ParamSpec, Protocol, TypeVar
+from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline
+from agentraft_ray._runtime.connection import ManagerConnection, Submitted
 from agentraft_ray._runtime.lending import waits_for_run
 from agentraft_ray._runtime.observers import EventHook, EventSink
 from agentraft_ray._runtime.run_log import run_id_of
@@ -34,10 +35,8 @@ from agentraft_ray.result import RunResult, error_result
 __all__ = [
     "BlockingRunHandle",
     "Coordinator",
-    "ManagerConnection",
     "Rewrap",
     "RunHandle",
-    "Submitted",
     "background_result",
     "follow_item",
     "window_of",
@@ -47,13 +46,6 @@ T = TypeVar("T")
 Params = ParamSpec("Params")
 
 _EVENTS_PER_READ = 1_000
-
-
-class Submitted(NamedTuple):
-    """A submitted run: whether it was newly created, and a function that awaits its result."""
-
-    created: bool
-    result: Callable[[], Awaitable[RunResult]]
 
 
 async def background_result(
@@ -78,50 +70,6 @@ async def background_result(
         )
         return error_result(run_id, error, steps_total, started)
     return work.result()
-
-
-class ManagerConnection(Protocol):
-    """A coordinator's connection to the manager that executes its pipeline.
-
-    In the methods below, a `task` of None refers to a run that must already exist.
-    """
-
-    async def run(
-        self,
-        run_id: str,
-        task: Task | None,
-        budget: Budget | None,
-        hook: EventHook | None,
-        on_waiting: OnWaiting | None = None,
-    ) -> RunResult:
-        """Start or resume a run, and return its result when it finishes or has to wait.
-
-        If `on_waiting` is given, it is called when the run has to wait, and this call does not
-        return at that point.
-        """
-
-    async def submit(
-        self, run_id: str, task: Task | None, budget: Budget | None, hook: EventHook | None
-    ) -> Submitted:
-        """Start or resume a run in the background."""
-
-    async def call(self, work: Coroutine[Any, Any, T]) -> T:
-        """Await a call to the coordinator's client on an event loop where its store is open."""
-
-    def follows(self, run_id: str) -> bool:
-        """Return True if a caller of this connection is waiting for the run."""
-
-    async def changed(self, run_id: str, *, created: bool = False) -> None:
-        """Notify a manager in this process that the client has changed or created a run."""
-
-    def block_on(self, work: Coroutine[Any, Any, T], *, may_block_loop: bool = False) -> T:
-        """Run a coroutine to completion from synchronous code.
-
-        `may_block_loop` allows this even if an event loop is running in the calling thread.
-        """
-
-    async def close(self) -> None:
-        """Suspend the runs that execute in this process, or stop waiting for runs on a cluster."""
 
 
 Rewrap = Callable[[Pipeline | str], "Coordinator"]

@@ -20,6 +20,7 @@ from agentraft_ray._protocol.records import needs_human
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._runtime.commands import end_unattended
 from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline, budget_spec
+from agentraft_ray._runtime.connection import Submitted
 from agentraft_ray._runtime.definitions import DefinitionRecorder
 from agentraft_ray._runtime.executor import LocalExecutor, LocalPipeline
 from agentraft_ray._runtime.lease import Owner
@@ -33,7 +34,7 @@ from agentraft_ray._util.event_loop import run_sync_loop
 from agentraft_ray._util.in_evaluation import reject_in_evaluation
 from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
 from agentraft_ray.client._client import Client
-from agentraft_ray.coordinator._coordinator import Submitted, background_result
+from agentraft_ray.coordinator._coordinator import background_result
 from agentraft_ray.errors import (
     AgentRaftError,
     DurabilityUnverified,
@@ -296,6 +297,8 @@ class LocalConnection:
         owns_store: Whether `close` closes the store.
         recorder: Writes the pipeline's definition when the store is first opened.
     """
+
+    map_dataset = None
 
     def __init__(
         self,

@@ -11,6 +11,7 @@ from typing import get_args
 
 import msgspec
 
+from agentraft_ray.batch import AsyncBatch
 from agentraft_ray.batch._table import BatchTable, Head, Transaction
 from agentraft_ray.client._client import Client
 from agentraft_ray.errors import InvalidConfig, RunExpired, RunNotFound
@@ -100,7 +101,7 @@ class BatchAudit:
         if seed is None:
             seed = (await self._read())[0].seed if is_drawn else 0
         # Reading the status copies later decisions from the logs to the rows.
-        await self._client.batch(self._table.name).status()
+        await AsyncBatch(self._client, self._table.name).status()
         version, sampler = _version_of(await self._table.head()), Sampler(seed)
         async for entries in self._table.scan(["succeeded"]):
             sampler.add((self._table.run_id(entry), entry.score) for entry in entries)
@@ -221,7 +222,7 @@ class BatchAudit:
             )
         positions = await self._table.positions_of([run_id.split(".")[1]])
         try:
-            [row] = await self._client.batch(self._table.name).rows(
+            [row] = await AsyncBatch(self._client, self._table.name).rows(
                 positions=positions.values(), refresh=False
             )
         except RunExpired:

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import msgspec
 
 from agentraft_ray._runtime.window import undecided
-from agentraft_ray.batch import BatchStatus
+from agentraft_ray.batch import AsyncBatch, BatchStatus, list_batches
 from agentraft_ray.batch._limits import LAST_FAILURE
 from agentraft_ray.client import Client
 from agentraft_ray.errors import AgentRaftError, BatchNotFound
@@ -180,7 +180,7 @@ class BatchJob:
         self, client: Client, jobs: RayJobs, name: str, emit: Callable[[str], object]
     ) -> None:
         self._client, self._jobs, self._emit = client, jobs, emit
-        self._batch = client.batch(name)
+        self._batch = AsyncBatch(client, name)
         self._last: JobReport | None = None
 
     async def run(self, arguments: Sequence[str], *, wait_for_decisions: bool) -> int:
@@ -278,7 +278,7 @@ async def unfinished_executions(client: Client, schedule: ScheduledBatch) -> lis
     """Return the names of the unfinished batches that a CronJob has started."""
     return [
         status.name
-        for status in await client.batches()
+        for status in await list_batches(client)
         if status.state != "finished" and schedule.has_started(status.name)
     ]
 

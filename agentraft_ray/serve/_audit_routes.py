@@ -8,6 +8,7 @@ from typing import Annotated
 from fastapi import APIRouter, Depends, Path
 from pydantic import BaseModel, ConfigDict
 
+from agentraft_ray.batch import AsyncBatch
 from agentraft_ray.evaluation._batch_audit import AuditItem, BatchAudit
 from agentraft_ray.evaluation._sampling import AuditEstimate, Judgment
 from agentraft_ray.serve._auth import check_pipeline_access
@@ -49,7 +50,7 @@ class AuditView:
 async def _writable_audit(name: _Name, services: Serving, principal: Operator) -> BatchAudit:
     if principal.pipelines:
         check_pipeline_access(
-            principal, (await services.client.batch(name).status(refresh=False)).pipeline
+            principal, (await AsyncBatch(services.client, name).status(refresh=False)).pipeline
         )
     return BatchAudit(services.client, name)
 

@@ -20,7 +20,6 @@ from agentraft_ray._values.codec import decode_output, output_as_json
 from agentraft_ray.batch import ROW_STATUSES, AsyncBatch, RowFilter, RowStatus
 from agentraft_ray.batch._outcomes import refresh
 from agentraft_ray.batch._table import BatchTable, Entry
-from agentraft_ray.client import Client
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, StoreError
 
 __all__ = [
@@ -113,14 +112,10 @@ class CausePage(BaseModel):
 class BatchPages(AsyncBatch):
     """A batch with the paginated queries that the HTTP API needs."""
 
-    def __init__(self, client: Client, name: str) -> None:
-        super().__init__(client, name)
-        self._reader = client
-
     async def cause_page(self) -> CausePage:
         """Group the waiting, failed and cancelled rows."""
         counts, examples = Counter[tuple[RowStatus, str]](), dict[tuple[RowStatus, str], str]()
-        async for entries in BatchTable(self._reader.logs, self.name).scan(
+        async for entries in BatchTable(self._client.logs, self.name).scan(
             ("waiting", "failed", "cancelled")
         ):
             for entry in entries:
@@ -138,7 +133,7 @@ class BatchPages(AsyncBatch):
         self, filters: RowFilter, among: Collection[RowStatus], start: int, limit: int
     ) -> list[tuple[Entry, str | None]]:
         """Return up to `limit` selected rows from position `start`, each with its run id."""
-        table, found = BatchTable(self._reader.logs, self.name), list[Entry]()
+        table, found = BatchTable(self._client.logs, self.name), list[Entry]()
         async with contextlib.aclosing(
             self._select(table, filters, among, start=start, refreshes=False)
         ) as chunks:
@@ -152,7 +147,7 @@ class BatchPages(AsyncBatch):
         self, filters: RowFilter, sort: RowSort, *, descending: bool, after: int | None, limit: int
     ) -> RowPage:
         """Return the selected rows that follow the row at position `after` in the given order."""
-        table = BatchTable(self._reader.logs, self.name)
+        table = BatchTable(self._client.logs, self.name)
         if sort == "position" and not descending:
             entries = [
                 entry
@@ -162,7 +157,7 @@ class BatchPages(AsyncBatch):
             ]
         else:
             entries = await self._sorted(table, filters, sort, descending, after, limit + 1)
-        await refresh(self._reader, table, entries[:limit])
+        await refresh(self._client, table, entries[:limit])
         reads = asyncio.Semaphore(_MAX_READS)
 
         async def view(entry: Entry) -> RowView:
@@ -246,16 +241,16 @@ class BatchPages(AsyncBatch):
         if row.run_id is None:
             return
         row.inputs = _preview(
-            decode_output((await self._reader.logs.first_record(row.run_id)).task.inputs)
+            decode_output((await self._client.logs.first_record(row.run_id)).task.inputs)
         )
         if entry.status == "succeeded" and entry.output is None:
             row.output = _preview(await self._output(table, entry))
         elif entry.status == "waiting" or entry.cause.startswith("OutputUndecided"):
-            run = await self._reader.view(row.run_id, steps_count=0)
+            run = await self._client.view(row.run_id, steps_count=0)
             if wait := next(
                 (wait for wait in (*run.waits, *run.child_waits) if wait.about == "output"), None
             ):
-                output, row.digest = await self._reader.awaited(wait.run_id, wait.step, wait.digest)
+                output, row.digest = await self._client.awaited(wait.run_id, wait.step, wait.digest)
                 row.output = _preview(output)
 
 

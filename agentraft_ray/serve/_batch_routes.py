@@ -11,7 +11,13 @@ from typing import Annotated
 from fastapi import APIRouter, Depends, Path, Query
 from pydantic import BaseModel, ConfigDict, Field
 
-from agentraft_ray.batch import BatchState, PauseKind, RowFilter, RowStatus
+from agentraft_ray.batch import (
+    BatchState,
+    PauseKind,
+    RowFilter,
+    RowStatus,
+    list_batches,
+)
 from agentraft_ray.batch._table import Entry
 from agentraft_ray.errors import AgentRaftError, StoreError
 from agentraft_ray.serve._auth import Principal, approve, check_pipeline_access
@@ -118,10 +124,10 @@ def _batch(
 NamedBatch = Annotated[BatchPages, Depends(_batch)]
 
 
-@batch_router.get("", response_model=list[BatchView], responses=problems())
-async def list_batches(services: Serving, _: Reader) -> list[BatchView]:
+@batch_router.get("", name="list_batches", response_model=list[BatchView], responses=problems())
+async def get_batches(services: Serving, _: Reader) -> list[BatchView]:
     """Return the counters of all batches, newest first."""
-    return [BatchView(**status.to_dict()) for status in await services.client.batches()]
+    return [BatchView(**status.to_dict()) for status in await list_batches(services.client)]
 
 
 @batch_router.get("/{name}", response_model=BatchView, responses=problems(404))

@@ -11,6 +11,7 @@ import pytest
 
 from agentraft_ray import NonRetryableError, Pipeline, RedisCheckpointStore, Step, StepContext, Task
 from agentraft_ray._runtime.commands import cancel_command, push
+from agentraft_ray.batch import AsyncBatch
 from agentraft_ray.errors import InvalidConfig, StoreUnavailable
 from tests.batch.shop import Shop, batch_of, coordinator_of, tickets, until
 
@@ -105,7 +106,7 @@ async def test_client_retry_and_cancel_apply_to_the_next_batch_run() -> None:
     shop.failing = {"0", "1"}
     async with coordinator_of(*shop.steps()) as coordinator:
         await batch_of(coordinator, tickets(2)).run()
-        opened = coordinator.client.batch("tickets")
+        opened = AsyncBatch(coordinator.client, "tickets")
         assert (await opened.retry()).pending == 2
         assert await opened.cancel(ids=[0]) == 1
         shop.failing = set()
@@ -271,7 +272,7 @@ async def test_cancel_stops_a_running_batch() -> None:
     async with coordinator_of(Step("hang", hang)) as coordinator:
         running = asyncio.create_task(batch_of(coordinator, tickets(5), max_concurrency=2).run())
         await until(lambda: len(entered) == 2)
-        assert await coordinator.client.batch("tickets").cancel(by="ann") == 5
+        assert await AsyncBatch(coordinator.client, "tickets").cancel(by="ann") == 5
         assert (await running).cancelled == 5
     assert len(entered) == 2
 

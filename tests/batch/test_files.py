@@ -20,6 +20,7 @@ from pydantic import BaseModel
 
 from agentraft_ray import NonRetryableError, Pipeline, Step, StepContext
 from agentraft_ray._util.locations import open_location
+from agentraft_ray.batch import AsyncBatch
 from agentraft_ray.errors import InvalidConfig
 from tests.batch.shop import Shop, batch_of, coordinator_of, tickets
 
@@ -155,7 +156,7 @@ async def test_declared_class_gives_typed_columns() -> None:
         batch = batch_of(coordinator, tickets(2))
         await batch.run()
         table, frame = await batch.to_arrow(), await batch.to_pandas()
-        opened = coordinator.client.batch("tickets")
+        opened = AsyncBatch(coordinator.client, "tickets")
         assert await opened.to_arrow() == table
         assert (
             (await opened.to_arrow(status="failed")).schema

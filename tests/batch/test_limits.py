@@ -21,6 +21,7 @@ from agentraft_ray import (
     VerificationResult,
 )
 from agentraft_ray._runtime.window import undecided
+from agentraft_ray.batch import AsyncBatch
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.verifier import CallableVerifier
 from tests.batch.shop import Shop, batch_of, coordinator_of, tickets, until
@@ -131,7 +132,7 @@ async def test_failure_rate_pauses_the_batch() -> None:
 async def test_pause_lets_rows_in_progress_finish() -> None:
     async def work(ctx: StepContext) -> str:
         if ctx.task.id == "1":
-            await coordinator.client.batch("tickets").pause("maintenance")
+            await AsyncBatch(coordinator.client, "tickets").pause("maintenance")
         return "done"
 
     async with coordinator_of(Step("work", work)) as coordinator:

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from agentraft_ray import InMemoryCheckpointStore, Limits, Step, StepContext, Task
-from agentraft_ray.batch import BatchStatus
+from agentraft_ray.batch import AsyncBatch, BatchStatus, list_batches
 from agentraft_ray.batch._table import batch_names
 from agentraft_ray.checkpoint.encryption import EncryptingCipher
 from agentraft_ray.client import Client
@@ -111,7 +111,7 @@ async def test_misspelled_columns_are_rejected_before_anything_is_stored() -> No
             await batch_of(coordinator, tickets(2), id_column="ticket").run()
         with pytest.raises(InvalidConfig, match="Pass goal="):
             await batch_of(coordinator, tickets(2), goal=None).run()
-        assert await coordinator.client.batches() == []
+        assert await list_batches(coordinator.client) == []
         await batch_of(coordinator, tickets(2, other=1)).run()
         with pytest.raises(InvalidConfig, match="id_column must stay 'id'"):
             await batch_of(coordinator, tickets(2, other=1), id_column="other").run()
@@ -293,17 +293,17 @@ async def test_client_opens_lists_and_deletes_an_encrypted_batch() -> None:
         await batch_of(coordinator, [{"id": "secret-id"}], goal="secret goal").run()
     assert "secret" not in repr((store._tables, list(store.table.runs)))
     with pytest.raises(LogCorrupted, match="is encrypted"):
-        await Client(store).batch("tickets").status()
+        await AsyncBatch(Client(store), "tickets").status()
     client = Client(store, EncryptingCipher(key))
-    [status] = await client.batches()
-    batch = client.batch(status.name)
+    [status] = await list_batches(client)
+    batch = AsyncBatch(client, status.name)
     assert [row.output for row in await batch.rows()] == [
         {"text": "Refunded secret-id", "amount": 5}
     ]
     with pytest.raises(InvalidConfig, match="requires its pipeline"):
         await batch.run()
     await batch.delete()
-    assert await client.batches() == []
+    assert await list_batches(client) == []
     with pytest.raises(BatchNotFound):
         await batch.status()
 
@@ -438,7 +438,7 @@ async def test_finished_batch_expires_with_the_ids_of_its_runs() -> None:
         now = 99
         assert (await ended.status()).cancelled == 1
         now = 101
-        assert [status.name for status in await coordinator.client.batches()] == [
+        assert [status.name for status in await list_batches(coordinator.client)] == [
             "retried",
             "waiting",
         ]

@@ -40,7 +40,7 @@ async def run_orders(
         await coordinator.batch(
             [*rows, {"order": None}], name=name, id_column="order", goal="Reply", **settings
         ).aio.run()
-    return client.batch(name)
+    return AsyncBatch(client, name)
 
 
 async def add_invalid_rows(client: Client, name: str, count: int) -> None:

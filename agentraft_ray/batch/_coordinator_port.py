@@ -1,0 +1,30 @@
+"""The interface of `Coordinator`, which creates batches and therefore imports this package."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Protocol
+
+from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline
+from agentraft_ray._runtime.connection import ManagerConnection
+from agentraft_ray._runtime.observers import EventHook
+from agentraft_ray.client import Client
+from agentraft_ray.limits import Budget
+from agentraft_ray.pipeline import Pipeline
+
+
+class CoordinatorPort(Protocol):
+    """The methods of `Coordinator` that a batch uses."""
+
+    @property
+    def compiled(self) -> CompiledPipeline: ...
+    @property
+    def client(self) -> Client: ...
+    @property
+    def connection(self) -> ManagerConnection: ...
+    @property
+    def on_event(self) -> EventHook | None: ...
+    @property
+    def rewrap(self) -> Callable[[Pipeline | str], CoordinatorPort] | None: ...
+    async def reopen(self, run_id: str, *, budget: Budget | None, by: str, fresh: bool) -> None: ...
+    async def close(self) -> None: ...
