@@ -43,7 +43,7 @@ if TYPE_CHECKING:
         step,
     )
     from agentraft_ray.result import RunResult, StepRun
-    from agentraft_ray.taxonomy import Cost, VerificationResult
+    from agentraft_ray.taxonomy import Cost, CostView, VerificationResult
     from agentraft_ray.verifier import (
         LLMVerifier,
         MockVerifier,
@@ -71,7 +71,7 @@ else:
             "pipeline": "Criticality Pipeline Step StepContext SyncStepContext Task Vote step",
             "result": "RunResult StepRun",
             "coordinator._coordinator": "Coordinator RunHandle",
-            "taxonomy": "Cost VerificationResult",
+            "taxonomy": "Cost CostView VerificationResult",
             "verifier": (
                 "LLMVerifier MockVerifier RulesVerifier TieredVerifier Verifier VerifyInput"
             ),
@@ -94,6 +94,7 @@ __all__ = [
     "CircuitBreakerOpen",
     "Coordinator",
     "Cost",
+    "CostView",
     "Criticality",
     "ErrorType",
     "Event",

@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from functools import partial
 from typing import Any, Literal, Protocol
 
@@ -28,7 +28,7 @@ from agentraft_ray._values.codec import output_as_json
 from agentraft_ray._values.instances import json_value
 from agentraft_ray.errors import AgentRaftError, ErrorType
 from agentraft_ray.events import verdict_of
-from agentraft_ray.taxonomy import FREE, Cost, VerificationResult
+from agentraft_ray.taxonomy import Cost, CostView, VerificationResult
 from agentraft_ray.trace import Action, BlockedAction
 
 __all__ = [
@@ -92,7 +92,7 @@ class StepRun:
         attempts: int,
         load_verdict: Callable[[], VerificationResult] | None = None,
         elapsed_ms: float = 0.0,
-        cost: Cost = FREE,
+        cost: CostView = CostView(),
         load: Callable[[], Any] | None = None,
         error: str = "",
         traceback: str = "",
@@ -134,7 +134,7 @@ class StepRun:
             "traceback": self.traceback or None,
             "verification": self.verification.to_dict() if self.verification is not None else None,
             "elapsed_ms": round(self.elapsed_ms, 1),
-            "cost": _cost(self.cost),
+            "cost": asdict(self.cost),
         }
 
     def __reduce__(self) -> Any:
@@ -164,10 +164,6 @@ class StepRun:
 
 def _identity(value: Any) -> Any:
     return value
-
-
-def _cost(cost: Cost) -> dict[str, Any]:
-    return {"tokens": cost.tokens, "usd": cost.usd, "seconds": cost.seconds}
 
 
 @dataclass
@@ -212,7 +208,7 @@ class RunResult:
     waiting_for: tuple[str, ...] = ()
     verified_count: int = 0
     steps_total: int = 0
-    cost: Cost = FREE
+    cost: CostView = CostView()
     error_kind: str = ""
     error_fields: dict[str, Any] = field(default_factory=dict)
     resume_at: float | None = None
@@ -292,7 +288,7 @@ class RunResult:
             "reliability": round(self.reliability, 4),
             "rollbacks": self.rollbacks,
             "elapsed_ms": round(self.elapsed_ms, 1),
-            "cost": _cost(self.cost),
+            "cost": asdict(self.cost),
         }
 
     def _repr_html_(self) -> str:
@@ -497,7 +493,7 @@ def status_result_of(state: RunState) -> RunResult:
         rollbacks=state.rejected_count + state.rollbacks,
         verified_count=state.committed,
         steps_total=state.plan.size,
-        cost=state.cost,
+        cost=state.cost.view(),
         is_generated=state.has_generated,
     )
     if finished is None and state.parked is None:
@@ -586,7 +582,7 @@ def _step_run(
             history.attempts_ended + 1,
             partial(verdict_of, certificate),
             cost.seconds * 1000.0,
-            cost,
+            cost.view(),
             partial(outputs.value, step),
         )
     proposal, load_verdict = state.proposed.get(step), None

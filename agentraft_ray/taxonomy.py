@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import operator
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
 from enum import Enum
 from typing import Any, Self
 
@@ -18,6 +18,7 @@ __all__ = [
     "Advice",
     "Allowance",
     "Cost",
+    "CostView",
     "ErrorType",
     "FailureCause",
     "FaultKind",
@@ -99,7 +100,8 @@ _MAX_AMOUNT = 2**53
 class Cost(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Usage in model tokens, US dollars and wall-clock seconds.
 
-    Costs can be added with `+`. An unknown price is never treated as zero.
+    Costs can be added with `+`. An unknown price is never treated as zero. This is the compact form
+    that steps and verifiers charge and that logs store. Results report a `CostView`.
 
     Attributes:
         tokens: The number of model tokens.
@@ -166,8 +168,41 @@ class Cost(msgspec.Struct, frozen=True, array_like=True, gc=False):
             return Cost(tokens, None, seconds, self.usd_at_least - part.usd_at_least)
         return Cost(tokens, self.usd - part.usd, seconds)
 
+    def view(self) -> CostView:
+        """Return the cost in the form that results and reports use."""
+        return CostView(self.tokens, self.usd, self.seconds, float(self.usd_at_least))
+
 
 FREE = Cost()
+
+
+@dataclass(frozen=True, slots=True)
+class CostView:
+    """A cost in results, traces, batches, reports and all JSON output. Views can be added with `+`.
+
+    Attributes:
+        tokens: The number of model tokens.
+        usd: The cost in US dollars, or None if the price of any part is unknown.
+        seconds: The wall-clock time.
+        usd_at_least: The sum of the known prices. It equals `usd` unless `usd` is None.
+    """
+
+    tokens: int = 0
+    usd: float | None = 0.0
+    seconds: float = 0.0
+    usd_at_least: float = 0.0
+
+    def __post_init__(self) -> None:
+        if self.usd is not None:
+            object.__setattr__(self, "usd_at_least", self.usd)
+
+    def __add__(self, other: CostView) -> CostView:
+        return (self.to_cost() + other.to_cost()).view()
+
+    def to_cost(self) -> Cost:
+        """Return the `Cost` with the same amounts, for example for `StepContext.add_cost`."""
+        known_usd = self.usd_at_least if self.usd is None else 0
+        return Cost(self.tokens, self.usd, self.seconds, known_usd)
 
 
 APPROVAL_NEEDED = "needed"
@@ -490,12 +525,7 @@ class VerificationResult:
             "kind": self.kind.value if self.kind else None,
             "evidence": list(self.evidence),
             "blame": self.blame,
-            "cost": {
-                "tokens": self.cost.tokens,
-                "usd": self.cost.usd,
-                "seconds": self.cost.seconds,
-                "usd_at_least": self.cost.usd_at_least,
-            },
+            "cost": asdict(self.cost.view()),
             "failure": None if self.failure is None else msgspec.to_builtins(self.failure),
             "cached": self.cached,
         }

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field, fields
+from dataclasses import asdict, dataclass, field, fields
 from typing import Any, Literal, get_args
 
-from agentraft_ray.taxonomy import FREE, Cost
+from agentraft_ray.taxonomy import Cost, CostView
 
 __all__ = ["Action", "BlockedAction", "CallStatus", "Redact", "TraceKind", "TracedCall"]
 
 TraceKind = Literal["model", "tool", "effect", "question", "child_run"]
-CallStatus = Literal["succeeded", "failed", "blocked", "refused", "cancelled", "unknown"]
+_RecordedStatus = Literal["succeeded", "failed", "blocked", "refused", "cancelled", "unknown"]
+CallStatus = Literal[_RecordedStatus, "running", "waiting"]
 
 Redact = Callable[[str, dict[str, Any]], Mapping[str, Any]]
 """A function that takes a call's name and a copy of its arguments, and returns those to record."""
@@ -33,7 +34,8 @@ class TracedCall:
             text, "tool_calls": [{"name": ..., "arguments": {...}}]}``. For a question it is the
             answer.
         status: "blocked" if a guard stopped the call, "refused" if a human did, and "unknown" if an
-            effect started but its result was lost.
+            effect started but its result was lost. Only transcripts use "running" and "waiting",
+            for an effect or child run that has not finished.
         error: The error text of a failed call, or the reason why it was blocked or refused.
         is_generated: Whether a model produced the result: the call is a model call, contains one,
             or spent tokens.
@@ -56,7 +58,7 @@ class TracedCall:
     depth: int = 0
     started_at: float = 0.0
     seconds: float = 0.0
-    cost: Cost = FREE
+    cost: CostView = CostView()
 
     @property
     def is_source(self) -> bool:
@@ -71,10 +73,9 @@ class TracedCall:
 
         `arguments` and `result` are not converted, so they may contain dates or bytes.
         """
-        cost = {"tokens": self.cost.tokens, "usd": self.cost.usd}
         return {attribute.name: getattr(self, attribute.name) for attribute in fields(self)} | {
             "arguments": dict(self.arguments),
-            "cost": cost,
+            "cost": asdict(self.cost),
         }
 
     @staticmethod
@@ -94,9 +95,10 @@ class TracedCall:
                 raise TypeError(
                     f"the field {key!r} of a traced call has the wrong type: {type(value).__name__}"
                 )
-        cost = data.get("cost") or {}
-        call = TracedCall(**{**data, "cost": Cost.of(cost.get("tokens", 0), cost.get("usd", 0.0))})
-        for key, allowed in (("kind", get_args(TraceKind)), ("status", get_args(CallStatus))):
+        given = {**asdict(CostView()), **data.get("cost", {})}
+        cost = Cost.of(given["tokens"], given["usd"], given["seconds"], given["usd_at_least"])
+        call = TracedCall(**{**data, "cost": cost.view()})
+        for key, allowed in (("kind", get_args(TraceKind)), ("status", get_args(_RecordedStatus))):
             if getattr(call, key) not in allowed:
                 raise ValueError(
                     f"the {key} of a call must be one of {', '.join(allowed)}, got "

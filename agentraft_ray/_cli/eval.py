@@ -29,6 +29,7 @@ from agentraft_ray._cli.output import (
     only_results_on_stdout,
 )
 from agentraft_ray._cli.run import resolve_invocation
+from agentraft_ray._util.display import price_text
 from agentraft_ray._util.import_paths import import_object
 from agentraft_ray._util.in_evaluation import evaluation_process
 from agentraft_ray.errors import InvalidConfig
@@ -461,7 +462,7 @@ class _Progress:
             self._shown_at = time.monotonic()
             self._printer.note(
                 f"{status.done:,} jobs done, {status.cost.tokens:,} tokens, "
-                f"${status.cost.usd_at_least:,.4f}"
+                f"{price_text(status.cost)}"
             )
 
 

@@ -8,7 +8,7 @@ import sys
 import time
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, redirect_stdout
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 import msgspec
@@ -18,9 +18,6 @@ from agentraft_ray._util.untrusted_text import coded, written_out
 from agentraft_ray._values.instances import json_value
 from agentraft_ray.result import RunResult
 from agentraft_ray.trace import Action, BlockedAction
-
-if TYPE_CHECKING:
-    from agentraft_ray.client._views import ActionView, BlockedView
 
 __all__ = [
     "APPROVAL",
@@ -208,7 +205,7 @@ def count(number: int, noun: str) -> str:
     return f"{number:,} {noun}" + ("" if number == 1 else "s")
 
 
-def describe_action(action: Action | ActionView, run_id: str) -> str:
+def describe_action(action: Action, run_id: str) -> str:
     """Return one line about an action of the run `run_id` or of one of its child runs."""
     arguments = abbreviated(as_json(json_value(dict(action.arguments))), _MAX_ARGUMENT_CHARS)
     step = action.step if action.run_id == run_id else f"{action.step} of {action.run_id}"
@@ -216,7 +213,7 @@ def describe_action(action: Action | ActionView, run_id: str) -> str:
     return f"{action.name} {arguments} in step {step}: {action.status}{error}".replace("\n", " ")
 
 
-def describe_block(call: BlockedAction | BlockedView, run_id: str) -> str:
+def describe_block(call: BlockedAction, run_id: str) -> str:
     """Describe in one line a tool call that a guard rule blocked or a human refused."""
     rule = f" [rule {call.rule}]" if call.rule else ""
     return (

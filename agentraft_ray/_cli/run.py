@@ -467,11 +467,7 @@ def _document(result: RunResult) -> dict[str, Any]:
         "rollbacks": result.rollbacks,
         "reliability": round(result.reliability, 4),
         "elapsed_ms": round(result.elapsed_ms, 1),
-        "cost": {
-            "tokens": result.cost.tokens,
-            "usd": result.cost.usd,
-            "seconds": result.cost.seconds,
-        },
+        "cost": result.cost,
     }
 
 

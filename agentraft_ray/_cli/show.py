@@ -25,6 +25,7 @@ from agentraft_ray._cli.output import (
 )
 from agentraft_ray._cli.transcript import highlighted, print_transcript, print_value
 from agentraft_ray._protocol.records import abbreviated, describe_waits
+from agentraft_ray._util.display import price_text
 
 if TYPE_CHECKING:
     from agentraft_ray.client import (
@@ -431,9 +432,7 @@ def _print_summary(printer: Printer, view: RunView, *, is_decided: bool) -> None
     )
     printer.line(f"goal      {view.goal}".replace("\n", "\n          | "))
     printer.line(f"started   {_date(view.started_at)}, last record {ago(view.updated_at)} ago")
-    spent = f"{view.cost.tokens:,} tokens, " + (
-        "unknown price" if view.cost.usd is None else f"${view.cost.usd:.4f}"
-    )
+    spent = f"{view.cost.tokens:,} tokens, {price_text(view.cost)}"
     used = (
         f"{count(view.attempts, 'attempt')}, {count(view.rollbacks, 'rollback')}, {spent}, "
         f"{view.cost.seconds:.1f} s of work"

@@ -12,9 +12,11 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from agentraft_ray._cli.output import Printer, as_json, clean, count, echo
+from agentraft_ray._util.display import price_text
+from agentraft_ray.taxonomy import CostView
 
 if TYPE_CHECKING:
-    from agentraft_ray.client import CallView, CostView, OutputView, Transcript
+    from agentraft_ray.client import OutputView, Transcript, TranscriptCall
 
 __all__ = ["highlighted", "print_transcript", "print_value"]
 
@@ -132,13 +134,10 @@ def _bar(span: tuple[float, float]) -> str:
 def _usage(cost: CostView) -> list[str]:
     if not cost.tokens and cost.usd == 0:
         return []
-    return [
-        count(cost.tokens, "token"),
-        "unknown price" if cost.usd is None else f"${cost.usd:.4f}",
-    ]
+    return [count(cost.tokens, "token"), price_text(cost)]
 
 
-def _heading(call: CallView, attempt: int) -> str:
+def _heading(call: TranscriptCall, attempt: int) -> str:
     facts = [
         f"{call.seconds * 1e3:,.0f} ms" if call.seconds < 1 else f"{call.seconds:,.1f} s",
         *_usage(call.cost),
@@ -152,7 +151,7 @@ def _heading(call: CallView, attempt: int) -> str:
     return f"{call.kind.replace('_', ' ')}{name}{status}  ({', '.join(facts)})"
 
 
-def _parts(call: CallView) -> list[tuple[str, Any]]:
+def _parts(call: TranscriptCall) -> list[tuple[str, Any]]:
     """Return the labelled values that show a call as part of a conversation."""
     parts = _request(call)
     if call.child_run_id:
@@ -176,7 +175,7 @@ def _parts(call: CallView) -> list[tuple[str, Any]]:
     return parts
 
 
-def _request(call: CallView) -> list[tuple[str, Any]]:
+def _request(call: TranscriptCall) -> list[tuple[str, Any]]:
     match call.kind, call.arguments:
         case "model", {"messages": list(messages), **rest} if not rest and _have_keys(
             messages, "role", "content"
@@ -191,7 +190,7 @@ def _request(call: CallView) -> list[tuple[str, Any]]:
             return [("arguments", call.arguments)] if call.arguments else []
 
 
-def _response(call: CallView) -> list[tuple[str, Any]]:
+def _response(call: TranscriptCall) -> list[tuple[str, Any]]:
     match call.kind, call.result:
         case "model", {"content": content, "tool_calls": list(tools), **rest} if (
             not rest and _have_keys(tools, "name", "arguments")

@@ -237,7 +237,7 @@ async def _drive(
             if result.status in ("failed", "cancelled") and (
                 mode == "retry" or result.error_fields.get("by_parent")
             ):
-                await coordinator.reopen(run_id, budget=_limits(budget, result.cost))
+                await coordinator.reopen(run_id, budget=_limits(budget, result.cost.to_cost()))
             elif result.status not in ("running", "waiting"):
                 return result
             # The origin of a fork must not cancel a child that the fork is waiting for.

@@ -102,7 +102,7 @@ def traced_call(record: CallRecorded, depth: int, *, is_repeat: bool) -> TracedC
         depth=depth,
         started_at=record.at - record.seconds,
         seconds=record.seconds,
-        cost=details.cost,
+        cost=details.cost.view(),
     )
 
 

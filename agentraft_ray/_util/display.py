@@ -8,25 +8,34 @@ from __future__ import annotations
 import html
 from collections.abc import Iterable, Sequence
 
-from agentraft_ray.taxonomy import Cost
+from agentraft_ray.taxonomy import CostView
 
-__all__ = ["cost_text", "html_facts", "html_table"]
+__all__ = ["cost_text", "html_facts", "html_table", "price_text"]
 
 _MAX_CELL_CHARS = 500
 _STYLE = 'style="text-align: left; vertical-align: top; white-space: pre-wrap"'
 
 
-def cost_text(cost: Cost) -> str:
+def price_text(cost: CostView) -> str:
+    """Format the price of a cost. The monitor's `money` function uses the same format.
+
+    >>> [price_text(CostView(usd=None, usd_at_least=known)) for known in (0.25, 0)]
+    ['at least $0.2500', 'unknown price']
+    """
+    known = cost.usd_at_least
+    text = f"${known:,.{4 if 0 < known < 1 else 2}f}"
+    if cost.usd is None:
+        return f"at least {text}" if known else "unknown price"
+    return text
+
+
+def cost_text(cost: CostView) -> str:
     """Format a cost as dollars and tokens.
 
-    >>> [cost_text(cost) for cost in (Cost.of(1200, 0.0031), Cost.of(5, None), Cost.of(0, 12.5))]
-    ['$0.0031, 1,200 tokens', '5 tokens, price unknown', '$12.50']
+    >>> [cost_text(cost) for cost in (CostView(1200, 0.0031), CostView(5, None), CostView(0, 12.5))]
+    ['$0.0031, 1,200 tokens', 'unknown price, 5 tokens', '$12.50']
     """
-    usd = f"${cost.usd_at_least:,.{2 if cost.usd_at_least >= 1 or not cost.usd_at_least else 4}f}"
-    tokens = f"{cost.tokens:,} tokens"
-    if cost.usd is None:
-        return f"at least {usd}, {tokens}" if cost.usd_at_least else f"{tokens}, price unknown"
-    return f"{usd}, {tokens}" if cost.tokens else usd
+    return price_text(cost) + (f", {cost.tokens:,} tokens" if cost.tokens else "")
 
 
 def html_table(columns: Sequence[str], rows: Iterable[Iterable[object]], caption: str = "") -> str:

@@ -8,7 +8,6 @@ from agentraft_ray.batch._results import (
     BatchState,
     BatchStatus,
     PauseKind,
-    RowEffect,
     RowStatus,
 )
 
@@ -21,7 +20,6 @@ __all__ = [
     "BatchState",
     "BatchStatus",
     "PauseKind",
-    "RowEffect",
     "RowFilter",
     "RowStatus",
     "list_batches",

@@ -90,7 +90,7 @@ class RowBudget:
         if self._bounds_tokens:
             tokens = min(spent.tokens + granted.tokens, tokens or spent.tokens + granted.tokens)
         if self._bounds_usd:  # Add a nanodollar, so that rounding cannot reject the last attempt.
-            limit = spent.usd_at_least + granted.usd + 1e-9
+            limit = spent.usd_at_least + granted.usd_at_least + 1e-9
             usd = min(limit, usd or limit)
         if (own.attempts, tokens, usd, own.seconds) == (
             None,
@@ -139,8 +139,8 @@ def _budget_reason(head: Head, needed: Amount) -> str:
         )
     if settings.budget_usd is not None:
         parts.append(
-            f"${head.charged.usd:,.4f} of ${settings.budget_usd:,.4f} are spent, and a row may "
-            f"need ${needed.usd:,.4f}"
+            f"${head.charged.usd_at_least:,.4f} of ${settings.budget_usd:,.4f} are spent, and a "
+            f"row may need ${needed.usd_at_least:,.4f}"
         )
     held = " Part of the budget is reserved for waiting rows." if head.held != NOTHING else ""
     return (

@@ -17,8 +17,8 @@ from agentraft_ray._protocol.totals import RunTotals
 from agentraft_ray._runtime.sanitize import plain_text
 from agentraft_ray._values.instances import json_value
 from agentraft_ray.batch._limits import note_end
-from agentraft_ray.batch._results import RowEffect, RowStatus
-from agentraft_ray.batch._table import NOTHING, Amount, BatchTable, Entry, Head
+from agentraft_ray.batch._results import RowStatus
+from agentraft_ray.batch._table import NOTHING, Amount, BatchTable, Entry, Head, StoredEffect
 from agentraft_ray.checkpoint.base import RunMeta
 from agentraft_ray.client import Client
 from agentraft_ray.errors import AgentRaftError, LogCorrupted, RunExpired, RunNotFound, StoreError
@@ -101,12 +101,19 @@ def _entry_with(entry: Entry, outcome: RunOutcome) -> Entry:
         charged=charged + (Amount.of(totals.charged) - inherited_charge),
         limit=NOTHING if result.status in FINISHED else entry.limit,
         effects=tuple(
-            RowEffect(
+            StoredEffect(
                 effect.name,
                 effect.step,
                 effect.status,
                 _json(dict(effect.arguments)),
                 _json(effect.result),
+                effect.kind,
+                effect.error and _short(effect.error),
+                effect.is_generated,
+                effect.started_at,
+                effect.seconds,
+                effect.cost.to_cost(),
+                "" if effect.run_id == result.run_id else effect.run_id,
             )
             for effect in result.effects
         ),

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from dataclasses import asdict, dataclass, field, fields
-from typing import Any, Literal, NamedTuple, get_args
+from typing import Any, Literal, get_args
 
 from agentraft_ray._util.display import cost_text, html_facts
 from agentraft_ray._values.codec import output_as_json
-from agentraft_ray.taxonomy import FREE, Cost
-from agentraft_ray.trace import CallStatus
+from agentraft_ray.taxonomy import CostView
+from agentraft_ray.trace import Action
 
 __all__ = [
     "ROW_STATUSES",
@@ -16,7 +16,6 @@ __all__ = [
     "BatchState",
     "BatchStatus",
     "PauseKind",
-    "RowEffect",
     "RowStatus",
 ]
 
@@ -25,16 +24,6 @@ BatchState = Literal["running", "paused", "interrupted", "waiting", "finished"]
 PauseKind = Literal["budget", "failure_rate", "canary", "blocked", "manual"]
 
 ROW_STATUSES: tuple[RowStatus, ...] = get_args(RowStatus)
-
-
-class RowEffect(NamedTuple):
-    """An effect of a row. `arguments` and `result` are JSON text, cut at 2,000 characters."""
-
-    name: str
-    step: str
-    status: CallStatus
-    arguments: str
-    result: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -50,7 +39,9 @@ class BatchRow:
         reason: Why the row failed or waits, or "".
         attempts: The number of attempts at all steps, including retries of the row.
         cost: The cost of the row, including its retries.
-        effects: The effects that the row has started, whatever its status.
+        effects: The effects that the row has started, whatever its status. Their values are JSON
+            data. A result or arguments of more than 2,000 characters become abbreviated text, the
+            arguments under the key "...".
         output: The output of the last step if the row has succeeded, otherwise None.
         run_id: The row's current run, or None if it has not started or is invalid.
         input_changed: Whether the latest input has different content under this id. The result
@@ -64,8 +55,8 @@ class BatchRow:
     cause: str = ""
     reason: str = ""
     attempts: int = 0
-    cost: Cost = FREE
-    effects: tuple[RowEffect, ...] = ()
+    cost: CostView = CostView()
+    effects: tuple[Action, ...] = ()
     output: Any = None
     run_id: str | None = None
     input_changed: bool = False
@@ -74,8 +65,8 @@ class BatchRow:
     def to_dict(self) -> dict[str, Any]:
         """Return the row as plain data for JSON."""
         return {attribute.name: getattr(self, attribute.name) for attribute in fields(self)} | {
-            "cost": _cost_dict(self.cost),
-            "effects": [effect._asdict() for effect in self.effects],
+            "cost": asdict(self.cost),
+            "effects": [effect.to_dict() for effect in self.effects],
             "output": output_as_json(self.output),
             "inputs": output_as_json(self.inputs),
         }
@@ -96,6 +87,7 @@ class BatchStatus:
             continue until an error, such as an invalid API key, is fixed.
         reason: Why the batch is paused, or "".
         total: The number of rows, or None until an input of unknown length has been read.
+        done: The number of rows that have succeeded, failed or been cancelled.
         pending: The number of rows that have not started, as far as they are known.
         running: The number of rows in progress.
         waiting: The number of rows that need a human's decision, a fix or another `Batch.run`.
@@ -119,6 +111,7 @@ class BatchStatus:
     pause_kind: PauseKind | None
     reason: str
     total: int | None
+    done: int
     pending: int
     running: int
     waiting: int
@@ -126,7 +119,7 @@ class BatchStatus:
     failed: int
     cancelled: int
     input_changed: int
-    cost: Cost
+    cost: CostView
     budget_tokens: int | None
     budget_usd: float | None
     rows_per_s: float
@@ -134,14 +127,9 @@ class BatchStatus:
     created_at: float
     updated_at: float
 
-    @property
-    def done(self) -> int:
-        """The number of rows that have succeeded, failed or been cancelled."""
-        return self.succeeded + self.failed + self.cancelled
-
     def to_dict(self) -> dict[str, Any]:
         """Return the status as plain data for JSON."""
-        return asdict(self) | {"cost": _cost_dict(self.cost), "done": self.done}
+        return asdict(self)
 
     def _repr_html_(self) -> str:
         counts = [(name, f"{number:,}") for name in ROW_STATUSES if (number := getattr(self, name))]
@@ -160,12 +148,3 @@ class BatchStatus:
                 ("time left", None if self.eta_s is None else f"about {self.eta_s:,.0f} s"),
             ]
         )
-
-
-def _cost_dict(cost: Cost) -> dict[str, Any]:
-    return {
-        "tokens": cost.tokens,
-        "usd": cost.usd,
-        "usd_at_least": cost.usd_at_least,
-        "seconds": cost.seconds,
-    }

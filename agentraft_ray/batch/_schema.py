@@ -20,7 +20,7 @@ from agentraft_ray._util.extras import importing_extra
 from agentraft_ray._values.annotations import UNIONS, bare, classes_within, is_typed_dict
 from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray._values.instances import is_data_class, json_value
-from agentraft_ray.batch._results import BatchRow, RowEffect
+from agentraft_ray.batch._results import BatchRow
 from agentraft_ray.errors import InvalidConfig
 
 __all__ = [
@@ -55,6 +55,7 @@ _FIXED = {
     "attempts": "int",
     "tokens": "int",
     "usd": "float",
+    "usd_at_least": "float",
     "seconds": "float",
     "effects": "list:effect",
     "run_id": "text",
@@ -159,8 +160,18 @@ def record_of(row: BatchRow, columns: Mapping[str, str]) -> dict[str, Any]:
         "attempts": row.attempts,
         "tokens": row.cost.tokens,
         "usd": row.cost.usd,
+        "usd_at_least": row.cost.usd_at_least,
         "seconds": row.cost.seconds,
-        "effects": [effect._asdict() for effect in row.effects],
+        "effects": [
+            {
+                "name": effect.name,
+                "step": effect.step,
+                "status": effect.status,
+                "arguments": json.dumps(effect.arguments, ensure_ascii=False),
+                "result": json.dumps(effect.result, ensure_ascii=False),
+            }
+            for effect in row.effects
+        ],
         "run_id": row.run_id,
         "input_changed": row.input_changed,
         "output": None if is_null else text,
@@ -205,7 +216,9 @@ def _arrow_type(kind: str) -> Any:
     if kind.startswith("list:"):
         return pa.list_(_arrow_type(kind.removeprefix("list:")))
     if kind == "effect":
-        return pa.struct([(name, pa.string()) for name in RowEffect._fields])
+        return pa.struct(
+            [(name, pa.string()) for name in ("name", "step", "status", "arguments", "result")]
+        )
     types = {
         "bool": pa.bool_(),
         "int": pa.int64(),

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import json
 import math
 import random
 import re
@@ -27,10 +28,11 @@ from typing import Any, NamedTuple, TypeVar
 import msgspec
 
 from agentraft_ray._runtime.run_log import RunLogs
-from agentraft_ray.batch._results import ROW_STATUSES, PauseKind, RowEffect, RowStatus
+from agentraft_ray.batch._results import ROW_STATUSES, PauseKind, RowStatus
 from agentraft_ray.errors import BatchNotFound, InvalidConfig
 from agentraft_ray.limits import Budget
-from agentraft_ray.taxonomy import Cost
+from agentraft_ray.taxonomy import FREE, Cost, CostView
+from agentraft_ray.trace import Action, CallStatus, TraceKind
 
 __all__ = [
     "CHUNK_ROWS",
@@ -42,6 +44,7 @@ __all__ = [
     "Entry",
     "Head",
     "Redo",
+    "StoredEffect",
     "Transaction",
     "batch_names",
     "checked_settings",
@@ -74,7 +77,7 @@ class Amount(msgspec.Struct, frozen=True, array_like=True, gc=False):
     unpriced: int = 0
 
     @classmethod
-    def of(cls, cost: Cost) -> Amount:
+    def of(cls, cost: Cost | CostView) -> Amount:
         return cls(
             cost.tokens,
             round(cost.usd_at_least * _NANO),
@@ -83,12 +86,15 @@ class Amount(msgspec.Struct, frozen=True, array_like=True, gc=False):
         )
 
     @property
-    def usd(self) -> float:
+    def usd_at_least(self) -> float:
         return self.nano_usd / _NANO
 
     def cost(self) -> Cost:
         return Cost.of(
-            self.tokens, None if self.unpriced else self.usd, self.milliseconds / 1000, self.usd
+            self.tokens,
+            None if self.unpriced else self.usd_at_least,
+            self.milliseconds / 1000,
+            self.usd_at_least,
         )
 
     def __add__(self, other: Amount) -> Amount:
@@ -181,6 +187,40 @@ class Redo(msgspec.Struct, frozen=True, omit_defaults=True):
     by: str = ""
 
 
+class StoredEffect(NamedTuple):
+    """The stored form of an `Action`. `arguments` and `result` are JSON text, possibly cut."""
+
+    name: str
+    step: str
+    status: CallStatus
+    arguments: str
+    result: str
+    kind: TraceKind = "effect"
+    error: str | None = None
+    is_generated: bool = False
+    started_at: float = 0.0
+    seconds: float = 0.0
+    cost: Cost = FREE
+    run_id: str = ""  # Empty for the row's own run.
+
+    def action(self, row_run_id: str) -> Action:
+        """Return the effect in its public form."""
+        decoded = {
+            "arguments": _parsed(self.arguments, {"...": self.arguments}),
+            "result": _parsed(self.result, self.result),
+            "cost": self.cost.view(),
+            "run_id": self.run_id or row_run_id,
+        }
+        return Action(**self._asdict() | decoded)
+
+
+def _parsed(text: str, if_cut: object) -> Any:
+    try:
+        return json.loads(text)
+    except ValueError:
+        return if_cut
+
+
 class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
     """One row. See `BatchRow` for the public fields.
 
@@ -215,7 +255,7 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
     charged: Amount = NOTHING
     limit: Amount = NOTHING
     earlier: tuple[Amount, Amount, int] | None = None
-    effects: tuple[RowEffect, ...] = ()
+    effects: tuple[StoredEffect, ...] = ()
     output: bytes | None = None
     score: float = 0.0
     needs_decision: bool = False

@@ -5,10 +5,8 @@ from agentraft_ray.client._change_feed import Change, FeedUpdate
 from agentraft_ray.client._client import Client
 from agentraft_ray.client._scoreboard import VerifierScore
 from agentraft_ray.client._summaries import MAX_PAGE_RUNS, STATUSES, RunFilter, statuses_of
-from agentraft_ray.client._transcripts import CallView, Transcript
+from agentraft_ray.client._transcripts import Transcript, TranscriptCall
 from agentraft_ray.client._views import (
-    ActionView,
-    CostView,
     EntryView,
     NodeView,
     OutputView,
@@ -24,12 +22,9 @@ from agentraft_ray.client._views import (
 __all__ = [
     "MAX_PAGE_RUNS",
     "STATUSES",
-    "ActionView",
     "AuditReport",
-    "CallView",
     "Change",
     "Client",
-    "CostView",
     "EntryView",
     "FeedUpdate",
     "NodeView",
@@ -41,6 +36,7 @@ __all__ = [
     "StepView",
     "Timeline",
     "Transcript",
+    "TranscriptCall",
     "VerdictView",
     "VerifierScore",
     "WaitView",

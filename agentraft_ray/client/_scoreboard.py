@@ -23,9 +23,8 @@ from agentraft_ray._protocol.records import (
 )
 from agentraft_ray._runtime.run_log import RunLogs
 from agentraft_ray.checkpoint.base import RunPlace
-from agentraft_ray.client._views import CostView
 from agentraft_ray.errors import ArchiveFileMissing, LogCorrupted
-from agentraft_ray.taxonomy import FREE, Cost
+from agentraft_ray.taxonomy import FREE, Cost, CostView
 
 __all__ = ["Scoreboard", "StoreScores", "VerifierScore"]
 
@@ -136,7 +135,7 @@ def _score(verifier: str, calibration: str, row: _Row) -> VerifierScore:
         abstained=row.kinds["abstain"],
         confidence=row.confidence / judged,
         by_class=dict(row.by_class),
-        cost=CostView(row.cost.tokens, row.cost.usd, row.cost.seconds),
+        cost=row.cost.view(),
     )
 
 

@@ -26,13 +26,13 @@ from agentraft_ray._runtime.run_log import RunLogs
 from agentraft_ray._runtime.traces import CallReader, TracePosition, trace_order, traced_call
 from agentraft_ray._values.instances import json_value
 from agentraft_ray.client._traces import Attempts, read_attempts
-from agentraft_ray.client._views import CostView, VerdictView, cost_view, verdict_view
+from agentraft_ray.client._views import VerdictView, verdict_view
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.result import status_result_of
-from agentraft_ray.taxonomy import FREE
-from agentraft_ray.trace import CallStatus, TraceKind
+from agentraft_ray.taxonomy import FREE, CostView
+from agentraft_ray.trace import TracedCall
 
-__all__ = ["AttemptView", "CallView", "RuleView", "Transcript", "transcript"]
+__all__ = ["AttemptView", "RuleView", "Transcript", "TranscriptCall", "transcript"]
 
 AttemptStatus = Literal[
     "pending", "running", "waiting", "committed", "rejected", "failed", "rolled_back", "stopped"
@@ -57,19 +57,16 @@ class RuleView:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class CallView:
-    """One call in a transcript.
-
-    See `agentraft_ray.trace.TracedCall` for the attributes that are not listed here.
+class TranscriptCall(TracedCall):
+    """A `TracedCall` whose values are JSON data, with its place in a transcript.
 
     Attributes:
         index: The number of the call in the transcript, starting at 0.
         position: The log position of the call's record.
         attempt: The attempt that recorded the call. If this is an earlier attempt, the recorded
             result was reused and the call did not run again.
-        status: As in `TracedCall`, or "running" or "waiting" for an effect or child run that has
-            not finished.
-        is_truncated: Whether `arguments` or `result` was shortened.
+        is_truncated: Whether `arguments` or `result` was shortened. Arguments that lost their
+            structure are text under the key "...".
         span: The start and end on the transcript's time axis, from 0 to 1. Long idle periods are
             shortened on that axis.
         rules: The verdicts of the call's guard.
@@ -80,19 +77,8 @@ class CallView:
     index: int
     position: int
     attempt: int
-    kind: TraceKind
-    name: str
-    status: CallStatus | Literal["running", "waiting"]
-    arguments: Any
-    result: Any
-    error: str | None
     is_truncated: bool
-    is_repeat: bool
-    depth: int
-    started_at: float
-    seconds: float
     span: tuple[float, float]
-    cost: CostView
     rules: tuple[RuleView, ...]
     is_shadow: bool
     child_run_id: str | None
@@ -130,7 +116,7 @@ class Transcript:
     attempt: int
     status: AttemptStatus
     attempts: tuple[AttemptView, ...]
-    calls: tuple[CallView, ...]
+    calls: tuple[TranscriptCall, ...]
     total: int
     next: int | None
     cost: CostView
@@ -276,7 +262,7 @@ async def transcript(
         calls=tuple(calls),
         total=len(order),
         next=start + len(page) if start + len(page) < len(order) else None,
-        cost=cost_view(sum((record.details.cost for record in records if record.details), FREE)),
+        cost=sum((record.details.cost for record in records if record.details), FREE).view(),
         questions=tuple(question.text for question in state.questions.get(step, {}).values())
         if status == "waiting"
         else (),
@@ -294,7 +280,7 @@ def _call_view(
     status: AttemptStatus,
     max_chars: int | None,
     where: dict[str, Any],
-) -> CallView:
+) -> TranscriptCall:
     call = traced_call(record, entry.depth, is_repeat=entry.is_repeat)
     values = [json_value(dict(call.arguments)), json_value(call.result)]
     arguments, result = shown = (
@@ -305,21 +291,22 @@ def _call_view(
         unfinished = "running"
     elif record.stage == "began" and status == "waiting" and record.kind == "run":
         unfinished = "waiting"
-    return CallView(
+    return TranscriptCall(
         **where,
         attempt=record.attempt,
         kind=call.kind,
         name=call.name,
         status=unfinished or call.status,
-        arguments=arguments,
+        arguments=arguments if isinstance(arguments, dict) else {"...": arguments},
         result=result,
         error=call.error,
         is_truncated=shown != values,
+        is_generated=call.is_generated,
         is_repeat=call.is_repeat,
         depth=call.depth,
         started_at=call.started_at,
         seconds=call.seconds,
-        cost=cost_view(call.cost),
+        cost=call.cost,
         rules=()
         if check is None
         else tuple(

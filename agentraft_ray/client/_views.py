@@ -7,9 +7,9 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any, Literal
+from typing import Any, Literal, TypeVar
 
 import msgspec
 
@@ -50,15 +50,12 @@ from agentraft_ray.checkpoint.base import RunMeta
 from agentraft_ray.client._subscriptions import RunFold, require_run
 from agentraft_ray.errors import InvalidConfig, LogCorrupted
 from agentraft_ray.result import RunResult, RunStatusName, add_actions, last_error, status_result_of
-from agentraft_ray.taxonomy import Cost
-from agentraft_ray.trace import Action, BlockedAction, CallStatus
+from agentraft_ray.taxonomy import CostView
+from agentraft_ray.trace import Action, BlockedAction
 
 __all__ = [
     "MAX_SHOWN_CHILD_RUNS",
     "MAX_SHOWN_STEPS",
-    "ActionView",
-    "BlockedView",
-    "CostView",
     "EntryView",
     "NodeView",
     "OutputView",
@@ -76,16 +73,9 @@ __all__ = [
     "waits_of",
 ]
 
+A = TypeVar("A", bound=Action)
+
 StepStatus = Literal["pending", "running", "waiting", "committed", "failed"]
-
-
-@dataclass(frozen=True, slots=True)
-class CostView:
-    """A cost in tokens, US dollars and seconds. `usd` is None if a price is unknown."""
-
-    tokens: int = 0
-    usd: float | None = 0.0
-    seconds: float = 0.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -234,32 +224,6 @@ class WaitView:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ActionView:
-    """An effect of a run or of a child run. See `agentraft_ray.trace.Action`.
-
-    Values are JSON data. Long values are replaced by abbreviated text.
-    """
-
-    run_id: str
-    step: str
-    name: str
-    status: CallStatus
-    arguments: dict[str, Any]
-    result: Any = None
-    error: str | None = None
-    started_at: float = 0.0
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class BlockedView(ActionView):
-    """A call that was blocked or refused; see `agentraft_ray.trace.BlockedAction`."""
-
-    rule: str
-    hint: str
-    is_shadow: bool
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
 class RunView(RunSummary):
     """The details of a run, without its log and outputs. Extends `RunSummary`.
 
@@ -281,9 +245,10 @@ class RunView(RunSummary):
         graph: The steps of the pipeline, with their dependencies.
         steps_from: The position of the first step in `steps_shown`.
         steps_shown: The requested page of steps.
-        effects: The latest 200 effects of the run and its child runs.
+        effects: The latest 200 effects of the run and its child runs. Their values are JSON data,
+            and long values are replaced by abbreviated text.
         effects_total: The total number of effects.
-        blocked: The latest 200 blocked calls of the run and its child runs.
+        blocked: The latest 200 blocked calls of the run and its child runs, in the same form.
         blocked_total: The total number of blocked calls.
         output_position: The `position` at which `Client.output` returns the output of a successful
             run.
@@ -306,9 +271,9 @@ class RunView(RunSummary):
     graph: tuple[NodeView, ...] = ()
     steps_from: int = 0
     steps_shown: tuple[StepView, ...] = ()
-    effects: tuple[ActionView, ...] = ()
+    effects: tuple[Action, ...] = ()
     effects_total: int = 0
-    blocked: tuple[BlockedView, ...] = ()
+    blocked: tuple[BlockedAction, ...] = ()
     blocked_total: int = 0
     output_position: int | None = None
 
@@ -381,11 +346,6 @@ class OutputView:
     highlights: tuple[tuple[int, int], ...] = ()
 
 
-def cost_view(cost: Cost) -> CostView:
-    """Convert a cost to its view."""
-    return CostView(cost.tokens, cost.usd, cost.seconds)
-
-
 def verdict_view(certificate: Certificate) -> VerdictView:
     """Convert a recorded verdict (a `Certificate`) to its view."""
     remarks = certificate.remarks or Remarks()
@@ -454,8 +414,8 @@ def run_view(
         owner_alive=owner_alive,
         attempts=finished_attempts + sum(_has_open_attempt(fold, step) for step in fold.calling),
         rollbacks=run_result.rollbacks,
-        cost=cost_view(state.cost),
-        charged=cost_view(state.charged),
+        cost=state.cost.view(),
+        charged=state.charged.view(),
         budget=_limits(policies.budget),
         waits=waits,
         parent=task.parent or None,
@@ -465,31 +425,17 @@ def run_view(
         steps_shown=tuple(
             _step(fold, run_result, waiting, step) for step in range(steps_from, last)
         ),
-        effects=tuple(map(_action_view, run_result.effects[-MAX_SHOWN_ACTIONS:])),
+        effects=tuple(map(_shown, run_result.effects[-MAX_SHOWN_ACTIONS:])),
         effects_total=len(run_result.effects),
-        blocked=tuple(map(_blocked_view, run_result.blocked[-MAX_SHOWN_ACTIONS:])),
+        blocked=tuple(map(_shown, run_result.blocked[-MAX_SHOWN_ACTIONS:])),
         blocked_total=len(run_result.blocked),
         output_position=state.position(state.plan.size - 1) if run_result.success else None,
     )
 
 
-def _action_view(action: Action) -> ActionView:
-    return ActionView(
-        run_id=action.run_id,
-        step=action.step,
-        name=action.name,
-        status=action.status,
-        arguments={str(name): _bounded(value) for name, value in action.arguments.items()},
-        result=_bounded(action.result),
-        error=action.error,
-        started_at=action.started_at,
-    )
-
-
-def _blocked_view(call: BlockedAction) -> BlockedView:
-    return BlockedView(
-        **asdict(_action_view(call)), rule=call.rule, hint=call.hint, is_shadow=call.is_shadow
-    )
+def _shown(action: A) -> A:
+    arguments = {str(name): _bounded(value) for name, value in action.arguments.items()}
+    return replace(action, arguments=arguments, result=_bounded(action.result))
 
 
 def _bounded(value: Any) -> Any:
@@ -608,7 +554,7 @@ def _step(fold: RunFold, run_result: RunResult, waiting: frozenset[str], step: i
         + _has_open_attempt(fold, step),
         lineage=history.lineage,
         verdict=verdict,
-        cost=CostView() if commit is None else cost_view(commit.cost),
+        cost=CostView() if commit is None else commit.cost.view(),
         position=state.position(step) if is_committed else -1,
         committed_at=commit.at if commit is not None else 0.0,
         error="" if is_committed else last_error(history),
@@ -699,7 +645,7 @@ def entry_view(plan: Plan, position: int, record: Record) -> EntryView:
         step=name,
         lineage=getattr(subject, "lineage", 0),
         attempt=getattr(subject, "attempt", 0),
-        **{"cost": None if cost is None else cost_view(cost), **more},
+        **{"cost": None if cost is None else cost.view(), **more},
     )
 
 
@@ -717,7 +663,7 @@ def _claimed(_: Plan, record: OwnerClaimed) -> dict[str, Any]:
 
 
 def _started(_: Plan, record: AttemptStarted) -> dict[str, Any]:
-    return {"detail": "reserved for this attempt", "cost": cost_view(record.reserved)}
+    return {"detail": "reserved for this attempt", "cost": record.reserved.view()}
 
 
 def _proposed(_: Plan, record: OutputProposed) -> dict[str, Any]:

@@ -232,7 +232,7 @@ class BatchAudit:
                 run_id=run_id, given="The run and its output have expired.", effects=(), output=""
             )
         lines = tuple(
-            f"{effect.name} {effect.arguments}: {effect.status}" for effect in row.effects
+            f"{effect.name} {compact(effect.arguments)}: {effect.status}" for effect in row.effects
         )
         return AuditItem(
             run_id=run_id,

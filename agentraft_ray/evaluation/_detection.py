@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from dataclasses import replace
 from typing import Any
 
 from agentraft_ray._protocol.records import abbreviated
@@ -14,8 +15,8 @@ from agentraft_ray._runtime.outputs import History, PastType, task_copy
 from agentraft_ray.evaluation._injection import Injection
 from agentraft_ray.evaluation._recording import Recording
 from agentraft_ray.evaluation._sandbox import SandboxRun
-from agentraft_ray.evaluation._scoring import MAX_REASON_CHARS, Stability, usage_of
-from agentraft_ray.evaluation._trials import Catch, TrialRun, Usage
+from agentraft_ray.evaluation._scoring import MAX_REASON_CHARS, Stability
+from agentraft_ray.evaluation._trials import Catch, TrialRun
 from agentraft_ray.taxonomy import FREE, Cost, VerdictKind, VerificationResult
 from agentraft_ray.verifier.base import VerifyInput
 
@@ -47,9 +48,7 @@ class Detector:
         """Return whether the verifiers detect a changed output, and the cost of their verdict."""
         began = time.perf_counter()
         verdict = await self._verdict(injection.site.step, injection.data)
-        spent = Usage(
-            verdict.cost.tokens, float(verdict.cost.usd_at_least), time.perf_counter() - began
-        )
+        spent = replace(verdict.cost.view(), seconds=time.perf_counter() - began)
         if verdict.passed:
             return TrialRun(outcome="missed", spent=spent), verdict.cost
         catch = _catch(verdict, injection.step)
@@ -63,7 +62,7 @@ class Detector:
 
     def guard(self, run: SandboxRun, stability: Stability) -> TrialRun:
         """Return whether a guard detected the faulty arguments that were injected into a run."""
-        verdicts, spent = run.interceptor.verdicts, usage_of(run.spent)
+        verdicts, spent = run.interceptor.verdicts, run.spent.view()
         if verdicts is None:
             return TrialRun(
                 outcome="inconclusive",

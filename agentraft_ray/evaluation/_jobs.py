@@ -41,7 +41,7 @@ from agentraft_ray.evaluation._faults import NOT_APPLICABLE, Fault, FaultContext
 from agentraft_ray.evaluation._injection import Injection, Safety, TrialInterceptor, grafted
 from agentraft_ray.evaluation._recording import Recording, Site
 from agentraft_ray.evaluation._sandbox import Answer, Sandbox, SandboxRun
-from agentraft_ray.evaluation._scoring import Judge, Scorer, Stability, objections, usage_of
+from agentraft_ray.evaluation._scoring import Judge, Scorer, Stability, objections
 from agentraft_ray.evaluation._trials import CleanRun, Mode, Trial, TrialRun
 from agentraft_ray.pipeline import StepContext
 from agentraft_ray.taxonomy import FREE, Cost
@@ -295,9 +295,9 @@ class _Work:
                 ),
                 *alarms,
             ),
-            cost=usage_of(clean.state.cost),
-            verification=usage_of(_verification_cost(clean)),
-            spent=usage_of(self._spent),
+            cost=clean.state.cost.view(),
+            verification=_verification_cost(clean).view(),
+            spent=self._spent.view(),
             controls=len(controls),
             controls_differing=sum(not is_right for is_right, _ in controls),
             unprotected=unprotected,

@@ -16,7 +16,8 @@ from agentraft_ray.evaluation._summary import (
     EvaluationSummary,
     Outcomes,
 )
-from agentraft_ray.evaluation._trials import Evaluation, Trial, Usage
+from agentraft_ray.evaluation._trials import Evaluation, Trial
+from agentraft_ray.taxonomy import CostView
 
 Table = list[list[str]]
 """Rows of cells. The first row holds the headings."""
@@ -115,12 +116,19 @@ def cost_table(summary: EvaluationSummary) -> Table:
     }
     return [
         ["cost of", "tokens", "dollars", "seconds"],
-        *([name, *_amounts(cost)] for name, cost in costs.items() if cost is not None),
+        *(
+            [name, *_amounts(cost, is_difference=cost is summary.recovery_cost)]
+            for name, cost in costs.items()
+            if cost is not None
+        ),
     ]
 
 
-def _amounts(cost: Usage, sign: str = "") -> list[str]:
-    usd = "unknown" if cost.tokens and not cost.usd else f"{cost.usd:{sign},.5f}"
+def _amounts(cost: CostView, sign: str = "", *, is_difference: bool) -> list[str]:
+    usd = f"{cost.usd_at_least:{sign},.5f}"
+    if cost.usd is None:
+        # The difference between two lower bounds is not a lower bound.
+        usd = f"at least {usd}" if cost.usd_at_least and not is_difference else "unknown"
     return [f"{cost.tokens:{sign},}", usd, f"{cost.seconds:{sign},.3f}"]
 
 
@@ -196,8 +204,7 @@ def comparison_lines(comparison: Comparison, word: str) -> list[str]:
         ),
     ]
     if comparison.cost_change is not None:
-        tokens, usd, seconds = _amounts(comparison.cost_change, "+")
-        # Zero can also mean that the prices are unknown.
+        tokens, usd, seconds = _amounts(comparison.cost_change, "+", is_difference=True)
         dollars = f", {usd} dollars" if comparison.cost_change.usd else ""
         lines.append(f"False alarms changed by {_points(comparison.false_alarm_change)}.")
         lines.append(

@@ -180,7 +180,11 @@ class Sandbox:
             current_interceptor.reset(token)
         recording = await read_recording(coordinator.client.logs, run_id, is_simulated=True)
         return SandboxRun(
-            result, recording, interceptor, cut, result.cost.less(copied).less(interceptor.replayed)
+            result,
+            recording,
+            interceptor,
+            cut,
+            result.cost.to_cost().less(copied).less(interceptor.replayed),
         )
 
     async def _decide(

@@ -26,7 +26,7 @@ from agentraft_ray.errors import CallRejected, InvalidConfig
 from agentraft_ray.evaluation._excerpts import excerpt
 from agentraft_ray.evaluation._recording import BUILT_IN_READS, Recording, RunRecord, is_same_effect
 from agentraft_ray.evaluation._sandbox import SandboxRun
-from agentraft_ray.evaluation._trials import Catch, TrialOutcome, TrialRun, Usage
+from agentraft_ray.evaluation._trials import Catch, TrialOutcome, TrialRun
 from agentraft_ray.taxonomy import Cost
 
 __all__ = [
@@ -38,7 +38,6 @@ __all__ = [
     "Stability",
     "objections",
     "scorer_parameters",
-    "usage_of",
 ]
 
 Scorer = Callable[..., Any]
@@ -66,11 +65,6 @@ def scorer_parameters(scorer: Scorer | None) -> tuple[str, ...]:
             f"the parameters of a scorer must be among {', '.join(_PARAMETERS)}, got {unknown}."
         )
     return tuple(parameter.name for parameter in parameters if parameter.name in _PARAMETERS)
-
-
-def usage_of(cost: Cost) -> Usage:
-    """Convert a `Cost` to the `Usage` that reports show. An unknown price counts as 0."""
-    return Usage(cost.tokens, float(cost.usd_at_least), cost.seconds)
 
 
 class Objection(NamedTuple):
@@ -230,17 +224,14 @@ class Judge:
             outcome, detail = await self._outcome(run, live, caught, stability)
         except Exception as error:  # noqa: BLE001 - the boundary to the scorer, which may not expect a corrupted output
             outcome, detail = "inconclusive", f"The scorer raised {brief(error)}."
-        cost = run.result.cost + Cost(seconds=run.interceptor.replayed.seconds)
-        now, before = usage_of(cost), usage_of(self._clean.state.cost)
+        cost = run.result.cost.to_cost() + Cost(seconds=run.interceptor.replayed.seconds)
         return TrialRun(
             outcome=outcome,
             caught=caught,
             detail=detail,
             output=excerpt(run.result.output) if run.result.success else "",
-            extra=Usage(
-                now.tokens - before.tokens, now.usd - before.usd, now.seconds - before.seconds
-            ),
-            spent=usage_of(run.spent),
+            extra=cost.less(self._clean.state.cost).view(),
+            spent=run.spent.view(),
         )
 
     async def _outcome(

@@ -17,8 +17,8 @@ from agentraft_ray.evaluation._trials import (
     Trial,
     TrialOutcome,
     TrialRun,
-    Usage,
 )
+from agentraft_ray.taxonomy import CostView
 
 __all__ = [
     "OUTCOMES",
@@ -119,10 +119,10 @@ class EvaluationSummary:
     false_alarms: dict[str, int]
     natural: Outcomes | None
     natural_unprotected: Outcomes | None
-    clean_cost: Usage | None
-    verification_cost: Usage | None
-    recovery_cost: Usage | None
-    spent: Usage
+    clean_cost: CostView | None
+    verification_cost: CostView | None
+    recovery_cost: CostView | None
+    spent: CostView
     examples: tuple[Trial, ...]
 
 
@@ -153,7 +153,7 @@ def summarize(evaluation: Evaluation) -> EvaluationSummary:
     bare = [(trial.task_id, trial.unverified) for trial in trials if trial.unverified is not None]
     unprotected = [(run.task_id, run.unprotected) for run in clean if run.unprotected is not None]
     # Exclude the stored runs that could not be used.
-    measured = [run for run in clean if run.verdicts or run.cost != Usage()]
+    measured = [run for run in clean if run.verdicts or run.cost != CostView()]
     return EvaluationSummary(
         silent_rate=verified.rates[names[-1]],
         verified=verified,
@@ -233,20 +233,19 @@ def _cell(step: str, fault: str, trials: Sequence[Trial]) -> Cell:
     )
 
 
-def _total(costs: Sequence[Usage]) -> Usage:
-    return Usage(
-        sum(cost.tokens for cost in costs),
-        sum(cost.usd for cost in costs),
-        sum(cost.seconds for cost in costs),
-    )
+def _total(costs: Sequence[CostView]) -> CostView:
+    return sum(costs, CostView())
 
 
-def _mean(costs: Sequence[Usage]) -> Usage | None:
-    total = _total(costs)
-    return (
-        Usage(round(total.tokens / len(costs)), total.usd / len(costs), total.seconds / len(costs))
-        if costs
-        else None
+def _mean(costs: Sequence[CostView]) -> CostView | None:
+    if not costs:
+        return None
+    total, count = _total(costs), len(costs)
+    return CostView(
+        round(total.tokens / count),
+        None if total.usd is None else total.usd / count,
+        total.seconds / count,
+        total.usd_at_least / count,
     )
 
 
@@ -311,7 +310,7 @@ class Comparison:
     regressed: int
     cells: tuple[CellChange, ...]
     false_alarm_change: Estimate
-    cost_change: Usage | None
+    cost_change: CostView | None
 
     @property
     def verdict(self) -> str:
@@ -389,7 +388,9 @@ def compare(baseline: Evaluation, current: Evaluation) -> Comparison:
         false_alarm_change=clustered_change(
             (new.task_id, bool(new.alarms) - bool(old.alarms)) for old, new in clean
         ),
-        cost_change=_mean([_difference(new.cost, old.cost) for old, new in clean]),
+        cost_change=_mean(
+            [new.cost.to_cost().less(old.cost.to_cost()).view() for old, new in clean]
+        ),
     )
 
 
@@ -398,7 +399,3 @@ def _paired_clean_runs(
 ) -> Iterable[tuple[CleanRun, CleanRun]]:
     earlier = {run.task_id: run for run in baseline.clean_runs}
     return ((earlier[run.task_id], run) for run in current.clean_runs if run.task_id in earlier)
-
-
-def _difference(first: Usage, other: Usage) -> Usage:
-    return Usage(first.tokens - other.tokens, first.usd - other.usd, first.seconds - other.seconds)

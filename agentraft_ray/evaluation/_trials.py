@@ -6,8 +6,9 @@ from dataclasses import dataclass
 from typing import Literal
 
 from agentraft_ray.evaluation._faults import FaultSite
+from agentraft_ray.taxonomy import CostView
 
-__all__ = ["Catch", "CleanRun", "Evaluation", "Mode", "Trial", "TrialOutcome", "TrialRun", "Usage"]
+__all__ = ["Catch", "CleanRun", "Evaluation", "Mode", "Trial", "TrialOutcome", "TrialRun"]
 
 TrialOutcome = Literal[
     "recovered", "stopped", "harmless", "silent", "inconclusive", "detected", "missed"
@@ -15,21 +16,6 @@ TrialOutcome = Literal[
 """The outcome of a trial. The mode "full" yields the first five, and "detect" the last three."""
 
 Mode = Literal["full", "detect"]
-
-
-@dataclass(frozen=True, slots=True)
-class Usage:
-    """The cost of a run, or the difference between two costs, which can be negative.
-
-    Attributes:
-        tokens: The tokens of steps and verifiers.
-        usd: Their price in US dollars.
-        seconds: The time spent in steps and verifiers.
-    """
-
-    tokens: int = 0
-    usd: float = 0.0
-    seconds: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,7 +44,7 @@ class TrialRun:
         detail: Why the run is wrong, stopped or inconclusive.
         output: An excerpt of the run's output, or "" if there is none.
         extra: The cost of this run minus that of the clean run. Replayed work counts at its
-            recorded cost.
+            recorded cost. If a price is unknown, `usd_at_least` compares only the known prices.
         spent: The cost of the work that ran live. It counts against the evaluation's budget.
     """
 
@@ -66,8 +52,8 @@ class TrialRun:
     caught: Catch | None = None
     detail: str = ""
     output: str = ""
-    extra: Usage = Usage()
-    spent: Usage = Usage()
+    extra: CostView = CostView()
+    spent: CostView = CostView()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -133,9 +119,9 @@ class CleanRun:
     skipped: str = ""
     verdicts: int = 0
     alarms: tuple[Catch, ...] = ()
-    cost: Usage = Usage()
-    verification: Usage = Usage()
-    spent: Usage = Usage()
+    cost: CostView = CostView()
+    verification: CostView = CostView()
+    spent: CostView = CostView()
     controls: int = 0
     controls_differing: int = 0
     unprotected: Literal["right", "wrong", "stopped"] | None = None

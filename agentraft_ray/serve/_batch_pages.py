@@ -21,9 +21,9 @@ from agentraft_ray.batch import ROW_STATUSES, AsyncBatch, RowFilter, RowStatus
 from agentraft_ray.batch._outcomes import refresh
 from agentraft_ray.batch._table import BatchTable, Entry
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, StoreError
+from agentraft_ray.taxonomy import CostView
 
 __all__ = [
-    "BatchCostView",
     "BatchPages",
     "CauseGroup",
     "CausePage",
@@ -54,15 +54,6 @@ _SORT_KEYS: dict[RowSort, Callable[[Entry], Any]] = {
 }
 
 
-class BatchCostView(BaseModel):
-    """A cost. `usd` is null if a price is unknown, and `usd_at_least` is the known part."""
-
-    tokens: int
-    usd: float | None
-    usd_at_least: float
-    seconds: float
-
-
 class RowView(BaseModel):
     """A preview of one row of a batch. Read the row's run for the complete values.
 
@@ -77,7 +68,7 @@ class RowView(BaseModel):
     cause: str
     reason: str
     attempts: int
-    cost: BatchCostView
+    cost: CostView
     effects: list[str]
     run_id: str | None
     input_changed: bool
@@ -206,7 +197,6 @@ class BatchPages(AsyncBatch):
         return kept
 
     async def _view(self, table: BatchTable, entry: Entry) -> RowView:
-        cost = entry.cost.cost()
         row = RowView(
             position=entry.position,
             id=entry.id,
@@ -214,12 +204,7 @@ class BatchPages(AsyncBatch):
             cause=entry.cause,
             reason=entry.reason,
             attempts=entry.attempts,
-            cost=BatchCostView(
-                tokens=cost.tokens,
-                usd=cost.usd,
-                usd_at_least=cost.usd_at_least,
-                seconds=cost.seconds,
-            ),
+            cost=entry.cost.cost().view(),
             effects=[
                 f"{effect.name} {abbreviated(effect.arguments, _MAX_VALUE_CHARS)}: {effect.status}"
                 for effect in entry.effects[:_MAX_FIELDS]

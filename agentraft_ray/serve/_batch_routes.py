@@ -12,8 +12,7 @@ from fastapi import APIRouter, Depends, Path, Query
 from pydantic import BaseModel, ConfigDict, Field
 
 from agentraft_ray.batch import (
-    BatchState,
-    PauseKind,
+    BatchStatus,
     RowFilter,
     RowStatus,
     list_batches,
@@ -21,7 +20,7 @@ from agentraft_ray.batch import (
 from agentraft_ray.batch._table import Entry
 from agentraft_ray.errors import AgentRaftError, StoreError
 from agentraft_ray.serve._auth import Principal, approve, check_pipeline_access
-from agentraft_ray.serve._batch_pages import BatchCostView, BatchPages, CausePage, RowPage, RowSort
+from agentraft_ray.serve._batch_pages import BatchPages, CausePage, RowPage, RowSort
 from agentraft_ray.serve._routes import (
     HeavySlot,
     IdempotencyKey,
@@ -43,32 +42,6 @@ _MAX_CAUSE_CHARS = 1_000
 Position = Annotated[int, Field(ge=0, le=_MAX_POSITION, strict=True)]
 
 batch_router = APIRouter(prefix="/v1/batches", tags=["batches"])
-
-
-class BatchView(BaseModel):
-    """The progress of a batch. The fields are those of `BatchStatus`."""
-
-    name: str
-    pipeline: str
-    state: BatchState
-    pause_kind: PauseKind | None
-    reason: str
-    total: int | None
-    done: int
-    pending: int
-    running: int
-    waiting: int
-    succeeded: int
-    failed: int
-    cancelled: int
-    input_changed: int
-    cost: BatchCostView
-    budget_tokens: int | None
-    budget_usd: float | None
-    rows_per_s: float
-    eta_s: float | None
-    created_at: float
-    updated_at: float
 
 
 class RowSelection(BaseModel):
@@ -124,13 +97,13 @@ def _batch(
 NamedBatch = Annotated[BatchPages, Depends(_batch)]
 
 
-@batch_router.get("", name="list_batches", response_model=list[BatchView], responses=problems())
-async def get_batches(services: Serving, _: Reader) -> list[BatchView]:
+@batch_router.get("", name="list_batches", response_model=list[BatchStatus], responses=problems())
+async def get_batches(services: Serving, _: Reader) -> list[BatchStatus]:
     """Return the counters of all batches, newest first."""
-    return [BatchView(**status.to_dict()) for status in await list_batches(services.client)]
+    return await list_batches(services.client)
 
 
-@batch_router.get("/{name}", response_model=BatchView, responses=problems(404))
+@batch_router.get("/{name}", response_model=BatchStatus, responses=problems(404))
 async def get_batch(
     principal: Reader,
     batch: NamedBatch,
@@ -144,12 +117,12 @@ async def get_batch(
             )
         ),
     ] = False,
-) -> BatchView:
+) -> BatchStatus:
     """Return the progress, cost and estimated time left of a batch."""
     if not refresh:
-        return BatchView(**(await batch.status(refresh=False)).to_dict())
+        return await batch.status(refresh=False)
     async with services.heavy.one(principal.name):
-        return BatchView(**(await batch.status()).to_dict())
+        return await batch.status()
 
 
 @batch_router.get("/{name}/causes", response_model=CausePage, responses=problems(404))

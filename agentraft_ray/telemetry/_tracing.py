@@ -417,6 +417,8 @@ def _cost_attributes(cost: Cost) -> dict[str, float]:
         usage[names.COST_TOKENS] = cost.tokens
     if cost.usd:
         usage[names.COST_USD] = cost.usd
+    if cost.usd_at_least:
+        usage[names.COST_USD_AT_LEAST] = cost.usd_at_least
     return usage
 
 

@@ -140,7 +140,7 @@ ACTIONS_BLOCKED = _counter(
     "outcome",
 )
 TOKENS = _counter("tokens", "model tokens used", "pipeline")
-USD = _counter("usd", "US dollars spent, where prices are known", "pipeline")
+USD_AT_LEAST = _counter("usd_at_least", "US dollars spent, where prices are known", "pipeline")
 
 # These are counted where the work happens.
 VERDICTS = _counter(
@@ -264,7 +264,7 @@ METRICS: Final[tuple[Metric, ...]] = (
     SUSPECTS_CLEARED,
     ACTIONS_BLOCKED,
     TOKENS,
-    USD,
+    USD_AT_LEAST,
     VERDICTS,
     RUN_SECONDS,
     STEP_SECONDS,
@@ -521,7 +521,7 @@ class PipelineCounter:
                     STEPS_COMMITTED, *self._labels[step]
                 )
             series.value += 1
-            if record.cost.tokens or record.cost.usd:
+            if record.cost.tokens or record.cost.usd_at_least:
                 self._add_cost(record.cost)
             return
         meter, pipeline = self._meter, self._pipeline
@@ -623,5 +623,5 @@ class PipelineCounter:
     def _add_cost(self, cost: Cost) -> None:
         if cost.tokens:
             self._meter.add(TOKENS, cost.tokens, self._pipeline)
-        if cost.usd:
-            self._meter.add(USD, cost.usd, self._pipeline)
+        if cost.usd_at_least:
+            self._meter.add(USD_AT_LEAST, cost.usd_at_least, self._pipeline)

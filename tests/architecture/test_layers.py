@@ -185,6 +185,7 @@ SDK = {
 OURS = {
     "Budget",
     "Cost",
+    "CostView",
     "FreshCalibration",
     "Guard",
     "GuardTrace",

@@ -50,7 +50,7 @@ async def test_rows_are_in_input_order() -> None:
     assert (second.status, second.output) == ("failed", None)
     assert "no answer" in second.reason
     assert [(effect.name, effect.status, effect.result) for effect in second.effects] == [
-        ("refund", "succeeded", '"paid"')
+        ("refund", "succeeded", "paid")
     ]
 
 

@@ -42,6 +42,7 @@ broken = Pipeline(
 )
 hostile = Pipeline([Step("say", lambda ctx: "\\x1b[31mred\\x07 " + ctx.task.goal)], name="hostile")
 alone = Pipeline([Step("alone", lambda ctx: 1, isolate="process")], name="alone")
+unpriced = Pipeline([Step("s", lambda ctx: (ctx.spend(usd=0.25), ctx.spend(usd=None), "x")[2])])
 dear = Pipeline(
     [Step(f"s{n}", lambda ctx: (ctx.spend(tokens=60), "x")[1]) for n in range(3)], name="dear"
 )

@@ -121,7 +121,7 @@ def test_run_parses_inputs_and_prints_one_json_document(agentraft: Agentraft) ->
         "\x1b[31mred\x07 g",
     )
     assert outcome.err == ""
-    assert set(document["cost"]) == {"tokens", "usd", "seconds"}
+    assert set(document["cost"]) == {"tokens", "usd", "usd_at_least", "seconds"}
     assert agentraft("show", "inputs", "--json").document["inputs"] == {"n": 3, "name": "Ann"}
 
 
@@ -999,3 +999,10 @@ def test_read_only_commands_create_no_directory(agentraft: Agentraft, project: P
         outcome = agentraft(*argv, "--directory", str(data_directory), code=code).err
         assert str(data_directory) in outcome or "memo-17" in outcome
     assert not data_directory.exists()
+
+
+def test_commands_report_the_known_part_of_a_price(agentraft: Callable[..., CommandResult]) -> None:
+    run = agentraft("run", "more:unpriced", "--goal", "Spend", "--json").document
+    assert (run["cost"]["usd"], run["cost"]["usd_at_least"]) == (None, 0.25)
+    assert agentraft("show", run["run_id"], "--json").document["cost"] == run["cost"]
+    assert "at least $0.2500" in agentraft("show", run["run_id"]).out

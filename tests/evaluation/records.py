@@ -9,8 +9,8 @@ from agentraft_ray.evaluation._trials import (
     Trial,
     TrialOutcome,
     TrialRun,
-    Usage,
 )
+from agentraft_ray.taxonomy import CostView
 
 
 def trial(
@@ -37,8 +37,8 @@ def trial(
             outcome=outcome,
             caught=caught,
             detail=text,
-            extra=Usage(100, 0.01, 2),
-            spent=Usage(10, 0.001, 1),
+            extra=CostView(100, 0.01, 2),
+            spent=CostView(10, 0.001, 1),
         ),
         unverified=TrialRun(outcome="silent"),
         reproduce=f"agentraft eval shop:pipeline --trial {task}/{step}/{fault}",
@@ -61,7 +61,9 @@ def evaluation(dropped: TrialOutcome = "silent", tasks: int = 10) -> Evaluation:
     ]
     alarm = (Catch("rules", "reply"),)
     clean = [
-        CleanRun(task_id=f"t{n}", verdicts=2, alarms=() if n else alarm, cost=Usage(500, 0.05, 4))
+        CleanRun(
+            task_id=f"t{n}", verdicts=2, alarms=() if n else alarm, cost=CostView(500, 0.05, 4)
+        )
         for n in range(tasks)
     ]
     return Evaluation(

@@ -13,7 +13,8 @@ import pytest
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.evaluation import EvaluationReport
 from agentraft_ray.evaluation._intervals import clustered_change, clustered_rate
-from agentraft_ray.evaluation._trials import CleanRun, Evaluation, Usage
+from agentraft_ray.evaluation._trials import CleanRun, Evaluation
+from agentraft_ray.taxonomy import CostView
 from tests.evaluation.records import evaluation, trial
 
 
@@ -37,7 +38,7 @@ def test_summary_counts_trials_by_outcome() -> None:
         {"step:grounding": 9},
     )
     assert (summary.false_alarm_rate.value, summary.false_alarms) == (0.1, {"rules": 1})
-    assert summary.recovery_cost == Usage(100, pytest.approx(0.01), 2)  # type: ignore[arg-type]
+    assert summary.recovery_cost == CostView(100, pytest.approx(0.01), 2)  # type: ignore[arg-type]
     assert summary.spent.tokens == 400
     assert summary.weakest_step == "reply"
     assert [(suggestion.check, suggestion.silent) for suggestion in summary.suggestions] == [
@@ -132,10 +133,19 @@ def test_comparison_states_dollars_only_if_they_changed() -> None:
     priced = evaluation()
     unpriced = replace(
         priced,
-        clean_runs=tuple(replace(run, cost=replace(run.cost, usd=0)) for run in priced.clean_runs),
+        clean_runs=tuple(
+            replace(run, cost=replace(run.cost, usd=None, usd_at_least=0))
+            for run in priced.clean_runs
+        ),
     )
     assert "changed by +0 tokens and +0.000 seconds" in str(EvaluationReport(unpriced, unpriced))
-    assert "changed by +0 tokens, +0.05000 dollars and" in str(EvaluationReport(priced, unpriced))
+    assert "changed by +0 tokens and +0.000 seconds" in str(EvaluationReport(priced, unpriced))
+    free = replace(
+        priced,
+        clean_runs=tuple(replace(run, cost=replace(run.cost, usd=0)) for run in priced.clean_runs),
+    )
+    assert "changed by +0 tokens and +0.000 seconds" in str(EvaluationReport(free, free))
+    assert "changed by +0 tokens, +0.05000 dollars and" in str(EvaluationReport(priced, free))
 
 
 @pytest.mark.parametrize("changes", [{"mode": "detect"}, {"has_scorer": True}, {"trials": ()}])

@@ -111,7 +111,7 @@ async def test_costs_waits_and_rollbacks_are_counted_once(meter: Meter) -> None:
     assert (
         found["agentraft_tokens_total", "pipeline=p"] == (await coordinator.result("r")).cost.tokens
     )
-    assert found["agentraft_usd_total", "pipeline=p"] == pytest.approx(4 * 0.25)
+    assert found["agentraft_usd_at_least_total", "pipeline=p"] == pytest.approx(4 * 0.25)
 
 
 async def test_labels_omit_run_ids_and_repeat_indexes(meter: Meter) -> None:

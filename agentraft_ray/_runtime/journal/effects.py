@@ -656,7 +656,8 @@ class ChildCall(_RunOnce):
             await execution.wait_outside(
                 self.scope, Pause(children=waits, children_due=result.resume_at)
             )
-        new, self._used = result.cost.less(self._used), result.cost
+        used = result.cost.to_cost()
+        new, self._used = used.less(self._used), used
         self.charge(new, self.scope)
         if result.cost.tokens or result.is_generated:
             self.scope.mark_generated()

@@ -67,6 +67,7 @@ def schema() -> Any:
         "rollbacks": count,
         "tokens": count,
         "usd": pa.float64(),
+        "usd_at_least": pa.float64(),
     }
     errors = {"error_kind": text, "error": text, "rejections": pa.list_(rejection)}
     log = {"records": pa.list_(data), "blobs": pa.list_(pa.struct({"name": data, "data": data}))}
@@ -141,6 +142,7 @@ def _columns_from_log(run: FinishedRun) -> dict[str, Any]:
         "rollbacks": state.rollbacks,
         "tokens": state.cost.tokens,
         "usd": state.cost.usd,
+        "usd_at_least": state.cost.usd_at_least,
         "error_kind": error and error.kind,
         "error": error and error.message,
         "rejections": [

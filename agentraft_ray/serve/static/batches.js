@@ -2,7 +2,7 @@
 
 import { get, pause, post, session } from "./api.js";
 import { keepReading, table } from "./boards.js";
-import { ago, ask, badge, count, duration, field, h, keepingFocus, number, replace, runLink, toast } from "./dom.js";
+import { ago, ask, badge, count, duration, field, h, keepingFocus, money, number, replace, runLink, toast } from "./dom.js";
 
 const STATUSES = ["succeeded", "failed", "cancelled", "waiting", "running", "pending"];
 const PAGE_ROWS = 50;
@@ -143,7 +143,7 @@ class BatchPage {
     const budget = [batch.budget_usd !== null && `$${number(batch.budget_usd, 4)}`, batch.budget_tokens !== null && count(batch.budget_tokens, "token")];
     const facts = [
       ["Rows ended", doneOf(batch)], ["Time left", batch.eta_s !== null && `about ${duration(batch.eta_s)}`],
-      ["Rate", batch.state === "running" && `${number(batch.rows_per_s, 1)} rows/s`], ["Cost", dollars(batch.cost)], ["Tokens", number(batch.cost.tokens)],
+      ["Rate", batch.state === "running" && `${number(batch.rows_per_s, 1)} rows/s`], ["Cost", money(batch.cost)], ["Tokens", number(batch.cost.tokens)],
       ["Budget", budget.filter(Boolean).join(", ")], ["Changed inputs", batch.input_changed && number(batch.input_changed)], ["Pipeline", batch.pipeline],
     ];
     const isIdle = batch.state === "paused" || batch.state === "interrupted";
@@ -210,7 +210,7 @@ class BatchPage {
       h("th", { scope: "row", class: "id" }, row.run_id ? h("a", { href: runLink(row.run_id), "data-key": row.run_id }, label) : label),
       cell("status", badge(row.status), row.input_changed && h("div", { class: "dim" }, "input changed")),
       cell("given", this.fields(Object.entries(row.inputs ?? {}), `input-${row.position}`)), cell("result", this.fields(result.filter(Boolean), `output-${row.position}`)),
-      cell("attempts", number(row.attempts)), cell("cost", dollars(row.cost), h("div", { class: "dim" }, count(row.cost.tokens, "token"))),
+      cell("attempts", number(row.attempts)), cell("cost", money(row.cost), h("div", { class: "dim" }, count(row.cost.tokens, "token"))),
       cell("seconds", row.attempts ? duration(row.cost.seconds) : ""));
   }
 
@@ -320,11 +320,6 @@ function doneOf(batch) {
   return `${number(batch.done)} of ${batch.total === null ? "an unknown number" : number(batch.total)}`;
 }
 
-function dollars({ usd, usd_at_least: known }) {
-  const text = `$${known >= 1 || !known ? known.toLocaleString(undefined, { minimumFractionDigits: 2, maximumFractionDigits: 2 }) : known.toFixed(4)}`;
-  return usd !== null ? text : known ? `at least ${text}` : "unknown price";
-}
-
 function costOf(cost) {
-  return cost.tokens ? `${dollars(cost)}, ${count(cost.tokens, "token")}` : dollars(cost);
+  return cost.tokens ? `${money(cost)}, ${count(cost.tokens, "token")}` : money(cost);
 }

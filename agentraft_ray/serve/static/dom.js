@@ -72,8 +72,9 @@ export function bytes(size) {
   return size < 1024 ? `${size} B` : size < 1048576 ? `${number(size / 1024, 1)} KiB` : `${number(size / 1048576, 1)} MiB`;
 }
 
-export function money(cost) {
-  return cost.usd === null ? "unknown price" : `$${cost.usd.toFixed(4)}`;
+export function money({ usd, usd_at_least: known }) {
+  const text = `$${known >= 1 || !known ? known.toLocaleString(undefined, { minimumFractionDigits: 2, maximumFractionDigits: 2 }) : known.toFixed(4)}`;
+  return usd !== null ? text : known ? `at least ${text}` : "unknown price";
 }
 
 export function percent(share) {

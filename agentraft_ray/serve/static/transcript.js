@@ -15,7 +15,7 @@ const objects = (rule) => ["block", "error", "abstain", "refused"].includes(rule
 const statusOf = (call) => (call.is_shadow && call.rules.some(objects) && call.status === "succeeded" ? "shadow" : call.status);
 const hasKeys = (value, ...keys) => value !== null && typeof value === "object" && Object.keys(value).length === keys.length && keys.every((key) => key in value);
 const allHaveKeys = (items, ...keys) => Array.isArray(items) && items.every((item) => hasKeys(item, ...keys));
-const usage = (cost) => [cost.tokens > 0 && count(cost.tokens, "token"), cost.usd > 0 && money(cost)].filter(Boolean);
+const usage = (cost) => [cost.tokens > 0 && count(cost.tokens, "token"), cost.usd !== 0 && money(cost)].filter(Boolean);
 const elapsed = (call) => (["running", "waiting", "unknown"].includes(call.status) ? "" : duration(call.seconds));
 
 const FILTERS = {
@@ -133,7 +133,7 @@ export class TranscriptCard {
       type: "button", class: "chip", "data-status": one.status, "data-key": `attempt ${one.attempt}`, "aria-pressed": String(one.attempt === attempt),
       onclick: () => this.show(step, one.attempt),
     }, `Attempt ${one.attempt}: ${one.status.replace("_", " ")}`)));
-    this.totals.textContent = [count(total, "call"), ...usage(cost), ...(cost.usd === null ? [money(cost)] : [])].join(" · ");
+    this.totals.textContent = [count(total, "call"), ...usage(cost)].join(" · ");
     const { start } = this.choice;
     const turn = (name, to) => h("button", { type: "button", "data-key": name, disabled: to === null, onclick: () => this.show(step, attempt, to) }, name);
     replace(this.pager, total > PAGE_CALLS && [turn("Previous", start ? start - PAGE_CALLS : null), turn("Next", next),

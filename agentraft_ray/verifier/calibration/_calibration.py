@@ -14,6 +14,7 @@ from typing import Self
 
 import msgspec
 
+from agentraft_ray._util.display import price_text
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.limits import FreshCalibration
 from agentraft_ray.taxonomy import FREE, Cost, VerdictKind, VerificationResult
@@ -202,10 +203,7 @@ class Calibration:
                 lines.append(f"  faults        {step.faults}, left out")
         lines += [f"{name}\n  not calibrated: {reason}" for name, reason in self.skipped.items()]
         if self.cost.tokens:
-            lines.append(
-                f"cost: {self.cost.tokens:,} tokens, "
-                f"{'unknown price' if self.cost.usd is None else f'${self.cost.usd:.4f}'}"
-            )
+            lines.append(f"cost: {self.cost.tokens:,} tokens, {price_text(self.cost.view())}")
         return "\n".join(lines)
 
     def save(self, path: Path | str) -> None:
