@@ -267,7 +267,7 @@ def _limits(budget: BudgetSpec | None, spent: Cost) -> Budget | None:
     return Budget(
         budget.attempts,
         tokens,
-        None if budget.usd is None else budget.usd + spent.known_usd,
+        None if budget.usd is None else budget.usd + spent.usd_at_least,
         reserve=budget.reserved,
     )
 

@@ -12,6 +12,7 @@ import pytest
 
 from agentraft_ray import (
     AgentRaftError,
+    Budget,
     Coordinator,
     InMemoryCheckpointStore,
     Pipeline,
@@ -485,3 +486,18 @@ async def test_next_owner_cancels_a_child_whose_parent_has_ended() -> None:
         assert (await coordinator.retry(child)).is_parked
         await coordinator.answer(child, "oak")
         assert (await coordinator.resume(child)).output == "bought oak"
+
+
+async def test_retried_child_may_spend_the_rest_of_a_budget_in_dollars() -> None:
+    async def search(ctx: StepContext) -> str:
+        ctx.spend(usd=0.1 if ctx.is_retry else 0.6)
+        if not ctx.is_retry:
+            raise ValueError("no results")
+        return "found"
+
+    async def research(ctx: StepContext) -> str:
+        return await ctx.run(Pipeline([Step("search", search, max_retries=0)]), Task("Search"))
+
+    async with coordinator_for(Step("research", research, max_retries=1)) as coordinator:
+        result = await coordinator.run(TASK, budget=Budget(usd=1.0))
+    assert (result.output, result.cost.usd) == ("found", pytest.approx(0.7)), result.error
