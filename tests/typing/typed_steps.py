@@ -61,6 +61,10 @@ async def async_step(ctx: StepContext) -> None:
     await ctx.call(fetch, "url", limit=3)  # error
     await ctx.call(fetch, "url", verify=False)  # error
     await ctx.call(fetch, "url", on_outage="ignore")  # error
+    await ctx.call(fetch, "url", timeout=1.0)  # error
+    await ctx.call(fetch, kwargs={"url": "url"}, timeout=1.0)  # error
+    await ctx.ask("Why?", timeout=1.0)  # error
+    await ctx.run(Step("a", async_step), Task("goal"))  # error
     await ctx.once("h", extract, "text")  # error
     await ctx.once("i", refund, 1)  # error
     await ctx.once("j", refund, "one", keyed=True)  # error
@@ -91,6 +95,7 @@ def sync_step(ctx: SyncStepContext) -> None:
 
     ctx.call(fetch, 3)  # error
     ctx.call(fetch, "url", limit=3)  # error
+    ctx.call(fetch, "url", timeout=1.0)  # error
     ctx.once("f", refund, "one", keyed=True)  # error
 
 

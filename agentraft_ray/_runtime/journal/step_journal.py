@@ -54,7 +54,8 @@ from agentraft_ray.errors import (
 )
 from agentraft_ray.guard import Guard
 from agentraft_ray.guard._tools import bind_arguments
-from agentraft_ray.pipeline import Pipeline, StepContext, Task
+from agentraft_ray.pipeline import CallOptions, Pipeline, StepContext, Task
+from agentraft_ray.pipeline._operations import ChildPipeline
 from agentraft_ray.telemetry._logs import running_step
 from agentraft_ray.trace import TraceKind
 from agentraft_ray.verifier.base import Verifier
@@ -108,16 +109,15 @@ class StepJournal:
         fn: Callable[..., Any],
         args: tuple[Any, ...],
         kwargs: Mapping[str, Any],
-        *,
-        verify: object,
-        timeout_s: float | None,
-        name: str | None,
-        key: str | None,
-        on_outage: str,
-        kind: str,
-        rate_limit: str | None,
+        options: CallOptions,
     ) -> Any:
         """Run or replay a repeatable call. This implements `StepContext.call`."""
+        name, verify, rate_limit = (
+            options.get("name"),
+            options.get("verify"),
+            options.get("rate_limit"),
+        )
+        on_outage, kind = options.get("on_outage", "wait"), options.get("kind", "tool")
         if verify is not None and not isinstance(verify, Verifier):
             raise TypeError(
                 f"verify must be a Verifier, got {type(verify).__name__}. To pass it to the "
@@ -137,11 +137,11 @@ class StepJournal:
             arguments=digest_of_arguments((args, dict(kwargs)), name),
             output_type=_type_of(fn),
             verify=verify,
-            timeout_s=timeout_s,
+            timeout_s=options.get("timeout_s"),
             rate_limit=rate_limit,
             waits_for_outage=on_outage == "wait",
             trace=_trace_of(
-                "model" if kind == "model" else "tool",
+                kind,
                 short_name[:MAX_NAME_CHARS],
                 fn,
                 args,
@@ -149,7 +149,10 @@ class StepJournal:
             ),
         )
         return self.invoke(
-            self.scope.child(b"call", name.encode(), spec.arguments, (key or "").encode()), spec
+            self.scope.child(
+                b"call", name.encode(), spec.arguments, (options.get("key") or "").encode()
+            ),
+            spec,
         )
 
     def once(
@@ -192,7 +195,7 @@ class StepJournal:
         )
         return self.invoke(self.scope.child(b"effect", name.encode(), arguments), spec, effect)
 
-    def run(self, pipeline: Pipeline, task: Task, returns: object) -> Any:
+    def run(self, pipeline: ChildPipeline, task: Task, returns: object) -> Any:
         """Run a pipeline as a child run. This implements `StepContext.run`."""
         if not isinstance(pipeline, Pipeline) or not isinstance(task, Task):
             raise TypeError(

@@ -1,0 +1,452 @@
+"""`StepContext`, the argument of a step function."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import random
+import threading
+import time
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import (
+    Any,
+    Literal,
+    Never,
+    TypeVar,
+    TypeVarTuple,
+    Unpack,
+    overload,
+)
+
+from agentraft_ray._util.identity import idempotency_key
+from agentraft_ray._util.in_evaluation import reject_real_effect
+from agentraft_ray.errors import AgentRaftError
+from agentraft_ray.limits import Price
+from agentraft_ray.pipeline._operations import (
+    AskOptions,
+    AttemptHost,
+    CallOptions,
+    ChildPipeline,
+    EffectGuard,
+    KeyedEffect,
+)
+from agentraft_ray.pipeline._task import Task
+from agentraft_ray.taxonomy import FREE, Cost
+
+T = TypeVar("T")
+Ts = TypeVarTuple("Ts")
+
+_cost_lock = threading.Lock()
+
+
+@dataclass
+class BaseContext:
+    """The members that `StepContext` and `SyncStepContext` have in common."""
+
+    task: Task
+    outputs: dict[str, Any] = field(default_factory=dict)
+    attempt: int = 0
+    hint: str | None = None
+    run_id: str = ""
+    step_name: str = ""
+    lineage: int = 0
+    sample: int = 0
+    cost: Cost = FREE
+    keys_of: str = field(default="", repr=False)
+    host: AttemptHost | None = field(default=None, repr=False, compare=False)
+    # The prices given as `wrap(prices=)`.
+    prices: Mapping[str, Price] = field(default_factory=dict, repr=False, compare=False)
+
+    @property
+    def is_retry(self) -> bool:
+        """Whether an earlier attempt of this step failed."""
+        return self.attempt > 0
+
+    @property
+    def idempotency_key(self) -> str:
+        """An idempotency key for this step that is stable across crashes, retries and forks.
+
+        A rollback, or a fork with `new_keys=True`, changes the key.
+        """
+        return idempotency_key(self.keys_of or self.run_id, self.step_name, self.lineage)
+
+    @property
+    def attempt_key(self) -> str:
+        """A key that differs for each attempt, for actions that a corrected attempt must repeat."""
+        return idempotency_key(self.run_id, self.step_name, self.lineage, self.attempt)
+
+    def spend(self, *, tokens: int = 0, usd: float | None = 0.0) -> None:
+        """Charge usage to the run's budget and result.
+
+        Call this inside the function that you pass to `call`, so that a replay does not charge it
+        again. Usage that is charged after the attempt has timed out or been cancelled is lost.
+
+        Args:
+            tokens: The number of tokens.
+            usd: The cost in US dollars, or None if the price is unknown.
+
+        Raises:
+            TypeError: An argument is not a number, or `tokens` is not an integer.
+            ValueError: An argument is negative or not finite.
+        """
+        self.add_cost(Cost.of(tokens, usd))
+
+    def add_cost(self, cost: Cost) -> None:
+        """Charge the tokens and dollars of `cost`, like `spend`. Both methods are thread-safe.
+
+        Args:
+            cost: The usage to charge.
+        """
+        with _cost_lock:
+            self.cost = self.cost + Cost(cost.tokens, cost.usd, 0.0, cost.known_usd)
+        if self.host is not None:
+            self.host.note_cost(cost)
+
+
+@dataclass
+class StepContext(BaseContext):
+    """The argument of a step function: the step's inputs and its recorded operations.
+
+    After an interruption the step function runs again from the top, and recorded operations return
+    their recorded outcomes. The code between them must therefore be deterministic, given the step's
+    inputs and those outcomes.
+
+    In an `async def` step, await the operations. In a `def` step they block and return the value;
+    annotate its argument as `SyncStepContext`.
+
+    Attributes:
+        task: The run's task.
+        outputs: Copies of the outputs of all committed ancestors, by step name. Reading an output
+            that is not in `after=` may block while it is loaded from the store.
+        attempt: The number of this attempt, starting at 0.
+        hint: The feedback on the previous attempt, or None.
+        run_id: The id of the run.
+        step_name: The name of the step.
+        lineage: How often a rollback has discarded this step's work, starting at 0.
+        sample: The number of this execution, if the step runs several times for a `Vote`.
+        cost: The usage charged so far.
+    """
+
+    @overload
+    def call(
+        self,
+        fn: Callable[[*Ts], Awaitable[T]],
+        /,
+        *args: *Ts,
+        kwargs: None = None,
+        **options: Unpack[CallOptions],
+    ) -> Coroutine[Any, Any, T]: ...
+    @overload
+    def call(
+        self,
+        fn: Callable[[*Ts], T],
+        /,
+        *args: *Ts,
+        kwargs: None = None,
+        **options: Unpack[CallOptions],
+    ) -> Coroutine[Any, Any, T]: ...
+    @overload
+    def call(
+        self,
+        fn: Callable[..., Awaitable[T]],
+        /,
+        *args: object,
+        kwargs: Mapping[str, object],
+        **options: Unpack[CallOptions],
+    ) -> Coroutine[Any, Any, T]: ...
+    @overload
+    def call(
+        self,
+        fn: Callable[..., T],
+        /,
+        *args: object,
+        kwargs: Mapping[str, object],
+        **options: Unpack[CallOptions],
+    ) -> Coroutine[Any, Any, T]: ...
+    def call(  # type: ignore[misc]  # mypy cannot match `*Ts` in the overloads with `Any`
+        self,
+        fn: Callable[..., Any],
+        /,
+        *args: Any,
+        kwargs: Mapping[str, object] | None = None,
+        **options: Unpack[CallOptions],
+    ) -> Any:
+        """Call a function and record its outcome, or return the outcome that is already recorded.
+
+        Use this for work that is safe to repeat, such as a model request or a search. The call is
+        identified by the enclosing call, its name, its arguments and its order among equal calls.
+
+        Args:
+            fn: A sync or async function. Its result must be a value that a step can return. In an
+                async step, a sync function runs in a thread.
+            *args: The positional arguments for `fn`.
+            kwargs: The keyword arguments for `fn`. If they are given, type checkers do not check
+                any argument of `fn`.
+            **options: See `CallOptions`. Other keywords are rejected; pass them in `kwargs`.
+
+        Returns:
+            The result of `fn`.
+
+        Raises:
+            CallFailed: `fn` raised an exception (the `__cause__`), timed out, or returned a value
+                that cannot be stored.
+            CallRejected: `verify` did not pass the result.
+            OutputNotEncodable: An argument cannot be stored, so it cannot identify the call.
+            TypeError: The call needs `name`, or an option is invalid.
+        """
+        _reject_keywords(
+            "call", [name for name in options if name not in CallOptions.__annotations__]
+        )
+        if self.host is None:  # The step was called directly, for example by a unit test.
+            return _call_unrecorded(partial(fn, **kwargs or {}), args)
+        return self.host.journal.call(fn, args, kwargs or {}, options)
+
+    @overload
+    def once(
+        self,
+        name: str,
+        fn: Callable[[*Ts], Awaitable[T]],
+        /,
+        *args: *Ts,
+        kwargs: None = None,
+        keyed: Literal[False] = False,
+        guard: EffectGuard | None = None,
+    ) -> Coroutine[Any, Any, T]: ...
+    @overload
+    def once(
+        self,
+        name: str,
+        fn: Callable[[*Ts], T],
+        /,
+        *args: *Ts,
+        kwargs: None = None,
+        keyed: Literal[False] = False,
+        guard: EffectGuard | None = None,
+    ) -> Coroutine[Any, Any, T]: ...
+    @overload
+    def once(
+        self,
+        name: str,
+        fn: KeyedEffect[*Ts, Awaitable[T]] | Callable[[*Ts, str], Awaitable[T]],
+        /,
+        *args: *Ts,
+        kwargs: None = None,
+        keyed: Literal[True],
+        guard: EffectGuard | None = None,
+    ) -> Coroutine[Any, Any, T]: ...
+    @overload
+    def once(
+        self,
+        name: str,
+        fn: KeyedEffect[*Ts, T] | Callable[[*Ts, str], T],
+        /,
+        *args: *Ts,
+        kwargs: None = None,
+        keyed: Literal[True],
+        guard: EffectGuard | None = None,
+    ) -> Coroutine[Any, Any, T]: ...
+    @overload
+    def once(
+        self,
+        name: str,
+        fn: Callable[..., Awaitable[T]],
+        /,
+        *args: object,
+        kwargs: Mapping[str, object],
+        keyed: bool = False,
+        guard: EffectGuard | None = None,
+    ) -> Coroutine[Any, Any, T]: ...
+    @overload
+    def once(
+        self,
+        name: str,
+        fn: Callable[..., T],
+        /,
+        *args: object,
+        kwargs: Mapping[str, object],
+        keyed: bool = False,
+        guard: EffectGuard | None = None,
+    ) -> Coroutine[Any, Any, T]: ...
+    def once(  # type: ignore[misc]
+        self,
+        name: str,
+        fn: Callable[..., Any],
+        /,
+        *args: Any,
+        kwargs: Mapping[str, object] | None = None,
+        keyed: bool = False,
+        guard: EffectGuard | None = None,
+        **unknown: Never,
+    ) -> Any:
+        """Perform an effect, such as a payment, once in the run.
+
+        Later requests for the same effect return the recorded outcome.
+
+        The start is recorded before `fn` runs. After a crash, a timeout or another ambiguous
+        failure, a keyed effect runs again with the same key. For an effect without a key, a human
+        is asked whether it happened.
+
+        Args:
+            name: Identifies the effect across attempts, rollbacks and forks.
+            fn: A sync or async function. Without `keyed`, it should make only one request.
+            *args: The positional arguments for `fn`.
+            kwargs: The keyword arguments for `fn`. If they are given, type checkers do not check
+                any argument of `fn`.
+            keyed: Whether to pass `idempotency_key=` to `fn`, which must send it to a service that
+                deduplicates requests.
+            guard: A guard whose rules must pass first. It must list `fn` or `name` among its
+                effects.
+            **unknown: Always rejected. Pass keyword arguments for `fn` in `kwargs`.
+
+        Returns:
+            The result of `fn`. **If a human confirms an unkeyed effect whose result was lost, the
+            result is None**, although the static type does not include None. Declare `fn` as
+            returning `T | None` to make your type checker enforce that case.
+
+        Raises:
+            ActionBlocked: The guard blocked the effect. The name may be used again with other
+                arguments.
+            CallFailed: `fn` raised an exception, or the name was already used with other arguments.
+                An unkeyed effect that has failed raises the same error in later attempts.
+            InvalidPipeline: The step votes.
+            TypeError: The name or an option is invalid.
+        """
+        _reject_keywords("once", unknown)
+        if self.host is None:
+            reject_real_effect(name)
+            keywords = {
+                **(kwargs or {}),
+                **({"idempotency_key": self.idempotency_key} if keyed else {}),
+            }
+            if guard is not None:
+                return _call_unrecorded(guard.run_unrecorded, (name, fn, args, keywords, self.task))
+            return _call_unrecorded(partial(fn, **keywords), args)
+        return self.host.journal.once(name, fn, args, kwargs or {}, keyed=keyed, guard=guard)
+
+    @overload
+    def ask(
+        self,
+        question: str,
+        options: Sequence[str] = (),
+        *,
+        schema: None = None,
+        **settings: Unpack[AskOptions],
+    ) -> Coroutine[Any, Any, str]: ...
+    @overload
+    def ask(
+        self, question: str, *, schema: type[T], **settings: Unpack[AskOptions]
+    ) -> Coroutine[Any, Any, T]: ...
+    @overload
+    def ask(
+        self, question: str, *, schema: object, **settings: Unpack[AskOptions]
+    ) -> Coroutine[Any, Any, Any]: ...
+    def ask(
+        self,
+        question: str,
+        options: Sequence[str] = (),
+        *,
+        schema: object = None,
+        default: str | None = None,
+        timeout_s: float | None = None,
+        key: str | None = None,
+    ) -> Any:
+        """Ask a human a question and return the answer.
+
+        The step is suspended when its other calls have finished, and holds no worker while it
+        waits. Answer with `Coordinator.answer`, `agentraft answer`, the HTTP API or the monitor.
+        After a rejection the question is asked again, unless an effect followed it.
+
+        Args:
+            question: The text. It is shown in full, and the answer applies to exactly this text.
+            options: The allowed answers. By default, any text of up to 100,000 characters is
+                allowed.
+            schema: The type of the answer, such as `int`, `list[str]`, an Enum, a dataclass or a
+                pydantic model. After an invalid answer, the question is asked again.
+            default: The answer to use after `timeout_s`, as a human would type it.
+            timeout_s: How long to wait for an answer, in seconds. Requires `default`.
+            key: Distinguishes equal questions whose order can vary.
+
+        Returns:
+            The answer, as an instance of `schema` if that is given.
+
+        Raises:
+            InvalidPipeline: The step votes.
+            TypeError: An argument is invalid, or the question is longer than
+                `Limits.max_payload_bytes`.
+        """
+        if self.host is None:
+            raise AgentRaftError(
+                f"ctx.ask() must be called inside a run. The question was {question!r:.200}."
+            )
+        return self.host.journal.ask(question, options, schema, default, timeout_s, key)
+
+    @overload
+    def run(
+        self, pipeline: ChildPipeline, task: Task, *, returns: type[T]
+    ) -> Coroutine[Any, Any, T]: ...
+    @overload
+    def run(
+        self, pipeline: ChildPipeline, task: Task, *, returns: object = Any
+    ) -> Coroutine[Any, Any, Any]: ...
+    def run(self, pipeline: ChildPipeline, task: Task, *, returns: object = Any) -> Any:
+        """Run another pipeline as a child run and return its output.
+
+        A finished child never runs again, and a failed child is retried with its parent's step.
+        While the child waits for a human, the parent is suspended. The child uses the parent's
+        verifier and remaining budget, and is cancelled when the parent ends.
+
+        Args:
+            pipeline: The child's pipeline.
+            task: The child's task. Its id is ignored: the child's id is derived from the parent's.
+            returns: The type of the output. The output is validated against it like a step's return
+                annotation.
+
+        Returns:
+            The output of the child's last step. Its static type is `returns`, or `Any` by default.
+
+        Raises:
+            CallFailed: The child failed.
+            InvalidPipeline: The step votes.
+            OutputMismatch: The output does not match `returns`.
+        """
+        if self.host is None:
+            raise AgentRaftError(
+                f"ctx.run() must be called inside a run. The child pipeline was {pipeline.name!r}."
+            )
+        return self.host.journal.run(pipeline, task, returns)
+
+    def now(self) -> Coroutine[Any, Any, float]:
+        """Return the time in seconds since the epoch, recorded so that a replay returns it too."""
+        return self.call(time.time, name="now")
+
+    def random(self) -> Coroutine[Any, Any, float]:
+        """Return a random number in [0, 1). It is recorded, so a replay returns the same number."""
+        return self.call(random.random, name="random")
+
+
+def _reject_keywords(method: str, unknown: Collection[str]) -> None:
+    if unknown:
+        pairs = ", ".join(f"{name!r}: ..." for name in unknown)
+        raise TypeError(
+            f"ctx.{method}() has no option {next(iter(unknown))!r}. To pass it to the function, "
+            f"use kwargs={{{pairs}}}."
+        )
+
+
+def _call_unrecorded(fn: Callable[..., Any], args: tuple[Any, ...]) -> Any:
+    """Call `fn` without recording it, for a step that is called outside a run.
+
+    Return an awaitable if an event loop is running, and the result otherwise.
+    """
+
+    async def called() -> Any:
+        output = fn(*args)
+        return await output if inspect.isawaitable(output) else output
+
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return asyncio.run(called())
+    return called()

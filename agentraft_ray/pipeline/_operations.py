@@ -1,0 +1,140 @@
+"""The options of a step's operations, and the interfaces through which they reach the runtime."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import (
+    Any,
+    Literal,
+    Protocol,
+    TypedDict,
+    TypeVar,
+    TypeVarTuple,
+)
+
+from agentraft_ray.pipeline._task import Task
+from agentraft_ray.taxonomy import Cost
+
+T_co = TypeVar("T_co", covariant=True)
+Ts = TypeVarTuple("Ts")
+
+
+class AnyVerifier(Protocol):
+    """The interface of `Verifier`, as accepted by `Step(verifier=)`."""
+
+    @property
+    def identity(self) -> str: ...
+
+    async def verify(self, request: Any) -> Any: ...
+
+
+class CallOptions(TypedDict, total=False):
+    """The options of `StepContext.call`.
+
+    Attributes:
+        verify: A verifier that must pass the result.
+        timeout_s: The time limit for each run of `fn`, in seconds.
+        name: The name of the call. Required for a lambda, closure, partial or bound method.
+        key: Distinguishes equal calls whose order can vary.
+        on_outage: With "wait", the default, `fn` runs again after a refused connection or HTTP 429,
+            503 or 529. With "raise", such an error is recorded and raised like any other.
+        kind: Pass "model" if a model generates the result, so that verifiers do not treat it as
+            a source. A call that spends tokens or contains a model call is never a source
+            either.
+        rate_limit: A key of ``wrap(rate_limits=)``. Each run of `fn` waits for that limit,
+            which counts toward neither `timeout_s` nor the step's timeout. Report tokens with
+            `StepContext.spend`.
+    """
+
+    verify: AnyVerifier | None
+    timeout_s: float | None
+    name: str | None
+    key: str | None
+    on_outage: Literal["wait", "raise"]
+    kind: Literal["tool", "model"]
+    rate_limit: str | None
+
+
+class AskOptions(TypedDict, total=False):
+    """The keyword arguments that all forms of `StepContext.ask` share."""
+
+    default: str | None
+    timeout_s: float | None
+    key: str | None
+
+
+class ChildPipeline(Protocol):
+    """A `Pipeline`, which cannot be imported here because its steps refer to their context."""
+
+    name: str
+
+    def step_name(self, index: int) -> str: ...
+
+
+class KeyedEffect(Protocol[*Ts, T_co]):
+    """An effect function that accepts an `idempotency_key` argument."""
+
+    def __call__(self, *args: *Ts, idempotency_key: str) -> T_co: ...
+
+
+class EffectGuard(Protocol):
+    """The interface of `agentraft_ray.Guard`, which cannot be imported here without a cycle."""
+
+    async def run_unrecorded(
+        self,
+        name: str,
+        function: Callable[..., Any],
+        args: tuple[Any, ...],
+        kwargs: Mapping[str, Any],
+        task: Task,
+    ) -> Any:
+        """Check and run an effect of a step that is called outside a run."""
+
+
+class JournalOperations(Protocol):
+    """The operations that a step's context delegates to the runtime.
+
+    `StepContext` documents them and declares their result types.
+    """
+
+    def call(
+        self,
+        fn: Callable[..., Any],
+        args: tuple[Any, ...],
+        kwargs: Mapping[str, Any],
+        options: CallOptions,
+    ) -> Any: ...
+
+    def once(
+        self,
+        name: str,
+        fn: Callable[..., Any],
+        args: tuple[Any, ...],
+        kwargs: Mapping[str, Any],
+        *,
+        keyed: bool,
+        guard: EffectGuard | None,
+    ) -> Any: ...
+
+    def ask(
+        self,
+        text: str,
+        options: Sequence[str],
+        schema: Any,
+        default: str | None,
+        timeout_s: float | None,
+        key: str | None,
+    ) -> Any: ...
+
+    def run(self, pipeline: ChildPipeline, task: Task, returns: object) -> Any: ...
+
+
+class AttemptHost(Protocol):
+    """The interface through which a step's context reaches the runtime during one attempt."""
+
+    @property
+    def journal(self) -> JournalOperations:
+        """The journal, which records and replays the attempt's calls."""
+
+    def note_cost(self, cost: Cost) -> None:
+        """Add `cost` to the usage of the call that is currently running."""

@@ -1,0 +1,227 @@
+"""`Pipeline`, a validated graph of steps."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import replace as dataclass_replace
+from typing import (
+    Any,
+    Protocol,
+)
+
+from agentraft_ray.errors import InvalidPipeline
+from agentraft_ray.limits import OnUndecided
+from agentraft_ray.pipeline._step import AnyStepFunction, Step, function_name
+
+
+class OutputCodec(Protocol):
+    """A codec that converts the output of one step to and from its stored form."""
+
+    def encode(self, value: Any, /) -> bytes: ...
+
+    def decode(self, data: bytes, /) -> Any: ...
+
+
+class Pipeline:
+    """A chain of steps, or a directed acyclic graph if steps declare `after=`.
+
+    The output of a run is the output of the step that is listed last.
+
+    Args:
+        steps: The steps. A plain function becomes a step with the function's name.
+        name: The name of the pipeline.
+        on_undecided: Whether to ask a human ("ask") or to fail the run immediately ("fail") when
+            the verifiers cannot decide on an output.
+
+    Raises:
+        InvalidPipeline: There are no steps, two steps have the same name, or `after` names an
+            unknown step or forms a cycle.
+
+    >>> Pipeline([lambda ctx: 1, Step("b", lambda ctx: 2)]).parents(1)
+    (0,)
+    """
+
+    def __init__(
+        self,
+        steps: Sequence[Step | AnyStepFunction],
+        name: str = "pipeline",
+        *,
+        on_undecided: OnUndecided = "ask",
+    ) -> None:
+        self.name = name
+        self.on_undecided = on_undecided
+        self.repeats = 1
+        # Cached by `runtime.outputs.output_types`, and never pickled.
+        self.output_types: Sequence[OutputCodec] | None = None
+        self._block = tuple(
+            item if isinstance(item, Step) else Step(function_name(item), item) for item in steps
+        )
+        if not self._block:
+            raise InvalidPipeline(f"pipeline {name!r} has no steps. Pass at least one.")
+        self._index = self._index_names()
+        self._parents = tuple(self._parents_of(position) for position in range(len(self._block)))
+        self._children = self._invert()
+        self._reject_cycles()
+
+    @classmethod
+    def repeat(
+        cls,
+        steps: Step | Sequence[Step],
+        times: int,
+        name: str = "pipeline",
+        *,
+        on_undecided: OnUndecided = "ask",
+    ) -> Pipeline:
+        """Return a chain that repeats a step, or a block of steps, a number of times.
+
+        The copies are named ``step[0]``, ``step[1]`` and so on. They are generated on access, so a
+        long chain needs no extra memory.
+
+        Args:
+            steps: The step or steps to repeat. They must not set `after`.
+            times: The number of repetitions.
+            name: The name of the pipeline.
+            on_undecided: See `Pipeline`.
+
+        Raises:
+            InvalidPipeline: `times` is less than 1, or a step sets `after`.
+        """
+        block = [steps] if isinstance(steps, Step) else list(steps)
+        if times < 1:
+            raise InvalidPipeline(f"pipeline {name!r}: times must be at least 1, got {times}.")
+        if any(item.after is not None for item in block):
+            raise InvalidPipeline(
+                f"pipeline {name!r}: repeated steps always form a chain, so they must not set "
+                "after=."
+            )
+        repeated = cls(block, name, on_undecided=on_undecided)
+        repeated.repeats = times
+        return repeated
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {**vars(self), "output_types": None}
+
+    @property
+    def block(self) -> tuple[Step, ...]:
+        """The steps that were passed in, before `Pipeline.repeat` multiplies them."""
+        return self._block
+
+    def __len__(self) -> int:
+        return len(self._block) * self.repeats
+
+    def __iter__(self) -> Iterator[Step]:
+        return iter(self.steps)
+
+    @property
+    def steps(self) -> Sequence[Step]:
+        """All steps, by position. The steps of a repeated pipeline are generated on access."""
+        return self._block if self.repeats == 1 else _Repeated(self)
+
+    def step_at(self, index: int) -> Step:
+        """Return the definition of the step at a position.
+
+        In a repeated pipeline, its name lacks the ``[k]`` suffix that `step_name` adds.
+
+        Args:
+            index: The position of the step, starting at 0.
+        """
+        return self._block[index % len(self._block)]
+
+    def step_name(self, index: int) -> str:
+        """Return the unique name of the step at a position.
+
+        Args:
+            index: The position of the step, starting at 0.
+        """
+        name = self._block[index % len(self._block)].name
+        return name if self.repeats == 1 else f"{name}[{index // len(self._block)}]"
+
+    def parents(self, index: int) -> tuple[int, ...]:
+        """Return the positions of the steps that a step directly depends on.
+
+        Args:
+            index: The position of the step, starting at 0.
+        """
+        if self.repeats == 1:
+            return self._parents[index]
+        return (index - 1,) if index else ()
+
+    def children(self, index: int) -> tuple[int, ...]:
+        """Return the positions of the steps that directly depend on a step.
+
+        Args:
+            index: The position of the step, starting at 0.
+        """
+        if self.repeats == 1:
+            return self._children[index]
+        return (index + 1,) if index + 1 < len(self) else ()
+
+    def _index_names(self) -> dict[str, int]:
+        index: dict[str, int] = {}
+        for position, item in enumerate(self._block):
+            if item.name in index:
+                raise InvalidPipeline(
+                    f"pipeline {self.name!r} has two steps named {item.name!r}. Give each step a "
+                    "unique name."
+                )
+            index[item.name] = position
+        return index
+
+    def _parents_of(self, position: int) -> tuple[int, ...]:
+        item = self._block[position]
+        if item.after is None:
+            return (position - 1,) if position else ()
+        unknown = [name for name in item.after if name not in self._index]
+        if unknown:
+            raise InvalidPipeline(
+                f"step {item.name!r}: after must name steps of pipeline {self.name!r}, got "
+                f"{unknown[0]!r}."
+            )
+        return tuple(dict.fromkeys(self._index[name] for name in item.after))
+
+    def _invert(self) -> tuple[tuple[int, ...], ...]:
+        children: list[list[int]] = [[] for _ in self._block]
+        for position, parents in enumerate(self._parents):
+            for parent in parents:
+                children[parent].append(position)
+        return tuple(map(tuple, children))
+
+    def _reject_cycles(self) -> None:
+        missing = [len(parents) for parents in self._parents]
+        free = [position for position, count in enumerate(missing) if count == 0]
+        seen = 0
+        while free:
+            seen += 1
+            for child in self._children[free.pop()]:
+                missing[child] -= 1
+                if missing[child] == 0:
+                    free.append(child)
+        if seen < len(self._block):
+            stuck = ", ".join(
+                repr(self._block[position].name) for position, count in enumerate(missing) if count
+            )
+            raise InvalidPipeline(
+                f"pipeline {self.name!r} has a cycle among {stuck}. Remove one of their after= "
+                "dependencies."
+            )
+
+
+class _Repeated(Sequence[Step]):
+    """The steps of a repeated pipeline, generated on access."""
+
+    def __init__(self, pipeline: Pipeline) -> None:
+        self._pipeline = pipeline
+
+    def __len__(self) -> int:
+        return len(self._pipeline)
+
+    def __getitem__(self, index: Any) -> Any:
+        if isinstance(index, slice):
+            return [self[position] for position in range(*index.indices(len(self)))]
+        position = range(len(self))[index]
+        return dataclass_replace(
+            self._pipeline.step_at(position), name=self._pipeline.step_name(position)
+        )
+
+    def __iter__(self) -> Iterator[Step]:
+        return (self[position] for position in range(len(self)))

@@ -1,0 +1,256 @@
+"""`Step`, its settings and the `step` decorator."""
+
+from __future__ import annotations
+
+import inspect
+import re
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from enum import Enum
+from functools import lru_cache
+from typing import (
+    Any,
+    Literal,
+    TypedDict,
+    Unpack,
+    cast,
+    overload,
+)
+
+from agentraft_ray.errors import InvalidPipeline
+from agentraft_ray.pipeline._context import StepContext
+from agentraft_ray.pipeline._operations import (
+    AnyVerifier,
+)
+from agentraft_ray.pipeline._sync_context import SyncStepContext
+
+StepFunction = Callable[[StepContext], Any]
+StepFn = StepFunction
+AnyStepFunction = StepFunction | Callable[[SyncStepContext], Any]
+
+
+_MAX_STEP_NAME_CHARS = 200
+_CONTROL = re.compile(r"[\x00-\x1f\x7f\ud800-\udfff]")
+
+
+class Criticality(str, Enum):
+    """How thoroughly a tiered verifier checks a step's output.
+
+    LOW uses only the rules, MEDIUM also uses the small model, and HIGH also uses the large model.
+    """
+
+    LOW = "low"
+    MEDIUM = "medium"
+    HIGH = "high"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Vote:
+    """A vote among several samples of one step.
+
+    The first output that leads all others by `margin` votes wins, and is then verified. This is
+    first-to-ahead-by-k voting (Wald's sequential test, as in MAKER, arXiv 2511.09030). The order of
+    keys in a dict does not matter. Samples that raise or cannot be stored are discarded. A vote
+    does not help if most samples make the same mistake.
+
+    Attributes:
+        margin: The lead that an output needs, and the number of samples that start concurrently.
+        max_samples: The number of samples after which an attempt without a winner fails.
+
+    Raises:
+        InvalidPipeline: `margin` is not a positive integer, or `max_samples` is less than `margin`.
+    """
+
+    margin: int
+    max_samples: int = 32
+
+    def __post_init__(self) -> None:
+        if not isinstance(self.margin, int) or self.margin < 1:
+            raise InvalidPipeline(f"Vote.margin must be a positive integer, got {self.margin!r}.")
+        if not isinstance(self.max_samples, int) or self.max_samples < self.margin:
+            raise InvalidPipeline(
+                f"Vote.max_samples must be an integer of at least margin={self.margin}, got "
+                f"{self.max_samples!r}."
+            )
+
+
+@dataclass
+class Step:
+    """A step of a pipeline: a function and the settings for verifying, retrying and placing it.
+
+    Attributes:
+        name: The name of the step, unique in its pipeline. It has 1 to 200 printable characters.
+        fn: A sync or async function that takes a `StepContext` and returns the step's output.
+        goal: A description of what the step should achieve. Verifiers check the output against it.
+        criticality: How thoroughly a tiered verifier checks the output.
+        max_retries: The number of retries. Defaults to `wrap(max_retries=)`.
+        after: The names of the steps that this step depends on. Defaults to the step listed before
+            it. Pass `()` for no dependencies.
+        timeout_s: The time limit for one attempt, in seconds.
+        max_errors: A separate number of retries for exceptions and timeouts. By default they count
+            toward `max_retries`.
+        needs_approval: Whether a human must approve the output before it is committed, or a
+            function of the output that decides this.
+        approve_before: Whether a human must approve the step before it runs.
+        vote: Runs several samples in each attempt and verifies the winning output. See `Vote`.
+        version: Part of the pipeline's fingerprint. Change it when the function's behavior changes.
+        isolate: Pass "process" to run the step in a separate process. Requires a cluster.
+        num_cpus: The number of CPUs that Ray reserves for the step. Requires a cluster.
+        num_gpus: The number of GPUs that Ray reserves for the step. Requires a cluster.
+        resources: The custom Ray resources that the step needs. Requires a cluster.
+        verifier: An additional verifier for this step. Both it and the pipeline's verifier must
+            pass the output.
+        may_be_empty: Whether an empty output, such as an empty list, is valid. Otherwise verifiers
+            reject it.
+
+    Raises:
+        InvalidPipeline: A field is invalid.
+    """
+
+    name: str
+    fn: AnyStepFunction
+    goal: str | None = None
+    criticality: Criticality = Criticality.MEDIUM
+    max_retries: int | None = None
+    after: Sequence[str] | str | None = None
+    timeout_s: float | None = None
+    max_errors: int | None = None
+    needs_approval: bool | Callable[[Any], Any] = False
+    approve_before: bool = False
+    vote: Vote | None = None
+    version: str = ""
+    isolate: Literal["process"] | None = None
+    num_cpus: float | None = None
+    num_gpus: float | None = None
+    resources: Mapping[str, float] | None = None
+    verifier: AnyVerifier | None = None
+    may_be_empty: bool = False
+
+    def __post_init__(self) -> None:
+        if callable(self.name):
+            raise InvalidPipeline(
+                "The first argument of Step must be its name, got a function. Use "
+                f"Step({function_name(self.name)!r}, {function_name(self.name)})."
+            )
+        if (
+            not isinstance(self.name, str)
+            or not self.name
+            or len(self.name) > _MAX_STEP_NAME_CHARS
+            or _CONTROL.search(self.name)
+        ):
+            raise InvalidPipeline(
+                f"A step name must be 1 to {_MAX_STEP_NAME_CHARS} printable characters, got "
+                f"{self.name!r}."
+            )
+        if not callable(self.fn):
+            raise InvalidPipeline(
+                f"step {self.name!r}: fn must be a function that takes the step context, got "
+                f"{type(self.fn).__name__}."
+            )
+        if not _takes_context(self.fn):
+            raise InvalidPipeline(
+                f"step {self.name!r}: fn must be callable with one argument, the step context."
+            )
+        for name in ("max_retries", "max_errors", "timeout_s"):
+            value = getattr(self, name)
+            if value is not None and value < 0:
+                raise InvalidPipeline(
+                    f"step {self.name!r}: {name} must not be negative, got {value}."
+                )
+        if self.timeout_s == 0:
+            raise InvalidPipeline(
+                f"step {self.name!r}: timeout_s must be positive, got 0. Leave it out for no "
+                "timeout."
+            )
+        if self.vote is not None and not isinstance(self.vote, Vote):
+            raise InvalidPipeline(
+                f"step {self.name!r}: vote must be a Vote, got {self.vote!r}. Write "
+                "vote=Vote(margin=3), for example."
+            )
+        self.criticality = Criticality(self.criticality)
+        if isinstance(self.after, str):
+            self.after = (self.after,)
+
+    def __call__(self, ctx: StepContext | SyncStepContext) -> Any:
+        """Call the step's function directly, without verifying its output."""
+        return self.fn(cast("Any", ctx))  # both annotations name the same class
+
+    async def execute(self, ctx: StepContext | SyncStepContext) -> Any:
+        """Run the step's sync or async function without verification, for use in unit tests.
+
+        Args:
+            ctx: The context to pass to the function.
+
+        Returns:
+            The function's output.
+        """
+        output = self(ctx)
+        return await output if inspect.isawaitable(output) else output
+
+
+class StepOptions(TypedDict, total=False):
+    """The optional fields of `Step`, as keyword arguments of `@step`."""
+
+    goal: str | None
+    criticality: Criticality
+    max_retries: int | None
+    after: Sequence[str] | str | None
+    timeout_s: float | None
+    max_errors: int | None
+    needs_approval: bool | Callable[[Any], Any]
+    approve_before: bool
+    vote: Vote | None
+    version: str
+    isolate: Literal["process"] | None
+    num_cpus: float | None
+    num_gpus: float | None
+    resources: Mapping[str, float] | None
+    verifier: AnyVerifier | None
+    may_be_empty: bool
+
+
+@overload
+def step(name: AnyStepFunction, **options: Unpack[StepOptions]) -> Step: ...
+@overload
+def step(
+    name: str | None = None, **options: Unpack[StepOptions]
+) -> Callable[[AnyStepFunction], Step]: ...
+def step(name: Any = None, **options: Unpack[StepOptions]) -> Any:
+    """Turn a function into a `Step`.
+
+    Use it as ``@step``, ``@step()`` or ``@step("name", goal=..., criticality=...)``.
+
+    Args:
+        name: The name of the step. Defaults to the function's name.
+        **options: The other fields of `Step`.
+
+    >>> @step(goal="Say hello")
+    ... def greet(ctx): return "Hello."
+    >>> greet.name, greet.goal
+    ('greet', 'Say hello')
+    """
+    if callable(name):
+        return Step(function_name(name), name, **options)
+    return lambda fn: Step(name or function_name(fn), fn, **options)
+
+
+def function_name(fn: Any) -> str:
+    """Return the name of a function, or the class name of another callable."""
+    return str(getattr(fn, "__name__", type(fn).__name__))
+
+
+# Inspecting a built-in is slow: its signature is parsed from text, with a copy of `sys.modules`.
+_builtin_signature = lru_cache(maxsize=16)(inspect.signature)
+
+
+def _takes_context(fn: Any) -> bool:
+    """Return True if `fn` accepts one positional argument, or if its signature is unknown."""
+    try:
+        signature = _builtin_signature(fn) if inspect.isbuiltin(fn) else inspect.signature(fn)
+    except (NameError, TypeError, ValueError):
+        return True
+    try:
+        signature.bind(None)
+    except TypeError:
+        return False
+    return True
