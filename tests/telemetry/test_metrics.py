@@ -225,7 +225,7 @@ def _stats_source(role: str) -> str:
         "breaker": ["breaker/actor"],
     }
     # Coordinators and the store actor share this module.
-    tally = "../agentraft_ray/checkpoint/_group_commit"
+    tally = "../agentraft_ray/checkpoint/redis/_group_commit"
     return "".join(
         (ROOT / "actors" / f"{name}.py").read_text()
         for name in [*files.get(role, [role]), "control", tally]
