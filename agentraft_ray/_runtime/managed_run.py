@@ -19,7 +19,7 @@ from agentraft_ray.checkpoint.encryption import Cipher
 from agentraft_ray.result import Commits
 from agentraft_ray.telemetry._tracing import RunTrace
 
-__all__ = ["Follower", "ManagedRun", "PendingRun", "PipelineFinder", "RunReport", "RunRequest"]
+__all__ = ["Follower", "ManagedRun", "P", "PendingRun", "PipelineFinder", "RunReport", "RunRequest"]
 
 P = TypeVar("P", bound=HostedPipeline)
 P_co = TypeVar("P_co", bound=HostedPipeline, covariant=True)

@@ -10,15 +10,7 @@ import time
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import (
-    Any,
-    Literal,
-    Never,
-    TypeVar,
-    TypeVarTuple,
-    Unpack,
-    overload,
-)
+from typing import Any, Literal, Never, TypeVar, TypeVarTuple, Unpack, overload
 
 from agentraft_ray._util.identity import idempotency_key
 from agentraft_ray._util.in_evaluation import reject_real_effect

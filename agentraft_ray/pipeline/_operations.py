@@ -3,14 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import (
-    Any,
-    Literal,
-    Protocol,
-    TypedDict,
-    TypeVar,
-    TypeVarTuple,
-)
+from typing import Any, Literal, Protocol, TypedDict, TypeVar, TypeVarTuple
 
 from agentraft_ray.pipeline._task import Task
 from agentraft_ray.taxonomy import Cost

@@ -4,10 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace as dataclass_replace
-from typing import (
-    Any,
-    Protocol,
-)
+from typing import Any, Protocol
 
 from agentraft_ray.errors import InvalidPipeline
 from agentraft_ray.limits import OnUndecided

@@ -8,20 +8,11 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum
 from functools import lru_cache
-from typing import (
-    Any,
-    Literal,
-    TypedDict,
-    Unpack,
-    cast,
-    overload,
-)
+from typing import Any, Literal, TypedDict, Unpack, cast, overload
 
 from agentraft_ray.errors import InvalidPipeline
 from agentraft_ray.pipeline._context import StepContext
-from agentraft_ray.pipeline._operations import (
-    AnyVerifier,
-)
+from agentraft_ray.pipeline._operations import AnyVerifier
 from agentraft_ray.pipeline._sync_context import SyncStepContext
 
 StepFunction = Callable[[StepContext], Any]

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import uuid
 from dataclasses import dataclass, field
-from typing import (
-    Any,
-)
+from typing import Any
 
 
 @dataclass(frozen=True)

@@ -668,7 +668,7 @@ async def test_finished_runs_leave_no_state_behind(start: Start) -> None:
     await until(lambda: len(scheduler._timers) < 300, "the timers of finished runs are removed")
     assert not manager.pending
     assert not manager.known._logs
-    await until(lambda: not manager._tasks, "the manager's background tasks end")
+    await until(lambda: not manager._tasks.running, "the manager's background tasks end")
     assert actor.verifier_pool.open == 0
     assert all(pool.open == 0 for pool in actor.pools.values())
     await until(

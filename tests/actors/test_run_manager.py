@@ -727,7 +727,8 @@ async def test_run_submitted_during_drain_is_not_started(
     monkeypatch.setattr(actor.store, "admit_many", held_up)
     submitting = [asyncio.create_task(client.submit(compiled, f"run{n}")) for n in range(3)]
     await until(
-        lambda: len(actor.manager.admitting) == 3, "three submissions are waiting for the store"
+        lambda: len(actor.manager._held.admitting) == 3,
+        "three submissions are waiting for the store",
     )
     draining = asyncio.create_task(actor.shut_down())
     await until(lambda: actor.scheduler.is_draining, "the coordinator starts to shut down")
@@ -783,7 +784,7 @@ async def test_drain_notifies_subscribers_of_unloaded_runs(
     while (taken := await actor.manager.logs.meta("foreign")).token.owner != "successor":
         await actor.store.release_lease(actor.owner.id)
         await actor.manager.logs.claim("foreign", "successor", taken, 0)
-    actor.manager._recover_again(foreign)
+    actor.manager._restorer.recover_again(foreign)
     await until(
         lambda: is_watched(actor, "foreign"), "the coordinator watches the other owner's run"
     )

@@ -185,7 +185,7 @@ async def test_run_continues_when_one_of_two_callers_is_cancelled() -> None:
 
 async def test_close_leaves_no_task_when_the_store_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("agentraft_ray._runtime.scheduler._DRAIN_S", 0.01)
-    monkeypatch.setattr("agentraft_ray._runtime.manager._MAX_APPEND_RUNS", 1)
+    monkeypatch.setattr("agentraft_ray._runtime.manager.run_manager._MAX_APPEND_RUNS", 1)
 
     class HangingStore(InMemoryCheckpointStore):
         async def append(self, entry: AppendEntry) -> Answer:

@@ -44,6 +44,8 @@ from agentraft_ray._protocol.state import _APPLY, RunState
 from agentraft_ray._runtime import append_queue, forking, run_log
 from agentraft_ray._runtime.lease import Owner
 from agentraft_ray._runtime.manager import RunManager
+from agentraft_ray._runtime.manager.orphans import OrphanFinder
+from agentraft_ray._runtime.manager.ownership import OwnershipChecks
 from agentraft_ray._runtime.recovery import Recovered, Recovery
 from agentraft_ray._runtime.scheduler import Scheduler
 from agentraft_ray._util.identity import OwnerToken
@@ -633,7 +635,7 @@ BUGS: dict[str, Bug] = {
     "queue_not_read": planted((RunManager, "deliver", returns_later(None))),
     "refused_run_forgotten": planted((RunManager, "on_refused", always(None))),
     "timer_not_set": planted((RunManager, "on_timer", always(None))),
-    "lost_end_unnoticed": planted((RunManager, "resume_lost", returns_later(None))),
+    "lost_end_unnoticed": planted((OrphanFinder, "resume_lost", returns_later(None))),
     "lapse_unnoticed": planted((Owner, "_renew", counts_no_lapses)),
     "restored_under_another_token": planted((Recovery, "restore", trusts_its_claim)),
     "no_owner_check": planted((LogTable, "refusal", skips_fencing)),
@@ -643,7 +645,7 @@ BUGS: dict[str, Bug] = {
     "equal_epochs": planted((run_log, "OwnerToken", reuses_the_epoch)),
     "claim_over_a_lease": planted((LogTable, "lease_alive", always(False))),
     "late_owner_dispatches": planted((Owner, "is_late", lambda _: False)),
-    "rewind_unnoticed": planted((RunManager, "drop_taken_over", returns_later(0))),
+    "rewind_unnoticed": planted((OwnershipChecks, "drop_taken_over", returns_later(0))),
     "no_append_id": planted((LogTable, "is_duplicate", always(False))),
     "retry_written_twice": planted((LogTable, "append", writes_a_retry_again)),
     "reply_of_an_earlier_epoch": planted((RunMachine, "feed", accepts_any_token)),
