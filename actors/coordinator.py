@@ -22,6 +22,7 @@ from agentraft_ray._runtime.managed_run import ManagedRun, RunReport, RunRequest
 from agentraft_ray._runtime.manager import OUTAGES, AtCapacity, RunManager
 from agentraft_ray._runtime.rate_limits import warn_unused
 from agentraft_ray._runtime.run_log import RunLogs
+from agentraft_ray._util.retries import retry
 from agentraft_ray.actors.breaker.client import ClusterBreakers
 from agentraft_ray.actors.checkpoint_store import ClusterStore, StoreSpec
 from agentraft_ray.actors.control import ControlledActor, Statistics
@@ -412,38 +413,35 @@ class CoordinatorActor(ControlledActor):
 
         Retries for as long as the store is unreachable or full.
         """
-        while True:
-            try:
-                await self.store.open()
-                is_restart = await self.shards.begin(self.owner.id)
-                self._set_workers(await self.shards.load_groups())
-                await self.owner.enter()
-            except OUTAGES as error:
-                _log.warning(
-                    "Coordinator %d cannot start yet and will retry: %s", self.settings.index, error
-                )
-                await asyncio.sleep(self.timings.others_poll_s)
-            else:
-                return is_restart
+
+        async def attempt() -> bool:
+            await self.store.open()
+            is_restart = await self.shards.begin(self.owner.id)
+            self._set_workers(await self.shards.load_groups())
+            await self.owner.enter()
+            return is_restart
+
+        return await retry(
+            attempt,
+            retry_on=OUTAGES,
+            delays_s=[self.timings.others_poll_s],
+            on_retry=lambda error: _log.warning(
+                "Coordinator %d cannot start yet and will retry: %s", self.settings.index, error
+            ),
+        )
 
     async def _recover_own(self) -> None:
         """Resume the runs that this coordinator owned before it restarted."""
-        while True:
-            try:
-                found = await self.shards.sweep(self.settings.index)
-                _log.warning(
-                    "Coordinator %d has restarted and is resuming %d runs.",
-                    self.settings.index,
-                    found,
-                )
-                return
-            except StoreError as error:
-                _log.warning(
-                    "Coordinator %d cannot list its runs yet and will retry: %s",
-                    self.settings.index,
-                    error,
-                )
-                await asyncio.sleep(self.timings.others_poll_s)
+        index = self.settings.index
+        found = await retry(
+            lambda: self.shards.sweep(index),
+            retry_on=StoreError,
+            delays_s=[self.timings.others_poll_s],
+            on_retry=lambda error: _log.warning(
+                "Coordinator %d cannot list its runs yet and will retry: %s", index, error
+            ),
+        )
+        _log.warning("Coordinator %d has restarted and is resuming %d runs.", index, found)
 
     async def _disown(self, index: int) -> None:
         """Cancel a dead coordinator's requests on all reachable workers and verifiers."""

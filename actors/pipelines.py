@@ -6,7 +6,6 @@ Pipelines are registered by clients or read from the store. Workers load them be
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Callable, Sequence
 from itertools import chain
 from typing import Protocol, TypeVar
@@ -17,6 +16,7 @@ from agentraft_ray._runtime.compiled_pipeline import HostedPipeline
 from agentraft_ray._runtime.definitions import definition_in, document_name
 from agentraft_ray._runtime.run_log import changed_between
 from agentraft_ray._util.blocking import runtime_threads
+from agentraft_ray._util.retries import retry
 from agentraft_ray.actors.definitions import PickledDefinition, load_compiled
 from agentraft_ray.actors.rpc.messages import Loaded, decode, encode
 from agentraft_ray.actors.rpc.names import group_of
@@ -70,22 +70,12 @@ async def _load_at_one(
 
     If all workers are restarting, wait for one.
     """
-    deadline = time.monotonic() + timings.load_wait_s
-    while True:
+
+    async def load() -> Loaded:
         workers = workers_of(group)
         if not workers:  # The group's steps wait until it has workers.
             return Loaded(hosted.identity)
-        try:
-            name, loaded = await _first_response(hosted, workers, timings.stall_s)
-        except PeerLost as lost:
-            if time.monotonic() >= deadline:
-                why = (
-                    f"Cannot check that the pipeline loads, because no worker of group {group!r} "
-                    f"responds: {lost}"
-                )
-                raise StoreUnavailable(why) from None
-            await asyncio.sleep(timings.tick_s)
-            continue
+        name, loaded = await _first_response(hosted, workers, timings.stall_s)
         if not loaded.error and loaded.identity != hosted.identity:
             why = (
                 f"Worker {name} imports a different pipeline under this name than the submitting "
@@ -93,6 +83,16 @@ async def _load_at_one(
             )
             return Loaded(loaded.identity, "FingerprintMismatch", why)
         return loaded
+
+    try:
+        return await retry(
+            load, retry_on=PeerLost, delays_s=[timings.tick_s], timeout_s=timings.load_wait_s
+        )
+    except PeerLost as lost:
+        raise StoreUnavailable(
+            f"Cannot check that the pipeline loads, because no worker of group {group!r} "
+            f"responds: {lost}"
+        ) from None
 
 
 async def _first_response(

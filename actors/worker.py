@@ -5,7 +5,6 @@ A worker owns no run state. If it dies, its steps run on another worker.
 
 from __future__ import annotations
 
-import asyncio
 import ctypes
 import logging
 import os
@@ -36,6 +35,7 @@ from agentraft_ray._runtime.step_threads import StepThreads
 from agentraft_ray._util.event_loop import EventLoopThread
 from agentraft_ray._util.identity import digest
 from agentraft_ray._util.import_paths import import_object
+from agentraft_ray._util.retries import retry
 from agentraft_ray.actors.control import Statistics
 from agentraft_ray.actors.hosting import (
     LoadDefinition,
@@ -158,24 +158,21 @@ class CoordinatorRecorder:
         return await self._children().result(pipeline, run_id)
 
     async def _request(self, method: str, key: bytes | int) -> bytes:
-        pause_s = _PAUSE_S
-        while True:
-            try:
-                answer: bytes = await self._peer().call(method, self._run_id, key)
-                return answer
-            except PeerLost as error:
-                _log.debug(
-                    "A step of run %s cannot record its call yet and will retry: %s",
-                    self._run_id,
-                    error,
-                    extra={"run_id": self._run_id},
-                )
-            await asyncio.sleep(pause_s)
-            pause_s = min(2 * pause_s, _MAX_PAUSE_S)
+        return await retry(
+            lambda: self._peer().call(method, self._run_id, key),
+            retry_on=PeerLost,
+            delays_s=_RETRY_DELAYS_S,
+            on_retry=lambda error: _log.debug(
+                "A step of run %s cannot record its call yet and will retry: %s",
+                self._run_id,
+                error,
+                extra={"run_id": self._run_id},
+            ),
+        )
 
 
 _log = logging.getLogger("agentraft_ray")
-_PAUSE_S, _MAX_PAUSE_S = 0.05, 1.0
+_RETRY_DELAYS_S = (0.05, 0.1, 0.2, 0.4, 0.8, 1.0)
 _FETCH_TIMEOUT_S = 60.0
 _SECRET_NAME = re.compile(
     r"(^|_)(API)?(KEY|TOKEN|SECRET|CREDENTIAL)S?(_|$)|PASSW|^AGENTRAFT_(STORE|CONFIG)$|^REDIS_URL$",

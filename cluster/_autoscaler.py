@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Protocol
 
+from agentraft_ray._util.periodic import repeat
 from agentraft_ray.actors.rpc import names
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 from agentraft_ray.pipeline import Step
@@ -116,7 +117,6 @@ class Groups:
         max_count: int,
         idle_s: float,
         clock: Callable[[], float] = time.monotonic,
-        sleep: Callable[[float], Awaitable[object]] = asyncio.sleep,
     ) -> None:
         self._deployment = deployment
         self._plain = plain
@@ -124,7 +124,7 @@ class Groups:
         self._operations = operations
         self._min_count, self._max_count = min_count, max_count
         self._idle_s = idle_s
-        self._clock, self._sleep = clock, sleep
+        self._clock = clock
         self._groups: dict[str, _Group] = {}
         self._published = self.workers
         self._lock = asyncio.Lock()
@@ -186,12 +186,13 @@ class Groups:
 
     async def run(self) -> None:
         """Scale the groups until cancelled."""
-        while True:
-            await self._sleep(_EVERY_S)
-            try:
-                await self.check_once()
-            except AgentRaftError as error:
-                _log.warning("Cannot scale the worker groups, will retry: %s", error)
+        await repeat(
+            self.check_once,
+            every_s=_EVERY_S,
+            retry_on=AgentRaftError,
+            name="scale the worker groups",
+            wait_first=True,
+        )
 
     async def check_once(self) -> None:
         """Add started workers, stop surplus workers that are idle, and resize each group once."""

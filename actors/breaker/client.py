@@ -15,6 +15,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from agentraft_ray._protocol.messages import AcquirePermit, PermitDenied, PermitGranted
+from agentraft_ray._util.retries import retry
 from agentraft_ray.actors.breaker.messages import ProbeRequest, ScopeState, SyncReply, SyncRequest
 from agentraft_ray.actors.rpc.messages import decode, encode
 from agentraft_ray.actors.rpc.peer import Peer
@@ -260,8 +261,8 @@ class ClusterBreakers:
             for scope, buffered in batch.outcomes.items()
             for observation in self._relevant(scope, buffered)
         )
-        delays = iter(_BACKOFF_S)
-        while True:
+
+        async def send() -> SyncReply:
             now_s = self._clock()
             pauses = tuple(
                 (scope, until_s - now_s)
@@ -271,15 +272,18 @@ class ClusterBreakers:
             request = SyncRequest(
                 encode(self._policy), outcomes, tuple(batch.settled), pauses, probes
             )
-            try:
-                async with asyncio.timeout(_CALL_TIMEOUT_S):
-                    reply: SyncReply = decode(
-                        await self._peer.call("sync", encode(request)), SyncReply
-                    )
-                    return reply
-            except (AgentRaftError, TimeoutError) as error:
-                self._continue_without_actor(str(error) or "it does not respond")
-            await asyncio.sleep(next(delays, _BACKOFF_S[-1]))
+            async with asyncio.timeout(_CALL_TIMEOUT_S):
+                reply: SyncReply = decode(await self._peer.call("sync", encode(request)), SyncReply)
+                return reply
+
+        return await retry(
+            send,
+            retry_on=(AgentRaftError, TimeoutError),
+            delays_s=_BACKOFF_S,
+            on_retry=lambda error: self._continue_without_actor(
+                str(error) or "it does not respond"
+            ),
+        )
 
     def _relevant(
         self, scope: str, outcomes: deque[tuple[LocalPermit, bool]]

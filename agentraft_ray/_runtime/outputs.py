@@ -5,7 +5,6 @@ A committed output is decoded on each access, and loaded from the store if it is
 
 from __future__ import annotations
 
-import asyncio
 import enum
 import logging
 from collections import OrderedDict
@@ -22,6 +21,7 @@ from agentraft_ray._protocol.records import (
 )
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._runtime.traces import CallReader
+from agentraft_ray._util.retries import retry
 from agentraft_ray._values.codec import Codec, decode_output
 from agentraft_ray._values.instances import (
     is_data_class,
@@ -277,11 +277,12 @@ class RunOutputs:
 
     async def fetch_call(self, position: int) -> CallRecorded:
         """Return the call record at a log position with its blobs, retrying store outages."""
-        while True:
-            try:
-                return (await self.calls.records([position]))[0]
-            except StoreUnavailable:
-                await asyncio.sleep(_STORE_PAUSE_S)
+        records = await retry(
+            lambda: self.calls.records([position]),
+            retry_on=StoreUnavailable,
+            delays_s=[_STORE_PAUSE_S],
+        )
+        return records[0]
 
     async def actions(self) -> list[Action]:
         """Return the effects and blocked calls of the run and its descendants."""

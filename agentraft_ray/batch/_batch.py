@@ -34,6 +34,7 @@ from agentraft_ray._runtime.lending import waits_for_run
 from agentraft_ray._runtime.outputs import PastType
 from agentraft_ray._util.blocking import runtime_threads, user_threads
 from agentraft_ray._util.extras import importing_extra, require_extra
+from agentraft_ray._util.retries import retry
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray.batch._coordinator_port import CoordinatorPort
 from agentraft_ray.batch._display import batch_html
@@ -925,15 +926,12 @@ class AsyncBatch:
 
 
 async def _cancel_run(client: Client, run_id: str, by: str) -> None:
-    for tries_left in reversed(range(_CANCEL_TRIES)):
-        try:
-            await client.cancel(run_id, by=by)
-        except RunNotFound:  # a row is marked as running just before its run is created
-            if not tries_left:
-                raise
-            await asyncio.sleep(_CANCEL_RETRY_S)
-        else:
-            return
+    await retry(
+        lambda: client.cancel(run_id, by=by),
+        retry_on=RunNotFound,  # a row is marked as running just before its run is created
+        delays_s=[_CANCEL_RETRY_S],
+        max_attempts=_CANCEL_TRIES,
+    )
 
 
 def _statuses_of(filters: RowFilter, among: Collection[RowStatus]) -> list[RowStatus]:

@@ -16,6 +16,7 @@ from agentraft_ray._protocol.state import RunState
 from agentraft_ray._runtime.compiled_pipeline import budget_spec
 from agentraft_ray._runtime.forking import first_step_to_run
 from agentraft_ray._runtime.run_log import is_partial
+from agentraft_ray._util.retries import retry
 from agentraft_ray.batch._coordinator_port import CoordinatorPort
 from agentraft_ray.batch._limits import RowBudget
 from agentraft_ray.batch._outcomes import applied, outcome_from
@@ -87,14 +88,12 @@ async def _fork(
         plan = plan.within(budget_spec(limits))
     is_forked = await _is_complete(coordinator, new_id)
     if step and not is_forked:
-        for tries_left in reversed(range(_FORK_TRIES)):
-            try:
-                await client.fork(run_id, step, new_id=new_id, plan=plan)
-                break
-            except RunIdConflict:  # another process is copying the same fork
-                if not tries_left:
-                    raise
-                await asyncio.sleep(_POLL_S)
+        await retry(
+            lambda: client.fork(run_id, step, new_id=new_id, plan=plan),
+            retry_on=RunIdConflict,  # another process is copying the same fork
+            delays_s=[_POLL_S],
+            max_attempts=_FORK_TRIES,
+        )
 
     def switch(head: Head, now: Entry) -> Entry | None:
         if now.generation != entry.generation:

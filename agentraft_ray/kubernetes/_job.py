@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import msgspec
 
 from agentraft_ray._runtime.window import undecided
+from agentraft_ray._util.retries import retry
 from agentraft_ray.batch import AsyncBatch, BatchStatus, list_batches
 from agentraft_ray.batch._limits import LAST_FAILURE
 from agentraft_ray.client import Client
@@ -158,15 +159,7 @@ async def ray_jobs(url: str, batch: str) -> AsyncIterator[RayJobs]:
 
 
 async def _retry(call: Callable[[], Awaitable[T]], timeout_s: float) -> T:
-    loop = asyncio.get_running_loop()
-    deadline = loop.time() + timeout_s
-    while True:
-        try:
-            return await call()
-        except _RayUnavailable:
-            if loop.time() > deadline:
-                raise
-        await asyncio.sleep(_POLL_S)
+    return await retry(call, retry_on=_RayUnavailable, delays_s=[_POLL_S], timeout_s=timeout_s)
 
 
 class BatchJob:

@@ -15,6 +15,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
 from agentraft_ray._util.extras import importing_extra
+from agentraft_ray._util.periodic import repeat
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.kubernetes._api_server import ApiError, ApiServer
 from agentraft_ray.kubernetes._batch_controller import reconcile_batch, set_batch_state
@@ -132,9 +133,9 @@ async def _reconcile_or_report(reconciler: Reconciler, resource: Manifest) -> No
 
 
 async def _repeat(work: Callable[[], Awaitable[None]], interval_s: float) -> None:
-    while True:
-        await _attempt(work(), "The operator")
-        await asyncio.sleep(interval_s)
+    await repeat(
+        lambda: _attempt(work(), "The operator"), every_s=interval_s, name="run the operator"
+    )
 
 
 async def _attempt(work: Awaitable[None], subject: str) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import time
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
@@ -11,6 +10,7 @@ from contextlib import asynccontextmanager
 from agentraft_ray._protocol.plan import PlanSpec
 from agentraft_ray._runtime.definitions import definition_in, document_name
 from agentraft_ray._util.blocking import runtime_threads
+from agentraft_ray._util.periodic import repeat
 from agentraft_ray.actors.breaker.actor import statuses_in
 from agentraft_ray.client import Client
 from agentraft_ray.cluster._cluster import Cluster
@@ -29,8 +29,6 @@ from agentraft_ray.serve._services import (
 from agentraft_ray.serve.settings import ServeSettings
 
 __all__ = ["ClusterHost", "cluster_services"]
-
-_log = logging.getLogger("agentraft_ray")
 
 
 class ClusterHost:
@@ -63,16 +61,12 @@ class ClusterHost:
         fingerprints = [
             coordinator.compiled.plan.fingerprint for coordinator in self._coordinators.values()
         ]
-        while True:
-            try:
-                await self._cluster.adopt(fingerprints)
-            except AgentRaftError as error:
-                _log.warning(
-                    "Could not resume runs without an owner; retrying in %g s: %s",
-                    self._adopt_s,
-                    error,
-                )
-            await asyncio.sleep(self._adopt_s)
+        await repeat(
+            lambda: self._cluster.adopt(fingerprints),
+            every_s=self._adopt_s,
+            retry_on=AgentRaftError,
+            name="resume runs without an owner",
+        )
 
     async def close(self) -> None:
         """Stop adopting runs. Runs in progress continue on the cluster."""

@@ -6,7 +6,6 @@ The host for clusters is in `_cluster_host`.
 from __future__ import annotations
 
 import asyncio
-import logging
 import time
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
@@ -22,6 +21,7 @@ from agentraft_ray._runtime.manager import AtCapacity, RunManager
 from agentraft_ray._runtime.run_log import task_record
 from agentraft_ray._util.identity import check_run_id
 from agentraft_ray._util.outages import SCOPE
+from agentraft_ray._util.periodic import repeat
 from agentraft_ray.breaker import BreakerState, ScopeStatus
 from agentraft_ray.client import Client
 from agentraft_ray.cluster._pipeline_references import PipelineReference, keep, load_reference
@@ -109,9 +109,6 @@ def local_services(settings: ServeSettings, store: ClusterSettings) -> Opening:
             await opened.close()
 
     return opening
-
-
-_log = logging.getLogger("agentraft_ray")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -242,7 +239,15 @@ class LocalHost:
         for known in self._references.values():
             await keep(self._client.store, known)
         await self._manager.owner.enter()
-        self._adopter = asyncio.create_task(self._keep_adopting(), name="adopting runs")
+        self._adopter = asyncio.create_task(
+            repeat(
+                self._adopt,
+                every_s=self._adopt_s,
+                retry_on=StoreError,
+                name="resume runs without an owner",
+            ),
+            name="adopting runs",
+        )
 
     async def close(self) -> None:
         """Stop adopting runs, and suspend the runs in progress."""
@@ -322,17 +327,12 @@ class LocalHost:
     def _note_child(self, event: Event) -> None:
         self._note(event.run_id, event.position)
 
-    async def _keep_adopting(self) -> None:
+    async def _adopt(self) -> None:
         manager = self._manager
-        while True:
-            try:
-                await manager.resume_lost()
-                await manager.adopt_orphans(
-                    lambda run_id, _: run_id not in manager.stuck, watch_waiting=True
-                )
-            except StoreError as error:
-                _log.warning("Could not list the runs without an owner; retrying: %s", error)
-            await asyncio.sleep(self._adopt_s)
+        await manager.resume_lost()
+        await manager.adopt_orphans(
+            lambda run_id, _: run_id not in manager.stuck, watch_waiting=True
+        )
 
 
 def not_served(name: str, known: Iterable[str]) -> InvalidConfig:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
+from unittest.mock import patch
 
 import pytest
 from hypothesis import given
@@ -295,12 +296,14 @@ async def test_update_is_retried_after_error(
         min_count=1,
         max_count=max_count,
         idle_s=IDLE_S,
-        sleep=sleep,
     )
     operations.refusals = 2
     with pytest.raises(AgentRaftError, match="the store is unavailable"):
         await groups.make([STEP], started)
-    with pytest.raises(asyncio.CancelledError):
+    with (
+        patch("agentraft_ray._util.periodic.asyncio", sleep=sleep),
+        pytest.raises(asyncio.CancelledError),
+    ):
         await groups.run()
     assert operations.published == groups.workers
 

@@ -102,6 +102,7 @@ LAZY = {
     "pyarrow",
     "referencing",
     "simplemma",
+    "tenacity",
     "text_to_num",
     "torch",
     "transformers",

@@ -110,8 +110,8 @@ def test_uncommon_packages_are_documented() -> None:
         opentelemetry-exporter-otlp-proto-http opentelemetry-sdk pandas peft pint pyarrow pydantic
         pydantic-ai-slim pydantic-settings pyright pytest pytest-asyncio pytest-rerunfailures
         pytest-xdist pyyaml ray redis referencing ruff safetensors schemathesis scikit-learn scipy
-        selenium setuptools smolagents starlette strands-agents torch transformers uvicorn uvloop
-        vllm
+        selenium setuptools smolagents starlette strands-agents tenacity torch transformers uvicorn
+        uvloop vllm
     """.split()
     )
     required = {

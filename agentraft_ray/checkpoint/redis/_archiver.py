@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from agentraft_ray._util.blocking import runtime_threads
+from agentraft_ray._util.periodic import repeat
 from agentraft_ray._util.throttled_log import ThrottledWarning
 from agentraft_ray.checkpoint._archive.files import (
     ArchiveFiles,
@@ -117,15 +118,18 @@ class Archiver:
                 )
             )
 
-        async def renew() -> None:
-            while True:
-                await asyncio.sleep(self._lock_s / 4)
-                await hold(self._lock_s)
-
         if not await hold(self._lock_s):
             yield False
             return
-        renewal = asyncio.create_task(renew(), name="archive lock")
+        renewal = asyncio.create_task(
+            repeat(
+                lambda: hold(self._lock_s),
+                every_s=self._lock_s / 4,
+                name="renew the archive lock",
+                wait_first=True,
+            ),
+            name="archive lock",
+        )
         try:
             yield True
         finally:

@@ -29,6 +29,7 @@ from typing import IO, NamedTuple
 from agentraft_ray._providers.connections import loop_connections
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.private_files import private_folder
+from agentraft_ray._util.retries import retry
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 from agentraft_ray.verifier._engine_settings import EngineSettings, Input, Scores
@@ -317,11 +318,12 @@ async def _startup_lock(settings: EngineSettings) -> AsyncIterator[None]:
         return
     device = re.sub(r"[^\w-]", "_", os.environ.get("CUDA_VISIBLE_DEVICES", "0").partition(",")[0])
     with (_runtime_folder() / f"gpu-{device}.lock").open("w") as file:
-        while True:  # the holder's startup timeout bounds the wait
-            with contextlib.suppress(BlockingIOError):
-                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                break
-            await asyncio.sleep(_POLL_S)
+
+        async def lock() -> None:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+
+        # The holder's startup timeout bounds the wait.
+        await retry(lock, retry_on=BlockingIOError, delays_s=[_POLL_S])
         yield
 
 
