@@ -30,6 +30,7 @@ from agentraft_ray._cli.output import (
 )
 from agentraft_ray._cli.run import resolve_invocation
 from agentraft_ray._util.display import price_text
+from agentraft_ray._util.extras import require_extra
 from agentraft_ray._util.import_paths import import_object
 from agentraft_ray._util.in_evaluation import evaluation_process
 from agentraft_ray.errors import InvalidConfig
@@ -201,7 +202,7 @@ _PROGRESS_S = 2.0
     "reports",
     multiple=True,
     type=click.Path(dir_okay=False, path_type=Path),
-    help="Write a .json or .html report.",
+    help="Write a .json or .html report. HTML requires the `report` extra.",
 )
 @click.option(
     "--compare", type=_FILE, help="The JSON report of an earlier evaluation to compare with."
@@ -285,6 +286,8 @@ def _check_reports(paths: Sequence[Path]) -> None:
             raise click.UsageError(
                 f"--report must be a .json or .html file in an existing directory, got {path}."
             )
+        if path.suffix.lower() == ".html":
+            require_extra("An HTML report", "report")
         try:
             with path.open("ab") if path.exists() else tempfile.TemporaryFile(dir=path.parent):
                 pass

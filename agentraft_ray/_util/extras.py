@@ -33,6 +33,7 @@ EXTRAS: dict[str, tuple[str, ...]] = {
     "encryption": ("cryptography",),
     "kubernetes": ("aiohttp", "kr8s", "yaml"),
     "prices": ("genai_prices",),
+    "report": ("jinja2",),
     "schema": ("jsonschema", "referencing"),
     "bench": ("numpy", "scipy"),
     "judge": ("torch", "transformers", *_GROUNDING),

@@ -119,7 +119,11 @@ class EvaluationReport:
         ).decode()
 
     def to_html(self) -> str:
-        """Return one HTML page that needs no network and runs no script."""
+        """Return one HTML page that needs no network and runs no script.
+
+        Raises:
+            MissingExtra: The `report` extra is not installed.
+        """
         return render_html(self.evaluation, self.summary, self.comparison)
 
     def save(self, path: str | os.PathLike[str]) -> None:
@@ -129,6 +133,7 @@ class EvaluationReport:
 
         Raises:
             InvalidConfig: The file has another suffix.
+            MissingExtra: The suffix is ``.html``, and the `report` extra is not installed.
         """
         render = {".json": self.to_json, ".html": self.to_html}.get(Path(path).suffix.lower())
         if render is None:

@@ -91,6 +91,7 @@ LAZY = {
     "cryptography",
     "genai_prices",
     "google",
+    "jinja2",
     "jsonschema",
     "jsonschema_specifications",
     "matplotlib",

@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import json
 import shlex
+import sys
 from collections.abc import Callable
 from pathlib import Path
 
@@ -175,3 +176,16 @@ def test_effect_of_a_run_in_another_thread_is_rejected(
     )
     assert not Path("refunds.txt").exists()
     assert "ctx.run" in outcome.document["evaluation"]["clean_runs"][0]["skipped"]
+
+
+def test_missing_report_extra_is_reported_before_any_run(
+    agentraft: Callable[..., CommandResult], tasks: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(sys.modules, "jinja2", None)
+    monkeypatch.setattr(
+        "agentraft_ray.evaluation._engine.run_campaign", lambda *_: pytest.fail("a task ran")
+    )
+    outcome = agentraft(
+        "eval", "evaluated:pipeline", "--tasks", tasks, "--report", "a.HTML", code=2
+    )
+    assert "pip install 'agentraft-ray[report]'" in outcome.err

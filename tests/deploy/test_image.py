@@ -104,7 +104,7 @@ def test_uncommon_packages_are_documented() -> None:
     known = set(
         """
         accelerate aiohttp anthropic babel boto3 click crewai cryptography duckdb fastapi google-adk
-        google-genai hiredis httpx hypothesis jsonschema jsonschema-specifications langchain
+        google-genai hiredis httpx hypothesis jinja2 jsonschema jsonschema-specifications langchain
         langchain-core langchain-openai langgraph llama-index-core matplotlib mcp
         mkdocstrings-python msgspec mypy numpy openai openai-agents opentelemetry-api
         opentelemetry-exporter-otlp-proto-http opentelemetry-sdk pandas peft pint pyarrow pydantic

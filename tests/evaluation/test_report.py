@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import json
 import re
+import sys
 from dataclasses import replace
 from pathlib import Path
 from random import Random
 
 import pytest
 
-from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.errors import InvalidConfig, MissingExtra
 from agentraft_ray.evaluation import EvaluationReport
 from agentraft_ray.evaluation._intervals import clustered_change, clustered_rate
 from agentraft_ray.evaluation._trials import CleanRun, Evaluation
@@ -104,6 +105,23 @@ def test_html_escapes_every_text() -> None:
     ).to_html()
     assert "<img" not in page
     assert "&lt;img" in page
+
+
+def test_html_shows_hidden_characters() -> None:
+    name = "a\u202e{{ 1 }}"
+    records = Evaluation(pipeline=name, trials=(trial(0, name, name, "silent", text=name),))
+    page = EvaluationReport(records).to_html()
+    assert "\u202e" not in page
+    assert "<td>a[U+202E]{{ 1 }}</td>" in page
+
+
+def test_only_html_requires_the_extra(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "jinja2", None)
+    report = EvaluationReport(evaluation())
+    with pytest.raises(MissingExtra, match=r"agentraft-ray\[report\]"):
+        report.save(tmp_path / "report.html")
+    report.save(tmp_path / "report.json")
+    assert [file.name for file in tmp_path.iterdir()] == ["report.json"]
 
 
 def test_comparison_uses_only_conclusive_pairs() -> None:

@@ -21,7 +21,14 @@ pytestmark = pytest.mark.slow
 
 def checkout_files() -> set[str]:
     folders = [PACKAGE, PACKAGE / "actors", PACKAGE / "cluster"]
-    patterns = ("*.py", "*.lua", "py.typed", "_cli/project/*", "serve/static/*")
+    patterns = (
+        "*.py",
+        "*.lua",
+        "py.typed",
+        "_cli/project/*",
+        "evaluation/templates/*",
+        "serve/static/*",
+    )
     files = {
         file
         for folder in folders
