@@ -9,11 +9,10 @@ server.
 
 from __future__ import annotations
 
-import argparse
 import asyncio
-import sys
 from typing import Any
 
+import click
 from agents import Agent, OpenAIChatCompletionsModel, function_tool
 from openai import AsyncOpenAI
 
@@ -104,20 +103,21 @@ async def trip(answer: str | None) -> tuple[RunResult, Hotel]:
     return result, hotel
 
 
-def main(arguments: list[str] | None = None) -> int:
-    """Run the example. Return 0 if the run succeeds."""
-    parser = argparse.ArgumentParser(
-        prog="python -m examples.booking_agent",
-        description=__doc__.splitlines()[0] if __doc__ else "",
-    )
-    parser.add_argument(
-        "--answer", choices=["yes", "no"], help="answer the approval request without a prompt"
-    )
-    result, hotel = asyncio.run(trip(parser.parse_args(arguments).answer))
+@click.command()
+@click.option(
+    "--answer",
+    type=click.Choice(["yes", "no"]),
+    help="Answer the approval request without a prompt.",
+)
+@click.help_option("-h", "--help")
+@click.pass_context
+def main(ctx: click.Context, answer: str | None) -> None:
+    """Run an agent that asks for approval above 500 EUR and books a hotel exactly once."""
+    result, hotel = asyncio.run(trip(answer))
     print(result.output if result.success else result.error)
     print(f"bookings: {len(hotel.bookings)}, after {result.steps[0].attempts} attempts")
-    return 0 if result.success else 1
+    ctx.exit(0 if result.success else 1)
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

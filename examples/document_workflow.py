@@ -6,12 +6,12 @@ it uses the LLM verifier that is configured in the environment.
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import io
 import os
 import sys
-from collections.abc import Sequence
+
+import click
 
 from agentraft_ray import (
     Criticality,
@@ -141,32 +141,29 @@ async def run(verifier: Verifier) -> int:
     return 0 if result.success else 1
 
 
-def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the example and return the exit code."""
-    parser = argparse.ArgumentParser(
-        prog="python -m examples.document_workflow", description=__doc__.partition("\n")[0]
-    )
-    parser.add_argument(
-        "--live",
-        action="store_true",
-        help="verify with the LLM that is configured in the environment",
-    )
-    options = parser.parse_args(arguments)
+@click.command()
+@click.option(
+    "--live", is_flag=True, help="Verify with the LLM that is configured in the environment."
+)
+@click.help_option("-h", "--help")
+@click.pass_context
+def main(ctx: click.Context, live: bool) -> None:
+    """Write a memo with five agents, one of which drifts off topic and recovers with a hint."""
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="replace")  # Print ? on terminals that cannot show ✓.
     verifier: Verifier = MockVerifier({"draft_agent": [ErrorType.GOAL_DRIFT, ErrorType.NONE]})
-    if options.live:
+    if live:
         try:
             model = detect(os.environ)
         except VerifierUnavailable as reason:
             print(reason, file=sys.stderr)
-            return 2
+            ctx.exit(2)
         if model is None:
             print(_NO_MODEL, file=sys.stderr)
-            return 2
+            ctx.exit(2)
         verifier = TieredVerifier(l2=model)
-    return asyncio.run(run(verifier))
+    ctx.exit(asyncio.run(run(verifier)))
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

@@ -8,18 +8,18 @@ The model is a scripted local server. The example starts a local Ray cluster if 
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import json
 import os
 import signal
-import sys
 import tempfile
 import threading
 import urllib.request
 from collections import Counter
 from pathlib import Path
 from typing import Any
+
+import click
 
 from agentraft_ray import Pipeline, RulesVerifier, Step, StepContext, Task, wrap
 from agentraft_ray.cluster import Cluster
@@ -94,20 +94,22 @@ async def measure(documents: int, cluster: Cluster) -> tuple[list[str], Counter[
             return result.output, paid, await asyncio.to_thread(killed.exists)
 
 
-def main(arguments: list[str] | None = None) -> int:
-    """Run the example. Return 0 if every document was summarised and paid for exactly once."""
-    parser = argparse.ArgumentParser(
-        prog="python -m examples.fan_out", description=__doc__.splitlines()[0] if __doc__ else ""
-    )
-    parser.add_argument("--documents", type=int, default=200)
-    documents = parser.parse_args(arguments).documents
+@click.command()
+@click.option("--documents", default=200, help="The number of documents.")
+@click.help_option("-h", "--help")
+@click.pass_context
+def main(ctx: click.Context, documents: int) -> None:
+    """Summarise documents in child runs, and kill a worker halfway.
+
+    The exit code is 0 if every document was summarised and paid for exactly once.
+    """
     with Cluster.auto(workers=2) as cluster:
         summaries, paid, was_killed = asyncio.run(measure(documents, cluster))
     print(f"summaries       {len(summaries)}, the last one: {summaries[-1]}")
     print(f"workers killed  {int(was_killed)}")
     print(f"model requests  {paid.total()}, at most {max(paid.values(), default=0)} per document")
-    return 0 if was_killed and len(summaries) == len(paid) == paid.total() == documents else 1
+    ctx.exit(0 if was_killed and len(summaries) == len(paid) == paid.total() == documents else 1)
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

@@ -8,16 +8,16 @@ The provider is a small local server whose port refuses connections during the o
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import json
-import sys
 import threading
 import time
 import urllib.request
 from collections import Counter
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
+
+import click
 
 from agentraft_ray import Pipeline, RulesVerifier, Step, StepContext, Task, wrap
 
@@ -106,38 +106,38 @@ async def measure(runs: int, outage_s: float, cluster: Any = None) -> dict[str, 
     }
 
 
-def main(arguments: list[str] | None = None) -> int:
-    """Run the example. Return 0 if all runs succeed and each pays exactly once."""
-    parser = argparse.ArgumentParser(
-        prog="python -m examples.provider_outage",
-        description=__doc__.splitlines()[0] if __doc__ else "",
-    )
-    parser.add_argument("--runs", type=int, default=30)
-    parser.add_argument("--away", type=float, default=30.0, help="length of the outage in seconds")
-    parser.add_argument(
-        "--cluster",
-        action="store_true",
-        help="run on a Ray cluster, starting a local one if necessary",
-    )
-    options = parser.parse_args(arguments)
-    if options.cluster:
+@click.command()
+@click.option("--runs", default=30, help="The number of runs.")
+@click.option("--away", default=30.0, help="The length of the outage in seconds.")
+@click.option(
+    "--cluster",
+    "on_cluster",
+    is_flag=True,
+    help="Run on a Ray cluster, starting a local one if necessary.",
+)
+@click.help_option("-h", "--help")
+@click.pass_context
+def main(ctx: click.Context, runs: int, away: float, on_cluster: bool) -> None:
+    """Start runs that wait through a provider outage.
+
+    The exit code is 0 if all runs succeed and each pays exactly once.
+    """
+    if on_cluster:
         from agentraft_ray.cluster import Cluster  # noqa: PLC0415 - Ray only where it is wanted
 
         with Cluster.auto() as cluster:
-            found = asyncio.run(measure(options.runs, options.away, cluster))
+            found = asyncio.run(measure(runs, away, cluster))
     else:
-        found = asyncio.run(measure(options.runs, options.away))
-    print(f"{options.runs} runs, provider unavailable for {options.away:g} s")
+        found = asyncio.run(measure(runs, away))
+    print(f"{runs} runs, provider unavailable for {away:g} s")
     print(
         "  ended          "
         f"{', '.join(f'{count} {status}' for status, count in found['ends'].items())}"
     )
     print(f"  paid calls     {found['paid']}, at most {found['most_paid_by_a_run']} by one run")
     print(f"  the last ended {found['seconds_after_it_was_back']} s after the provider was back")
-    return (
-        0 if found["ends"] == {"succeeded": options.runs} and found["paid"] == options.runs else 1
-    )
+    ctx.exit(0 if found["ends"] == {"succeeded": runs} and found["paid"] == runs else 1)
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

@@ -8,7 +8,6 @@ server.
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import os
 import signal
@@ -17,6 +16,7 @@ import tempfile
 from collections import Counter
 from pathlib import Path
 
+import click
 from openai import AsyncOpenAI
 from pydantic_ai import Agent
 from pydantic_ai.models.openai import OpenAIChatModel
@@ -97,27 +97,27 @@ async def measure() -> tuple[int, Counter[str], Counter[int]]:
         return processes, Counter((root / "bill").read_text().splitlines()), requests
 
 
-def main(arguments: list[str] | None = None) -> int:
-    """Run the example. Return 0 if no call was paid for twice."""
-    parser = argparse.ArgumentParser(
-        prog="python -m examples.research_agent",
-        description=__doc__.splitlines()[0] if __doc__ else "",
-    )
-    # These two options select the subprocess mode, which runs the agent.
-    parser.add_argument("--model", help=argparse.SUPPRESS)
-    parser.add_argument("--directory", type=Path, help=argparse.SUPPRESS)
-    options = parser.parse_args(arguments)
-    if options.model:
-        asyncio.run(research(options.model, options.directory))
-        return 0
+@click.command()
+@click.option("--model", hidden=True)
+@click.option("--directory", type=click.Path(path_type=Path), hidden=True)
+@click.help_option("-h", "--help")
+@click.pass_context
+def main(ctx: click.Context, model: str | None, directory: Path | None) -> None:
+    """Kill a research agent at its fifth tool call, and resume it.
+
+    The exit code is 0 if no call was paid for twice.
+    """
+    if model and directory:  # These options select the subprocess mode, which runs the agent.
+        asyncio.run(research(model, directory))
+        ctx.exit(0)
     processes, paid, requests = asyncio.run(measure())
     print(f"processes      {processes}, the first was killed at tool call {_KILLED_AT}")
     print(f"tool calls     {paid.total()}, at most {max(paid.values(), default=0)} per source")
     print(
         f"model requests {requests.total()}, at most {max(requests.values(), default=0)} per turn"
     )
-    return 0 if processes == 2 and set(paid.values()) == set(requests.values()) == {1} else 1
+    ctx.exit(0 if processes == 2 and set(paid.values()) == set(requests.values()) == {1} else 1)
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

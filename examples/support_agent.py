@@ -16,7 +16,6 @@ Requires ``pip install '.[pydantic-ai,openai]'``.
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import os
 import signal
@@ -25,6 +24,7 @@ import tempfile
 from pathlib import Path
 from typing import Protocol
 
+import click
 from pydantic_ai import Agent
 from pydantic_ai.models import Model
 
@@ -154,23 +154,24 @@ async def supervise(model: str | None, directory: Path) -> int:
             print("killed    the process; starting a new one", flush=True)
 
 
-def main(arguments: list[str] | None = None) -> int:
-    """Run the example. Return 0 if the run succeeds with exactly one refund."""
-    parser = argparse.ArgumentParser(
-        prog="python -m examples.support_agent",
-        description="A guarded support agent that survives a crash.",
-    )
-    parser.add_argument("--model", help="a PydanticAI model name; the default is a scripted model")
-    parser.add_argument("--worker", type=Path, help=argparse.SUPPRESS)
-    options = parser.parse_args(arguments)
-    if options.worker:
-        return 0 if asyncio.run(handle_ticket(options.model, options.worker)) else 1
+@click.command()
+@click.option("--model", help="A PydanticAI model name (default: a scripted model).")
+@click.option("--worker", type=click.Path(path_type=Path), hidden=True)
+@click.help_option("-h", "--help")
+@click.pass_context
+def main(ctx: click.Context, model: str | None, worker: Path | None) -> None:
+    """Run a guarded support agent that survives a crash.
+
+    The exit code is 0 if the run succeeds with exactly one refund.
+    """
+    if worker and model:
+        ctx.exit(0 if asyncio.run(handle_ticket(model, worker)) else 1)
     with tempfile.TemporaryDirectory(prefix="ag") as directory:
-        code = asyncio.run(supervise(options.model, Path(directory)))
+        code = asyncio.run(supervise(model, Path(directory)))
         refunds = Shop(Path(directory)).refunds()
     print(f"ledger    {refunds}")
-    return 0 if code == 0 and len(refunds) == 1 else 1
+    ctx.exit(0 if code == 0 and len(refunds) == 1 else 1)
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

@@ -37,6 +37,7 @@ from agentraft_ray._cli.output import (
     Printer,
     ago,
     count,
+    file_errors,
     only_results_on_stdout,
 )
 from agentraft_ray._cli.run import cluster_of, resolve_invocation
@@ -316,7 +317,7 @@ class _Job:
         with (
             only_results_on_stdout(),
             _sigterm_as_ctrl_c(),
-            _file_errors(),
+            file_errors(),
             self._warnings(),
             self._coordinator(pipeline) as coordinator,
         ):
@@ -487,14 +488,6 @@ def _sigterm_as_ctrl_c() -> Iterator[None]:
         signal.signal(signal.SIGTERM, previous)
 
 
-@contextmanager
-def _file_errors() -> Iterator[None]:
-    try:
-        yield
-    except OSError as error:
-        raise click.ClickException(f"A file cannot be read or written: {error}") from None
-
-
 @batch.command("list")
 @json_option
 @store_options
@@ -656,7 +649,7 @@ def export(
         opened = AsyncBatch(client, name)
         return await opened.export(destination, **filters), await opened.status(refresh=False)
 
-    with _file_errors():
+    with file_errors():
         written, status = _with_client(deployment, write)
     if status.state != "finished":
         printer.note(f"The batch has not finished: {progress_text(status)}")

@@ -69,7 +69,9 @@ _COMMANDS: dict[str, dict[str, _Command]] = {
         "config": _Command("config", "config", "Show the settings and where they come from."),
     },
     "Train": {
-        "verifier": _Command("verifier", "verifier", "Train and evaluate your own small verifier."),
+        "verifier": _Command(
+            "verifier", "verifier_group", "Train and evaluate your own small verifier."
+        ),
     },
     "Serve": {
         "serve": _Command("serve", "serve", "Serve the HTTP API and the monitor."),

@@ -35,6 +35,7 @@ __all__ = [
     "describe_block",
     "echo",
     "exit_of",
+    "file_errors",
     "only_results_on_stdout",
     "worst",
 ]
@@ -172,6 +173,15 @@ def only_results_on_stdout() -> Iterator[None]:
     finally:
         os.dup2(kept, 1)
         os.close(kept)
+
+
+@contextmanager
+def file_errors() -> Iterator[None]:
+    """Report an `OSError` as a failure of the command, without a traceback."""
+    try:
+        yield
+    except OSError as error:
+        raise click.ClickException(f"A file cannot be read or written: {error}") from None
 
 
 def as_json(plain: Any, indent: int | None = None) -> str:

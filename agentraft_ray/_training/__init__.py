@@ -1,4 +1,4 @@
-"""The ``agentraft verifier`` commands, which label outputs and measure or train verifiers.
+"""Labelling, calibration and training for the ``agentraft verifier`` commands.
 
 Heavy packages are imported on first use.
 """

@@ -1,4 +1,4 @@
-"""The commands that export, list, review and relabel cases (labelled step outputs).
+"""The commands that list, replay, review and relabel cases (labelled step outputs).
 
 These commands never modify a run's log.
 """
@@ -7,11 +7,9 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from argparse import Namespace
 from collections.abc import Sequence
 from pathlib import Path
 
-from agentraft_ray.client import Client
 from agentraft_ray.errors import ErrorType, InvalidConfig
 from agentraft_ray.verifier._prompt import compact, request_text
 from agentraft_ray.verifier.base import GIVEN
@@ -21,12 +19,9 @@ from agentraft_ray.verifier.calibration._cases import (
     is_in_doubt,
     label_named,
     read_cases,
-    save_cases,
     save_label,
 )
 from agentraft_ray.verifier.calibration._measurement import Proportion, verifier_at, verify_cases
-
-__all__ = ["label_case", "logged_cases", "replay", "review", "show_cases", "write_logged_cases"]
 
 _MAX_LINE_CHARS = 160
 _MAX_REVIEW_CHARS = 4_000  # the limit for showing an output or its inputs to a reviewer
@@ -36,51 +31,19 @@ _ANSWERS = {
 }
 
 
-def write_logged_cases(arguments: Namespace) -> None:
-    """Run the ``logs`` command, which exports labelled step outputs from a store to a file.
-
-    Labels that reviewers have already saved in that file are kept.
-    """
-    count = save_cases(arguments.out, asyncio.run(logged_cases(arguments)))
-    print(f"{count} labelled cases written to {arguments.out}")
-
-
-async def logged_cases(arguments: Namespace) -> list[LabelledCase]:
-    """Return the cases from the selected runs, or from all finished runs of the store."""
-    from agentraft_ray.cluster._stores import READ_WAIT_S, cipher_of, local_settings, store_of  # noqa: PLC0415 - only this command needs it
-
-    options = {
-        name: getattr(arguments, name) for name in ("store", "directory", "prefix", "durability")
-    }
-    settings = local_settings(
-        **{name: value for name, value in options.items() if value is not None}
-    )
-    runs = arguments.runs.split(",") if arguments.runs else None
-    store = store_of(settings, wait_s=READ_WAIT_S)
-    try:
-        await store.open()
-        return await Client(store, cipher_of(settings)).labelled_cases(runs, trust_verifiers=True)
-    finally:
-        await store.close()
-
-
-def show_cases(arguments: Namespace) -> None:
+def show_cases(cases: Sequence[LabelledCase], verifier: str | None) -> None:
     """Run ``cases``: list all cases, or those on which a verifier and the label disagree."""
-    cases = read_cases(arguments.cases)
-    if not arguments.verifier:
+    if not verifier:
         for case in cases:
             _show(case)
         return
-    differing = _disagreements(cases, arguments.verifier)
-    print(
-        f"{arguments.verifier} disagrees with the label on {len(differing)} of {len(cases)} cases"
-    )
+    differing = _disagreements(cases, verifier)
+    print(f"{verifier} disagrees with the label on {len(differing)} of {len(cases)} cases")
 
 
-def replay(arguments: Namespace) -> None:
+def replay(cases: Sequence[LabelledCase], verifier: str) -> None:
     """Run ``replay``: report how another verifier would have decided on logged outputs."""
-    cases = asyncio.run(logged_cases(arguments))
-    differing = _disagreements(cases, arguments.verifier)
+    differing = _disagreements(cases, verifier)
     for is_right, would, were in ((True, "rejected", "committed"), (False, "passed", "rejected")):
         judged, others = (
             [case for case in some if case.is_right is is_right] for some in (cases, differing)
@@ -130,28 +93,25 @@ def _first_line(text: str) -> str:
     return line if len(line) <= _MAX_LINE_CHARS else f"{line[:_MAX_LINE_CHARS]} ..."
 
 
-def label_case(arguments: Namespace) -> None:
+def label_case(file: Path, run: str, step: str, name: str, attempt: int | None) -> None:
     """Run ``label``: record a reviewer's label for one output."""
     try:
-        label = label_named(arguments.label)
+        label = label_named(name)
     except ValueError as problem:
         raise InvalidConfig(str(problem)) from None
-    save_label(arguments.cases, arguments.run, arguments.step, label, arguments.attempt)
+    save_label(file, run, step, label, attempt)
     print(
-        f"{arguments.run}: labelled the output of {arguments.step} as "
-        f"{'correct' if label is ErrorType.NONE else label}"
+        f"{run}: labelled the output of {step} as {'correct' if label is ErrorType.NONE else label}"
     )
 
 
-def review(arguments: Namespace) -> None:
+def review(file: Path, *, is_all: bool) -> None:
     """Run the ``review`` command, which prompts for a label for each output flagged for review.
 
     Each label is saved immediately.
     """
-    cases = read_cases(arguments.cases)
-    doubtful = [
-        case for case in cases if is_in_doubt(case) or (arguments.all and case.origin != PERSON)
-    ]
+    cases = read_cases(file)
+    doubtful = [case for case in cases if is_in_doubt(case) or (is_all and case.origin != PERSON)]
     print(f"{len(doubtful)} of {len(cases)} cases need a review")
     keys = ", ".join(
         f"{key} {str(kind).lower().replace('_', ' ')}"
@@ -180,7 +140,7 @@ def review(arguments: Namespace) -> None:
             return
         if answer:
             run, step, attempt = case.output_key
-            save_label(arguments.cases, run, step, _ANSWERS[answer], attempt)
+            save_label(file, run, step, _ANSWERS[answer], attempt)
 
 
 def _readable(text: str) -> str:

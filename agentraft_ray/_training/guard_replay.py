@@ -6,7 +6,6 @@ import asyncio
 import json
 import sys
 import typing
-from argparse import Namespace
 from collections import Counter
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import asdict, dataclass, field
@@ -215,12 +214,12 @@ async def replay_guard(guard: Guard, path: Path) -> Report:
     return report
 
 
-def replay_chats(options: Namespace) -> int:
+def replay_chats(guard: str, chats: Path, *, as_json: bool) -> int:
     """Run the command. Return 1 if the file has invalid lines, and otherwise 0."""
-    report = asyncio.run(replay_guard(_guard_at(options.guard), options.chats))
+    report = asyncio.run(replay_guard(_guard_at(guard), chats))
     for bad in report.bad_lines:
-        print(_shown(f"{options.chats}: line {bad.line}: {bad.problem}"), file=sys.stderr)
-    print(json.dumps(asdict(report)) if options.json else "\n".join(_lines(report)))
+        print(_shown(f"{chats}: line {bad.line}: {bad.problem}"), file=sys.stderr)
+    print(json.dumps(asdict(report)) if as_json else "\n".join(_lines(report)))
     return 1 if report.bad_lines else 0
 
 

@@ -5,7 +5,6 @@ The trained model is measured on held-out documents.
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import json
 import math
@@ -31,76 +30,9 @@ from agentraft_ray.verifier.calibration._conformal import score_of
 from agentraft_ray.verifier.calibration._measurement import Proportion, auroc, verify_cases
 from agentraft_ray.verifier.faithfulness import FaithfulnessVerifier
 
-__all__ = ["add_arguments", "training_documents"]
-
 _MIN_TRAINING_OUTPUTS = 10  # The minimum number of outputs with each label.
 _RECORD = "training.json"
 _RELEVANT_LABELS = {ErrorType.NONE, ErrorType.HALLUCINATION, ErrorType.CONTRADICTION}
-
-
-def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Define the arguments of the command."""
-    default = Settings()
-    parser.add_argument(
-        "files",
-        type=Path,
-        nargs="+",
-        help="files of labelled outputs (JSONL, or .gz), such as the file that `logs` writes",
-    )
-    parser.add_argument("--out", type=Path, required=True, help="the folder to create")
-    parser.add_argument(
-        "--model",
-        default=default.model,
-        help="the base encoder: a folder or a Hugging Face id (default %(default)s)",
-    )
-    parser.add_argument(
-        "--holdout",
-        type=float,
-        default=0.2,
-        help="fraction of the documents to hold out for measurement (default %(default)s)",
-    )
-    parser.add_argument(
-        "--save-holdout",
-        type=Path,
-        metavar="FILE",
-        help="write the held-out outputs here, for `calibrate`",
-    )
-    parser.add_argument(
-        "--epochs",
-        type=int,
-        default=default.epochs,
-        help="passes over the wrong outputs (default %(default)s)",
-    )
-    parser.add_argument(
-        "--layers",
-        type=int,
-        default=default.layers,
-        help="train only this many top layers (default %(default)s)",
-    )
-    parser.add_argument(
-        "--learning-rate",
-        type=float,
-        default=default.learning_rate,
-        help="peak learning rate (default %(default)s)",
-    )
-    parser.add_argument(
-        "--batch-size",
-        type=int,
-        default=default.batch_size,
-        help="examples per step and GPU (default %(default)s)",
-    )
-    parser.add_argument(
-        "--seed",
-        type=int,
-        default=default.seed,
-        help="random seed for sampling and initialization (default %(default)s)",
-    )
-    parser.add_argument(
-        "--trust-verifiers",
-        action="store_true",
-        help="also use labels that come from a verifier instead of a human",
-    )
-    parser.set_defaults(run_command=_train)
 
 
 def training_documents(model: Path) -> set[str]:
@@ -113,19 +45,25 @@ def training_documents(model: Path) -> set[str]:
     )
 
 
-def _train(options: argparse.Namespace) -> None:
-    _check_options(options)
-    settings = Settings(*(getattr(options, name) for name in Settings._fields))
-    outputs = _usable(
-        [output for path in options.files for output in read_outputs(path)], options.trust_verifiers
-    )
-    training, held_out = split(outputs, options.holdout)
+def train(
+    files: Sequence[Path],
+    settings: Settings,
+    *,
+    out: Path,
+    holdout: float,
+    save_holdout: Path | None,
+    trust_verifiers: bool,
+) -> None:
+    """Fine-tune a model, save it to `out`, and print its quality on held-out documents."""
+    _check_options(files, settings, out, holdout, save_holdout)
+    outputs = _usable([output for path in files for output in read_outputs(path)], trust_verifiers)
+    training, held_out = split(outputs, holdout)
     _check_labels("Training", training, _MIN_TRAINING_OUTPUTS)
     _check_labels("Held-out", held_out, 1)
     require_extra("Training a verifier", "train")
     cases = [replace(output.case, group=output.document) for output in held_out]
-    if options.save_holdout:
-        write_cases(options.save_holdout, cases)
+    if save_holdout:
+        write_cases(save_holdout, cases)
     examples = [example for output in training for example in examples_of(output)]
     plan = schedule(examples, settings.epochs, random.Random(settings.seed))  # noqa: S311
     print(
@@ -133,16 +71,16 @@ def _train(options: argparse.Namespace) -> None:
         "sentences in total.",
         flush=True,
     )
-    finetune(plan, options.out, settings)
+    finetune(plan, out, settings)
     record = {
         "settings": settings._asdict(),
         "trained_on": sorted({output.document for output in training}),
     }
-    (options.out / _RECORD).write_text(json.dumps(record, indent=2) + "\n", encoding="utf-8")
-    print(f"Saved. Use it with FaithfulnessVerifier(model={str(options.out)!r}).", flush=True)
+    (out / _RECORD).write_text(json.dumps(record, indent=2) + "\n", encoding="utf-8")
+    print(f"Saved. Use it with FaithfulnessVerifier(model={str(out)!r}).", flush=True)
     print(f"Verifying {len(cases)} held-out outputs. Parentheses hold 95% intervals.", flush=True)
     without = _measure("without a model", FaithfulnessVerifier(), cases)
-    if _measure("with the model", FaithfulnessVerifier(options.out), cases) <= without:
+    if _measure("with the model", FaithfulnessVerifier(out), cases) <= without:
         print(
             "The model does not improve the AUROC. Label more outputs, add spans, or use "
             "FaithfulnessVerifier() without it."
@@ -175,30 +113,27 @@ def _measure(title: str, verifier: FaithfulnessVerifier, cases: Sequence[Labelle
     return area
 
 
-def _check_options(options: argparse.Namespace) -> None:
+def _check_options(
+    files: Sequence[Path], settings: Settings, out: Path, holdout: float, save_holdout: Path | None
+) -> None:
     for name in ("epochs", "layers", "learning_rate", "batch_size"):
-        if not 0 < getattr(options, name) < math.inf:
+        if not 0 < getattr(settings, name) < math.inf:
             raise InvalidConfig(
-                f"--{name.replace('_', '-')} must be positive, got {getattr(options, name)}."
+                f"--{name.replace('_', '-')} must be positive, got {getattr(settings, name)}."
             )
-    if not 0 < options.holdout < 1:
-        raise InvalidConfig(f"--holdout must be between 0 and 1, got {options.holdout}.")
-    if options.out.exists() and (not options.out.is_dir() or any(options.out.iterdir())):
+    if not 0 < holdout < 1:
+        raise InvalidConfig(f"--holdout must be between 0 and 1, got {holdout}.")
+    if out.exists() and (not out.is_dir() or any(out.iterdir())):
         raise InvalidConfig(
-            f"--out must be a new or empty folder, got {options.out}. Remove it or choose another "
-            "name."
+            f"--out must be a new or empty folder, got {out}. Remove it or choose another name."
         )
     if not os.access(
-        next(folder for folder in (options.out, *options.out.resolve().parents) if folder.exists()),
+        next(folder for folder in (out, *out.resolve().parents) if folder.exists()),
         os.W_OK,
     ):
-        raise InvalidConfig(f"--out must be in a writable folder, got {options.out}.")
-    if options.save_holdout and options.save_holdout.resolve() in [
-        path.resolve() for path in options.files
-    ]:
-        raise InvalidConfig(
-            f"--save-holdout must not be an input file, got {options.save_holdout}."
-        )
+        raise InvalidConfig(f"--out must be in a writable folder, got {out}.")
+    if save_holdout and save_holdout.resolve() in [path.resolve() for path in files]:
+        raise InvalidConfig(f"--save-holdout must not be an input file, got {save_holdout}.")
 
 
 def _usable(outputs: Sequence[LabelledOutput], trust_verifiers: bool) -> list[LabelledOutput]:

@@ -11,7 +11,6 @@ its address.
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import contextlib
 import json
@@ -21,6 +20,8 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from http import HTTPStatus
 from typing import Self
+
+import click
 
 from agentraft_ray.testing._wire_formats import FORMATS, ProviderRequest, Reply
 
@@ -149,7 +150,7 @@ async def _send(
     await writer.drain()
 
 
-async def _main(delay_s: float) -> None:
+async def _serve(delay_s: float) -> None:
     async with ModelServer(
         lambda request: Reply(verdict=PASS, delay_s=delay_s), record_requests=False
     ) as server:
@@ -157,14 +158,14 @@ async def _main(delay_s: float) -> None:
         await asyncio.Event().wait()
 
 
-if __name__ == "__main__":
-    parser = argparse.ArgumentParser(
-        description=(
-            "Serve a fake model that passes every output, in the API formats of all providers."
-        )
-    )
-    parser.add_argument(
-        "--delay", type=float, default=0.0, help="delay before each response, in seconds"
-    )
+@click.command()
+@click.option("--delay", "delay_s", default=0.0, help="The delay before each response, in seconds.")
+@click.help_option("-h", "--help")
+def _main(delay_s: float) -> None:
+    """Serve a fake model that passes every output, in the API formats of all providers."""
     with contextlib.suppress(KeyboardInterrupt):
-        asyncio.run(_main(parser.parse_args().delay))
+        asyncio.run(_serve(delay_s))
+
+
+if __name__ == "__main__":
+    _main()

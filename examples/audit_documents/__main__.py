@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import io
 import os
 import shlex
 import signal
 import sys
-from collections.abc import AsyncIterator, Coroutine, Sequence
+from collections.abc import AsyncIterator, Coroutine
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
+
+import click
 
 from agentraft_ray import AgentRaftError, Coordinator, RunResult, wrap
 from agentraft_ray._util.extras import require_extra
@@ -31,80 +32,79 @@ from examples.audit_documents.progress import Progress, ending
 
 OK, FAILED, USAGE, INTERRUPTED = 0, 1, 2, 130
 _SILENCE_S = 1.5
-_PROGRAM = "python -m examples.audit_documents"
 
 
-def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the audit and return the exit code: 0 done, 1 failed, 2 bad usage, 130 interrupted."""
-    options = _parser().parse_args(arguments)
+class _Options(NamedTuple):
+    store: str
+    in_process: bool
+    fresh: bool
+
+
+@click.command()
+@click.argument("directory", required=False)
+@click.option(
+    "--out",
+    metavar="DIR",
+    help="The folder for report.md (default: a folder in .agentraft/reports).",
+)
+@click.option("--in-process", is_flag=True, help="Run in this process, without Ray.")
+@click.option(
+    "--store",
+    default="embedded",
+    help="embedded (default, durable), the URL of a Redis server, or memory (in process).",
+)
+@click.option(
+    "--fresh", is_flag=True, help="Audit again, even if the same documents were audited before."
+)
+@click.help_option("-h", "--help")
+@click.pass_context
+def main(
+    ctx: click.Context,
+    directory: str | None,
+    out: str | None,
+    in_process: bool,
+    store: str,
+    fresh: bool,
+) -> None:
+    """Compare text documents, and write a report with verified numbers and quotations.
+
+    DIRECTORY holds the documents (default: this project's docs and those of the installed
+    packages). If you interrupt the command, run it again to resume.
+
+    Exit codes: 0 done, 1 failed, 2 invalid arguments, 130 interrupted.
+    """
+    options = _Options(store, in_process or store == "memory", fresh)
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="replace")  # a terminal without ✓ shows ? instead
     try:
-        require_extra(
-            "This example", *(() if _is_in_process(options) else ("cluster",)), "grounding"
-        )
-        audit = audit_of(options.directory, options.out)
+        require_extra("This example", *(() if options.in_process else ("cluster",)), "grounding")
+        audit = audit_of(directory, out)
         Path(audit.task.inputs["out"]).mkdir(parents=True, exist_ok=True)
     except (MissingExtra, NoDocuments, OSError) as reason:
         print(f"audit_documents: {reason}", file=sys.stderr)
-        return USAGE
+        ctx.exit(USAGE)
     try:
-        return asyncio.run(_audit(audit, options))
+        ctx.exit(asyncio.run(_audit(audit, options)))
+    except KeyboardInterrupt:  # click would exit with 1
+        ctx.exit(INTERRUPTED)
     except InvalidConfig as reason:
         print(f"audit_documents: {reason}", file=sys.stderr)
-        return USAGE
+        ctx.exit(USAGE)
     except FingerprintMismatch as reason:
         print(f"audit_documents: {reason} To start over, use --fresh.", file=sys.stderr)
-        return FAILED
+        ctx.exit(FAILED)
     except AgentRaftError as reason:
         print(f"audit_documents: {reason}", file=sys.stderr)
-        return FAILED
+        ctx.exit(FAILED)
 
 
-def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(
-        prog=_PROGRAM,
-        description=(
-            "Read text documents, compare them, and write a report whose numbers and quotations "
-            "are verified against their sources. If you interrupt the command, run it again to "
-            "resume."
-        ),
-    )
-    parser.add_argument(
-        "directory",
-        nargs="?",
-        help="the documents (default: this project's docs and those of the installed packages)",
-    )
-    parser.add_argument(
-        "--out",
-        metavar="DIR",
-        help="the folder for report.md (default: a folder in .agentraft/reports)",
-    )
-    parser.add_argument(
-        "--in-process",
-        action="store_true",
-        help="run in this process, without Ray",
-    )
-    parser.add_argument(
-        "--store",
-        default="embedded",
-        help="embedded (default, durable), the URL of a Redis server, or memory (in process)",
-    )
-    parser.add_argument(
-        "--fresh",
-        action="store_true",
-        help="audit again, even if the same documents were audited before",
-    )
-    return parser
-
-
-async def _audit(audit: Audit, options: argparse.Namespace) -> int:
+async def _audit(audit: Audit, options: _Options) -> int:
     """Start a run for these documents, or resume or show their earlier run."""
     progress = Progress(len(audit.pipeline))
     async with _coordinator(audit, options, progress) as coordinator:
         audit, before = await _latest(coordinator, audit, fresh=options.fresh)
         run_id, steps = audit.task.id, len(audit.pipeline)
-        where = "this process" if _is_in_process(options) else "a Ray cluster on this machine"
+        where = "this process" if options.in_process else "a Ray cluster on this machine"
         print(
             f"{audit.documents:,} documents, {steps} steps, run {run_id}, in {where}, store "
             f"{options.store}",
@@ -132,7 +132,7 @@ async def _audit(audit: Audit, options: argparse.Namespace) -> int:
 
 @asynccontextmanager
 async def _coordinator(
-    audit: Audit, options: argparse.Namespace, progress: Progress
+    audit: Audit, options: _Options, progress: Progress
 ) -> AsyncIterator[Coordinator]:
     """Open a coordinator for the audit, in this process or on a local cluster."""
     settings: dict[str, Any] = {
@@ -140,7 +140,7 @@ async def _coordinator(
         "on_event": progress,
         "on_breaker_open": "fail",
     }
-    if _is_in_process(options):
+    if options.in_process:
         async with wrap(audit.pipeline, store=options.store, **settings) as coordinator:
             yield coordinator
         return
@@ -154,10 +154,6 @@ async def _coordinator(
     async with cluster, wrap(audit.pipeline, cluster=cluster, **settings) as coordinator:
         progress.restart_clock()
         yield coordinator
-
-
-def _is_in_process(options: argparse.Namespace) -> bool:
-    return bool(options.in_process or options.store == "memory")
 
 
 async def _latest(
@@ -209,7 +205,7 @@ async def _until_interrupted(
             loop.remove_signal_handler(signal_number)
 
 
-def _show(result: RunResult, audit: Audit, options: argparse.Namespace) -> int:
+def _show(result: RunResult, audit: Audit, options: _Options) -> int:
     if not result.success:
         print(f"audit_documents: {result.error}", file=sys.stderr)
         return FAILED
@@ -233,4 +229,4 @@ def _monitor_command(store: str) -> str:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

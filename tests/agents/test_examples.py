@@ -12,7 +12,7 @@ def test_killed_research_agent_repeats_no_call(
 ) -> None:
     from examples import research_agent
 
-    assert research_agent.main([]) == 0
+    assert research_agent.main([], standalone_mode=False) == 0
     printed = capfd.readouterr().out
     assert "Paris, after 6 sources." in printed
     assert "tool calls     6, at most 1 per source" in printed
@@ -24,7 +24,7 @@ def test_booking_agent_asks_for_approval_and_books_once(
 ) -> None:
     from examples import booking_agent
 
-    assert booking_agent.main(["--answer", answer]) == 0
+    assert booking_agent.main(["--answer", answer], standalone_mode=False) == 0
     printed = capsys.readouterr().out
     assert "May the agent call book" in printed
     assert f"bookings: {bookings}, after 2 attempts" in printed
@@ -35,7 +35,7 @@ def test_support_agent_corrects_a_blocked_refund_and_pays_once(
 ) -> None:
     from examples import support_agent
 
-    assert support_agent.main([]) == 0
+    assert support_agent.main([], standalone_mode=False) == 0
     lines = capfd.readouterr().out.splitlines()
     assert [line.split()[0] for line in lines] == [
         "killed",

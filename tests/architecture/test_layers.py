@@ -73,10 +73,9 @@ LAYERS: dict[str, frozenset[str]] = {
     "serve": _TOP | {"coordinator", "__init__", "actors", "client", "cluster", "evaluation"},
     "kubernetes": _TOP | {"client"},
     "cli": _TOP
-    | {"kubernetes"}
+    | {"kubernetes", "training"}
     | {"coordinator", "__init__", "actors", "client", "cluster", "serve", "evaluation"},
     "__main__": frozenset({"cli"}),
-    # A standalone program that the library does not import.
     "training": _TOP | {"coordinator", "__init__", "actors", "client", "cluster"},
 }
 
@@ -332,9 +331,10 @@ def test_third_party_imports_are_allowed_and_heavy_ones_lazy() -> None:
     for imported in third_party():
         name, layer = imported.module.split(".")[0], layer_of(imported.file)
         allowed = ANYWHERE | WHERE_USED | (set() if imported.top_level else LAZY)
-        allowed |= {"testing": TEST_TOOLS | {"httpx2", "openai"}, "agents": AGENT_FRAMEWORKS}.get(
-            layer, set()
-        )
+        allowed |= {
+            "testing": TEST_TOOLS | {"click", "httpx2", "openai"},
+            "agents": AGENT_FRAMEWORKS,
+        }.get(layer, set())
         if (
             layer not in RAY_LAYERS | {"cli", "serve", "kubernetes"}
             and name not in allowed

@@ -5,11 +5,12 @@ The first line that it prints is the monitor's link.
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+
+import click
 
 from agentraft_ray import (
     Event,
@@ -47,13 +48,13 @@ async def _work(ctx: StepContext) -> str:
 moving = Pipeline([Step(f"step-{number}", _work) for number in range(STEPS)], name="moving")
 
 
-def main() -> None:
+@click.command()
+@click.option("--runs", type=int, required=True)
+@click.option("--records-per-s", type=float, required=True)
+@click.help_option("-h", "--help")
+def main(runs: int, records_per_s: float) -> None:
     """Run the server until it receives a signal."""
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--runs", type=int, required=True)
-    parser.add_argument("--records-per-s", type=float, required=True)
-    arguments = parser.parse_args()
-    asyncio.run(_serve(arguments.runs, arguments.records_per_s))
+    asyncio.run(_serve(runs, records_per_s))
 
 
 async def _serve(runs: int, records_per_s: float) -> None:

@@ -855,9 +855,9 @@ def test_every_command_has_example_and_json_option(
 
 def test_verifier_command_forwards_help_and_exit_codes(agentraft: Agentraft, project: Path) -> None:
     outcome = agentraft("verifier", "train", "--help")
-    assert "usage: agentraft verifier train" in outcome.out
+    assert "Usage: agentraft verifier train" in outcome.out
     assert "--trust-verifiers" in outcome.out
-    assert "invalid choice: 'learn'" in agentraft("verifier", "learn", code=2).err
+    assert "No such command 'learn'" in agentraft("verifier", "learn", code=2).err
     assert (
         "missing.jsonl"
         in agentraft("verifier", "cases", str(project / "missing.jsonl"), code=1).err

@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-import argparse
 import ast
 import contextlib
 import doctest
@@ -23,7 +22,6 @@ import click
 import pytest
 
 from agentraft_ray._cli.main import cli
-from agentraft_ray._training.__main__ import _parser as verifier_parser
 from tests.docs.pages import DOCS, ENVIRONMENT, PAGES, ROOT, blocks_of, follow_tutorial, page_id
 
 DOCTEST_MODULES = sorted(
@@ -159,15 +157,6 @@ def unknown_words(arguments: str) -> list[str]:
             return words[:1]
         command, words = subcommand, words[1:]
     options = {name for param in command.params for name in (*param.opts, *param.secondary_opts)}
-    if command.name == "verifier" and words and words[0][0].isalpha():
-        [parsers] = [
-            action.choices
-            for action in verifier_parser()._actions
-            if isinstance(action, argparse._SubParsersAction)
-        ]
-        if words[0] not in parsers:
-            return words[:1]
-        options = set(parsers[words[0]]._option_string_actions)
     used = [word.partition("=")[0] for word in words if re.match(r"--?[a-z]", word)]
     return [option for option in used if option not in {*options, "--help"}]
 

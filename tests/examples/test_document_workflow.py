@@ -36,7 +36,7 @@ _AWS_KEYS = (
 
 
 def test_example_prints_expected_trace(capsys: pytest.CaptureFixture[str]) -> None:
-    assert document_workflow.main([]) == 0
+    assert document_workflow.main([], standalone_mode=False) == 0
     assert capsys.readouterr().out == EXPECTED_TRACE
 
 
@@ -45,7 +45,7 @@ def test_live_without_provider_lists_required_variables(
 ) -> None:
     for name in (*_KEYS, *_AWS_KEYS):
         monkeypatch.delenv(name, raising=False)
-    assert document_workflow.main(["--live"]) == 2
+    assert document_workflow.main(["--live"], standalone_mode=False) == 2
     captured = capsys.readouterr()
     assert "OPENAI_API_KEY" in captured.err
     assert not captured.out

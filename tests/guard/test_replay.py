@@ -11,11 +11,11 @@ from typing import Any
 import pytest
 
 from agentraft_ray import Guard, GuardTrace, LLMVerifier
-from agentraft_ray._training.__main__ import main
 from agentraft_ray._training.chats import Chat, trace_of_chat
 from agentraft_ray._training.guard_replay import checks_of
 from examples import airline_guard
 from tests.guard.chats import answer, tool_call, user
+from tests.training.command import verifier_command
 
 
 @dataclass
@@ -110,7 +110,7 @@ def test_replay_command_reports_blocked_calls_and_invalid_lines(
     lines = [json.dumps(chat), "", "{", json.dumps([{"role": "tool"}]), json.dumps(refund("x"))]
     (tmp_path / "chats.gz").write_bytes(gzip.compress("\n".join(lines).encode()))
     command = ["replay", "--chats", str(tmp_path / "chats.gz"), "--guard", f"{__name__}:guard"]
-    assert main(command) == 1
+    assert verifier_command(command) == 1
     printed = capsys.readouterr()
     assert (
         "line 1 (t-[U+001B]7), call 2: within_total: blocked (read a result from before "
@@ -118,7 +118,7 @@ def test_replay_command_reports_blocked_calls_and_invalid_lines(
     ) in printed.out
     assert "2 of 3 guarded calls in 2 conversations would have been blocked" in printed.out
     assert [line.split(": ")[1] for line in printed.err.splitlines()] == ["line 3", "line 4"]
-    assert main([*command, "--json"]) == 1
+    assert verifier_command([*command, "--json"]) == 1
     rules = json.loads(capsys.readouterr().out)["rules"]
     assert [
         (rule["passed"], rule["blocked"], rule["error"], rule["not_evaluable"]) for rule in rules
@@ -129,7 +129,7 @@ def test_replay_command_reports_blocked_calls_and_invalid_lines(
     "options", [[], ["--guard", "a:b"], ["--chats", "x", "--guard", f"{__name__}:refund"]]
 )
 def test_invalid_options_are_rejected(options: list[str]) -> None:
-    assert main(["replay", *options]) == 2
+    assert verifier_command(["replay", *options]) == 2
 
 
 def test_truncated_gzip_file_is_an_error(
@@ -137,7 +137,10 @@ def test_truncated_gzip_file_is_an_error(
 ) -> None:
     (tmp_path / "chats.gz").write_bytes(gzip.compress(json.dumps(refund(5)).encode())[:-10])
     assert (
-        main(["replay", "--chats", str(tmp_path / "chats.gz"), "--guard", f"{__name__}:guard"]) == 2
+        verifier_command(
+            ["replay", "--chats", str(tmp_path / "chats.gz"), "--guard", f"{__name__}:guard"]
+        )
+        == 2
     )
     assert "complete gzip file" in capsys.readouterr().err
 

@@ -9,7 +9,6 @@ program, `node1` and `node2` each run a Ray node with one CPU, and `store` runs 
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import json
 import secrets
@@ -24,6 +23,7 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 from pathlib import Path
 
+import click
 import redis
 
 from agentraft_ray._protocol.records import RunFinished, RunParked, StepCommitted
@@ -446,34 +446,29 @@ FAULTS: dict[str, Callable[[Campaign], None]] = {
 }
 
 
-def main() -> int:
-    """Run the campaign, and return 0 if it found no problems."""
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
-    parser.add_argument(
-        "faults", nargs="*", metavar="FAULT", help=f"(default: all) {'; '.join(FAULTS)}"
-    )
-    parser.add_argument(
-        "--set",
-        nargs="*",
-        default=[],
-        metavar="NAME=VALUE",
-        help="cluster settings, such as verifiers=2",
-    )
-    parser.add_argument(
-        "--tls",
-        action="store_true",
-        help="enable Ray's own TLS; connections between actors always use TLS",
-    )
-    options = parser.parse_args()
+@click.command(help=__doc__, epilog=f"Faults (default: all): {'; '.join(FAULTS)}")
+@click.argument("faults", nargs=-1)
+@click.option(
+    "--set",
+    "settings",
+    multiple=True,
+    metavar="NAME=VALUE",
+    help="A cluster setting, such as verifiers=2. May be repeated.",
+)
+@click.option(
+    "--tls", is_flag=True, help="Enable Ray's own TLS. Connections between actors always use TLS."
+)
+@click.help_option("-h", "--help")
+@click.pass_context
+def main(ctx: click.Context, faults: tuple[str, ...], settings: tuple[str, ...], tls: bool) -> None:
+    """Run the campaign, and exit with 0 if it found no problems."""
     if why := missing():
-        parser.error(why)
+        ctx.fail(why)
     directory = Path(tempfile.mkdtemp(prefix="hosts-", dir="/tmp"))
     with Campaign(
-        directory, tls=options.tls, **dict(option.split("=", 1) for option in options.set)
+        directory, tls=tls, **dict(option.split("=", 1) for option in settings)
     ) as campaign:
-        for name in options.faults or FAULTS:
+        for name in faults or FAULTS:
             campaign.strike(name)
         found = campaign.judge()
     for name, seconds in found.stalled_s.items():
@@ -492,10 +487,9 @@ def main() -> int:
     print("\n".join(f"PROBLEM: {problem}" for problem in problems[:20]))
     if problems:
         print(f"Logs and files are in {directory}")
-        return 1
+        ctx.exit(1)
     shutil.rmtree(directory)
-    return 0
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from agentraft_ray._training.__main__ import main
 from agentraft_ray.verifier import LabelledCase, read_cases
 from agentraft_ray.verifier.calibration._cases import write_cases
 from tests.serve.served import BOSS, READER, TOKENS, served
+from tests.training.command import verifier_command
 
 DOUBT = "rules said pass, and was 55% sure"
 
@@ -54,7 +54,7 @@ async def test_cases_are_paginated_and_posted_labels_are_visible_in_cli(
             4,
             None,
         )
-    assert main(["cases", str(file)]) == 0
+    assert verifier_command(["cases", str(file)]) == 0
     assert f"r1  letter  attempt 0: HALLUCINATION (person; {DOUBT})" in capsys.readouterr().out
 
 
@@ -69,7 +69,8 @@ async def test_concurrent_labels_are_all_saved(file: Path) -> None:
             return (await server.client.post(f"/v1/runs/{run}/label", json=label_body)).status_code
 
         terminal = [
-            asyncio.to_thread(main, ["label", str(file), run, "letter", "NONE"]) for run in runs[8:]
+            asyncio.to_thread(verifier_command, ["label", str(file), run, "letter", "NONE"])
+            for run in runs[8:]
         ]
         assert await asyncio.gather(*map(post_label, runs[:8]), *terminal) == [200] * 8 + [0] * 8
     assert {item.origin for item in read_cases(file)} == {"person"}

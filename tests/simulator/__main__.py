@@ -7,7 +7,6 @@ For each seed that violates an invariant, it prints the command that reproduces 
 
 from __future__ import annotations
 
-import argparse
 import os
 import sys
 import time
@@ -18,6 +17,8 @@ from concurrent.futures import ProcessPoolExecutor
 from contextlib import nullcontext
 from dataclasses import dataclass, field
 from functools import partial
+
+import click
 
 from tests.simulator.mutants import BUGS
 from tests.simulator.replay import mutants as replay_mutants
@@ -95,50 +96,49 @@ def simulate_many(
         yield from pool.map(partial(simulate, bug=bug, kind=kind), seeds, chunksize=_CHUNK)
 
 
-def main(arguments: list[str] | None = None) -> int:
-    """Run the command line, and return 0 if no invariant was violated."""
-    parser = argparse.ArgumentParser(
-        prog="python -m tests.simulator",
-        description="Simulate clusters and interrupted steps from seeds.",
-    )
-    parser.add_argument("--seeds", type=int, default=1000, help="the number of seeds to simulate")
-    parser.add_argument("--from", type=int, default=0, dest="first", help="the first seed")
-    parser.add_argument("--only", choices=list(_WORLDS), help="run only this simulation")
-    parser.add_argument(
-        "--bug",
-        choices=sorted(name for bugs in _BUGS.values() for name in bugs),
-        help="plant this bug",
-    )
-    parser.add_argument(
-        "--jobs", type=int, default=os.cpu_count() or 1, help="the number of processes"
-    )
-    parser.add_argument("--verbose", action="store_true", help="print everything that happens")
-    options = parser.parse_args(arguments)
-    kinds = [
-        kind
-        for kind in _WORLDS
-        if (options.bug in _BUGS[kind] if options.bug else options.only in (None, kind))
-    ]
-    return 1 if sum(_run(kind, options) for kind in kinds) else 0
+@click.command()
+@click.option("--seeds", "count", default=1000, help="The number of seeds to simulate.")
+@click.option("--from", "first", default=0, help="The first seed.")
+@click.option("--only", type=click.Choice(list(_WORLDS)), help="Run only this simulation.")
+@click.option(
+    "--bug",
+    type=click.Choice(sorted(name for bugs in _BUGS.values() for name in bugs)),
+    help="Plant this bug.",
+)
+@click.option("--jobs", default=os.cpu_count() or 1, help="The number of processes.")
+@click.option("--verbose", is_flag=True, help="Print everything that happens.")
+@click.help_option("-h", "--help")
+@click.pass_context
+def main(
+    ctx: click.Context,
+    count: int,
+    first: int,
+    only: str | None,
+    bug: str | None,
+    jobs: int,
+    verbose: bool,
+) -> None:
+    """Simulate clusters and interrupted steps from seeds.
+
+    The exit code is 0 if no invariant was violated.
+    """
+    seeds = range(first, first + count)
+    kinds = [kind for kind in _WORLDS if (bug in _BUGS[kind] if bug else only in (None, kind))]
+    ctx.exit(1 if sum(_run(kind, seeds, bug, jobs, verbose=verbose) for kind in kinds) else 0)
 
 
-def _run(kind: str, options: argparse.Namespace) -> int:
+def _run(kind: str, seeds: range, bug: str | None, jobs: int, *, verbose: bool) -> int:
     """Run one simulation, and return the number of seeds that broke an invariant."""
-    seeds = range(options.first, options.first + options.seeds)
     started, broken, seen = time.monotonic(), 0, Counter[str]()
-    if options.verbose:
-        outcomes: Iterator[Outcome] = (
-            simulate(seed, options.bug, print, kind=kind) for seed in seeds
-        )
+    if verbose:
+        outcomes: Iterator[Outcome] = (simulate(seed, bug, print, kind=kind) for seed in seeds)
     else:
-        outcomes = simulate_many(
-            seeds, options.bug, options.jobs if len(seeds) > _CHUNK else 1, kind=kind
-        )
+        outcomes = simulate_many(seeds, bug, jobs if len(seeds) > _CHUNK else 1, kind=kind)
     for done, outcome in enumerate(outcomes, 1):
         seen.update(outcome.seen)
         if outcome.invariant:
             broken += 1
-            _print_broken(outcome, options.bug, kind, full=len(seeds) == 1)
+            _print_broken(outcome, bug, kind, full=len(seeds) == 1)
         if done % 1000 == 0 or (done % 100 == 0 and sys.stderr.isatty()):
             rate = done / (time.monotonic() - started)
             print(
@@ -164,4 +164,4 @@ def _print_summary(kind: str, seeds: int, broken: int, seen: Counter[str], secon
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

@@ -182,14 +182,16 @@ def test_planted_bug_is_unpatched_after_use() -> None:
 def test_violation_prints_command_to_reproduce_it(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    assert main(["--seeds", "1", "--from", "0", "--bug", "finished_twice"]) == 1
+    assert (
+        main(["--seeds", "1", "--from", "0", "--bug", "finished_twice"], standalone_mode=False) == 1
+    )
     printed = capsys.readouterr().out
     assert "seed 0 violates an invariant: nothing_follows_the_end" in printed
     assert "python -m tests.simulator --seeds 1 --from 0 --bug finished_twice" in printed
 
 
 def test_passing_seeds_print_event_counts(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["--seeds", "3", "--from", "10", "--only", "cluster"]) == 0
+    assert main(["--seeds", "3", "--from", "10", "--only", "cluster"], standalone_mode=False) == 0
     printed = capsys.readouterr().out
     assert "3 seeds, 0 broken" in printed
     assert "StepCommitted" in printed

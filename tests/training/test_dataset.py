@@ -11,7 +11,6 @@ from typing import Any
 
 import pytest
 
-from agentraft_ray._training.__main__ import main
 from agentraft_ray._training.dataset import (
     Example,
     LabelledOutput,
@@ -24,6 +23,7 @@ from agentraft_ray._training.dataset import (
 )
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.verifier import LabelledCase
+from tests.training.command import verifier_command
 
 SOURCE = "The shop is in Oslo. It sold 120 lamps."
 OUTPUT = "The shop is in Oslo. It gives discounts."
@@ -176,7 +176,10 @@ def test_invalid_input_is_rejected_before_loading_a_model(
         for at in range(40)
     ]
     assert (
-        main(["train", str(write(tmp_path, rows)), "--out", str(tmp_path / "model"), *options]) == 2
+        verifier_command(
+            ["train", str(write(tmp_path, rows)), "--out", str(tmp_path / "model"), *options]
+        )
+        == 2
     )
     assert message in "".join(capsys.readouterr())
     assert not (tmp_path / "model").exists()

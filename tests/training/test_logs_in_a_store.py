@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from agentraft_ray import Pipeline, Step, Task, wrap
-from agentraft_ray._training.__main__ import main
 from agentraft_ray.cluster._stores import local_settings, store_of
 from agentraft_ray.verifier import MockVerifier, read_cases
+from tests.training.command import verifier_command
 
 pytestmark = pytest.mark.server
 
@@ -52,12 +52,12 @@ def test_encrypted_embedded_store_is_read_with_its_key(
             await store.close()
 
     asyncio.run(run())
-    assert main(["logs", "--out", "cases.jsonl", *arguments]) == 0
+    assert verifier_command(["logs", "--out", "cases.jsonl", *arguments]) == 0
     assert [case.request.output for case in read_cases(tmp_path / "cases.jsonl")] == ["To Oslo"]
     (tmp_path / "short.py").write_text(
         "from agentraft_ray import RulesVerifier\nrules = RulesVerifier(max_length=5)\n"
     )
-    assert main(["replay", "--verifier", "short:rules", *arguments]) == 0
+    assert verifier_command(["replay", "--verifier", "short:rules", *arguments]) == 0
     printed = capsys.readouterr().out.splitlines()
     assert "    rules-l1: SCOPE_CREEP, the output has 7 characters, more than 5" in printed
     assert "would have rejected 1/1 = 100.0% (20.7 to 100.0) of the committed outputs" in printed

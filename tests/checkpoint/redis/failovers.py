@@ -6,7 +6,6 @@ run that was reported as succeeded is missing or damaged afterwards.
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import itertools
 import sys
@@ -18,6 +17,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+import click
 import redis
 
 from agentraft_ray import Pipeline, RedisCheckpointStore, Step, StepContext, Task, wrap
@@ -168,31 +168,35 @@ async def _is_intact(client: Client, run_id: str) -> bool:
     return audit.is_sound and audit.outcome == "succeeded"
 
 
-async def _main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--failovers", type=int, default=20)
-    parser.add_argument("--replicas", type=int, default=2)
-    parser.add_argument("--concurrency", type=int, default=40)
-    parser.add_argument("--durability", default="fsync")
-    parser.add_argument("--server", choices=binaries(), default="bundled")
-    parser.add_argument(
-        "--coordinated", action="store_true", help="use the coordinated failover of Valkey 9"
-    )
-    options = parser.parse_args()
-    async with sentinel_group(options.replicas, binary=binaries()[options.server]) as group:
-        mode = ["COORDINATED"] * options.coordinated
+@click.command(help=__doc__)
+@click.option("--failovers", default=20)
+@click.option("--replicas", default=2)
+@click.option("--concurrency", default=40)
+@click.option("--durability", default="fsync")
+@click.option("--server", type=click.Choice(list(binaries())), default="bundled")
+@click.option("--coordinated", is_flag=True, help="Use the coordinated failover of Valkey 9.")
+@click.help_option("-h", "--help")
+def main(**options: Any) -> None:
+    sys.exit(asyncio.run(_run(**options)))
+
+
+async def _run(
+    failovers: int, replicas: int, concurrency: int, durability: str, server: str, coordinated: bool
+) -> int:
+    async with sentinel_group(replicas, binary=binaries()[server]) as group:
+        mode = ["COORDINATED"] * coordinated
         report = await campaign(
             group,
-            options.failovers,
-            options.concurrency,
+            failovers,
+            concurrency,
             *mode,
             step_s=0.1,
-            durability=options.durability,
+            durability=durability,
         )
-    print(f"{options.failovers} failovers: {dict(report.results)}; lost: {len(report.lost)}")
+    print(f"{failovers} failovers: {dict(report.results)}; lost: {len(report.lost)}")
     print(f"repeated steps: {report.repeated_steps}; slowest run: {report.slowest_run_s:.1f} s")
     return int(bool(report.lost))
 
 
 if __name__ == "__main__":
-    sys.exit(asyncio.run(_main()))
+    main()

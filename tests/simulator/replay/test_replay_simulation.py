@@ -109,7 +109,10 @@ def test_seed_is_reproducible_in_another_process(smoke: list[Outcome]) -> None:
 
 
 def test_bug_option_selects_the_matching_simulation(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["--seeds", "3", "--bug", "outcome_seen_before_it_is_recorded"]) == 1
+    assert (
+        main(["--seeds", "3", "--bug", "outcome_seen_before_it_is_recorded"], standalone_mode=False)
+        == 1
+    )
     printed = capsys.readouterr().out
     assert "replay: 3 seeds" in printed
     assert "cluster:" not in printed

@@ -9,13 +9,13 @@ from typing import Any
 
 import pytest
 
-from agentraft_ray._training.__main__ import main
 from agentraft_ray._training.finetune import _freeze, _load
 from agentraft_ray._training.train import training_documents
 from agentraft_ray.verifier import VLLMPairClassifier
 from agentraft_ray.verifier._engine_settings import Scores
 from agentraft_ray.verifier.calibration import read_cases
 from agentraft_ray.verifier.faithfulness._pair_classifier import LocalPairClassifier
+from tests.training.command import verifier_command
 
 pytestmark = pytest.mark.training
 
@@ -96,7 +96,7 @@ def test_model_learns_which_sentence_is_wrong(
     ]
     holdout = tmp_path / "holdout.jsonl"
     assert (
-        main(
+        verifier_command(
             [
                 "train",
                 write_outputs(tmp_path / "outputs.jsonl", has_spans),
@@ -145,5 +145,10 @@ def test_only_the_top_layers_are_trained(tmp_path: Path) -> None:
 
 def test_invalid_base_model_is_rejected(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     outputs = write_outputs(tmp_path / "outputs.jsonl", True)
-    assert main(["train", outputs, "--model", str(tmp_path), "--out", str(tmp_path / "model")]) == 2
+    assert (
+        verifier_command(
+            ["train", outputs, "--model", str(tmp_path), "--out", str(tmp_path / "model")]
+        )
+        == 2
+    )
     assert "--model must be a folder or a Hugging Face id" in capsys.readouterr().err

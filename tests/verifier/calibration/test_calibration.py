@@ -17,7 +17,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from agentraft_ray._training.__main__ import main
 from agentraft_ray.errors import ErrorType, InvalidConfig
 from agentraft_ray.limits import FreshCalibration
 from agentraft_ray.pipeline import Criticality
@@ -45,6 +44,7 @@ from agentraft_ray.verifier.calibration._conformal import (
     min_examples,
     score_of,
 )
+from tests.training.command import verifier_command
 from tests.verifier.scripted_models import Model, judge, request, verdict_json
 
 _UNSCORED = {
@@ -507,7 +507,12 @@ def test_command_calibrates_from_reviewed_cases_of_one_pipeline(
         "--pipeline",
         "a",
     ]
-    assert main([*command, "--max-false-alarm-rate", "0.1", "--out", str(tmp_path / "c.json")]) == 0
+    assert (
+        verifier_command(
+            [*command, "--max-false-alarm-rate", "0.1", "--out", str(tmp_path / "c.json")]
+        )
+        == 0
+    )
     assert Calibration.load(tmp_path / "c.json").steps["step"].threshold == LOW[-2]
     output = capsys.readouterr().out
     assert "Left out 19 outputs" in output
@@ -518,5 +523,5 @@ def test_command_calibrates_from_reviewed_cases_of_one_pipeline(
         (["--runs", "r"], "either files of cases or a store"),
         (["--verifier", "os:sep"], "must be a Verifier"),
     ]:
-        assert main([*command, *arguments]) == 2
+        assert verifier_command([*command, *arguments]) == 2
         assert message in capsys.readouterr().err

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from agentraft_ray._training.__main__ import main
 from agentraft_ray.errors import ErrorType
 from agentraft_ray.verifier import LabelledCase, read_cases
 from agentraft_ray.verifier.calibration._cases import with_labels_of, write_cases
+from tests.training.command import verifier_command
 
 
 def case(
@@ -51,8 +51,8 @@ def labels(file: Path) -> list[tuple[str, str]]:
 def test_label_command_updates_last_or_given_attempt(
     file: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert main(["label", "cases.jsonl", "r1", "letter", "CONTRADICTION"]) == 0
-    assert main(["label", "cases.jsonl", "r1", "letter", "NONE", "--attempt", "0"]) == 0
+    assert verifier_command(["label", "cases.jsonl", "r1", "letter", "CONTRADICTION"]) == 0
+    assert verifier_command(["label", "cases.jsonl", "r1", "letter", "NONE", "--attempt", "0"]) == 0
     assert labels(file) == [
         ("NONE", "person"),
         ("CONTRADICTION", "person"),
@@ -72,7 +72,7 @@ def test_label_command_updates_last_or_given_attempt(
             ),
         ),
     ]:
-        assert main(["label", "cases.jsonl", *arguments]) == 2
+        assert verifier_command(["label", "cases.jsonl", *arguments]) == 2
         assert why in capsys.readouterr().err
 
 
@@ -96,7 +96,7 @@ def test_reviewer_labels_survive_a_new_export() -> None:
 def test_cases_command_shows_verifier_disagreements(
     file: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert main(["cases", "cases.jsonl"]) == 0
+    assert verifier_command(["cases", "cases.jsonl"]) == 0
     assert (
         "r1  letter  attempt 0: HALLUCINATION (log:rejected)\n    in Rome\n"
         in capsys.readouterr().out
@@ -104,7 +104,7 @@ def test_cases_command_shows_verifier_disagreements(
     (file.parent / "own_rules.py").write_text(
         "from agentraft_ray import RulesVerifier\nrules = RulesVerifier()\n"
     )
-    assert main(["cases", "cases.jsonl", "--verifier", "own_rules:rules"]) == 0
+    assert verifier_command(["cases", "cases.jsonl", "--verifier", "own_rules:rules"]) == 0
     assert capsys.readouterr().out.splitlines() == [
         "r1  letter  attempt 0: HALLUCINATION (log:rejected)",
         "    in Rome",
@@ -147,7 +147,7 @@ def test_case_file_is_private_and_keeps_its_permissions(
     write_cases(tmp_path / "cases.jsonl", [case("in Rome")])
     assert (tmp_path / "cases.jsonl").stat().st_mode & 0o777 == 0o600
     (tmp_path / "cases.jsonl").chmod(0o640)
-    assert main(["label", str(tmp_path / "cases.jsonl"), "r1", "letter", "FORMAT"]) == 0
+    assert verifier_command(["label", str(tmp_path / "cases.jsonl"), "r1", "letter", "FORMAT"]) == 0
     assert (tmp_path / "cases.jsonl").stat().st_mode & 0o777 == 0o640
 
 
@@ -160,7 +160,7 @@ def test_review_command_labels_doubtful_cases(
     ]
     write_cases(file, [case("in Oslo"), *doubtful])
     monkeypatch.setattr(sys, "stdin", io.StringIO("r\n?\nh\n\nq\n"))
-    assert main(["review", "cases.jsonl"]) == 0
+    assert verifier_command(["review", "cases.jsonl"]) == 0
     printed = capsys.readouterr().out
     assert "4 of 5 cases need a review" in printed
     assert (
@@ -174,5 +174,5 @@ def test_review_command_labels_doubtful_cases(
         *[("NONE", "log:committed")] * 2,
     ]
     monkeypatch.setattr(sys, "stdin", io.StringIO(""))
-    assert main(["review", "cases.jsonl", "--all"]) == 0
+    assert verifier_command(["review", "cases.jsonl", "--all"]) == 0
     assert "3 of 5 cases need a review" in capsys.readouterr().out

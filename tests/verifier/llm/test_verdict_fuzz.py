@@ -65,5 +65,5 @@ def test_fuzz_oracle_accepts_only_a_single_well_formed_pass_verdict() -> None:
 
 
 def test_fuzz_command_prints_a_summary(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["--iterations", "500", "--seed", "3"]) == 0
+    assert main(["--iterations", "500", "--seed", "3"], standalone_mode=False) == 0
     assert "500 replies, seed 3" in capsys.readouterr().out

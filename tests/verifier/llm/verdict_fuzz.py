@@ -10,13 +10,14 @@ tries to decode a value at every brace, which is slow but hard to get wrong.
 
 from __future__ import annotations
 
-import argparse
 import json
 import random
 import re
 import sys
 from collections.abc import Callable
 from typing import Any, NamedTuple
+
+import click
 
 from agentraft_ray.errors import ErrorType
 from agentraft_ray.verifier.llm._parse import Judgement, ParseFailure, parse_reply
@@ -236,25 +237,24 @@ def _changed(reply: str, rng: random.Random) -> str:
             )
 
 
-def main(words: list[str] | None = None) -> int:
-    """Run the fuzzer, and return the exit status."""
-    parser = argparse.ArgumentParser(
-        "python -m tests.verifier.llm.verdict_fuzz", description="Fuzz the verdict parser."
-    )
-    parser.add_argument("--iterations", type=int, default=1_000_000)
-    parser.add_argument("--seed", type=int, default=0)
-    options = parser.parse_args(words)
+@click.command()
+@click.option("--iterations", default=1_000_000)
+@click.option("--seed", default=0)
+@click.help_option("-h", "--help")
+@click.pass_context
+def main(ctx: click.Context, iterations: int, seed: int) -> None:
+    """Fuzz the verdict parser."""
     try:
-        found = fuzz(options.iterations, options.seed)
+        found = fuzz(iterations, seed)
     except AssertionError as problem:
         print(f"FAILED: {problem}", file=sys.stderr)
-        return 1
+        ctx.exit(1)
     print(
-        f"{found.replies:,} replies, seed {options.seed}: {found.passes:,} passes, each exactly "
+        f"{found.replies:,} replies, seed {seed}: {found.passes:,} passes, each exactly "
         f"one strict verdict; {found.rejections:,} rejections, {found.unusable:,} unusable"
     )
-    return 0
+    ctx.exit(0)
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()
