@@ -1,23 +1,12 @@
-"""Progress counting and display for many runs.
-
-This module does not depend on Ray, so single-process commands use it too.
-"""
+"""The progress of many runs, as counts and as text."""
 
 from __future__ import annotations
 
-import os
-import shutil
-import sys
 import time
 from dataclasses import dataclass
 
 from agentraft_ray._protocol.records import needs_human
 from agentraft_ray.result import RunResult
-
-__all__ = ["Progress", "ProgressLine", "Tally"]
-
-_TERMINAL_S = 0.5  # The interval between updates on a terminal.
-_PLAIN_S = 10.0  # The interval between lines in a file or pipe.
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,49 +63,8 @@ class Tally:
         )
 
 
-class ProgressLine:
-    """A progress display on standard error.
-
-    If standard error is not a terminal, or NO_COLOR or TERM=dumb is set, whole lines are written
-    without control characters.
-    """
-
-    def __init__(self) -> None:
-        wants_plain = bool(os.environ.get("NO_COLOR")) or os.environ.get("TERM", "dumb") in {
-            "dumb",
-            "unknown",
-        }
-        self._is_plain = wants_plain or not sys.stderr.isatty()
-        self._shown_at = time.monotonic() if self._is_plain else 0.0
-
-    def __call__(self, progress: Progress | str) -> None:
-        """Show the progress, unless it was shown very recently."""
-        if time.monotonic() - self._shown_at >= (_PLAIN_S if self._is_plain else _TERMINAL_S):
-            self._show(progress)
-
-    def end(self, progress: Progress | str) -> None:
-        """Show the final progress and end the line."""
-        self._show(progress)
-        if not self._is_plain:
-            sys.stderr.write("\n")
-
-    def erase(self) -> None:
-        """Clear the line so that a message can be printed. The next update redraws it."""
-        if not self._is_plain:
-            sys.stderr.write(f"\r{' ' * (shutil.get_terminal_size().columns - 1)}\r")
-
-    def _show(self, progress: Progress | str) -> None:
-        self._shown_at = time.monotonic()
-        text = progress if isinstance(progress, str) else _text(progress)
-        if self._is_plain:
-            sys.stderr.write(f"{text}\n")
-        else:
-            width = shutil.get_terminal_size().columns - 1
-            sys.stderr.write(f"\r{text[:width]:<{width}}")
-        sys.stderr.flush()
-
-
-def _text(progress: Progress) -> str:
+def progress_text(progress: Progress) -> str:
+    """Return one line with the counts of runs, the rate and the elapsed time."""
     total = "" if progress.total is None else f"/{progress.total:,}"
     failed = f", {progress.failed:,} did not succeed" if progress.failed else ""
     rate = progress.steps / progress.seconds if progress.seconds else 0.0

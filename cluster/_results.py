@@ -8,8 +8,9 @@ from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterable, It
 
 from agentraft_ray._runtime.lending import waits_for_run
 from agentraft_ray._runtime.run_log import run_id_of
+from agentraft_ray._util.terminal import ProgressLine
 from agentraft_ray.cluster._client import CLOSED, ClusterClient
-from agentraft_ray.cluster._progress import Progress, ProgressLine, Tally
+from agentraft_ray.cluster._progress import Progress, Tally, progress_text
 from agentraft_ray.coordinator._coordinator import Coordinator, window_of
 from agentraft_ray.errors import InvalidConfig, StoreUnavailable
 from agentraft_ray.pipeline import Task
@@ -93,7 +94,8 @@ class Results:
             return
         self._reported_at = time.monotonic()
         progress = self._tally.progress(self._window.running, self._window.waiting)
-        if is_last and isinstance(self._report, ProgressLine):
-            self._report.end(progress)
+        if isinstance(self._report, ProgressLine):
+            show = self._report.end if is_last else self._report.update
+            show(progress_text(progress), progress.done, progress.total)
         else:
             self._report(progress)

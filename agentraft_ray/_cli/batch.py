@@ -43,10 +43,10 @@ from agentraft_ray._cli.output import (
 from agentraft_ray._cli.run import cluster_of, resolve_invocation
 from agentraft_ray._protocol.records import abbreviated
 from agentraft_ray._util.display import cost_text
+from agentraft_ray._util.terminal import ProgressLine
 from agentraft_ray.batch import ROW_STATUSES, AsyncBatch, BatchStatus, RowFilter, list_batches
 from agentraft_ray.batch._display import progress_text
 from agentraft_ray.batch._table import BatchTable
-from agentraft_ray.cluster._progress import ProgressLine
 from agentraft_ray.errors import BatchNotFound, InvalidConfig
 
 if TYPE_CHECKING:
@@ -340,7 +340,7 @@ class _Job:
                 except BatchNotFound:
                     raise KeyboardInterrupt from None
         if self._line is not None:
-            self._line.end(progress_text(status))
+            self._line.end(progress_text(status), status.done, status.total)
         _print_status(self._printer, status, causes, with_advice=not is_interrupted)
         if is_interrupted:
             rest = " Rows in progress continue while the cluster is up." if self._on_cluster else ""
@@ -381,7 +381,12 @@ class _Job:
         self, opened: AsyncBatch, start: Callable[[AsyncBatch, _Progress], Awaitable[BatchStatus]]
     ) -> tuple[BatchStatus, dict[str, int]]:
         status = await start(
-            opened, lambda status: None if self._line is None else self._line(progress_text(status))
+            opened,
+            lambda status: (
+                None
+                if self._line is None
+                else self._line.update(progress_text(status), status.done, status.total)
+            ),
         )
         if self._output is not None and status.state in ("finished", "waiting"):
             await opened.export(self._output)
@@ -555,10 +560,10 @@ def status_command(name: str, wait: bool, printer: Printer, deployment: ClusterS
     async def read(client: Client) -> tuple[BatchStatus, dict[str, int]]:
         opened, line = AsyncBatch(client, name), ProgressLine()
         while wait and (status := await opened.status(refresh=False)).state == "running":
-            line(progress_text(status))
+            line.update(progress_text(status), status.done, status.total)
             await asyncio.sleep(_POLL_S)
         if wait:
-            line.end(progress_text(status))
+            line.end(progress_text(status), status.done, status.total)
         return await _summary(opened)
 
     status, causes = _with_client(deployment, read, follows=wait)

@@ -14,6 +14,7 @@ import click
 
 from agentraft_ray._cli.options import json_option, store_options
 from agentraft_ray._cli.output import FAILED, OK, Printer
+from agentraft_ray._util.terminal import table_text
 
 if TYPE_CHECKING:
     from agentraft_ray.checkpoint.base import RunStore
@@ -46,10 +47,12 @@ def doctor(printer: Printer, deployment: ClusterSettings) -> int:
     if printer.as_json:
         printer.document({"is_healthy": is_healthy, "findings": findings})
         return OK if is_healthy else FAILED
+    rows = []
     for check in findings:
-        printer.line(f"{_SIGNS[check.state]} {check.what:<12} {check.found}")
+        rows.append((f"{_SIGNS[check.state]} {check.what}", check.found))
         if check.fix:
-            printer.line(f"  {'':<12} → {check.fix}")
+            rows.append(("", f"→ {check.fix}"))
+    printer.line(table_text(rows))
     return OK if is_healthy else FAILED
 
 

@@ -14,6 +14,7 @@ import click
 import msgspec
 
 from agentraft_ray._protocol.records import abbreviated
+from agentraft_ray._util.terminal import table_text
 from agentraft_ray._util.untrusted_text import coded, written_out
 from agentraft_ray._values.instances import json_value
 from agentraft_ray.result import RunResult
@@ -122,26 +123,8 @@ class Printer:
 
     def table(self, columns: Sequence[str], rows: Sequence[Sequence[Any]]) -> None:
         """Print rows in aligned columns. Colours appear only in a terminal."""
-        texts = [[_cell(cell) for cell in row] for row in rows]
-        widths = [
-            max(len(row[column]) for row in [list(columns), *texts])
-            for column in range(len(columns))
-        ]
-        echo(
-            click.style(
-                "  ".join(
-                    name.upper().ljust(width) for name, width in zip(columns, widths, strict=True)
-                ).rstrip(),
-                bold=True,
-            )
-        )
-        for row in texts:
-            echo(
-                "  ".join(
-                    _coloured(text) + " " * (width - len(text))
-                    for text, width in zip(row, widths, strict=True)
-                ).rstrip()
-            )
+        headings = [name.upper() for name in columns]
+        echo(table_text([headings, *rows], _STYLES | dict.fromkeys(headings, "bold")))
 
 
 def echo(text: str, *, err: bool = False) -> None:
@@ -231,11 +214,3 @@ def describe_block(call: BlockedAction, run_id: str) -> str:
         + rule
         + (" [shadow mode: it ran anyway]" if call.is_shadow else "")
     )
-
-
-def _cell(value: Any) -> str:
-    return clean("" if value is None else str(value)).replace("\n", " ")
-
-
-def _coloured(text: str) -> str:
-    return click.style(text, fg=_STYLES[text]) if text in _STYLES else text

@@ -6,8 +6,10 @@ import asyncio
 import os
 import sys
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 
+from agentraft_ray._util.terminal import ProgressLine
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.verifier.calibration import (
     CalibratedVerifier,
@@ -43,7 +45,7 @@ def calibrate(
         max_false_alarm_rate=max_false_alarm_rate,
         max_concurrency=concurrency,
         deadline_s=deadline_s,
-        progress=_show_progress if sys.stderr.isatty() else None,
+        progress=partial(_show_progress, ProgressLine()) if sys.stderr.isatty() else None,
     )
     calibration = asyncio.run(measuring)
     print(calibration.report())
@@ -65,5 +67,6 @@ def _selected(
     return trusted
 
 
-def _show_progress(finished: int, total: int) -> None:
-    print(f"\r{finished}/{total}", end="\n" * (finished == total), file=sys.stderr, flush=True)
+def _show_progress(line: ProgressLine, finished: int, total: int) -> None:
+    show = line.end if finished == total else line.update
+    show(f"{finished:,}/{total:,} cases", finished, total)

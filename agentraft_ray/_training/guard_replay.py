@@ -14,6 +14,7 @@ from typing import Any
 
 from agentraft_ray._training.chats import BadLine, Chat, read_chats
 from agentraft_ray._util.import_paths import import_object
+from agentraft_ray._util.terminal import table_text
 from agentraft_ray._util.tracebacks import brief
 from agentraft_ray._util.untrusted_text import coded, written_out
 from agentraft_ray._values.content import plain, structured
@@ -260,15 +261,7 @@ def _lines(report: Report) -> list[str]:
         ["tool", "rule", *(name.replace("_", " ") for name in OUTCOMES)],
         *([*map(str, rule.values())] for rule in report.rules),
     ]
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    lines += [""] * bool(lines)
-    for row in rows:
-        lines.append(
-            "  ".join(
-                cell.ljust(widths[at]) if at < 2 else cell.rjust(widths[at])
-                for at, cell in enumerate(row)
-            )
-        )
+    lines += [""] * bool(lines) + [table_text(rows)]
     skipped = f"; {len(report.bad_lines)} invalid lines were skipped" * bool(report.bad_lines)
     total = (
         f"{report.blocked_calls} of {report.guarded_calls} guarded calls in "

@@ -9,17 +9,13 @@ from agentraft_ray.batch._results import BatchRow, BatchStatus
 
 __all__ = ["batch_html", "progress_text"]
 
-_BAR_CHARS = 12
 _MAX_CAUSES = 10
 
 
 def progress_text(status: BatchStatus) -> str:
-    """Return one line with a progress bar, the estimated time left and the cost."""
-    if status.total is None:
-        parts = [f"{status.done:,} rows"]
-    else:
-        filled = _BAR_CHARS * status.done // status.total if status.total else _BAR_CHARS
-        parts = [f"[{'#' * filled:-<{_BAR_CHARS}}] {status.done:,}/{status.total:,} rows"]
+    """Return one line with the row counts, the estimated time left and the cost."""
+    total = "" if status.total is None else f"/{status.total:,}"
+    parts = [f"{status.done:,}{total} rows"]
     if status.eta_s is not None:
         parts.append(f"ETA {_duration_text(status.eta_s)}")
     parts += [

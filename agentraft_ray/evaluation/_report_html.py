@@ -7,6 +7,7 @@ content security policy blocks all requests.
 from __future__ import annotations
 
 from agentraft_ray._util.extras import importing_extra
+from agentraft_ray._util.terminal import one_line
 from agentraft_ray.evaluation import _report_text as wording
 from agentraft_ray.evaluation._intervals import percent
 from agentraft_ray.evaluation._summary import Comparison, EvaluationSummary
@@ -42,4 +43,4 @@ def render_html(
 
 def _visible(value: object) -> object:
     """Write hidden characters as code points, except in the HTML that a macro returns."""
-    return value if hasattr(value, "__html__") else wording.visible(str(value))
+    return value if hasattr(value, "__html__") else one_line(str(value))

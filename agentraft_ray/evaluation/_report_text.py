@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import re
 import textwrap
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 
-from agentraft_ray._util.untrusted_text import coded, written_out
+from agentraft_ray._util.terminal import one_line, table_text
 from agentraft_ray.evaluation._intervals import Estimate, percent
 from agentraft_ray.evaluation._suggestions import Suggestion
 from agentraft_ray.evaluation._summary import (
@@ -35,11 +34,6 @@ _WIDTH = 100
 _MAX_EXAMPLES = 3
 MAX_SUGGESTIONS = 3
 _MAX_MATRIX_ROWS = 40
-
-
-def visible(text: str) -> str:
-    """Return a text on one line, with control and direction characters written as code points."""
-    return written_out(re.sub(r"\r?\n|\t", " ", text), coded)
 
 
 def silent_word(evaluation: Evaluation) -> str:
@@ -239,18 +233,18 @@ def render_text(
         _paragraph(f"Evaluation of {evaluation.pipeline}: {scope(evaluation)}"),
         *(_paragraph(f"Warning: {warning}") for warning in warnings_of(evaluation)),
         *(
-            [_table(outcome_table("faults", summary.verified, summary.unverified))]
+            [table_text(outcome_table("faults", summary.verified, summary.unverified))]
             if evaluation.trials
             else []
         ),
         *_matrix(summary, word),
         *(
-            [_table(outcome_table("clean runs", summary.natural, summary.natural_unprotected))]
+            [table_text(outcome_table("clean runs", summary.natural, summary.natural_unprotected))]
             if summary.natural
             else []
         ),
         _paragraph(f"False alarms: {false_alarms(summary)}"),
-        _table(cost_table(summary)),
+        table_text(cost_table(summary)),
         *(_example(trial, word) for trial in summary.examples[:_MAX_EXAMPLES]),
         "\n".join(
             [_paragraph(weakest_step(evaluation, summary))]
@@ -270,7 +264,7 @@ def render_text(
             )
         )
         blocks += (
-            [_table(comparison_table(comparison, word)[: _MAX_MATRIX_ROWS + 1])]
+            [table_text(comparison_table(comparison, word)[: _MAX_MATRIX_ROWS + 1])]
             if comparison.cells
             else []
         )
@@ -285,20 +279,20 @@ def _matrix(summary: EvaluationSummary, word: str) -> Iterator[str]:
         for cell in shown
     ]
     if rows:
-        yield _table([["step", "fault", word, "caught by"], *rows])
+        yield table_text([["step", "fault", word, "caught by"], *rows])
     if hidden := len(summary.matrix) - len(shown):
         yield f"{hidden:,} more rows with fewer {word} faults are in the HTML and JSON reports."
 
 
 def _example(trial: Trial, word: str) -> str:
-    lines = (f"  {label:<10}{visible(text)}" for label, text in example_fields(trial))
+    lines = (f"  {label:<10}{one_line(text)}" for label, text in example_fields(trial))
     return "\n".join(
-        [visible(f"{word.capitalize()}: {trial.fault} in the {site_text(trial)}"), *lines]
+        [one_line(f"{word.capitalize()}: {trial.fault} in the {site_text(trial)}"), *lines]
     )
 
 
 def _paragraph(text: str, indent: str = "") -> str:
-    unbroken = visible(text).replace(" %", "\0%")
+    unbroken = one_line(text).replace(" %", "\0%")
     return textwrap.fill(
         unbroken,
         _WIDTH,
@@ -306,12 +300,3 @@ def _paragraph(text: str, indent: str = "") -> str:
         subsequent_indent=2 * indent,
         break_on_hyphens=False,
     ).replace("\0", " ")
-
-
-def _table(table: Sequence[Sequence[str]]) -> str:
-    rows = [[visible(cell) for cell in row] for row in table]
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    return "\n".join(
-        "  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip()
-        for row in rows
-    )

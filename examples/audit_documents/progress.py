@@ -5,13 +5,15 @@ from __future__ import annotations
 import sys
 import time
 
+import rich.progress
+
 from agentraft_ray import Event, EventType, RunResult, VerificationResult
+from agentraft_ray._util.terminal import one_line
 from agentraft_ray.errors import CORRECTION_HINTS
 
 __all__ = ["Progress", "ending"]
 
 _MAX_REASON_CHARS = 160
-_BAR_WIDTH = 30
 
 
 class Progress:
@@ -27,7 +29,16 @@ class Progress:
         self._started_s = time.monotonic()
         self._silent = True
         self._stopping = False
-        self._bar = ""
+        self._bar = rich.progress.Progress(
+            rich.progress.BarColumn(),
+            rich.progress.MofNCompleteColumn(),
+            "steps",
+            auto_refresh=False,
+            transient=True,
+            redirect_stdout=False,
+            redirect_stderr=False,
+        )
+        self._task = self._bar.add_task("audit", total=total)
 
     def __call__(self, event: Event) -> None:
         self._silent = False
@@ -54,17 +65,14 @@ class Progress:
 
     def erase_bar(self) -> None:
         """Remove the progress bar, so that other output can follow."""
-        if self._bar:
-            print(f"\r{' ' * len(self._bar)}\r", end="", flush=True)
-            self._bar = ""
+        self._bar.live.stop()
 
     def _print(self, line: str) -> None:
-        self.erase_bar()
-        print(line, flush=True)
+        self._bar.update(self._task, completed=self.committed, refresh=True)
+        self._bar.console.out(one_line(line), highlight=False)
         if sys.stdout.isatty():
-            filled = "#" * (_BAR_WIDTH * self.committed // self._total)
-            self._bar = f"[{filled:-<{_BAR_WIDTH}}] {self.committed}/{self._total} steps"
-            print(self._bar, end="", flush=True)
+            self._bar.start()
+            self._bar.console.show_cursor()  # A killed process could not restore it.
 
     def lines(self, event: Event) -> list[str]:
         """Return the lines to print for an event."""

@@ -101,6 +101,7 @@ LAZY = {
     "pint",
     "pyarrow",
     "referencing",
+    "rich",
     "simplemma",
     "tenacity",
     "text_to_num",

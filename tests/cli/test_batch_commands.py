@@ -71,7 +71,7 @@ def test_failed_batch_rows_can_be_retried_and_exported(agentraft: Agentraft, pro
         "Batch a is finished: 2 succeeded, 1 failed\nCost: $0.0300, 300 tokens\n"
     )
     assert re.search(r"1 +NonRetryableError:ship", outcome.out)
-    assert "[############] 3/3 rows, 1 failed, $0.0300" in outcome.err
+    assert "3/3 rows, 1 failed, $0.0300" in outcome.err
     assert "agentraft batch retry a" in outcome.err
     assert len((project / "a.jsonl").read_text().splitlines()) == 3
     listed = agentraft("batch", "rows", "a", "--status", "failed").out

@@ -889,7 +889,7 @@ def test_help_does_not_import_ray_or_web_framework(agentraft: Agentraft) -> None
         "from agentraft_ray._cli.main import main\n"
         "try: main(['--help'])\n"
         "except SystemExit: pass\n"
-        "heavy = {'ray', 'fastapi', 'pydantic', 'redis', 'uvicorn'} & set(sys.modules)\n"
+        "heavy = {'ray', 'fastapi', 'pydantic', 'redis', 'rich', 'uvicorn'} & set(sys.modules)\n"
         "print('heavy', sorted(heavy), file=sys.stderr)"
     )
     found = subprocess.run(

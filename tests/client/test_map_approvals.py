@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import pty
+import re
 import subprocess
 import sys
 
@@ -14,10 +15,11 @@ from agentraft_ray._protocol.records import Wait, needs_human
 from agentraft_ray._runtime.window import undecided
 
 SHOW = """
-from agentraft_ray.cluster._progress import Progress, ProgressLine
+from agentraft_ray._util.terminal import ProgressLine
+from agentraft_ray.cluster._progress import Progress, progress_text
 line = ProgressLine()
-line(Progress(1, 0, 2, 6, 3, 1.0))
-line.end(Progress(3, 1, 0, 6, 9, 2.0, waiting=2))
+line.update(progress_text(Progress(1, 0, 2, 6, 3, 1.0)), 1, 6)
+line.end(progress_text(Progress(3, 1, 0, 6, 9, 2.0, waiting=2)), 3, 6)
 """
 LAST = "3/6 runs, 1 did not succeed, 2 waiting for a human, 0 running, 4 steps/s, 2 s"
 
@@ -66,7 +68,7 @@ def shown(**env: str) -> str:
 
 def test_progress_line_is_redrawn_only_on_terminal() -> None:
     changing = shown(TERM="xterm", NO_COLOR="", COLUMNS="100")
-    assert changing.startswith("\r1/6 runs")
+    assert re.match(r".*━.* 1/6 runs.*\r.*━.* 3/6 runs", changing), "both are on the first line"
     assert LAST in changing
     for plain in (shown(TERM="xterm", NO_COLOR="1"), shown(TERM="dumb", NO_COLOR="")):
         assert plain == f"{LAST}\r\n", (

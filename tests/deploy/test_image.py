@@ -109,7 +109,8 @@ def test_uncommon_packages_are_documented() -> None:
         mkdocstrings-python msgspec mypy numpy openai openai-agents opentelemetry-api
         opentelemetry-exporter-otlp-proto-http opentelemetry-sdk pandas peft pint pyarrow pydantic
         pydantic-ai-slim pydantic-settings pyright pytest pytest-asyncio pytest-rerunfailures
-        pytest-xdist pyyaml ray redis referencing ruff safetensors schemathesis scikit-learn scipy
+        pytest-xdist pyyaml ray redis referencing rich ruff safetensors schemathesis scikit-learn
+        scipy
         selenium setuptools smolagents starlette strands-agents tenacity torch transformers uvicorn
         uvloop vllm
     """.split()
