@@ -8,6 +8,7 @@ import logging
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any
 
+from agentraft_ray._util.retries import retry
 from agentraft_ray.errors import AgentRaftError, DurabilityUnverified, StoreFull, StoreUnavailable
 
 _log = logging.getLogger("agentraft_ray")
@@ -52,7 +53,4 @@ class BackgroundTasks:
         Other store errors are ignored, because earlier calls have already reported them.
         """
         with contextlib.suppress(AgentRaftError):
-            while True:
-                with contextlib.suppress(*OUTAGES):
-                    return await work()
-                await asyncio.sleep(self._poll_s)
+            await retry(work, retry_on=OUTAGES, delays_s=[self._poll_s])
