@@ -29,10 +29,6 @@ def main(arguments: Sequence[str] | None = None) -> int:
     and 2 for invalid options.
     """
     args = list(sys.argv[1:] if arguments is None else arguments)
-    if args[:1] == ["agents"]:
-        from benchmarks.agents.command import main as main_of_agents  # noqa: PLC0415 - the runtime only where it is used
-
-        return main_of_agents(args[1:])
     options = _parser().parse_args(args)
     try:
         return _run(options)
@@ -159,8 +155,7 @@ def _parser() -> argparse.ArgumentParser:
         description=(
             "Measure how much AgentRaft helps when agents and verifiers err at known rates. Every "
             "trial is a run on the evaluation engine. Each result is compared with a formula, and "
-            "the exit code is 1 if they disagree. To use real agents instead of simulated ones, "
-            "see: python -m benchmarks faults agents --help"
+            "the exit code is 1 if they disagree."
         ),
         epilog="reports: " + ", ".join(REPORTS) + "; benchmarks/README.md explains them",
     )

@@ -1,1 +1,0 @@
-"""Real agents in place of the simulated ones of `benchmarks.faults`."""
