@@ -8,38 +8,11 @@ import textwrap
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import NamedTuple
 
-from agentraft_ray.verifier.calibration._measurement import Proportion
-
-__all__ = [
-    "WIDTH",
-    "Interval",
-    "heading",
-    "paragraph",
-    "percent",
-    "progress_on",
-    "share",
-    "table",
-    "wilson",
-]
+from agentraft_ray._util.intervals import Estimate
 
 WIDTH = 80
 _REPORT_INTERVAL_S = 10.0
-
-
-class Interval(NamedTuple):
-    """An estimate with its 95 % confidence interval."""
-
-    estimate: float
-    low: float
-    high: float
-
-
-def wilson(hits: int, of: int) -> Interval:
-    """Return `hits / of` with its Wilson interval. With no hits, the upper end is about 3.8 / N."""
-    found = Proportion(hits, of)
-    return Interval(math.nan if found.rate is None else found.rate, found.low, found.high)
 
 
 def paragraph(text: str, indent: str = "") -> str:
@@ -104,13 +77,11 @@ def _hundredths(value: float) -> str:
     )
 
 
-def share(interval: Interval) -> str:
+def share(interval: Estimate) -> str:
     """Format a share and its interval as "9.50% [7.83, 11.5]", or "-" if there is no estimate."""
-    if math.isnan(interval.estimate):
+    if interval.value is None:
         return "-"
-    return (
-        f"{percent(interval.estimate)} [{_hundredths(interval.low)}, {_hundredths(interval.high)}]"
-    )
+    return f"{percent(interval.value)} [{_hundredths(interval.low)}, {_hundredths(interval.high)}]"
 
 
 @contextmanager

@@ -10,6 +10,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
+from agentraft_ray._util.intervals import Proportion
 from agentraft_ray.errors import ErrorType, InvalidConfig
 from agentraft_ray.verifier._prompt import compact, request_text
 from agentraft_ray.verifier.base import GIVEN
@@ -21,7 +22,7 @@ from agentraft_ray.verifier.calibration._cases import (
     read_cases,
     save_label,
 )
-from agentraft_ray.verifier.calibration._measurement import Proportion, verifier_at, verify_cases
+from agentraft_ray.verifier.calibration._measurement import verifier_at, verify_cases
 
 _MAX_LINE_CHARS = 160
 _MAX_REVIEW_CHARS = 4_000  # the limit for showing an output or its inputs to a reviewer

@@ -23,11 +23,12 @@ from agentraft_ray._training.dataset import (
 )
 from agentraft_ray._training.finetune import Settings, finetune
 from agentraft_ray._util.extras import require_extra
+from agentraft_ray._util.intervals import Proportion
 from agentraft_ray.errors import ErrorType, InvalidConfig, VerifierUnavailable
 from agentraft_ray.taxonomy import VerdictKind
 from agentraft_ray.verifier.calibration._cases import LabelledCase, write_cases
 from agentraft_ray.verifier.calibration._conformal import score_of
-from agentraft_ray.verifier.calibration._measurement import Proportion, auroc, verify_cases
+from agentraft_ray.verifier.calibration._measurement import auroc, verify_cases
 from agentraft_ray.verifier.faithfulness import FaithfulnessVerifier
 
 _MIN_TRAINING_OUTPUTS = 10  # The minimum number of outputs with each label.

@@ -1,5 +1,6 @@
 """Tools to inject faults into your own pipeline, and to measure the error rate of a batch."""
 
+from agentraft_ray._util.intervals import Estimate
 from agentraft_ray.evaluation._batch_audit import AuditItem, BatchAudit
 from agentraft_ray.evaluation._engine import evaluate
 from agentraft_ray.evaluation._faults import (
@@ -9,7 +10,6 @@ from agentraft_ray.evaluation._faults import (
     FaultContext,
     FaultSite,
 )
-from agentraft_ray.evaluation._intervals import Estimate
 from agentraft_ray.evaluation._library import FAULTS
 from agentraft_ray.evaluation._report import EvaluationReport
 from agentraft_ray.evaluation._sampling import AuditEstimate

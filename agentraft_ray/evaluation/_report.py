@@ -7,9 +7,9 @@ from pathlib import Path
 
 import msgspec
 
+from agentraft_ray._util.intervals import Estimate, percent
 from agentraft_ray._util.private_files import open_private
 from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.evaluation._intervals import Estimate, percent
 from agentraft_ray.evaluation._report_html import render_html
 from agentraft_ray.evaluation._report_text import render_text, silent_word
 from agentraft_ray.evaluation._summary import compare, summarize

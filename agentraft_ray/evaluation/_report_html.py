@@ -7,9 +7,9 @@ content security policy blocks all requests.
 from __future__ import annotations
 
 from agentraft_ray._util.extras import importing_extra
+from agentraft_ray._util.intervals import percent
 from agentraft_ray._util.terminal import one_line
 from agentraft_ray.evaluation import _report_text as wording
-from agentraft_ray.evaluation._intervals import percent
 from agentraft_ray.evaluation._summary import Comparison, EvaluationSummary
 from agentraft_ray.evaluation._trials import Evaluation
 

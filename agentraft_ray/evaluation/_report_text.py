@@ -5,8 +5,8 @@ from __future__ import annotations
 import textwrap
 from collections.abc import Iterator
 
+from agentraft_ray._util.intervals import Estimate, percent
 from agentraft_ray._util.terminal import one_line, table_text
-from agentraft_ray.evaluation._intervals import Estimate, percent
 from agentraft_ray.evaluation._suggestions import Suggestion
 from agentraft_ray.evaluation._summary import (
     OUTCOMES,

@@ -16,7 +16,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Literal, NamedTuple
 
-from agentraft_ray.evaluation._intervals import Estimate, StratumCounts, percent, stratified_rate
+from agentraft_ray._util.intervals import Estimate, StratumCounts, percent, stratified_rate
 
 __all__ = [
     "AuditEstimate",

@@ -7,8 +7,8 @@ from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TypeVar
 
+from agentraft_ray._util.intervals import Estimate, clustered_change, clustered_rate
 from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.evaluation._intervals import Estimate, clustered_change, clustered_rate
 from agentraft_ray.evaluation._suggestions import Suggestion, suggestions_for
 from agentraft_ray.evaluation._trials import (
     CleanRun,

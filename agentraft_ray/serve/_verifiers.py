@@ -7,6 +7,7 @@ from dataclasses import dataclass, fields
 from pathlib import Path
 
 from agentraft_ray._util.blocking import runtime_threads
+from agentraft_ray._util.intervals import Proportion
 from agentraft_ray._util.untrusted_text import coded, written_out
 from agentraft_ray.client import VerifierScore
 from agentraft_ray.errors import ErrorType
@@ -19,7 +20,6 @@ from agentraft_ray.verifier.calibration._cases import (
     is_in_doubt,
     save_label,
 )
-from agentraft_ray.verifier.calibration._measurement import Proportion
 
 __all__ = ["CasePage", "MeasuredScore", "calibrations_of", "doubtful", "label", "measured_scores"]
 

@@ -11,9 +11,9 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 from agentraft_ray._training.chats import BadLine, Chat, read_chats
+from agentraft_ray._util.intervals import clustered_rate
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 from benchmarks.actions.replay import Outcome, Write, replay
-from benchmarks.intervals import Rate, rate
 from benchmarks.machine import describe_machine
 from benchmarks.results_file import write_results
 from benchmarks.terminal import heading, paragraph, progress_on, table
@@ -29,6 +29,8 @@ _REQUIRED_KEYS: dict[str, type | tuple[type, ...]] = {
 }
 _QUICK_RUNS = 10
 _MAX_CHECK_MS = 1.0
+
+_Cases = list[tuple[str, bool]]  # The group of each case, and whether the case was flagged.
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -111,15 +113,24 @@ def _by_set(outcomes: list[Outcome]) -> Iterator[tuple[str, list[Outcome]]]:
         yield "all", outcomes
 
 
-def _flagged(outcomes: list[Outcome], check: str, *, success: bool, kind: str = "reject") -> Rate:
-    return rate(
-        (run.group, run.verdicts[check] == kind)
-        for run in outcomes
-        if check in run.verdicts and run.success is success
+def _cell(cases: _Cases) -> str:
+    rate, flagged = clustered_rate(cases), sum(is_flagged for _, is_flagged in cases)
+    if rate.value is None:
+        return "-"
+    return (
+        f"{flagged}/{len(cases)} = {rate.value:.1%} [{100 * rate.low:.0f}, {100 * rate.high:.0f}]"
     )
 
 
-def _caught(outcomes: list[Outcome]) -> Rate:
+def _flagged(outcomes: list[Outcome], check: str, *, success: bool, kind: str = "reject") -> _Cases:
+    return [
+        (run.group, run.verdicts[check] == kind)
+        for run in outcomes
+        if check in run.verdicts and run.success is success
+    ]
+
+
+def _caught(outcomes: list[Outcome]) -> _Cases:
     return _flagged(
         [run for run in outcomes if run.verdicts["grounding"] != "reject"],
         "corrupted",
@@ -127,13 +138,13 @@ def _caught(outcomes: list[Outcome]) -> Rate:
     )
 
 
-def _blocked(outcomes: list[Outcome], is_counted: Callable[[Write], bool]) -> Rate:
-    return rate(
+def _blocked(outcomes: list[Outcome], is_counted: Callable[[Write], bool]) -> _Cases:
+    return [
         (run.group, bool(write.blocked_by))
         for run in outcomes
         for write in run.writes
         if is_counted(write)
-    )
+    ]
 
 
 def _is_wrong(write: Write) -> bool:
@@ -149,7 +160,7 @@ def _verifier_tables(outcomes: list[Outcome]) -> Iterator[str]:
     for check, title in titles.items():
         sets = _by_set([run for run in outcomes if check in run.verdicts])
         rows = [
-            [name, *(str(_flagged(runs, check, success=success)) for success in (False, True))]
+            [name, *(_cell(_flagged(runs, check, success=success)) for success in (False, True))]
             for name, runs in sets
         ]
         yield from (
@@ -158,7 +169,11 @@ def _verifier_tables(outcomes: list[Outcome]) -> Iterator[str]:
         )
         if check == "grounding":
             rows = [
-                [name, str(_flagged(runs, check, success=True, kind="abstain")), str(_caught(runs))]
+                [
+                    name,
+                    _cell(_flagged(runs, check, success=True, kind="abstain")),
+                    _cell(_caught(runs)),
+                ]
                 for name, runs in _by_set(outcomes)
             ]
             yield from (
@@ -210,8 +225,8 @@ def _guard_tables(outcomes: list[Outcome]) -> Iterator[str]:
 def _write_row(name: str, runs: list[Outcome], is_wrong: Callable[[Write], bool]) -> list[str]:
     return [
         name,
-        str(_blocked(runs, is_wrong)),
-        str(_blocked(runs, lambda write: not is_wrong(write))),
+        _cell(_blocked(runs, is_wrong)),
+        _cell(_blocked(runs, lambda write: not is_wrong(write))),
     ]
 
 
@@ -226,7 +241,7 @@ def _run_row(name: str, runs: list[Outcome], is_wrong: Callable[[Write], bool]) 
     ]
     return [
         name,
-        *(str(rate(case for good, case in cases if good is wanted)) for wanted in (False, True)),
+        *(_cell([case for good, case in cases if good is wanted]) for wanted in (False, True)),
     ]
 
 
@@ -264,8 +279,7 @@ def _targets(outcomes: list[Outcome]) -> Iterator[str]:
     ]
     rows = []
     for name, found, relation, limit in targets:
-        if found.total:
-            share = found.interval.estimate
+        if (share := clustered_rate(found).value) is not None:
             is_met = share <= limit if relation == "<=" else share >= limit
             rows.append(
                 [name, f"{share:.1%}", f"{relation} {limit:.0%}", "met" if is_met else "NOT MET"]

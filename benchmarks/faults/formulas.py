@@ -24,8 +24,8 @@ from typing import Literal, NamedTuple
 
 import scipy  # Submodules load on first use, which matters because `stats` takes seconds.
 
+from agentraft_ray._util.intervals import Estimate, Proportion, critical_t
 from benchmarks.faults.scenario import Scenario
-from benchmarks.terminal import Interval, wilson
 
 __all__ = [
     "FAMILY_ALPHA",
@@ -318,33 +318,30 @@ def _symptom(
 
 # Confidence intervals for the measurements, and tests of whether they agree with the predictions.
 #
-# Shares use Wilson intervals and exact binomial tests, and means use Student's t. One benchmark run
+# Shares use exact binomial intervals and tests, and means use Student's t. One benchmark run
 # makes hundreds of comparisons, so a disagreement counts only if it survives Holm's correction. A
 # run then fails by chance with probability `FAMILY_ALPHA`.
 
 Counts = Mapping[str, int]
 
 FAMILY_ALPHA = 0.01
-LEVEL = 0.95
 _MIN_EVENTS = 25  # A mean based on fewer expected events is not tested.
 
 
-def mean_interval(counts: Counts, name: str, of: str = "trials", level: float = LEVEL) -> Interval:
+def mean_interval(counts: Counts, name: str, of: str = "trials") -> Estimate:
     """Return the mean of a count per trial, with its Student's t interval."""
     number = counts[of]
     if number < 2:
-        return Interval(counts[name] / number if number else math.nan, -math.inf, math.inf)
+        return Estimate(counts[name] / number if number else None, -math.inf, math.inf)
     mean = counts[name] / number
-    half = float(scipy.stats.t.ppf((1 + level) / 2, number - 1)) * _standard_error(
-        counts, name, number
-    )
-    return Interval(mean, mean - half, mean + half)
+    half = critical_t(number - 1) * _standard_error(counts, name, number)
+    return Estimate(mean, mean - half, mean + half)
 
 
-def interval_of(prediction: Prediction, counts: Counts) -> Interval:
+def interval_of(prediction: Prediction, counts: Counts) -> Estimate:
     """Return the measured value and confidence interval of a predicted quantity."""
     if prediction.kind == "share":
-        return wilson(counts[prediction.name], counts[prediction.of])
+        return Proportion(counts[prediction.name], counts[prediction.of]).estimate
     return mean_interval(counts, prediction.name, prediction.of)
 
 

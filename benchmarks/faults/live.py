@@ -23,6 +23,7 @@ from agentraft_ray import (
     Verifier,
 )
 from agentraft_ray._providers import secrets_of
+from agentraft_ray._util.intervals import Estimate, Proportion
 from agentraft_ray.errors import ErrorType, InvalidConfig, VerifierUnavailable
 from agentraft_ray.pipeline import Criticality, Task
 from agentraft_ray.taxonomy import FREE, Advice, Cost, FaultKind, VerdictKind, VerificationResult
@@ -45,14 +46,12 @@ from benchmarks.faults.reports import OUTCOMES, Cell, Report, Result, report_tex
 from benchmarks.faults.scenario import Kind, Scenario, TrialModel, check_count, draw, key_of
 from benchmarks.terminal import (
     WIDTH,
-    Interval,
     heading,
     paragraph,
     percent,
     progress_on,
     share,
     table,
-    wilson,
 )
 
 __all__ = [
@@ -410,14 +409,11 @@ async def _result(
         )
     recall, fpr = (
         confusion.recall_under(cell.scenario.fault.error_dist),
-        confusion.false_positives.estimate,
+        confusion.false_positives.value,
     )
-    is_known = not math.isnan(recall + fpr)
-    return Result(
-        cell,
-        counts,
-        predictions_of(replace(cell.scenario, recall=recall, fpr=fpr)) if is_known else (),
-    )
+    if fpr is None or math.isnan(recall):
+        return Result(cell, counts, ())
+    return Result(cell, counts, predictions_of(replace(cell.scenario, recall=recall, fpr=fpr)))
 
 
 def _json(
@@ -473,16 +469,17 @@ class Confusion:
 
     def recall_under(self, shares: Mapping[ErrorType, float]) -> float:
         """Return the recall for a mix of error types, or NaN if a type has no verdicts."""
-        return sum(part * self.recall_of(kind).estimate for kind, part in shares.items() if part)
+        recalls = [(part, self.recall_of(kind).value) for kind, part in shares.items() if part]
+        return sum(math.nan if recall is None else part * recall for part, recall in recalls)
 
     @property
-    def false_positives(self) -> Interval:
+    def false_positives(self) -> Estimate:
         """The share of correct outputs that were rejected."""
         return self.recall_of(ErrorType.NONE)
 
-    def recall_of(self, kind: ErrorType) -> Interval:
+    def recall_of(self, kind: ErrorType) -> Estimate:
         """Return the share of outputs with this error type that were rejected."""
-        return wilson(*self._totals(kind))
+        return Proportion(*self._totals(kind)).estimate
 
     def named(self, kind: ErrorType) -> float:
         """Return the share of rejections for an error type that identified the type correctly."""

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import astuple, dataclass, field, replace
 from typing import Any, NamedTuple
 
 import msgspec
 
+from agentraft_ray._util.intervals import Estimate, Proportion
 from benchmarks.faults.formulas import (
     FAMILY_ALPHA,
     Prediction,
@@ -19,7 +20,7 @@ from benchmarks.faults.formulas import (
 )
 from benchmarks.faults.measure import Counts, comparison_of
 from benchmarks.faults.scenario import FaultConfig, Scenario
-from benchmarks.terminal import Interval, heading, paragraph, percent, share, table, wilson
+from benchmarks.terminal import heading, paragraph, percent, share, table
 
 __all__ = [
     "DEFAULT",
@@ -75,9 +76,9 @@ class Result:
     counts: Counts
     predictions: tuple[Prediction, ...]
 
-    def share(self, name: str) -> Interval:
+    def share(self, name: str) -> Estimate:
         """Return the share of trials with the outcome `name`, with its confidence interval."""
-        return wilson(self.counts[name], self.counts["trials"])
+        return Proportion(self.counts[name], self.counts["trials"]).estimate
 
     def predicted(self, name: str) -> float | None:
         """Return the predicted value of a quantity, or None if it has no formula."""
@@ -133,7 +134,7 @@ def _attempts(result: Result) -> str:
         mean_interval(result.counts, "generations"),
         result.predicted("generations"),
     )
-    text = f"attempts per run: {found.estimate:.2f} [{found.low:.2f}, {found.high:.2f}]" + (
+    text = f"attempts per run: {found.value:.2f} [{found.low:.2f}, {found.high:.2f}]" + (
         "" if predicted_mean is None else f", formula {predicted_mean:.2f}"
     )
     if not result.cell.scenario.fault.repeats:
@@ -147,7 +148,7 @@ def _attempts(result: Result) -> str:
 def _rollbacks(result: Result) -> str:
     found, predicted_mean = mean_interval(result.counts, "rollbacks"), result.predicted("rollbacks")
     return (
-        f"rollbacks per run: {found.estimate:.3f} [{found.low:.3f}, {found.high:.3f}], formula "
+        f"rollbacks per run: {found.value:.3f} [{found.low:.3f}, {found.high:.3f}], formula "
         f"{predicted_mean or 0:.3f}"
     )
 
@@ -333,14 +334,14 @@ class Check:
     agrees: bool | None
 
     @property
-    def measured(self) -> Interval:
+    def measured(self) -> Estimate:
         """The measured value, with its confidence interval."""
         return interval_of(self.prediction, self.result.counts)
 
     def __str__(self) -> str:
         found, likely = self.measured, "" if self.p_value is None else f", p = {self.p_value:.1e}"
         return (
-            f"{self.result.cell.label}: {self.prediction.name} measured {found.estimate:.6g} "
+            f"{self.result.cell.label}: {self.prediction.name} measured {found.value:.6g} "
             f"[{found.low:.6g}, {found.high:.6g}], predicted {self.prediction.value:.6g}{likely}"
         )
 
@@ -389,7 +390,7 @@ class Findings:
             {
                 "quantity": check.prediction.name,
                 "formula": check.prediction.value,
-                "measured": check.measured,
+                "measured": astuple(check.measured),
                 "p_value": check.p_value,
             }
             | {"agrees": check.agrees}
@@ -460,9 +461,9 @@ def report_text(report: Report, results: Sequence[Result]) -> str:
     rows: list[tuple[str, ...]] = []
     for result in results:
         right = result.share("baseline_success")
-        wrong = wilson(
+        wrong = Proportion(
             result.counts["trials"] - result.counts["baseline_success"], result.counts["trials"]
-        )
+        ).estimate
         rows += [(result.cell.label,), ("  without", share(right), share(wrong), "-")]
         rows.append(("  with", *(share(result.share(name)) for name in _SHARES)))
         if result.predictions:

@@ -17,12 +17,11 @@ from agentraft_ray.errors import AgentRaftError, InvalidConfig
 from agentraft_ray.verifier import FaithfulnessVerifier, GroundingVerifier, RulesVerifier
 from agentraft_ray.verifier.calibration._measurement import verifier_at
 from benchmarks.environments import ROOT, VLLM, python_of
-from benchmarks.intervals import grouped
 from benchmarks.results_file import write_results
 from benchmarks.terminal import heading, paragraph, table
 from benchmarks.verifiers.hosted import model_server, package_alone, verifier_of
 from benchmarks.verifiers.load import Load, load_of
-from benchmarks.verifiers.outputs import Row, is_tuning, load_rows, verify_rows
+from benchmarks.verifiers.outputs import Row, grouped, is_tuning, load_rows, verify_rows
 from benchmarks.verifiers.quality import (
     VerifierScores,
     judged,

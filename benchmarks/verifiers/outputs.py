@@ -7,10 +7,11 @@ import hashlib
 import random
 import re
 import time
-from collections.abc import Iterator, Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 
@@ -24,12 +25,15 @@ from benchmarks.terminal import progress_on
 __all__ = [
     "Row",
     "Verdict",
+    "grouped",
     "is_tuning",
     "load_rows",
     "rank_of",
     "spoil_calculation",
     "verify_rows",
 ]
+
+T = TypeVar("T")
 
 _NUMBER = r"\d+(?:,\d{3})*(?:\.\d+)?"
 _UNIT = r"(?: ?(?:%|thousand|million|billion))?"
@@ -182,3 +186,11 @@ async def _verify(verifier: Verifier, row: Row) -> Verdict:
         verdict.reasoning,
         spoiled_kind,
     )
+
+
+def grouped(pairs: Iterable[tuple[str, T]]) -> dict[str, list[T]]:
+    """Return the values of each key, sorted by key."""
+    groups = defaultdict(list)
+    for key, value in pairs:
+        groups[key].append(value)
+    return dict(sorted(groups.items()))

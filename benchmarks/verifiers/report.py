@@ -7,11 +7,12 @@ import statistics
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple, TypeVar
 
+from agentraft_ray._util.intervals import Estimate, bootstrap, clustered_rate
 from agentraft_ray.verifier import VerdictKind
 from agentraft_ray.verifier.calibration._conformal import MAX_SCORE, conformal_threshold
-from benchmarks.intervals import auroc, bootstrap, grouped, rate
-from benchmarks.terminal import Interval, heading, table
-from benchmarks.verifiers.outputs import Verdict, is_tuning
+from agentraft_ray.verifier.calibration._measurement import auroc
+from benchmarks.terminal import heading, table
+from benchmarks.verifiers.outputs import Verdict, grouped, is_tuning
 
 __all__ = ["Thresholds", "metrics", "tables", "thresholds_of"]
 
@@ -181,20 +182,20 @@ def _is_stopped(verdict: Verdict) -> bool:
 
 
 def _share(verdicts: Sequence[Verdict], is_hit: _Decision) -> str:
-    return _cell(rate((verdict.group, is_hit(verdict)) for verdict in verdicts).interval)
+    return _cell(clustered_rate((verdict.group, is_hit(verdict)) for verdict in verdicts))
 
 
-def _cell(interval: Interval) -> str:
+def _cell(interval: Estimate) -> str:
     return (
         "-"
-        if math.isnan(interval.estimate)
-        else f"{100 * interval.estimate:.1f} [{100 * interval.low:.0f},{100 * interval.high:.0f}]"
+        if interval.value is None
+        else f"{100 * interval.value:.1f} [{100 * interval.low:.0f},{100 * interval.high:.0f}]"
     )
 
 
 def _bootstrap(
     statistic: Callable[[Sequence[list[T]]], float], cases: Iterable[tuple[str, T]]
-) -> Interval:
+) -> Estimate:
     return bootstrap(statistic, list(grouped(cases).values()), _RESAMPLES)
 
 

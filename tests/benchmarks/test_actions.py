@@ -9,7 +9,6 @@ from typing import Any
 import pytest
 
 from benchmarks.__main__ import main
-from benchmarks.intervals import rate
 from benchmarks.terminal import WIDTH
 from tests.guard.chats import answer, tool_call, user
 
@@ -79,9 +78,3 @@ def test_invalid_data_is_reported_with_its_line(
     (tmp_path / "runs.jsonl").write_text('\n{"messages": []}')
     assert main(["actions", "--data", str(tmp_path)]) == 2
     assert "line 2" in capsys.readouterr().err
-
-
-def test_interval_widens_when_hits_are_clustered() -> None:
-    spread = rate((str(number), number < 50) for number in range(100)).interval
-    clustered = rate((str(number // 25), number < 50) for number in range(100)).interval
-    assert clustered.low < spread.low - 0.1 < spread.high + 0.1 < clustered.high

@@ -21,7 +21,6 @@ from benchmarks.faults.formulas import (
     step_distribution,
 )
 from benchmarks.faults.measure import measure
-from benchmarks.terminal import wilson
 
 NO_HELP = FaultConfig(p_fail=0.25, retry_improvement=1.0)
 
@@ -202,20 +201,6 @@ def test_prediction_off_by_a_third_is_detected() -> None:
 
 
 # --- intervals and tests ---
-
-
-def test_wilson_intervals_have_nominal_coverage() -> None:
-    for of, truth in ((20, 0.1), (200, 0.02), (1_000, 0.5)):
-        chances = scipy.stats.binom.pmf(range(of + 1), of, truth)
-        covered = sum(
-            chance
-            for hits, chance in enumerate(chances)
-            if wilson(hits, of).low <= truth <= wilson(hits, of).high
-        )
-        assert covered > 0.93
-    assert wilson(0, 1_000).low == 0.0
-    assert wilson(0, 1_000).high == pytest.approx(3.84 / 1_000, rel=0.01)
-    assert wilson(7, 7).high == 1.0
 
 
 def test_holm_corrects_for_multiple_comparisons() -> None:

@@ -62,7 +62,7 @@ def test_texts_are_distinct_and_correct_ones_are_grounded() -> None:
 async def test_confusion_matrix_counts_verdicts_by_error_type() -> None:
     found = await confusion_of(OracleVerifier(), 12, 7)
     assert found.recall_under(FaultConfig().error_dist) == 1.0
-    assert found.false_positives.estimate == 0.0
+    assert found.false_positives.value == 0.0
     for kind in CLASSES:
         assert found.verdicts[kind.value] == {kind.value: 12}
         assert found.named(kind) == 1.0
@@ -78,17 +78,17 @@ async def test_confusion_matrix_counts_verdicts_by_error_type() -> None:
 
 async def test_rules_catch_only_incomplete_and_malformed_outputs() -> None:
     found = await confusion_of(RulesVerifier(), 15, 7)
-    assert found.recall_of(ErrorType.INCOMPLETE).estimate > 0.5
-    assert {kind for kind in CLASSES if found.recall_of(kind).estimate > 0} == {
+    assert found.recall_of(ErrorType.INCOMPLETE).value > 0.5
+    assert {kind for kind in CLASSES if found.recall_of(kind).value > 0} == {
         ErrorType.INCOMPLETE,
         ErrorType.FORMAT,
     }
-    assert found.false_positives.estimate == 0.0
+    assert found.false_positives.value == 0.0
 
 
 async def test_verifier_fault_is_neither_pass_nor_rejection() -> None:
     found = await confusion_of(CallableVerifier(lambda request: None, "forgets"), 3, 7)
-    assert math.isnan(found.false_positives.estimate)
+    assert math.isnan(found.false_positives.value)
     assert math.isnan(found.recall_under(FaultConfig().error_dist))
     assert found.verdicts["NONE"] == {"fault": 3}
 

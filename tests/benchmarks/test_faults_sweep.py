@@ -9,12 +9,13 @@ from typing import Any
 
 import pytest
 
+from agentraft_ray._util.intervals import Estimate
 from benchmarks.__main__ import main
 from benchmarks.faults.formulas import predictions_of
 from benchmarks.faults.measure import local_counts, measure
 from benchmarks.faults.reports import DEFAULT, REPORTS, findings_of, report_text
 from benchmarks.faults.scenario import FaultConfig, Scenario
-from benchmarks.terminal import Interval, percent, share, table
+from benchmarks.terminal import percent, share, table
 from tests.lean_python import lean_python  # noqa: F401 - a fixture
 
 
@@ -80,7 +81,7 @@ def test_small_percentages_get_more_digits() -> None:
         ">99.9%",
         "-",
     ]
-    assert share(Interval(0.095, 0.0783, 0.115)) == "9.50% [7.83, 11.5]"
+    assert share(Estimate(0.095, 0.0783, 0.115)) == "9.50% [7.83, 11.5]"
 
 
 def test_wide_table_narrows_gaps_without_truncating() -> None:

@@ -7,13 +7,11 @@ import re
 import sys
 from dataclasses import replace
 from pathlib import Path
-from random import Random
 
 import pytest
 
 from agentraft_ray.errors import InvalidConfig, MissingExtra
 from agentraft_ray.evaluation import EvaluationReport
-from agentraft_ray.evaluation._intervals import clustered_change, clustered_rate
 from agentraft_ray.evaluation._trials import CleanRun, Evaluation
 from agentraft_ray.taxonomy import CostView
 from tests.evaluation.records import evaluation, trial
@@ -217,30 +215,3 @@ def test_detect_mode_reports_missed_faults() -> None:
     report = EvaluationReport(Evaluation(pipeline="p", mode="detect", trials=trials))
     assert report.silent_rate.value == 0.25
     assert "1 of 4 faults were missed" in str(report)
-
-
-@pytest.mark.parametrize(
-    ("hits", "size", "low", "high"),
-    [(0, 10, 0, 0.3085), (3, 20, 0.0321, 0.3789), (2, 1000, 0.00024, 0.0072)],
-)
-@pytest.mark.parametrize("copies", [1, 7])
-def test_interval_is_clopper_pearson_of_independent_tasks(
-    hits: int, size: int, low: float, high: float, copies: int
-) -> None:
-    rate = clustered_rate((str(task), task < hits) for task in range(size) for _ in range(copies))
-    assert (rate.low, rate.high) == pytest.approx((low, high), abs=5e-5)
-
-
-def test_confidence_intervals_cover_true_rate_when_tasks_differ() -> None:
-    random, rates, changes = Random(0), 0, 0
-    for _ in range(300):
-        tasks = [(str(task), random.betavariate(0.3, 2.7)) for task in range(20)]  # the mean is 0.1
-        trials = [(task, rate) for task, rate in tasks for _ in range(random.randint(2, 20))]
-        found = clustered_rate((task, random.random() < rate) for task, rate in trials)
-        change = clustered_change(
-            (task, (random.random() < rate) - (random.random() < 0.1)) for task, rate in trials
-        )
-        rates += found.low <= 0.1 <= found.high
-        changes += change.low <= 0 <= change.high
-    assert rates >= 0.95 * 300
-    assert changes >= 0.9 * 300

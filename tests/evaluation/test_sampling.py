@@ -9,7 +9,7 @@ from statistics import fmean
 
 import pytest
 
-from agentraft_ray.evaluation._intervals import Estimate, StratumCounts, stratified_rate
+from agentraft_ray._util.intervals import Estimate, StratumCounts, stratified_rate
 from agentraft_ray.evaluation._sampling import (
     MAX_LABELS,
     Judgment,

@@ -60,7 +60,7 @@ def test_encrypted_embedded_store_is_read_with_its_key(
     assert verifier_command(["replay", "--verifier", "short:rules", *arguments]) == 0
     printed = capsys.readouterr().out.splitlines()
     assert "    rules-l1: SCOPE_CREEP, the output has 7 characters, more than 5" in printed
-    assert "would have rejected 1/1 = 100.0% (20.7 to 100.0) of the committed outputs" in printed
+    assert "would have rejected 1/1 = 100.0% (2.5 to 100.0) of the committed outputs" in printed
     assert (
         "these logs contain no rejected outputs; `agentraft run --keep-rejected` keeps them"
         in printed

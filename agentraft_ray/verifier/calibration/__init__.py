@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from agentraft_ray._util.intervals import Proportion
 from agentraft_ray.verifier.calibration._calibration import Calibration, StepCalibration
 from agentraft_ray.verifier.calibration._cases import LabelledCase, read_cases
-from agentraft_ray.verifier.calibration._measurement import Proportion
 from agentraft_ray.verifier.calibration._verifier import CalibratedVerifier
 
 __all__ = [

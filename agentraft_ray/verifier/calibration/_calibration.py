@@ -15,6 +15,7 @@ from typing import Self
 import msgspec
 
 from agentraft_ray._util.display import price_text
+from agentraft_ray._util.intervals import Proportion
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.limits import FreshCalibration
 from agentraft_ray.taxonomy import FREE, Cost, VerdictKind, VerificationResult
@@ -26,7 +27,7 @@ from agentraft_ray.verifier.calibration._conformal import (
     min_examples,
     score_of,
 )
-from agentraft_ray.verifier.calibration._measurement import Proportion, verify_cases
+from agentraft_ray.verifier.calibration._measurement import verify_cases
 
 __all__ = ["Calibration", "StepCalibration"]
 

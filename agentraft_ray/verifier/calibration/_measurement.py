@@ -1,4 +1,4 @@
-"""Runs a verifier on labelled cases, and reports proportions with confidence intervals."""
+"""Runs a verifier on labelled cases, and measures how well its scores separate them."""
 
 from __future__ import annotations
 
@@ -7,73 +7,14 @@ import math
 import pkgutil
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.taxonomy import VerificationResult
 from agentraft_ray.verifier.base import Verifier, ask
 from agentraft_ray.verifier.calibration._cases import LabelledCase
 
-__all__ = ["Proportion", "auroc", "verifier_at", "verify_cases"]
-
-_Z = 1.959963984540054  # 95%, two-sided
-
-
-@dataclass(frozen=True, slots=True)
-class Proportion:
-    """A proportion with its 95% Wilson score interval.
-
-    See E. B. Wilson, JASA 22 (1927), 209-212.
-
-    Attributes:
-        count: The numerator.
-        of: The total number of cases.
-        groups: The number of independent groups. Cases in one group, such as several outputs for
-            the same request, are correlated, so the interval conservatively uses this number as its
-            sample size.
-
-    >>> Proportion(8, 10)
-    8/10 = 80.0% (49.0 to 94.3)
-    """
-
-    count: int
-    of: int
-    groups: int | None = None
-
-    @property
-    def rate(self) -> float | None:
-        """The proportion from 0 to 1, or None if there are no cases."""
-        return self.count / self.of if self.of else None
-
-    @property
-    def low(self) -> float:
-        """The lower bound of the 95% interval."""
-        return self._bounds()[0]
-
-    @property
-    def high(self) -> float:
-        """The upper bound of the 95% interval."""
-        return self._bounds()[1]
-
-    def _bounds(self) -> tuple[float, float]:
-        share, size = self.rate, min(self.of, self.groups or self.of)
-        if share is None:
-            return 0.0, 1.0
-        spread = _Z * math.sqrt(share * (1 - share) / size + (_Z / (2 * size)) ** 2)
-        middle, scale = share + _Z**2 / (2 * size), 1 + _Z**2 / size
-        # At 0% and 100% the bound is exact, and must not suffer from rounding errors.
-        low = 0.0 if self.count == 0 else max(0.0, (middle - spread) / scale)
-        return low, 1.0 if self.count == self.of else min(1.0, (middle + spread) / scale)
-
-    def __str__(self) -> str:
-        if self.rate is None:
-            return "no cases"
-        return (
-            f"{self.count}/{self.of} = {self.rate:.1%} ({100 * self.low:.1f} to "
-            f"{100 * self.high:.1f})"
-        )
-
-    __repr__ = __str__
+__all__ = ["auroc", "verifier_at", "verify_cases"]
 
 
 def auroc(right: Iterable[float], wrong: Sequence[float]) -> float:

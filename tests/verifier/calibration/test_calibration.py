@@ -1,4 +1,4 @@
-"""Tests for confidence intervals, conformal thresholds and calibrated verifiers."""
+"""Tests for conformal thresholds and calibrated verifiers."""
 
 from __future__ import annotations
 
@@ -82,40 +82,6 @@ def measure(
 
 def verify(verifier: Verifier, output: Any, step: str = "step") -> VerificationResult:
     return asyncio.run(verifier.verify(LabelledCase.of(output, step=step).request))
-
-
-# --- intervals ---
-
-
-@pytest.mark.parametrize(
-    ("count", "of", "low", "high"),  # scipy.stats.binomtest(...).proportion_ci(method="wilson")
-    [
-        (8, 10, 0.4901625, 0.9433178),
-        (0, 10, 0.0, 0.2775328),
-        (10, 10, 0.7224672, 1.0),
-        (1, 200, 0.0008832, 0.0277737),
-        (50, 100, 0.4038315, 0.5961685),
-    ],
-)
-def test_proportion_matches_wilson_interval(count: int, of: int, low: float, high: float) -> None:
-    found = Proportion(count, of)
-    assert (found.low, found.high) == pytest.approx((low, high), abs=1e-6)
-
-
-@given(st.integers(0, 400), st.integers(1, 400), st.none() | st.integers(1, 400))
-def test_interval_contains_rate_and_widens_with_fewer_groups(
-    count: int, of: int, groups: int | None
-) -> None:
-    count = min(count, of)
-    found, whole = Proportion(count, of, groups), Proportion(count, of)
-    assert found.rate is not None
-    assert 0.0 <= found.low <= found.rate <= found.high <= 1.0
-    assert found.high - found.low >= whole.high - whole.low - 1e-12
-
-
-def test_empty_proportion_has_full_interval() -> None:
-    nothing = Proportion(0, 0)
-    assert (nothing.rate, nothing.low, nothing.high, str(nothing)) == (None, 0.0, 1.0, "no cases")
 
 
 # --- the guarantee ---
@@ -516,7 +482,7 @@ def test_command_calibrates_from_reviewed_cases_of_one_pipeline(
     assert Calibration.load(tmp_path / "c.json").steps["step"].threshold == LOW[-2]
     output = capsys.readouterr().out
     assert "Left out 19 outputs" in output
-    assert "recall        1/2 = 50.0% (9.5 to 90.5)" in output
+    assert "recall        1/2 = 50.0% (1.3 to 98.7)" in output
     for arguments, message in [
         (["--max-false-alarm-rate", "0.01"], "Label 80 more"),
         (["--out", str(tmp_path / "missing" / "c.json")], "--out must be"),

@@ -1,4 +1,4 @@
-"""95 % confidence intervals for clustered and stratified samples.
+"""95 % confidence intervals for independent, clustered and stratified samples.
 
 The intervals of rates generalize the Clopper-Pearson interval, and equal it for independent
 observations. A bound is a quantile of a beta distribution that has the mean and variance of the
@@ -10,19 +10,13 @@ errors are so rare that the sample has none.
 from __future__ import annotations
 
 import math
+import random
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
-__all__ = [
-    "Estimate",
-    "StratumCounts",
-    "clustered_change",
-    "clustered_rate",
-    "percent",
-    "stratified_rate",
-]
+T = TypeVar("T")
 
 _TAIL = 0.025
 _MAX_TERMS = 10_000
@@ -30,10 +24,10 @@ _MAX_TERMS = 10_000
 
 @dataclass(frozen=True, slots=True)
 class Estimate:
-    """A rate, or a difference of rates, with its 95 % confidence interval.
+    """A statistic, such as a rate or a difference of rates, with its 95 % confidence interval.
 
     Attributes:
-        value: The estimate as a fraction, or None if there are too few observations.
+        value: The estimate, or None if there are too few observations. Rates are fractions.
         low: The lower bound.
         high: The upper bound.
     """
@@ -48,6 +42,66 @@ class Estimate:
             if self.value is None
             else f"{percent(self.value)} % ({percent(self.low)} to {percent(self.high)})"
         )
+
+
+@dataclass(frozen=True, slots=True)
+class Proportion:
+    """A proportion with its exact 95% confidence interval.
+
+    See C. J. Clopper and E. S. Pearson, Biometrika 26 (1934), 404-413.
+
+    Attributes:
+        count: The numerator.
+        of: The total number of cases.
+        groups: The number of independent groups. Cases in one group, such as several outputs for
+            the same request, are correlated, so the interval conservatively uses this number as its
+            sample size.
+
+    >>> Proportion(8, 10)
+    8/10 = 80.0% (44.4 to 97.5)
+    """
+
+    count: int
+    of: int
+    groups: int | None = None
+
+    @property
+    def rate(self) -> float | None:
+        """The proportion from 0 to 1, or None if there are no cases."""
+        return self.count / self.of if self.of else None
+
+    @property
+    def low(self) -> float:
+        """The lower bound of the 95% interval."""
+        return self.estimate.low
+
+    @property
+    def high(self) -> float:
+        """The upper bound of the 95% interval."""
+        return self.estimate.high
+
+    @property
+    def estimate(self) -> Estimate:
+        """The rate and both bounds."""
+        if self.rate is None:
+            return Estimate(None, 0.0, 1.0)
+        size = min(self.of, self.groups or self.of)
+        hits, misses = size * self.rate, size * (1 - self.rate)
+        return Estimate(
+            self.rate,
+            _beta_quantile(_TAIL, hits, misses + 1) if hits else 0.0,
+            _beta_quantile(1 - _TAIL, hits + 1, misses) if misses else 1.0,
+        )
+
+    def __str__(self) -> str:
+        if self.rate is None:
+            return "no cases"
+        return (
+            f"{self.count}/{self.of} = {self.rate:.1%} ({100 * self.low:.1f} to "
+            f"{100 * self.high:.1f})"
+        )
+
+    __repr__ = __str__
 
 
 def percent(rate: float) -> str:
@@ -94,9 +148,30 @@ def clustered_change(differences: Iterable[tuple[str, int]]) -> Estimate:
     squares = (
         2 + sum((hits - mean * count) ** 2 for hits, count in clusters) * len(clusters) / freedom
     )
-    t = math.sqrt(freedom * (1 / _beta_quantile(2 * _TAIL, freedom / 2, 0.5) - 1))
-    margin = t * math.sqrt(squares) / size
+    margin = critical_t(freedom) * math.sqrt(squares) / size
     return Estimate(mean, max(-1.0, mean - margin), min(1.0, mean + margin))
+
+
+def critical_t(freedom: int) -> float:
+    """Return the half-width of Student's t interval in standard errors, by degrees of freedom."""
+    return math.sqrt(freedom * (1 / _beta_quantile(2 * _TAIL, freedom / 2, 0.5) - 1))
+
+
+def bootstrap(
+    statistic: Callable[[Sequence[T]], float], clusters: Sequence[T], resamples: int
+) -> Estimate:
+    """Return a statistic from 0 to 1, such as F1, with its percentile bootstrap interval.
+
+    Resamples for which the statistic is NaN are skipped. For rates, use `clustered_rate`, because
+    this interval collapses to a point if the sample has no errors.
+    """
+    if not clusters or math.isnan(estimate := statistic(clusters)):
+        return Estimate(None, 0.0, 1.0)
+    generator = random.Random(0)  # noqa: S311 - not a secret
+    samples = (statistic(generator.choices(clusters, k=len(clusters))) for _ in range(resamples))
+    values = sorted(value for value in samples if not math.isnan(value))
+    tail = int(len(values) * _TAIL)
+    return Estimate(estimate, values[tail], values[-tail - 1])
 
 
 def _totals(observations: Iterable[tuple[str, int]]) -> list[tuple[int, int]]:
