@@ -67,7 +67,7 @@ from benchmarks.chaos.work import (
     inputs_of,
     read_all,
 )
-from benchmarks.terminal import paragraph
+from benchmarks.harness.terminal import paragraph
 
 __all__ = [
     "FAILURE_THRESHOLD",

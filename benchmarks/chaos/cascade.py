@@ -40,7 +40,7 @@ from agentraft_ray.actors.rpc.ray_calls import RayPeer
 from agentraft_ray.cluster import Cluster
 from agentraft_ray.errors import AgentRaftError
 from benchmarks.chaos.work import BEGAN, ENDED, Line, note, read_all
-from benchmarks.terminal import table
+from benchmarks.harness.terminal import table
 
 __all__ = [
     "COOLDOWN_S",

@@ -13,7 +13,7 @@ from pathlib import Path
 import msgspec
 
 from benchmarks.chaos import campaign, cascade, kill9
-from benchmarks.terminal import paragraph
+from benchmarks.harness.terminal import paragraph
 
 __all__ = ["main"]
 

@@ -13,7 +13,7 @@ from agentraft_ray.errors import AgentRaftError, InvalidConfig, VerifierUnavaila
 from benchmarks.faults.measure import Engine, local_counts, measure
 from benchmarks.faults.reports import DEFAULT, REPORTS, Report, findings_of, text_of
 from benchmarks.faults.scenario import MAX_TRIALS, check_count, key_of
-from benchmarks.terminal import progress_on
+from benchmarks.harness.terminal import progress_on
 
 __all__ = ["main"]
 

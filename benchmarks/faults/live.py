@@ -44,7 +44,7 @@ from benchmarks.faults.measure import (
 )
 from benchmarks.faults.reports import OUTCOMES, Cell, Report, Result, report_text
 from benchmarks.faults.scenario import Kind, Scenario, TrialModel, check_count, draw, key_of
-from benchmarks.terminal import (
+from benchmarks.harness.terminal import (
     WIDTH,
     heading,
     paragraph,

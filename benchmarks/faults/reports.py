@@ -20,7 +20,7 @@ from benchmarks.faults.formulas import (
 )
 from benchmarks.faults.measure import Counts, comparison_of
 from benchmarks.faults.scenario import FaultConfig, Scenario
-from benchmarks.terminal import heading, paragraph, percent, share, table
+from benchmarks.harness.terminal import heading, paragraph, percent, share, table
 
 __all__ = [
     "DEFAULT",

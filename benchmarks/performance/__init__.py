@@ -1,1 +1,1 @@
-"""The cost of a verified, durable step under realistic loads, in AgentRaft and other systems."""
+"""Benchmarks of CPU time, memory, latency and throughput."""

@@ -17,8 +17,8 @@ from agentraft_ray.errors import AgentRaftError, InvalidConfig
 from agentraft_ray.verifier import FaithfulnessVerifier, GroundingVerifier, RulesVerifier
 from agentraft_ray.verifier.calibration._measurement import verifier_at
 from benchmarks.environments import ROOT, VLLM, python_of
-from benchmarks.results_file import write_results
-from benchmarks.terminal import heading, paragraph, table
+from benchmarks.harness.results import write_results
+from benchmarks.harness.terminal import heading, paragraph, table
 from benchmarks.verifiers.hosted import model_server, package_alone, verifier_of
 from benchmarks.verifiers.load import Load, load_of
 from benchmarks.verifiers.outputs import Row, grouped, is_tuning, load_rows, verify_rows

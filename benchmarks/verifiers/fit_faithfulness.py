@@ -34,7 +34,7 @@ from agentraft_ray.verifier.faithfulness._lexical import (
     score_sentences,
     sentence_risk,
 )
-from benchmarks.terminal import table
+from benchmarks.harness.terminal import table
 
 __all__ = ["Output", "fit", "main", "output_of"]
 

@@ -20,7 +20,7 @@ from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.verifier import LabelledCase, VerdictKind
 from agentraft_ray.verifier.base import GIVEN, ask
 from agentraft_ray.verifier.calibration._conformal import MAX_SCORE, score_of
-from benchmarks.terminal import progress_on
+from benchmarks.harness.terminal import progress_on
 
 __all__ = [
     "Row",

@@ -16,7 +16,7 @@ from agentraft_ray import Step, Task, VerificationResult, Verifier, VerifyInput
 from agentraft_ray.verifier import Proportion
 from agentraft_ray.verifier.base import ask
 from agentraft_ray.verifier.calibration._measurement import auroc
-from benchmarks.terminal import table
+from benchmarks.harness.terminal import table
 from benchmarks.verifiers.outputs import rank_of
 
 __all__ = ["Pair", "VerifierScores", "judged", "table_of", "table_of_twins", "values", "words"]

@@ -11,7 +11,7 @@ from agentraft_ray._util.intervals import Estimate, bootstrap, clustered_rate
 from agentraft_ray.verifier import VerdictKind
 from agentraft_ray.verifier.calibration._conformal import MAX_SCORE, conformal_threshold
 from agentraft_ray.verifier.calibration._measurement import auroc
-from benchmarks.terminal import heading, table
+from benchmarks.harness.terminal import heading, table
 from benchmarks.verifiers.outputs import Verdict, grouped, is_tuning
 
 __all__ = ["Thresholds", "metrics", "tables", "thresholds_of"]

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from benchmarks.million.command import Game, play, shortfalls
-from benchmarks.million.work import Rates
+from benchmarks.faults.million.command import Game, play, shortfalls
+from benchmarks.faults.million.work import Rates
 
 pytestmark = pytest.mark.ray
 

@@ -1,0 +1,143 @@
+"""Interleaved measurements of several systems or versions, each in a probe process of its own.
+
+Other load on the machine affects neighbouring measurements alike, so their ratio is the reliable
+result. A probe always runs the benchmark code of this checkout; only the library differs.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import subprocess
+import sys
+import tempfile
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import NamedTuple, TypeVar
+
+import msgspec
+
+__all__ = ["Checkout", "Probe", "interleaved", "serve_measurements"]
+
+_ROOT = Path(__file__).resolve().parents[2]
+_PACKAGE = "agentraft_ray"
+_REPLY = "reply: "  # libraries print to standard output too
+_STOP_TIMEOUT_S = 60.0
+
+T = TypeVar("T")
+
+
+class Checkout(NamedTuple):
+    """A version of this repository: the directory that holds it, and its name in reports."""
+
+    path: Path
+    name: str
+
+    @classmethod
+    @contextmanager
+    def opened(cls, version: str | Path = _ROOT) -> Iterator[Checkout]:
+        """Open a checkout, or extract a commit of this repository into a temporary directory.
+
+        Raises:
+            FileNotFoundError: `version` is neither the root of a checkout nor a commit.
+        """
+        root = Path(version).resolve()
+        if (root / _PACKAGE / "__init__.py").is_file():
+            commit = _git(root, "describe", "--always", "--dirty").decode().strip()
+            yield cls(root, f"{root} ({commit or 'no commit'})")
+            return
+        archive = _git(_ROOT, "archive", "--end-of-options", str(version))
+        if not archive:
+            raise FileNotFoundError(
+                "--against must be the root of a checkout or a commit of this repository, got "
+                f"{str(version)!r}."
+            )
+        with tempfile.TemporaryDirectory(prefix="checkout-") as directory:
+            subprocess.run(  # noqa: S603
+                ["/usr/bin/env", "tar", "-x", "-C", directory], input=archive, check=True
+            )
+            yield cls(Path(directory), f"commit {version}")
+
+
+def _git(root: Path, *arguments: str) -> bytes:
+    """Return the output of a git command, or b"" if it fails."""
+    done = subprocess.run(  # noqa: S603
+        ["/usr/bin/env", "git", "-C", str(root), *arguments], capture_output=True, check=False
+    )
+    return b"" if done.returncode else done.stdout
+
+
+class Probe:
+    """A subprocess that takes measurements on request by calling `serve_measurements`.
+
+    Attributes:
+        description: The text that the process reported when it was ready.
+    """
+
+    def __init__(self, process: subprocess.Popen[str]) -> None:
+        self._process = process
+        self.description = self._reply(str)
+
+    @classmethod
+    @contextmanager
+    def started(cls, command: Sequence[str], checkout: Checkout) -> Iterator[Probe]:
+        """Run `command` with the library of `checkout`, and wait until it is ready."""
+        with tempfile.TemporaryDirectory(prefix="probe-") as directory:
+            Path(directory, _PACKAGE).symlink_to(checkout.path / _PACKAGE)
+            Path(directory, "benchmarks").symlink_to(_ROOT / "benchmarks")
+            environment = {**os.environ, "PYTHONPATH": directory}
+            with subprocess.Popen(  # noqa: S603 - our own arguments, no shell
+                command,
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                text=True,
+                env=environment,
+                cwd=directory,
+            ) as process:
+                try:
+                    yield cls(process)
+                finally:
+                    try:
+                        # The probe exits when its input ends.
+                        process.communicate(timeout=_STOP_TIMEOUT_S)
+                    except subprocess.TimeoutExpired:
+                        process.kill()
+
+    def measure(self, request: msgspec.Struct, result: type[T]) -> T:
+        """Request one measurement.
+
+        Raises:
+            RuntimeError: The process has exited.
+        """
+        print(msgspec.json.encode(request).decode(), file=self._process.stdin, flush=True)
+        return self._reply(result)
+
+    def _reply(self, result: type[T]) -> T:
+        for line in self._process.stdout or ():
+            if line.startswith(_REPLY):
+                return msgspec.json.decode(line.removeprefix(_REPLY), type=result)
+        raise RuntimeError(
+            f"A probe exited with status {self._process.wait()}. See its output above."
+        )
+
+
+def interleaved(
+    probes: Mapping[str, Probe], request: msgspec.Struct, result: type[T], repetitions: int
+) -> dict[str, list[T]]:
+    """Let the probes measure one after another, and reverse their order after each repetition."""
+    samples: dict[str, list[T]] = {name: [] for name in probes}
+    for repetition in range(repetitions):
+        for name in list(probes)[:: -1 if repetition % 2 else 1]:
+            samples[name].append(probes[name].measure(request, result))
+    return samples
+
+
+async def serve_measurements(
+    request: type[T], measure: Callable[[T], Awaitable[msgspec.Struct]], description: str = ""
+) -> None:
+    """Report that this process is ready, then answer each request on standard input."""
+    print(_REPLY + msgspec.json.encode(description).decode(), flush=True)
+    while line := await asyncio.to_thread(sys.stdin.readline):
+        sample = await measure(msgspec.json.decode(line, type=request))
+        print(_REPLY + msgspec.json.encode(sample).decode(), flush=True)

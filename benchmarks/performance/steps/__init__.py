@@ -1,0 +1,1 @@
+"""The cost of a verified, durable step under realistic loads, in AgentRaft and other systems."""

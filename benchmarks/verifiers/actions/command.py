@@ -1,0 +1,328 @@
+"""Replay recorded runs of real agents through verifiers and a guard."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import hashlib
+import statistics
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+
+from agentraft_ray._training.chats import BadLine, Chat, read_chats
+from agentraft_ray._util.intervals import clustered_rate
+from agentraft_ray.errors import AgentRaftError, InvalidConfig
+from benchmarks.harness.machine import describe_machine
+from benchmarks.harness.results import write_results
+from benchmarks.harness.terminal import heading, paragraph, progress_on, table
+from benchmarks.verifiers.actions.replay import Outcome, Write, replay
+from examples.airline_guard import guard as airline_guard
+
+__all__ = ["main"]
+
+_REQUIRED_KEYS: dict[str, type | tuple[type, ...]] = {
+    "id": (str, int),
+    "set": str,
+    "group": (str, int),
+    "success": bool,
+}
+_QUICK_RUNS = 10
+_MAX_CHECK_MS = 1.0
+
+_Cases = list[tuple[str, bool]]  # The group of each case, and whether the case was flagged.
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    """Run the benchmark.
+
+    Return 2 for invalid data, 1 if a replay fails, and otherwise 0, even if a target is missed.
+    """
+    options = _parser().parse_args(arguments)
+    try:
+        chats = list(_load(options.data, options.half, _QUICK_RUNS if options.quick else None))
+        machine = describe_machine(Path.cwd())
+        outcomes = asyncio.run(_replay_all(chats))
+    except (AgentRaftError, OSError) as error:
+        print(f"benchmarks: {error}", file=sys.stderr)
+        return 2 if isinstance(error, (InvalidConfig, OSError)) else 1
+    print(
+        paragraph(
+            f"{len(outcomes)} recorded runs; {machine.cores} cores ({machine.cpu}), load "
+            f"{machine.load:.1f} before the start"
+        )
+    )
+    print(
+        paragraph(
+            "Brackets are 95% intervals that account for runs of the same group. No agent reacted "
+            "to a block or a hint."
+        )
+    )
+    print("\n".join([*_verifier_tables(outcomes), *_guard_tables(outcomes), *_targets(outcomes)]))
+    if options.json:
+        write_results({"machine": machine, "runs": outcomes}, options.json)
+    return 0
+
+
+def _load(directory: Path, half: int | None, max_runs: int | None) -> Iterator[Chat]:
+    files = sorted(
+        file for pattern in ("*.jsonl", "*.jsonl.gz") for file in directory.glob(pattern)
+    )
+    if not files:
+        raise InvalidConfig(
+            f"--data must be a directory with *.jsonl or *.jsonl.gz files, got {directory}. See "
+            "benchmarks/README.md."
+        )
+    for file in files:
+        chats = [_checked(file, chat) for chat in read_chats(file)]
+        yield from [
+            chat
+            for chat in chats
+            if half in (None, hashlib.sha256(str(chat.record["group"]).encode()).digest()[1] % 2)
+        ][:max_runs]
+
+
+def _checked(file: Path, chat: Chat | BadLine) -> Chat:
+    if isinstance(chat, BadLine):
+        raise InvalidConfig(f"{file}, line {chat.line}: {chat.problem}")
+    if missing := [
+        key for key, kind in _REQUIRED_KEYS.items() if not isinstance(chat.record.get(key), kind)
+    ]:
+        raise InvalidConfig(
+            f"{file}, line {chat.line}: a run must have valid values for {', '.join(missing)}. "
+            "See benchmarks/README.md."
+        )
+    return chat
+
+
+async def _replay_all(chats: list[Chat]) -> list[Outcome]:
+    outcomes = []
+    with progress_on("runs") as progress:
+        for chat in chats:
+            outcomes.append(
+                await replay(chat, airline_guard if "airline" in chat.record["set"] else None)
+            )
+            progress(len(outcomes), len(chats))
+    return outcomes
+
+
+def _by_set(outcomes: list[Outcome]) -> Iterator[tuple[str, list[Outcome]]]:
+    names = sorted({outcome.set for outcome in outcomes})
+    yield from ((name, [outcome for outcome in outcomes if outcome.set == name]) for name in names)
+    if len(names) > 1:
+        yield "all", outcomes
+
+
+def _cell(cases: _Cases) -> str:
+    rate, flagged = clustered_rate(cases), sum(is_flagged for _, is_flagged in cases)
+    if rate.value is None:
+        return "-"
+    return (
+        f"{flagged}/{len(cases)} = {rate.value:.1%} [{100 * rate.low:.0f}, {100 * rate.high:.0f}]"
+    )
+
+
+def _flagged(outcomes: list[Outcome], check: str, *, success: bool, kind: str = "reject") -> _Cases:
+    return [
+        (run.group, run.verdicts[check] == kind)
+        for run in outcomes
+        if check in run.verdicts and run.success is success
+    ]
+
+
+def _caught(outcomes: list[Outcome]) -> _Cases:
+    return _flagged(
+        [run for run in outcomes if run.verdicts["grounding"] != "reject"],
+        "corrupted",
+        success=True,
+    )
+
+
+def _blocked(outcomes: list[Outcome], is_counted: Callable[[Write], bool]) -> _Cases:
+    return [
+        (run.group, bool(write.blocked_by))
+        for run in outcomes
+        for write in run.writes
+        if is_counted(write)
+    ]
+
+
+def _is_wrong(write: Write) -> bool:
+    return write.is_wrong or write.is_retracted
+
+
+def _verifier_tables(outcomes: list[Outcome]) -> Iterator[str]:
+    titles = {
+        "rules": "RulesVerifier (the default)",
+        "grounding": "GroundingVerifier",
+        "completion": "CompletionVerifier (not on chats)",
+    }
+    for check, title in titles.items():
+        sets = _by_set([run for run in outcomes if check in run.verdicts])
+        rows = [
+            [name, *(_cell(_flagged(runs, check, success=success)) for success in (False, True))]
+            for name, runs in sets
+        ]
+        yield from (
+            heading(title),
+            table(["set", "failed runs rejected", "good runs rejected"], rows),
+        )
+        if check == "grounding":
+            rows = [
+                [
+                    name,
+                    _cell(_flagged(runs, check, success=True, kind="abstain")),
+                    _cell(_caught(runs)),
+                ]
+                for name, runs in _by_set(outcomes)
+            ]
+            yield from (
+                "",
+                table(["set", "good runs abstained on", "corrupted reports rejected"], rows),
+            )
+
+
+def _guard_tables(outcomes: list[Outcome]) -> Iterator[str]:
+    guarded = [run for run in outcomes if "airline" in run.set]
+    writes = [write for run in guarded for write in run.writes]
+    if not writes:
+        return
+    labels: dict[str, Callable[[Write], bool]] = {
+        "corrected": _is_wrong,
+        "original": lambda write: write.is_wrong,
+    }
+    for label, is_wrong in labels.items():
+        yield heading(f"The example airline guard, {label} labels")
+        yield table(
+            ["set", "wrong writes blocked", "right writes blocked"],
+            [_write_row(*entry, is_wrong) for entry in _by_set(guarded)],
+        )
+        yield ""
+        yield table(
+            ["set", "failed runs flagged", "good runs flagged"],
+            [_run_row(*entry, is_wrong) for entry in _by_set(guarded)],
+        )
+    rules = sorted({rule for write in writes for rule in write.blocked_by})
+    counts = {
+        rule: [_is_wrong(write) for write in writes if rule in write.blocked_by] for rule in rules
+    }
+    yield heading("Blocked writes by rule, corrected labels")
+    yield table(
+        ["rule", "wrong", "right"],
+        [[rule, str(sum(found)), str(found.count(False))] for rule, found in counts.items()],
+    )
+    times = {
+        "the rules": [write.rules_ms for write in writes],
+        "CPU with trace and log append": [write.total_cpu_ms for write in writes],
+    }
+    yield heading("Milliseconds per guard check")
+    yield table(
+        ["", "median", "90%", "maximum"],
+        [[name, *_quantiles(samples)] for name, samples in times.items()],
+    )
+
+
+def _write_row(name: str, runs: list[Outcome], is_wrong: Callable[[Write], bool]) -> list[str]:
+    return [
+        name,
+        _cell(_blocked(runs, is_wrong)),
+        _cell(_blocked(runs, lambda write: not is_wrong(write))),
+    ]
+
+
+def _run_row(name: str, runs: list[Outcome], is_wrong: Callable[[Write], bool]) -> list[str]:
+    def is_good(run: Outcome) -> bool:
+        return run.success and not any(
+            write.is_retracted and is_wrong(write) for write in run.writes
+        )
+
+    cases = [
+        (is_good(run), (run.group, any(write.blocked_by for write in run.writes))) for run in runs
+    ]
+    return [
+        name,
+        *(_cell([case for good, case in cases if good is wanted]) for wanted in (False, True)),
+    ]
+
+
+def _quantiles(samples: list[float]) -> list[str]:
+    ordered = sorted(samples)
+    return [
+        f"{value:.2f}"
+        for value in (statistics.median(ordered), ordered[9 * len(ordered) // 10], ordered[-1])
+    ]
+
+
+def _targets(outcomes: list[Outcome]) -> Iterator[str]:
+    targets = [
+        ("grounding rejects good runs", _flagged(outcomes, "grounding", success=True), "<=", 0.12),
+        ("grounding rejects corrupted reports", _caught(outcomes), ">=", 0.9),
+        (
+            "completion rejects failed runs",
+            _flagged(outcomes, "completion", success=False),
+            ">=",
+            0.4,
+        ),
+        (
+            "completion rejects good runs",
+            _flagged(outcomes, "completion", success=True),
+            "<=",
+            0.04,
+        ),
+        ("the guard blocks wrong writes", _blocked(outcomes, _is_wrong), ">=", 0.45),
+        (
+            "the guard blocks right writes",
+            _blocked(outcomes, lambda write: not _is_wrong(write)),
+            "<=",
+            0.02,
+        ),
+    ]
+    rows = []
+    for name, found, relation, limit in targets:
+        if (share := clustered_rate(found).value) is not None:
+            is_met = share <= limit if relation == "<=" else share >= limit
+            rows.append(
+                [name, f"{share:.1%}", f"{relation} {limit:.0%}", "met" if is_met else "NOT MET"]
+            )
+    if times := [write.rules_ms for run in outcomes for write in run.writes]:
+        median = statistics.median(times)
+        rows.append(
+            [
+                "median guard check",
+                f"{median:.2f} ms",
+                f"< {_MAX_CHECK_MS:g} ms",
+                "met" if median < _MAX_CHECK_MS else "NOT MET",
+            ]
+        )
+    yield from (heading("Targets"), table(["", "measured", "target", ""], rows))
+
+
+def _parser() -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(
+        prog="python -m benchmarks actions",
+        description=(
+            "Replay recorded runs of real agents through verifiers and the example airline guard, "
+            "and count the failed and good runs that are flagged and the wrong and right writes "
+            "that are blocked. benchmarks/README.md describes the data."
+        ),
+    )
+    parser.add_argument(
+        "--data",
+        type=Path,
+        required=True,
+        metavar="DIR",
+        help="a directory of *.jsonl or *.jsonl.gz files",
+    )
+    parser.add_argument(
+        "--half",
+        type=int,
+        choices=(0, 1),
+        help="use only one half of the groups: tune on 0, and check on 1",
+    )
+    parser.add_argument(
+        "--quick", action="store_true", help=f"use only the first {_QUICK_RUNS} runs of each file"
+    )
+    parser.add_argument(
+        "--json", metavar="FILE", help="write the verdicts on every run to this file"
+    )
+    return parser
