@@ -136,7 +136,7 @@ peers-env: $(DEV) ## Install LangGraph, DBOS, Restate and Temporal (needs npm an
 	@test -d .venv-peers/temporal || $(CONDA) $(CURDIR)/.venv-peers/temporal temporalio-cli=1.7.0
 
 peers: peers-env ## Compare the cost of a step with those systems (needs Postgres)
-	@$(RUN) benchmarks performance --peers --load word document $(ARGS)
+	@$(RUN) benchmarks performance --peers --load word --load document $(ARGS)
 
 constraints: ## Update constraints.txt and the pinned requirements of the images
 	@PYTHON=$(PYTHON) .ci/update_constraints

@@ -10,7 +10,7 @@ import importlib
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from benchmarks.faults.measure import Aggregate, Comparison, evaluate
+    from benchmarks.faults.comparison import Aggregate, Comparison, evaluate
     from benchmarks.faults.scenario import FaultConfig, Outcome, Scenario
 
 __all__ = ["Aggregate", "Comparison", "FaultConfig", "Outcome", "Scenario", "evaluate"]
@@ -23,7 +23,7 @@ def __getattr__(name: str) -> Any:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return getattr(
         importlib.import_module(
-            f"benchmarks.faults.{'scenario' if name in _IN_SCENARIO else 'measure'}"
+            f"benchmarks.faults.{'scenario' if name in _IN_SCENARIO else 'comparison'}"
         ),
         name,
     )

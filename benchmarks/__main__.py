@@ -1,95 +1,151 @@
-"""The command line of the benchmarks. Only the selected benchmark is imported."""
+"""The command line of the benchmarks."""
 
 from __future__ import annotations
 
-import importlib
-import os
 import sys
 from collections.abc import Sequence
 
-from agentraft_ray._util.extras import require_extra
-from agentraft_ray.errors import MissingExtra
+import click
 
-PROGRAMS = {
-    "faults": "How much does AgentRaft help if models err? (default)",
-    "detection": "What does it cost to test a fault in a recorded run?",
-    "concurrency": "How many steps can be in progress at the same time?",
-    "commands": "How soon does an approval or a cancellation take effect?",
-    "million": "Does a run of a million dependent steps end without an error?",
-    "chaos": "Do the guarantees hold while processes are killed?",
-    "performance": "What does a step cost in AgentRaft and in other systems?",
-    "long-agent": "Does the cost of a turn stay constant as an agent runs longer?",
-    "history": "What do finished runs cost, and does the archive keep them?",
-    "idle": "How much CPU does an idle cluster use?",
-    "batch": "Does a batch run in constant memory, and as fast as Ray Data?",
-    "rate-limits": "Does a rate limit hold across workers, and is it used in full?",
-    "soak": "Does any process keep growing under a steady load?",
-    "verifiers": "How accurate and how fast are the verifiers?",
-    "actions": "Which failed runs and wrong writes of real agents are caught?",
-}
+from agentraft_ray.errors import AgentRaftError, InvalidConfig
+from benchmarks.harness.suite import Entry, Suite
 
-_EXTRAS = {
-    "faults": ("bench",),
-    "detection": ("cluster", "grounding"),
-    "chaos": ("cluster",),
-    "history": ("archive",),
-    "idle": ("bench", "cluster"),
-    "batch": ("cluster",),
-    "rate-limits": ("cluster", "openai"),
-    "soak": ("bench", "cluster"),
-    "verifiers": ("bench", "grounding"),
-    "actions": ("grounding",),
-}
+FAILED, USAGE_ERROR, INTERRUPTED = 1, 2, 130
 
-DEFAULT = "faults"
-USAGE_ERROR = 2
-INTERRUPTED = 130
-_USAGE = """\
-usage: python -m benchmarks [PROGRAM] [options]
-
-programs (each has --help, and --quick for a first look):
-{programs}
-
-examples:
-  python -m benchmarks --quick
-  python -m benchmarks --live --provider openai --model NAME
-  python -m benchmarks performance --against ../before
-  python -m benchmarks chaos --plan kill9"""
+_FAULTS = Suite(
+    "How much does AgentRaft help if models err?",
+    {
+        "sweep": Entry(
+            "faults.command:main", "How often does a wrong result ship in a simulation?", ("bench",)
+        ),
+        "detection": Entry(
+            "faults.detection.command:main",
+            "What does it cost to test a fault in a recorded run?",
+            ("cluster", "grounding"),
+        ),
+        "million": Entry(
+            "faults.million.command:main",
+            "Does a run of a million dependent steps end without an error?",
+            ("cluster",),
+        ),
+    },
+)
+_CHAOS = Suite(
+    "Does a cluster survive crashes and sustained load?",
+    {
+        "campaign": Entry(
+            "chaos.command:main", "Do the guarantees hold while processes are killed?", ("cluster",)
+        ),
+        "soak": Entry(
+            "chaos.soak.command:main",
+            "Does any process keep growing under a steady load?",
+            ("bench", "cluster"),
+        ),
+    },
+)
+_VERIFIERS = Suite(
+    "How accurate and how fast are the verifiers?",
+    {
+        "accuracy": Entry(
+            "verifiers.command:main", "Which wrong outputs are caught?", ("bench", "grounding")
+        ),
+        "actions": Entry(
+            "verifiers.actions.command:main",
+            "Which failed runs and wrong writes of real agents are caught?",
+            ("grounding",),
+        ),
+        "hosted": Entry(
+            "verifiers.speed:hosted",
+            "What does LLMVerifier add to a provider's SDK?",
+            ("bench", "grounding"),
+        ),
+        "served": Entry(
+            "verifiers.speed:served", "How fast is a model on vLLM?", ("bench", "grounding")
+        ),
+        "prepare": Entry(
+            "verifiers.prepare:main", "Convert RAGTruth, or select outputs for training."
+        ),
+        "fit-faithfulness": Entry(
+            "verifiers.fit_faithfulness:main",
+            "Fit the weights of FaithfulnessVerifier.",
+            ("bench", "grounding"),
+        ),
+    },
+)
+_HISTORY = Suite(
+    "What do finished runs cost, and does the archive keep them?",
+    {
+        "memory": Entry(
+            "performance.history.command:memory",
+            "Can more runs finish than fit in memory?",
+            ("archive",),
+        ),
+        "lists": Entry(
+            "performance.history.command:lists", "What do lists and totals cost?", ("archive",)
+        ),
+        "kills": Entry(
+            "performance.history.command:kills", "Does the archive survive crashes?", ("archive",)
+        ),
+    },
+)
+_PERFORMANCE = Suite(
+    "How much time and memory does AgentRaft need?",
+    {
+        "steps": Entry(
+            "performance.steps.command:main",
+            "What does a step cost in AgentRaft and in other systems?",
+        ),
+        "long-agent": Entry(
+            "performance.long_agent.command:main",
+            "Does the cost of a turn stay constant as an agent runs longer?",
+        ),
+        "history": _HISTORY,
+        "idle": Entry(
+            "performance.idle.command:main",
+            "How much CPU does an idle cluster use?",
+            ("bench", "cluster"),
+        ),
+        "batch": Entry(
+            "performance.batch.command:main",
+            "Does a batch run in constant memory, and as fast as Ray Data?",
+            ("cluster",),
+        ),
+        "rate-limits": Entry(
+            "performance.rate_limits.command:main",
+            "Does a rate limit hold across workers, and is it used in full?",
+            ("cluster", "openai"),
+        ),
+        "commands": Entry(
+            "performance.commands.command:main",
+            "How soon does an approval or a cancellation take effect?",
+        ),
+        "concurrency": Entry(
+            "performance.concurrency.command:main",
+            "How many steps can be in progress at the same time?",
+        ),
+    },
+)
+SUITES = Suite(
+    "Run a benchmark. Add --quick for a first look.",
+    {"faults": _FAULTS, "chaos": _CHAOS, "verifiers": _VERIFIERS, "performance": _PERFORMANCE},
+)
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the benchmark named by the first argument, and return its exit code.
-
-    If the first argument is an option, run the `DEFAULT` benchmark.
-    """
-    args = list(sys.argv[1:] if arguments is None else arguments)
-    if args and args[0] in {"-h", "--help"}:
-        print(_usage())
-        return 0
-    name, *rest = args if args and not args[0].startswith("-") else [DEFAULT, *args]
-    if name not in PROGRAMS:
-        print(f"benchmarks: unknown program {name!r}\n\n{_usage()}", file=sys.stderr)
-        return USAGE_ERROR
+    """Run the selected benchmark and return its exit code."""
     try:
-        require_extra(f"python -m benchmarks {name}", *_EXTRAS.get(name, ()))
-        return int(
-            importlib.import_module(f"benchmarks.{name.replace('-', '_')}.command").main(rest)
-        )
-    except MissingExtra as error:
-        print(f"benchmarks: {error}", file=sys.stderr)
-        return USAGE_ERROR
-    except KeyboardInterrupt:
-        print("\nbenchmarks: stopped", file=sys.stderr)
+        return int(SUITES.main(arguments, "python -m benchmarks", standalone_mode=False) or 0)
+    except click.ClickException as error:
+        error.show()
+        return error.exit_code
+    except click.Abort as error:
+        if isinstance(error.__cause__, EOFError):  # Click mistakes a truncated file for Ctrl-D.
+            raise error.__cause__ from None
+        print("benchmarks: stopped", file=sys.stderr)
         return INTERRUPTED
-    except BrokenPipeError:  # The reader closed the pipe, as `head` does.
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
-        return 1
-
-
-def _usage() -> str:
-    return _USAGE.format(
-        programs="\n".join(f"  {name:<13}{question}" for name, question in PROGRAMS.items())
-    )
+    except (AgentRaftError, OSError, RuntimeError) as error:
+        print(f"benchmarks: {error}", file=sys.stderr)
+        return USAGE_ERROR if isinstance(error, InvalidConfig) else FAILED
 
 
 if __name__ == "__main__":

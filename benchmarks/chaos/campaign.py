@@ -67,7 +67,7 @@ from benchmarks.chaos.work import (
     inputs_of,
     read_all,
 )
-from benchmarks.harness.terminal import paragraph
+from benchmarks.harness.terminal import paragraph, table
 
 __all__ = [
     "FAILURE_THRESHOLD",
@@ -657,16 +657,13 @@ def shortfalls(found: Findings) -> list[str]:
     return short
 
 
-def _row(kind: str, strikes: Sequence[Strike]) -> str:
+def _row(kind: str, strikes: Sequence[Strike]) -> list[str]:
     hits = [strike for strike in strikes if strike.affected]
     times = [strike.recovery_s for strike in hits if strike.recovery_s is not None]
     runs = sum(strike.affected for strike in hits) / len(hits) if hits else 0.0
-    spread = (
-        f"{percentile(times, 0.5):>8.2f} {percentile(times, 0.95):>8.2f} {max(times):>8.2f}"
-        if times
-        else f"{'-':>8} {'-':>8} {'-':>8}"
-    )
-    return f"  {kind:<14} {len(strikes):>8} {len(hits):>10} {runs:>10.1f} {spread}"
+    spread = (percentile(times, 0.5), percentile(times, 0.95), max(times)) if times else ()
+    cells = [f"{seconds:.2f}" for seconds in spread] or ["-"] * 3
+    return [kind, str(len(strikes)), str(len(hits)), f"{runs:.1f}", *cells]
 
 
 def lines(found: Findings) -> Iterator[str]:
@@ -676,14 +673,15 @@ def lines(found: Findings) -> Iterator[str]:
         f"faults: {len(found.strikes) + sum(found.troubles.values())}, of which {found.effective} "
         f"hit work in flight; seed {found.seed}"
     )
-    yield (
-        f"  {'kind':<14} {'faults':>8} {'effective':>10} {'runs hit':>10} {'p50 s':>8} "
-        f"{'p95 s':>8} {'max s':>8}"
-    )
-    for kind in sorted({strike.kind for strike in found.strikes}):
-        yield _row(kind, [strike for strike in found.strikes if strike.kind == kind])
-    for how, count in sorted(found.troubles.items()):
-        yield f"  {'step: ' + how:<20} {count:>2} {count:>10}"
+    rows = [
+        _row(kind, [strike for strike in found.strikes if strike.kind == kind])
+        for kind in sorted({strike.kind for strike in found.strikes})
+    ]
+    rows += [
+        [f"step: {how}", str(count), str(count)] for how, count in sorted(found.troubles.items())
+    ]
+    headers = ("kind", "faults", "effective", "runs hit", "p50 s", "p95 s", "max s")
+    yield from table(headers, rows).splitlines()
     for kinds, description in ((KILLED, "a killed process"), (STALLED, "the end of a stall")):
         times = _recoveries(found, kinds)
         if times:
@@ -700,5 +698,4 @@ def lines(found: Findings) -> Iterator[str]:
     for kind, texts in audited.violations.items():
         yield f"  {kind:<20} {len(texts)}"
         yield from (f"    {text}" for text in texts[:_MAX_LISTED])
-    short = shortfalls(found)
-    yield "PASSED" if not short else paragraph("NOT PASSED: " + "; ".join(short), "  ")
+    yield "NOT PASSED" if shortfalls(found) else "PASSED"

@@ -2,133 +2,80 @@
 
 from __future__ import annotations
 
-import argparse
 import asyncio
-import shutil
-import sys
-import tempfile
-from collections.abc import Sequence
 from pathlib import Path
 
+import click
 import msgspec
 
 from benchmarks.chaos import campaign, cascade, kill9
-from benchmarks.harness.terminal import paragraph
-
-__all__ = ["main"]
+from benchmarks.harness import options
+from benchmarks.harness.benchmark import benchmark, is_quick
+from benchmarks.harness.results import Results, keep_data_on_failure
 
 _FAULTS, _RUNS, _KILLS, _CASCADE_RUNS = 1_000, 2_000, 100, 1_000
 _QUICK_FAULTS, _QUICK_RUNS, _QUICK_KILLS, _QUICK_CASCADE_RUNS = 30, 150, 9, 100
 _BROKEN_S, _QUICK_BROKEN_S = 12.0, 5.0
 
 
-def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the selected chaos plan. Return 0 if all requirements hold, otherwise 1."""
-    options = _parser().parse_args(arguments)
-    directory = Path(tempfile.mkdtemp(prefix="chaos-", dir=options.directory))
-    found, lines, short = _run_plan(options, directory)
-    print("\n".join(lines), flush=True)
-    if options.json:
-        Path(options.json).write_bytes(msgspec.json.format(msgspec.json.encode(found)) + b"\n")
-    if short:
-        print(f"the data was kept for inspection in {directory}", file=sys.stderr)
-        return 1
-    shutil.rmtree(directory)
-    return 0
+@benchmark(quick={})
+@click.option("--plan", type=click.Choice(["cluster", "kill9", "cascade"]), default="cluster")
+@click.option(
+    "--faults",
+    type=options.COUNT,
+    show_default=f"{_FAULTS:,}; {_KILLS} for kill9",
+    help="Faults that must hit work in flight.",
+)
+@click.option(
+    "--runs",
+    type=options.COUNT,
+    show_default=f"{_RUNS:,}; {_CASCADE_RUNS:,} for cascade",
+    help="Minimum number of runs.",
+)
+@click.option(
+    "--verifiers", type=click.IntRange(1, 2), default=1, help="Verifier actors in the cluster plan."
+)
+@options.seed(default=1)
+@options.directory()
+def main(
+    plan: str, faults: int | None, runs: int | None, verifiers: int, seed: int, directory: Path
+) -> Results:
+    """Inject faults into live runs, then audit the logs against a tally of executions.
 
+    No run may be lost, no commit may be lost, duplicated or unverified, and no committed step may
+    run again.
 
-def _run_plan(
-    options: argparse.Namespace, directory: Path
-) -> tuple[msgspec.Struct, list[str], list[str]]:
-    """Run the selected plan, and return its findings, report lines and failed requirements."""
+    The plan cluster kills every kind of process, wakes a coordinator after it was replaced, stalls
+    the store, and has steps that die, hang, return 10 MB or raise unpicklable errors. The plan
+    kill9 kills one process and its embedded server. The plan cascade breaks one step in many runs.
 
-    def log(text: str) -> None:
-        print(text, flush=True)
+    A quick run takes 3 minutes for cluster, and 30 seconds for the other plans.
+    """
+    quick, log = is_quick(), click.echo
 
-    quick = options.quick
-    if options.plan == "cascade":
-        runs = options.runs or (_QUICK_CASCADE_RUNS if quick else _CASCADE_RUNS)
-        played = cascade.play(
-            directory, runs=runs, broken_s=_QUICK_BROKEN_S if quick else _BROKEN_S, log=log
-        )
-        short = cascade.shortfalls(played)
-        return (
-            played,
-            [
-                *cascade.lines(played),
-                *(paragraph(f"FAILED: {item}", "  ") for item in short),
-            ],
-            short,
-        )
-    if options.plan == "kill9":
-        kills = options.faults or (_QUICK_KILLS if quick else _KILLS)
-        found = asyncio.run(kill9.run_kills(directory, kills=kills, seed=options.seed, log=log))
-    else:
-        count, runs = (
-            options.faults or (_QUICK_FAULTS if quick else _FAULTS),
-            options.runs or (_QUICK_RUNS if quick else _RUNS),
-        )
-        found = campaign.run_campaign(
-            directory,
-            count=count,
-            runs=runs,
-            seed=options.seed,
-            verifiers=options.verifiers,
-            log=log,
-        )
-    return found, list(campaign.lines(found)), campaign.shortfalls(found)
+    def run(data: Path) -> Results:
+        if plan == "cascade":
+            played = cascade.play(
+                data,
+                runs=runs or (_QUICK_CASCADE_RUNS if quick else _CASCADE_RUNS),
+                broken_s=_QUICK_BROKEN_S if quick else _BROKEN_S,
+                log=log,
+            )
+            log("\n".join(cascade.lines(played)))
+            return Results(msgspec.structs.asdict(played), cascade.shortfalls(played))
+        if plan == "kill9":
+            kills = faults or (_QUICK_KILLS if quick else _KILLS)
+            found = asyncio.run(kill9.run_kills(data, kills=kills, seed=seed, log=log))
+        else:
+            found = campaign.run_campaign(
+                data,
+                count=faults or (_QUICK_FAULTS if quick else _FAULTS),
+                runs=runs or (_QUICK_RUNS if quick else _RUNS),
+                seed=seed,
+                verifiers=verifiers,
+                log=log,
+            )
+        log("\n".join(campaign.lines(found)))
+        return Results(msgspec.structs.asdict(found), campaign.shortfalls(found))
 
-
-def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(
-        prog="python -m benchmarks chaos",
-        description=(
-            "Inject faults while runs are in progress, then audit the logs against an independent "
-            "tally of executions. No run may be lost, no commit may be lost, duplicated or "
-            "unverified, and no committed step may run again. Plans: cluster (SIGKILL of every "
-            "kind of process, a coordinator that wakes up after it was replaced, a stalled store, "
-            "and steps that die, hang, return 10 MB or raise unpicklable errors), kill9 (one "
-            "process and its embedded server), cascade (one step breaks in many runs)."
-        ),
-    )
-    parser.add_argument(
-        "--plan",
-        choices=("cluster", "kill9", "cascade"),
-        default="cluster",
-        help="(default cluster)",
-    )
-    parser.add_argument(
-        "--faults",
-        type=int,
-        help=(
-            f"number of faults that must hit in-flight work (default {_FAULTS:,}; {_KILLS} for "
-            "kill9)"
-        ),
-    )
-    parser.add_argument(
-        "--runs",
-        type=int,
-        help=f"minimum number of runs (default {_RUNS:,}; {_CASCADE_RUNS:,} for cascade)",
-    )
-    parser.add_argument(
-        "--verifiers",
-        type=int,
-        choices=(1, 2),
-        default=1,
-        help="number of verifier actors in the cluster plan (default 1)",
-    )
-    parser.add_argument(
-        "--seed", type=int, default=1, help="random seed for the faults (default 1)"
-    )
-    parser.add_argument(
-        "--quick",
-        action="store_true",
-        help="run a short campaign: 3 minutes for cluster, 30 seconds for other plans",
-    )
-    parser.add_argument(
-        "--directory",
-        default=None,
-        help="parent of the data directory (default: the system's temporary directory)",
-    )
-    parser.add_argument("--json", metavar="FILE", help="write the findings to FILE")
-    return parser
+    return keep_data_on_failure(run, directory)

@@ -6,9 +6,8 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import astuple, dataclass, field, replace
 from typing import Any, NamedTuple
 
-import msgspec
-
 from agentraft_ray._util.intervals import Estimate, Proportion
+from benchmarks.faults.comparison import comparison_of
 from benchmarks.faults.formulas import (
     FAMILY_ALPHA,
     Prediction,
@@ -18,7 +17,7 @@ from benchmarks.faults.formulas import (
     p_value,
     predictions_of,
 )
-from benchmarks.faults.measure import Counts, comparison_of
+from benchmarks.faults.measure import Counts
 from benchmarks.faults.scenario import FaultConfig, Scenario
 from benchmarks.harness.terminal import heading, paragraph, percent, share, table
 
@@ -48,7 +47,7 @@ OUTCOMES = (
 
 _SHARES = ("success", "silent_corruption", "caught_failure")
 _HEADERS = ("", "right", "wrong", "stopped")
-_WIDTHS = (10, 20, 20, 20)
+_COLUMN_WIDTH = 20
 _MAX_SHOWN = 20
 
 
@@ -364,9 +363,9 @@ class Findings:
             claim.holds is not False for claim in self.claims
         )
 
-    def to_json(self) -> bytes:
-        """Return the findings as JSON that is independent of the time and the machine."""
-        document = {
+    def document(self) -> dict[str, object]:
+        """Return the entries of the results file, which are independent of the machine."""
+        return {
             "program": "python -m benchmarks faults",
             "version": 2,
             "seed": self.seed,
@@ -383,7 +382,6 @@ class Findings:
             ],
             "claims": [claim._asdict() for claim in self.claims],
         }
-        return msgspec.json.format(msgspec.json.encode(document), indent=2) + b"\n"
 
     def _cell(self, result: Result) -> dict[str, Any]:
         compared = [
@@ -458,18 +456,18 @@ def text_of(findings: Findings) -> Iterator[str]:
 
 def report_text(report: Report, results: Sequence[Result]) -> str:
     """Format a report as a table of baseline, protected and predicted results for each cell."""
-    rows: list[tuple[str, ...]] = []
+    tables = []
     for result in results:
         right = result.share("baseline_success")
         wrong = Proportion(
             result.counts["trials"] - result.counts["baseline_success"], result.counts["trials"]
         ).estimate
-        rows += [(result.cell.label,), ("  without", share(right), share(wrong), "-")]
+        rows: list[tuple[str, ...]] = [("  without", share(right), share(wrong), "-")]
         rows.append(("  with", *(share(result.share(name)) for name in _SHARES)))
         if result.predictions:
             rows.append(
                 ("  formula", *(percent(result.predicted(name) or 0.0) for name in _SHARES))
             )
-        note = report.note(result)
-        rows += [(f"  {note}",)] if note else []
-    return f"{heading(report.title, report.what)}\n{table(_HEADERS, rows, _WIDTHS)}"
+        text = table(_HEADERS, rows, min_width=_COLUMN_WIDTH)
+        tables.append(f"{result.cell.label}\n{text}\n  {report.note(result)}".rstrip())
+    return f"{heading(report.title, report.what)}\n" + "\n\n".join(tables)

@@ -6,6 +6,7 @@ import os
 import platform
 import statistics
 import subprocess
+import tempfile
 import time
 from pathlib import Path
 
@@ -25,6 +26,12 @@ class Machine(msgspec.Struct, frozen=True):
     python: str
     disk: str
     fsync_us: float
+
+    def __str__(self) -> str:
+        return (
+            f"{self.cores} cores ({self.cpu}), load {self.load:.1f} before the start, "
+            f"{self.fsync_us:,.0f} us per write and fdatasync"
+        )
 
 
 def describe_machine(directory: Path) -> Machine:
@@ -61,16 +68,11 @@ def fsync_us(directory: Path) -> float:
 
     This is a lower bound for the latency of a single durable step.
     """
-    path = directory / "fsync.probe"
-    fd = os.open(path, os.O_CREAT | os.O_WRONLY | os.O_APPEND, 0o600)
-    try:
+    with tempfile.TemporaryFile(dir=directory, buffering=0) as file:
         taken = []
         for _ in range(_SYNCS):
             started = time.perf_counter()
-            os.write(fd, b"x" * 300)
-            os.fdatasync(fd)
+            file.write(b"x" * 300)
+            os.fdatasync(file)
             taken.append(time.perf_counter() - started)
         return statistics.median(taken) * 1e6
-    finally:
-        os.close(fd)
-        path.unlink()

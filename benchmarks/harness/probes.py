@@ -1,24 +1,25 @@
 """Interleaved measurements of several systems or versions, each in a probe process of its own.
 
-Other load on the machine affects neighbouring measurements alike, so their ratio is the reliable
-result. A probe always runs the benchmark code of this checkout; only the library differs.
+A probe always runs the benchmark code of this checkout; only the library differs.
 """
 
 from __future__ import annotations
 
 import asyncio
+import multiprocessing
 import os
 import subprocess
 import sys
 import tempfile
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from concurrent.futures import ProcessPoolExecutor
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
 import msgspec
 
-__all__ = ["Checkout", "Probe", "interleaved", "serve_measurements"]
+from benchmarks.harness.rounds import in_rounds
 
 _ROOT = Path(__file__).resolve().parents[2]
 _PACKAGE = "agentraft_ray"
@@ -122,14 +123,50 @@ class Probe:
         )
 
 
+class ProbeProgram(NamedTuple):
+    """A module that calls `serve_measurements`.
+
+    Attributes:
+        version: The checkout or commit whose library the module imports, or None for this checkout.
+    """
+
+    module: str
+    arguments: Sequence[str] = ()
+    version: str | None = None
+    python: str = sys.executable
+
+
+@contextmanager
+def started_probes(programs: Mapping[str, ProbeProgram]) -> Iterator[dict[str, Probe]]:
+    """Start the programs one after another, and yield their probes by name."""
+    with ExitStack() as stack:
+        checkouts = {
+            version: stack.enter_context(Checkout.opened(version or _ROOT))
+            for version in {program.version for program in programs.values()}
+        }
+        probes = {}
+        for name, program in programs.items():
+            checkout = checkouts[program.version]
+            if len(checkouts) > 1:
+                print(f"{name} = {checkout.name}", flush=True)
+            command = [program.python, "-m", program.module, *program.arguments]
+            probes[name] = stack.enter_context(Probe.started(command, checkout))
+        yield probes
+
+
+def in_new_process(measure: Callable[..., T], *arguments: object) -> T:
+    """Take a single measurement in a new interpreter."""
+    with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
+        return pool.submit(measure, *arguments).result()
+
+
 def interleaved(
     probes: Mapping[str, Probe], request: msgspec.Struct, result: type[T], repetitions: int
 ) -> dict[str, list[T]]:
-    """Let the probes measure one after another, and reverse their order after each repetition."""
+    """Let the probes measure one after another, and return the samples of each probe."""
     samples: dict[str, list[T]] = {name: [] for name in probes}
-    for repetition in range(repetitions):
-        for name in list(probes)[:: -1 if repetition % 2 else 1]:
-            samples[name].append(probes[name].measure(request, result))
+    for name in in_rounds(probes, repetitions):
+        samples[name].append(probes[name].measure(request, result))
     return samples
 
 

@@ -2,16 +2,22 @@
 
 from __future__ import annotations
 
+import io
 import math
-import sys
 import textwrap
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 
+from rich.console import Console
+from rich.markup import escape
+from rich.progress import MofNCompleteColumn, Progress
+from rich.table import Table
+
 from agentraft_ray._util.intervals import Estimate
 
 WIDTH = 80
+_REDRAW_INTERVAL_S = 0.2
 _REPORT_INTERVAL_S = 10.0
 
 
@@ -34,28 +40,22 @@ def heading(title: str, description: str = "") -> str:
     )
 
 
-def table(headers: Sequence[str], rows: Iterable[Sequence[str]], widths: Sequence[int] = ()) -> str:
+def table(
+    headers: Sequence[str], rows: Iterable[Sequence[str]], *, min_width: int | None = None
+) -> str:
     """Format a table with the first column aligned left and the others aligned right.
 
-    A row with a single cell spans the whole line. `widths` are minimum widths. Cells are never
-    truncated, and a table that is too wide gets narrower gaps between its columns.
+    `min_width` applies to each column but the first. If the table is too wide, its cells wrap.
     """
-    rows = [tuple(row) for row in rows]
-    full = [tuple(headers), *(row for row in rows if len(row) > 1)]
-    wide = [
-        max([*widths[at : at + 1], *(len(row[at]) for row in full)]) for at in range(len(headers))
-    ]
-    gap = "  " if sum(wide) + 2 * (len(wide) - 1) <= WIDTH else " "
-
-    def line(row: Sequence[str]) -> str:
-        if len(row) == 1:
-            return row[0]
-        return gap.join(
-            cell.rjust(width) if at else cell.ljust(width)
-            for at, (cell, width) in enumerate(zip(row, wide, strict=True))
-        )
-
-    return "\n".join(line(row).rstrip() for row in [headers, *rows])
+    grid = Table(box=None, pad_edge=False, show_header=any(headers))
+    grid.add_column(headers[0], overflow="fold")
+    for header in headers[1:]:
+        grid.add_column(header, justify="right", overflow="fold", min_width=min_width)
+    for row in rows:
+        grid.add_row(*row)
+    text = io.StringIO()
+    Console(file=text, width=WIDTH, color_system=None, markup=False, emoji=False).print(grid)
+    return "\n".join(line.rstrip() for line in text.getvalue().splitlines())
 
 
 def percent(value: float) -> str:
@@ -90,21 +90,27 @@ def progress_on(description: str) -> Iterator[Callable[[int, int], None]]:
 
     On a terminal it updates one line in place. Otherwise it prints a line every ten seconds.
     """
-    is_terminal = sys.stderr.isatty()
-    started = reported_at = time.monotonic()
+    console, reported_at = Console(stderr=True), time.monotonic()
+    interval_s = _REDRAW_INTERVAL_S if console.is_terminal else _REPORT_INTERVAL_S
+    bar = Progress(
+        *Progress.get_default_columns(),
+        MofNCompleteColumn(),
+        console=console,
+        auto_refresh=False,  # A thread that redraws the bar would add to the measured CPU time.
+        transient=True,
+        redirect_stdout=False,
+        disable=not console.is_terminal,
+    )
+    task = bar.add_task(escape(description), total=None)
 
     def report(done: int, total: int) -> None:
         nonlocal reported_at
-        now = time.monotonic()
-        if now - reported_at < (0.2 if is_terminal else _REPORT_INTERVAL_S):
+        if time.monotonic() - reported_at < interval_s:
             return
-        reported_at = now
-        left_s = (total - done) * (now - started) / done if done else 0.0
-        line = f"{description}: {done:,} of {total:,}, {left_s:,.0f} s left"
-        sys.stderr.write(f"\r{line:<{WIDTH - 1}}" if is_terminal else f"{line}\n")
-        sys.stderr.flush()
+        reported_at = time.monotonic()
+        bar.update(task, completed=done, total=total, refresh=True)
+        if not console.is_terminal:
+            console.print(bar)
 
-    yield report
-    if is_terminal and reported_at > started:
-        sys.stderr.write(f"\r{'':<{WIDTH - 1}}\r")
-        sys.stderr.flush()
+    with bar:
+        yield report

@@ -1,26 +1,24 @@
-"""`python -m benchmarks verifiers`: measure the accuracy and speed of verifiers."""
+"""`python -m benchmarks verifiers`: measure the accuracy of verifiers."""
 
 from __future__ import annotations
 
-import argparse
 import asyncio
-import importlib.util
-import subprocess
 import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from fnmatch import fnmatchcase
 from pathlib import Path
 
+import click
+
 from agentraft_ray import Verifier
 from agentraft_ray._training.train import training_documents
-from agentraft_ray.errors import AgentRaftError, InvalidConfig
+from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.verifier import FaithfulnessVerifier, GroundingVerifier, RulesVerifier
 from agentraft_ray.verifier.calibration._measurement import verifier_at
-from benchmarks.environments import ROOT, VLLM, python_of
-from benchmarks.harness.results import write_results
-from benchmarks.harness.terminal import heading, paragraph, table
-from benchmarks.verifiers.hosted import model_server, package_alone, verifier_of
-from benchmarks.verifiers.load import Load, load_of
+from benchmarks.harness import options
+from benchmarks.harness.benchmark import benchmark, is_quick
+from benchmarks.harness.results import Results
+from benchmarks.harness.terminal import heading, paragraph
 from benchmarks.verifiers.outputs import Row, grouped, is_tuning, load_rows, verify_rows
 from benchmarks.verifiers.quality import (
     VerifierScores,
@@ -32,14 +30,9 @@ from benchmarks.verifiers.quality import (
 )
 from benchmarks.verifiers.report import tables
 
-__all__ = ["main", "text_of"]
-
-_PROVIDERS = ("openai", "anthropic", "bedrock", "gemini")
-_IN_FLIGHT = (1, 16, 256)
 # The numbers of pairs with a wrong value and with a wrong statement. No verifier was developed with
 # these pairs.
 _PAIRS, _QUICK_PAIRS = (40, 120), (4, 4)
-_QUICK_ROWS = 20
 _BUILT_IN: dict[str, Callable[[], Verifier]] = {
     "rules": RulesVerifier,
     "grounding": GroundingVerifier,
@@ -52,61 +45,67 @@ _LEGEND = (
     "come from the tuning part and are measured on the reporting part. Other figures use the "
     "part: {part}."
 )
-_FLOOR = "openai's package alone"
 
 
-def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the benchmark and return its exit code.
+@benchmark(quick={"max_rows": 20})
+@click.option("--data", type=options.FOLDER, help="Labelled outputs. See benchmarks/README.md.")
+@click.option(
+    "--part",
+    type=click.Choice(["report", "tune", "all"]),
+    default="report",
+    help="The documents to report.",
+)
+@click.option(
+    "--sets", multiple=True, default=["*"], metavar="GLOB", help="Use only these sets. Repeatable."
+)
+@click.option("--skip-sets", multiple=True, metavar="GLOB", help="Omit these sets. Repeatable.")
+@click.option("--max-rows", type=options.COUNT, help="Maximum rows of each part of each set.")
+@click.option(
+    "--only",
+    type=click.Choice([*_BUILT_IN, "none"]),
+    multiple=True,
+    default=list(_BUILT_IN),
+    help="A built-in verifier to measure. Repeatable.",
+)
+@click.option(
+    "--verifier",
+    "paths",
+    multiple=True,
+    metavar="MODULE:NAME",
+    help="Also measure this verifier. Repeatable.",
+)
+@click.option("--model", help="Also measure FaithfulnessVerifier with this model name or folder.")
+def main(
+    data: Path | None,
+    part: str,
+    sets: Sequence[str],
+    skip_sets: Sequence[str],
+    max_rows: int | None,
+    only: Sequence[str],
+    paths: Sequence[str],
+    model: str | None,
+) -> Results:
+    """Measure verifiers on real outputs with human labels (--data), or on invented pairs."""
+    verifiers = _verifiers(only, paths, model)
+    if data is None:
+        pairs = _QUICK_PAIRS if is_quick() else _PAIRS
+        return Results({"scores": _measure_pairs(verifiers, *pairs)})
+    rows = _selected_rows(data, part, sets, skip_sets, max_rows, model)
+    verdicts = {
+        name: asyncio.run(verify_rows(name, verifier, rows)) for name, verifier in verifiers.items()
+    }
+    print(paragraph(_LEGEND.format(part=part)))
+    for text in tables(verdicts, part):
+        print(text)
+    return Results({"verdicts": verdicts})
 
-    The code is 1 if a measurement fails, and 2 if the arguments are invalid or vLLM is missing.
-    """
-    args = list(sys.argv[2:] if arguments is None else arguments)
-    options = _parser().parse_args(args)
-    seconds = 0.5 if options.quick else options.seconds
-    results: Sequence[object]
-    try:
-        if options.served:
-            if importlib.util.find_spec("vllm") is None:
-                return _rerun_with_vllm(args)
-            from benchmarks.verifiers.served import served_loads  # noqa: PLC0415 - needs vLLM
 
-            results = loads = list(
-                _with_progress(served_loads(options.model, options.in_flight, seconds))
-            )
-            print(
-                text_of(
-                    "A self-hosted model, served by vLLM",
-                    "The bare engine receives all texts in one batch.",
-                    loads,
-                )
-            )
-        elif options.hosted:
-            results = loads = asyncio.run(_hosted(options.providers, options.in_flight, seconds))
-            description = (
-                "The fake model responds immediately, so all time is spent in the provider's SDK "
-                "and in the verifier."
-            )
-            print(text_of("Models behind a provider's API", description, loads))
-        elif options.data:
-            _labelled_outputs(options)
-            return 0
-        else:
-            results = _measure_pairs(
-                _verifiers(options), *(_QUICK_PAIRS if options.quick else _PAIRS)
-            )
-    except (AgentRaftError, RuntimeError, OSError) as error:
-        print(f"benchmarks: {error}", file=sys.stderr)
-        return 2 if isinstance(error, InvalidConfig) else 1
-    write_results(results, options.json)
-    return 0
-
-
-def _verifiers(options: argparse.Namespace) -> dict[str, Verifier]:
+def _verifiers(only: Sequence[str], paths: Sequence[str], model: str | None) -> dict[str, Verifier]:
     """Return the selected verifiers by column name."""
-    selected = {name: create() for name, create in _BUILT_IN.items() if name in options.only}
-    if options.model:
-        selected["with model"] = FaithfulnessVerifier(model=options.model)
-    for verifier in map(verifier_at, options.verifier):
+    selected = {name: create() for name, create in _BUILT_IN.items() if name in only}
+    if model:
+        selected["with model"] = FaithfulnessVerifier(model=model)
+    for verifier in map(verifier_at, paths):
         selected[
             verifier.name
             if verifier.name not in selected
@@ -117,32 +116,19 @@ def _verifiers(options: argparse.Namespace) -> dict[str, Verifier]:
     return selected
 
 
-def _labelled_outputs(options: argparse.Namespace) -> None:
-    rows = _selected_rows(options)
-    verdicts = {
-        name: asyncio.run(verify_rows(name, verifier, rows))
-        for name, verifier in _verifiers(options).items()
-    }
-    if options.json:
-        write_results(verdicts, options.json)
-    print(paragraph(_LEGEND.format(part=options.part)))
-    for text in tables(verdicts, options.part):
-        print(text)
-
-
-def _selected_rows(options: argparse.Namespace) -> list[Row]:
+def _selected_rows(
+    data: Path,
+    part: str,
+    sets: Sequence[str],
+    skip_sets: Sequence[str],
+    max_rows: int | None,
+    model: str | None,
+) -> list[Row]:
     def matches(row: Row, patterns: Sequence[str]) -> bool:
         return any(fnmatchcase(row.set, pattern) for pattern in patterns)
 
-    max_rows = _QUICK_ROWS if options.quick else options.max_rows
-    if max_rows is not None and max_rows < 1:
-        raise InvalidConfig(f"--max-rows must be at least 1, got {max_rows}.")
-    rows = [
-        row
-        for row in load_rows(options.data)
-        if matches(row, options.sets) and not matches(row, options.skip_sets)
-    ]
-    if seen := training_documents(Path(options.model)) if options.model else set():
+    rows = [row for row in load_rows(data) if matches(row, sets) and not matches(row, skip_sets)]
+    if seen := training_documents(Path(model)) if model else set():
         print(
             paragraph(
                 f"Leaving out {sum(row.group in seen for row in rows)} outputs of documents that "
@@ -153,11 +139,11 @@ def _selected_rows(options: argparse.Namespace) -> list[Row]:
     parts = grouped(
         (f"{row.set} {is_tuning(row.group)}", row)
         for row in rows
-        if options.part != "tune" or is_tuning(row.group)
+        if part != "tune" or is_tuning(row.group)
     )
     if not parts:
         raise InvalidConfig("--sets, --skip-sets and --part must leave at least one row, got none.")
-    return [row for part in parts.values() for row in part[:max_rows]]
+    return [row for some in parts.values() for row in some[:max_rows]]
 
 
 def _measure_pairs(
@@ -186,150 +172,3 @@ def _measure_pairs(
     )
     print(table_of_twins(found))
     return found
-
-
-async def _hosted(providers: Sequence[str], in_flight: Sequence[int], seconds: float) -> list[Load]:
-    loads = []
-    with model_server() as address:
-        async with package_alone(address) as verdict:
-            loads += [await load_of(_FLOOR, verdict, count, seconds) for count in in_flight]
-        for provider in providers:
-            verdict = verifier_of(provider, address)
-            loads += [
-                await load_of(f"{provider}, verified", verdict, count, seconds)
-                for count in in_flight
-            ]
-    return loads
-
-
-def _with_progress(loads: Iterable[Load]) -> Iterator[Load]:
-    for load in loads:
-        print(
-            f"{load.way}, {load.in_flight} in flight: {load.per_s:,.1f} verdicts/s",
-            file=sys.stderr,
-            flush=True,
-        )
-        yield load
-
-
-def text_of(title: str, description: str, loads: Sequence[Load]) -> str:
-    """Format throughput and latency measurements as a table."""
-    rows = []
-    for load in loads:
-        times = [f"{ms:,.{int(ms < 100)}f} ms" if ms else "-" for ms in (load.p50_ms, load.p99_ms)]
-        rows.append(
-            (
-                load.way,
-                f"{load.in_flight:,}",
-                f"{load.per_s:,.1f}",
-                *times,
-                f"{load.cpu_us:,.0f} us" if load.cpu_us else "-",
-            )
-        )
-    return (
-        f"{heading(title, description)}\n"
-        f"{table(('', 'in flight', 'verdicts/s', 'p50', 'p99', 'CPU'), rows)}"
-    )
-
-
-def _rerun_with_vllm(words: Sequence[str]) -> int:
-    """Run this benchmark again in the vLLM environment, and return its exit code."""
-    python = python_of(VLLM.path)
-    if not python.exists():
-        print(
-            "vLLM is not installed. Run `make vllm-env`, and this command will use that "
-            "environment.",
-            file=sys.stderr,
-        )
-        return 2
-    return subprocess.run(  # noqa: S603
-        [str(python), "-m", "benchmarks", "verifiers", *words], cwd=ROOT, check=False
-    ).returncode
-
-
-def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(
-        prog="python -m benchmarks verifiers",
-        description=(
-            "Measure verifiers on real outputs with human labels (--data), or by default on "
-            "invented pairs."
-        ),
-    )
-    parser.add_argument(
-        "--data", type=Path, metavar="DIR", help="labelled outputs; see benchmarks/README.md"
-    )
-    parser.add_argument(
-        "--part",
-        choices=("report", "tune", "all"),
-        default="report",
-        help="the documents to report (default: report)",
-    )
-    parser.add_argument(
-        "--sets", nargs="+", default=["*"], metavar="GLOB", help="use only these sets"
-    )
-    parser.add_argument(
-        "--skip-sets", nargs="+", default=[], metavar="GLOB", help="leave out these sets"
-    )
-    parser.add_argument(
-        "--max-rows", type=int, metavar="N", help="use at most N rows of each part of each set"
-    )
-    parser.add_argument(
-        "--only",
-        nargs="*",
-        choices=_BUILT_IN,
-        default=list(_BUILT_IN),
-        metavar="NAME",
-        help=f"run only some, or none, of {', '.join(_BUILT_IN)}",
-    )
-    parser.add_argument(
-        "--quick",
-        action="store_true",
-        help="use a few documents, and run each load for half a second",
-    )
-    parser.add_argument(
-        "--in-flight",
-        nargs="+",
-        type=int,
-        default=_IN_FLIGHT,
-        metavar="N",
-        help="numbers of concurrent verifications (default 1 16 256)",
-    )
-    parser.add_argument(
-        "--seconds", type=float, default=3.0, help="duration of each load (default 3)"
-    )
-    parser.add_argument(
-        "--providers",
-        nargs="+",
-        choices=_PROVIDERS,
-        default=_PROVIDERS,
-        metavar="NAME",
-        help=f"providers to measure: {', '.join(_PROVIDERS)}",
-    )
-    parser.add_argument(
-        "--verifier",
-        action="append",
-        default=[],
-        metavar="MODULE:NAME",
-        help="also measure this verifier",
-    )
-    parser.add_argument(
-        "--hosted",
-        action="store_true",
-        help="measure the overhead of `LLMVerifier` over a provider's SDK, against a local server",
-    )
-    parser.add_argument(
-        "--served",
-        action="store_true",
-        help="measure the speed of a self-hosted model; requires vLLM",
-    )
-    parser.add_argument(
-        "--model",
-        help=(
-            "add FaithfulnessVerifier with this model (a name or a folder); with --served, the "
-            "model to serve"
-        ),
-    )
-    parser.add_argument(
-        "--json", metavar="FILE", help="write the results to FILE; with --data, write every verdict"
-    )
-    return parser

@@ -1,7 +1,5 @@
 """Fit the weights of the first stage of `FaithfulnessVerifier`.
 
-    python -m benchmarks.verifiers.fit_faithfulness DIR
-
 The weights are printed as code for ``agentraft_ray/verifier/faithfulness/_lexical.py``.
 
 DIR holds labelled outputs in the format of ``python -m benchmarks verifiers --data``. The fit uses
@@ -12,7 +10,6 @@ bias, so that no weight learns which set an output is from.
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import gzip
 import hashlib
@@ -21,6 +18,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import click
 import numpy as np
 from scipy.optimize import minimize
 from scipy.special import expit
@@ -34,6 +32,7 @@ from agentraft_ray.verifier.faithfulness._lexical import (
     score_sentences,
     sentence_risk,
 )
+from benchmarks.harness import options
 from benchmarks.harness.terminal import table
 
 __all__ = ["Output", "fit", "main", "output_of"]
@@ -146,13 +145,11 @@ def _read(folder: Path) -> list[Output]:
     return [output_of(row) for row in rows if sentences(row["output"])]
 
 
-def main() -> None:
+@click.command(help=__doc__)
+@click.argument("data", type=options.FOLDER, metavar="DIR")
+def main(data: Path) -> None:
     """Fit the weights, and print them with the AUROC on held-out outputs."""
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
-    parser.add_argument("data", type=Path, metavar="DIR")
-    outputs = _read(parser.parse_args().data)
+    outputs = _read(data)
     fitting = [output for output in outputs if output.is_for_fitting]
     weights, bias = fit(fitting)
     fields = "".join(
@@ -173,7 +170,3 @@ def main() -> None:
             ]
         )
     print(table(("set", "unseen outputs", "AUROC", "fitted without the set"), rows))
-
-
-if __name__ == "__main__":
-    main()

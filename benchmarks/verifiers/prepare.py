@@ -1,17 +1,17 @@
-"""`python -m benchmarks.verifiers.prepare`: convert RAGTruth or select outputs for training."""
+"""`python -m benchmarks verifiers prepare`: convert RAGTruth or select outputs for training."""
 
 from __future__ import annotations
 
-import argparse
 import gzip
 import json
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from benchmarks.verifiers.outputs import is_tuning
+import click
 
-__all__ = ["main"]
+from benchmarks.harness import options
+from benchmarks.verifiers.outputs import is_tuning
 
 _OVERVIEW = (
     "Write an objective overview of the local business and its customers' reviews, in 100 - 200 "
@@ -19,31 +19,33 @@ _OVERVIEW = (
 )
 
 
-def main(arguments: Sequence[str] | None = None) -> None:
-    """Run the `ragtruth` or `tuning` command."""
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.verifiers.prepare")
-    commands = parser.add_subparsers(dest="command", required=True)
-    ragtruth = commands.add_parser(
-        "ragtruth", help="convert the folder `dataset` of github.com/ParticleMedia/RAGTruth"
-    )
-    ragtruth.add_argument("--split", choices=("test", "train"), default="test")
-    tuning = commands.add_parser(
-        "tuning", help="select the tuning part of the labelled outputs in a folder"
-    )
-    for command in (ragtruth, tuning):
-        command.add_argument("folder", type=Path)
-        command.add_argument("out", type=Path, help="the JSONL file to write")
-    options = parser.parse_args(arguments)
-    if options.command == "ragtruth":
-        rows = list(_ragtruth(options.folder, options.split))
-    else:
-        files = sorted(
-            file for pattern in ("*.jsonl", "*.jsonl.gz") for file in options.folder.glob(pattern)
-        )
-        rows = [row for file in files for row in _read(file) if is_tuning(row["group"])]
-    options.out.parent.mkdir(parents=True, exist_ok=True)
-    options.out.write_text("".join(f"{json.dumps(row)}\n" for row in rows), encoding="utf-8")
-    print(f"Wrote {len(rows)} outputs to {options.out}.")
+@click.group()
+def main() -> None:
+    """Convert RAGTruth, or select outputs for training."""
+
+
+@main.command()
+@click.argument("folder", type=options.FOLDER)
+@click.argument("out", type=Path)
+@click.option("--split", type=click.Choice(["test", "train"]), default="test")
+def ragtruth(folder: Path, out: Path, split: str) -> None:
+    """Convert the folder `dataset` of github.com/ParticleMedia/RAGTruth to the JSONL file OUT."""
+    _write(list(_ragtruth(folder, split)), out)
+
+
+@main.command()
+@click.argument("folder", type=options.FOLDER)
+@click.argument("out", type=Path)
+def tuning(folder: Path, out: Path) -> None:
+    """Write the tuning part of the labelled outputs in FOLDER to the JSONL file OUT."""
+    files = sorted(file for pattern in ("*.jsonl", "*.jsonl.gz") for file in folder.glob(pattern))
+    _write([row for file in files for row in _read(file) if is_tuning(row["group"])], out)
+
+
+def _write(rows: Sequence[dict[str, Any]], out: Path) -> None:
+    out.parent.mkdir(parents=True, exist_ok=True)
+    out.write_text("".join(f"{json.dumps(row)}\n" for row in rows), encoding="utf-8")
+    print(f"Wrote {len(rows)} outputs to {out}.")
 
 
 def _read(file: Path) -> list[dict[str, Any]]:
@@ -79,7 +81,3 @@ def _goal_and_sources(task: dict[str, Any]) -> tuple[str, dict[str, Any]]:
         # The first line has the word limit, which outputs repeat.
         return task["prompt"].partition("\n")[0], {"news": source}
     return _OVERVIEW, source
-
-
-if __name__ == "__main__":
-    main()

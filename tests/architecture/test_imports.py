@@ -22,10 +22,10 @@ ROOT = Path(__file__).resolve().parents[2]
 PACKAGE = ROOT / "agentraft_ray"
 
 
-def modules() -> dict[str, Path]:
+def modules(*programs: str) -> dict[str, Path]:
     """Return the file of each module, including those in the symlinked `actors` and `cluster`."""
     found = {}
-    for folder in (PACKAGE, PACKAGE / "actors", PACKAGE / "cluster"):
+    for folder in (PACKAGE, PACKAGE / "actors", PACKAGE / "cluster", *map(ROOT.joinpath, programs)):
         for file in folder.rglob("*.py"):
             parts = file.relative_to(ROOT).with_suffix("").parts
             found[".".join(parts[:-1] if parts[-1] == "__init__" else parts)] = file
@@ -41,7 +41,7 @@ def imports(file: Path) -> Iterator[tuple[str, str]]:
 
 
 def test_no_import_cycles() -> None:
-    files = modules()
+    files = modules("benchmarks", "examples")
     graph = {
         name: {
             full if (full := f"{module}.{item}") in files else module

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from benchmarks.faults.million.command import Game, play, shortfalls
+from benchmarks.faults.million.game import Game, play, shortfalls
 from benchmarks.faults.million.work import Rates
 
 pytestmark = pytest.mark.ray

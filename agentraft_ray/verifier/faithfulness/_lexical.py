@@ -82,7 +82,7 @@ class Features(NamedTuple):
     from_record: float = 0.0
 
 
-# Printed by `python -m benchmarks.verifiers.fit_faithfulness`.
+# Printed by `python -m benchmarks verifiers fit-faithfulness`.
 WEIGHTS = Features(
     new_words=1.05,
     new_pairs=2.26,

@@ -1,12 +1,10 @@
-"""`python -m benchmarks soak`: the memory of a default cluster under a steady mixed load."""
+"""The memory of a default cluster under a steady mixed load."""
 
 from __future__ import annotations
 
-import argparse
 import contextlib
 import os
 import statistics
-import sys
 import tempfile
 import time
 from collections import Counter
@@ -14,17 +12,18 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+import click
 import msgspec
 
 from agentraft_ray import RulesVerifier, wrap
 from agentraft_ray.checkpoint.embedded import EmbeddedServer
 from agentraft_ray.cluster import Cluster
 from benchmarks.chaos.soak.load import task
+from benchmarks.harness import options
+from benchmarks.harness.benchmark import benchmark
 from benchmarks.harness.processes import descendants, rss_bytes
-from benchmarks.harness.results import write_results
+from benchmarks.harness.results import Results
 from benchmarks.harness.terminal import table
-
-__all__ = ["Sample", "Trend", "main", "trends"]
 
 _MAX_RETENTION_S = 300  # the shortest retention with which the default archive is used
 _SAMPLES = 40
@@ -59,29 +58,43 @@ class Trend(NamedTuple):
     status: str
 
 
-def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the soak and return the exit code."""
-    options = _parser().parse_args(arguments)
-    seconds = 60.0 if options.quick else 60.0 * options.minutes
-    retention_s = options.retention_s or max(min(_MAX_RETENTION_S, int(seconds / 12)), 20)
+@benchmark(quick={"minutes": 1})
+@click.option("--minutes", type=options.POSITIVE, default=60, help="Duration.")
+@click.option(
+    "--runs-per-second",
+    type=options.POSITIVE,
+    default=20,
+    help="The load. Each run has four steps and a child.",
+)
+@click.option(
+    "--retention-s",
+    type=options.COUNT,
+    show_default="a twelfth of the duration, from 20 to 300",
+    help="Retention of finished runs. 300 enables the archive.",
+)
+def main(minutes: float, runs_per_second: float, retention_s: int | None) -> Results:
+    """Run a steady mixed load on a default local cluster, and report each process's growth.
+
+    A quick run is too short for caches to fill.
+    """
+    seconds = 60 * minutes
+    retention_s = retention_s or max(min(_MAX_RETENTION_S, int(seconds / 12)), 20)
     samples = []
-    try:
-        for sample in _soak(seconds, options.runs_per_second, retention_s):
-            samples.append(sample)
-            print(
-                f"{sample.seconds:6.0f} s {sample.runs:9,} runs "
-                f"{sum(sample.resident.values()) / _MIB:7.0f} MiB",
-                flush=True,
-            )
-    except RuntimeError as error:
-        print(f"benchmarks: {error}", file=sys.stderr)
-        return 1
+    for sample in _soak(seconds, runs_per_second, retention_s):
+        samples.append(sample)
+        print(
+            f"{sample.seconds:6.0f} s {sample.runs:9,} runs "
+            f"{sum(sample.resident.values()) / _MIB:7.0f} MiB",
+            flush=True,
+        )
     found = trends(samples)
     print(_report(found))
-    write_results(samples, options.json)
-    return int(
-        any(trend.status == "growing" for name, trend in found.items() if not name.startswith(_RAY))
-    )
+    shortfalls = [
+        f"{name} keeps growing"
+        for name, trend in found.items()
+        if trend.status == "growing" and not name.startswith(_RAY)
+    ]
+    return Results({"samples": samples}, shortfalls)
 
 
 def trends(samples: Sequence[Sample]) -> dict[str, Trend]:
@@ -174,36 +187,3 @@ def _report(found: dict[str, Trend]) -> str:
     return table(
         ("median MiB in quarter", "1", "2", "3", "4", "bytes per run, 3 to 4", "status"), rows
     )
-
-
-def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(
-        prog="python -m benchmarks soak",
-        description=(
-            "Run a steady mixed load on a default local cluster, and report how much each process "
-            "grows."
-        ),
-    )
-    parser.add_argument(
-        "--quick",
-        action="store_true",
-        help="run for one minute, which is too short for caches to fill",
-    )
-    parser.add_argument("--minutes", type=float, default=60.0, help="duration (default 60)")
-    parser.add_argument(
-        "--runs-per-second",
-        type=float,
-        default=20.0,
-        help="each run has four steps and a child (default 20)",
-    )
-    parser.add_argument(
-        "--retention-s",
-        type=int,
-        help="default: a twelfth of the duration, from 20 to 300; 300 enables the archive",
-    )
-    parser.add_argument(
-        "--json",
-        metavar="FILE",
-        help="write the samples to FILE instead of printing them on the last line",
-    )
-    return parser

@@ -1,24 +1,25 @@
-"""`python -m benchmarks detection`: CPU time per injected fault, compared with a full run."""
+"""CPU time per injected fault, compared with a full run."""
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import math
 import os
 import tempfile
-from collections.abc import Sequence
 from typing import NamedTuple
+
+import click
 
 from agentraft_ray import RulesVerifier, Verifier
 from agentraft_ray.cluster import Cluster
 from agentraft_ray.evaluation import evaluate
 from agentraft_ray.verifier import GroundingVerifier
 from benchmarks.faults.detection.pipeline import STEPS, pipeline, task_of
+from benchmarks.harness import options
+from benchmarks.harness.benchmark import benchmark
 from benchmarks.harness.processes import CpuMeter
+from benchmarks.harness.results import Results
 from benchmarks.harness.terminal import table
-
-__all__ = ["main"]
 
 _FAULTS = (
     "changed_number",
@@ -46,14 +47,19 @@ class Sample(NamedTuple):
         return 1_000 * self.cpu_s / self.units
 
 
-def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the benchmark and return the exit code.
-
-    The code is 1 if detection is less than ten times cheaper than a run, or if it calls a model.
-    """
-    options = _parser().parse_args(arguments)
-    faults, runs = (8_000, 100) if options.quick else (options.faults, options.runs)
-    verifier = GroundingVerifier() if options.verifier == "grounding" else RulesVerifier()
+@benchmark(quick={"faults": 8_000, "runs": 100})
+@click.option("--faults", type=options.COUNT, default=100_000, help="Minimum number of faults.")
+@click.option("--runs", type=options.COUNT, default=250, help="Number of recorded runs.")
+@click.option(
+    "--verifier",
+    "kind",
+    type=click.Choice(["rules", "grounding"]),
+    default="rules",
+    help="The pipeline's verifier.",
+)
+def main(faults: int, runs: int, kind: str) -> Results:
+    """Record ten-step runs on a local cluster, and test faults in them without running again."""
+    verifier = GroundingVerifier() if kind == "grounding" else RulesVerifier()
     with (
         tempfile.TemporaryDirectory(prefix="detection-", ignore_cleanup_errors=True) as directory,
         Cluster.launch(name="detection", directory=directory, log_to_driver=False) as cluster,
@@ -70,7 +76,16 @@ def main(arguments: Sequence[str] | None = None) -> int:
         f"A fault costs {ratio:.1f} times less than a run. {verifier.name} detected {detected:,} "
         f"faults. Model tokens: {tokens}."
     )
-    return 0 if ratio >= _TARGET and not tokens else 1
+    is_met = ratio >= _TARGET and not tokens
+    return Results(
+        {
+            "runs": rerun._asdict(),
+            "faults": detect._asdict(),
+            "detected": detected,
+            "tokens": tokens,
+        },
+        [] if is_met else [f"a fault must cost {_TARGET:g} times less than a run, and no tokens"],
+    )
 
 
 def _measure(
@@ -112,27 +127,3 @@ def _measure(
         detected,
         tokens,
     )
-
-
-def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(
-        prog="python -m benchmarks detection",
-        description=(
-            "Record ten-step runs on a local cluster, and test faults in them without running the "
-            "pipeline again."
-        ),
-    )
-    parser.add_argument("--quick", action="store_true", help="8,000 faults in 100 runs")
-    parser.add_argument(
-        "--faults", type=int, default=100_000, help="minimum number of faults (default 100,000)"
-    )
-    parser.add_argument(
-        "--runs", type=int, default=250, help="the number of recorded runs (default 250)"
-    )
-    parser.add_argument(
-        "--verifier",
-        choices=("rules", "grounding"),
-        default="rules",
-        help="the pipeline's verifier (default rules)",
-    )
-    return parser

@@ -1,16 +1,16 @@
-"""`python -m benchmarks batch`: peak memory, throughput and repeated calls of batch jobs."""
+"""The peak memory, throughput and repeated calls of batch jobs."""
 
 from __future__ import annotations
 
-import argparse
-import multiprocessing
-import os
 import statistics
-from collections.abc import Callable, Sequence
-from concurrent.futures import ProcessPoolExecutor
-from typing import TypeVar
+from collections.abc import Sequence
 
-from benchmarks.harness.results import write_results
+import click
+
+from benchmarks.harness import options
+from benchmarks.harness.benchmark import benchmark
+from benchmarks.harness.probes import in_new_process
+from benchmarks.harness.results import Results
 from benchmarks.harness.terminal import heading, table
 from benchmarks.performance.batch.trials import (
     OURS,
@@ -21,52 +21,55 @@ from benchmarks.performance.batch.trials import (
     measure_timings,
 )
 
-__all__ = ["main", "memory_report", "timing_report"]
-
-T = TypeVar("T")
-
 _MAX_GROWTH = 1.2
 _MIN_THROUGHPUT = 0.8
 _MIB = 1024 * 1024
 
 
-def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the benchmark. Return 1 if a target is missed."""
-    options = _parser().parse_args(arguments)
-    large, rows, repetitions = (
-        (5_000, 1_000, 1)
-        if options.quick
-        else (options.memory_rows, options.rows, options.repetitions)
-    )
-    print(
-        f"{len(os.sched_getaffinity(0))} cores, load {os.getloadavg()[0]:.1f}, "
-        f"{options.concurrency} rows in progress",
-        flush=True,
-    )
+@benchmark(quick={"memory_rows": 5_000, "rows": 1_000, "repetitions": 1})
+@click.option("--only", type=click.Choice(["memory", "throughput"]), help="Run only this part.")
+@click.option(
+    "--memory-rows",
+    type=click.IntRange(min=10),
+    default=200_000,
+    help="Rows of the large job. The small job has a tenth.",
+)
+@click.option(
+    "--through",
+    type=click.Choice(["run", "ray-data"]),
+    default="run",
+    help="Measure the memory of run() or of map_dataset().",
+)
+@click.option("--rows", type=options.COUNT, default=6_000, help="Rows of each timed job.")
+@click.option("--concurrency", type=options.COUNT, default=100, help="Rows in progress.")
+@options.repetitions(default=2)
+def main(
+    only: str | None, memory_rows: int, through: str, rows: int, concurrency: int, repetitions: int
+) -> Results:
+    """Measure batch jobs from Parquet to Parquet on a local cluster with default settings.
+
+    A quick run has too few rows to judge the targets.
+    """
+    print(f"{concurrency} rows in progress", flush=True)
     memory: list[Memory] = []
     timings: list[Timing] = []
-    targets = []
-    if options.only != "throughput":
+    shortfalls = []
+    if only != "throughput":
         memory = [
-            _in_new_process(measure_memory, size, options.concurrency, options.through)
-            for size in (large // 10, large)
+            in_new_process(measure_memory, size, concurrency, through)
+            for size in (memory_rows // 10, memory_rows)
         ]
-        targets.append(_show(*memory_report(*memory)))
-    if options.only != "memory":
-        timings = _in_new_process(measure_timings, rows, options.concurrency, repetitions)
-        targets.append(_show(*timing_report(timings)))
-    write_results({"memory": memory, "timings": timings}, options.json)
-    return int(not all(targets))
-
-
-def _in_new_process(measure: Callable[..., T], *arguments: object) -> T:
-    with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
-        return pool.submit(measure, *arguments).result()
-
-
-def _show(text: str, is_met: bool) -> bool:
-    print(text, flush=True)
-    return is_met
+        text, is_met = memory_report(*memory)
+        print(text, flush=True)
+        if not is_met:
+            shortfalls.append(f"peak memory grew more than {_MAX_GROWTH} times")
+    if only != "memory":
+        timings = in_new_process(measure_timings, rows, concurrency, repetitions)
+        text, is_met = timing_report(timings)
+        print(text)
+        if not is_met:
+            shortfalls.append(f"throughput is below {_MIN_THROUGHPUT} of Ray Data's")
+    return Results({"memory": memory, "timings": timings}, shortfalls)
 
 
 def memory_report(small: Memory, large: Memory) -> tuple[str, bool]:
@@ -116,45 +119,3 @@ def timing_report(timings: Sequence[Timing]) -> tuple[str, bool]:
     )
     text = "\n".join([heading(title), table(columns, rows)])
     return text, rates[OURS] >= _MIN_THROUGHPUT * rates[PLAIN]
-
-
-def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(
-        prog="python -m benchmarks batch",
-        description=(
-            "Measure batch jobs from Parquet to Parquet on a local cluster with default settings."
-        ),
-    )
-    parser.add_argument(
-        "--quick",
-        action="store_true",
-        help="use 5,000 and 1,000 rows; too few to judge the targets",
-    )
-    parser.add_argument("--only", choices=("memory", "throughput"), help="run one of the two parts")
-    parser.add_argument(
-        "--memory-rows",
-        type=int,
-        default=200_000,
-        help="rows of the large job; the small one has a tenth (default 200,000)",
-    )
-    parser.add_argument(
-        "--through",
-        choices=("run", "ray-data"),
-        default="run",
-        help="measure the memory of run() (default) or map_dataset()",
-    )
-    parser.add_argument(
-        "--rows", type=int, default=6_000, help="rows of each timed job (default 6,000)"
-    )
-    parser.add_argument(
-        "--concurrency", type=int, default=100, help="rows in progress (default 100)"
-    )
-    parser.add_argument(
-        "--repetitions", type=int, default=2, help="timed jobs of each system (default 2)"
-    )
-    parser.add_argument(
-        "--json",
-        metavar="FILE",
-        help="write the samples to FILE instead of printing them on the last line",
-    )
-    return parser

@@ -19,6 +19,7 @@ from agentraft_ray import RulesVerifier, wrap
 from agentraft_ray.actors.rpc import names, ray_calls
 from agentraft_ray.cluster import Cluster
 from agentraft_ray.cluster._ray_data import BLOCKS_PER_ACTOR, in_blocks
+from benchmarks.harness.rounds import in_rounds
 from benchmarks.performance.batch.work import STEP_S, STEPS, PlainStage
 
 __all__ = ["OURS", "PLAIN", "Memory", "Timing", "measure_memory", "measure_timings"]
@@ -148,9 +149,8 @@ def measure_timings(rows: int, concurrency: int, repetitions: int) -> list[Timin
         stages = {PLAIN: plain, OURS: ours}
         for number, (system, stage) in enumerate(stages.items()):
             _timed(system, stage, root / f"warm-{number}", concurrency, is_killed=False)
-        jobs = [
-            (system, is_killed) for is_killed in [False] * repetitions + [True] for system in stages
-        ]
+        jobs = [(system, False) for system in in_rounds(stages, repetitions)]
+        jobs += [(system, True) for system in stages]
         return [
             _timed(system, stages[system], root / f"job-{number}", rows, is_killed=kills)
             for number, (system, kills) in enumerate(jobs)

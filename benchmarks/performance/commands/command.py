@@ -1,4 +1,4 @@
-"""`python -m benchmarks commands`: the latency of approvals and cancellations under load.
+"""The latency of approvals and cancellations under load.
 
 Half of the runs are inside a slow step, and half wait for approval. The commands come from a
 separate `Client`, so they reach the owner of the runs only through the store. A command has taken
@@ -7,7 +7,6 @@ effect when the end of its run is in the log.
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import statistics
 import tempfile
@@ -15,6 +14,8 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
+
+import click
 
 from agentraft_ray import (
     Coordinator,
@@ -30,8 +31,10 @@ from agentraft_ray import (
 from agentraft_ray._util.extras import require_extra
 from agentraft_ray.checkpoint.base import RunMeta
 from agentraft_ray.client import Client
-
-__all__ = ["main", "measure"]
+from benchmarks.harness import options
+from benchmarks.harness.benchmark import benchmark
+from benchmarks.harness.results import Results
+from benchmarks.harness.terminal import table
 
 MAX_LATENCY_S = 1.0
 HOSTS = ("memory", "redis", "cluster")
@@ -54,7 +57,7 @@ pipeline = Pipeline([Step("work", work, needs_approval=True)], "commands")
 @asynccontextmanager
 async def _opened(host: str, directory: Path) -> AsyncIterator[tuple[Coordinator, Client]]:
     if host == "cluster":
-        require_extra("python -m benchmarks commands --hosts cluster", "cluster")
+        require_extra("python -m benchmarks performance commands --host cluster", "cluster")
         from agentraft_ray.cluster import Cluster  # noqa: PLC0415 - the other hosts do not need Ray
 
         async with await asyncio.to_thread(
@@ -129,34 +132,26 @@ async def measure(host: str, runs: int, samples: int) -> dict[str, list[float]]:
             }
 
 
-def main(arguments: Sequence[str] | None = None) -> int:
-    """Print the latencies. Return 1 if one exceeds `MAX_LATENCY_S`, otherwise 0."""
-    parser = argparse.ArgumentParser(prog="python -m benchmarks commands", description=__doc__)
-    parser.add_argument(
-        "--hosts",
-        metavar="HOST",
-        nargs="+",
-        choices=HOSTS,
-        default=list(HOSTS),
-        help="memory, redis or cluster: where the runs execute (default: all)",
-    )
-    parser.add_argument("--runs", type=int, default=20_000, help="live runs (default: 20000)")
-    parser.add_argument(
-        "--samples", type=int, default=50, help="commands of each kind (default: 50)"
-    )
-    parser.add_argument("--quick", action="store_true", help="use 200 runs")
-    options = parser.parse_args(arguments)
-    runs, worst = 200 if options.quick else options.runs, 0.0
-    if runs < 2 or options.samples < 1:
-        parser.error("--runs must be at least 2, and --samples at least 1")
-    print(f"{'host':<10}{'live runs':>10}  {'command':<10}{'median ms':>10}{'max ms':>10}")
-    for host in options.hosts:
-        for command, seconds in asyncio.run(measure(host, runs, options.samples)).items():
-            print(
-                f"{host:<10}{runs:>10,}  "
-                f"{command:<10}{statistics.median(seconds) * 1000:>10.1f}"
-                f"{max(seconds) * 1000:>10.1f}",
-                flush=True,
-            )
-            worst = max(worst, *seconds)
-    return int(worst > MAX_LATENCY_S)
+@benchmark(quick={"runs": 200})
+@click.option(
+    "--host",
+    "hosts",
+    type=click.Choice(HOSTS),
+    multiple=True,
+    default=HOSTS,
+    help="Where the runs execute. Repeatable.",
+)
+@click.option("--runs", type=click.IntRange(min=2), default=20_000, help="Live runs.")
+@click.option("--samples", type=options.COUNT, default=50, help="Commands of each kind.")
+def main(hosts: Sequence[str], runs: int, samples: int) -> Results:
+    """Measure the latency of approvals and cancellations among many live runs."""
+    latencies = {host: asyncio.run(measure(host, runs, samples)) for host in hosts}
+    rows, shortfalls = [], []
+    for host, by_command in latencies.items():
+        for command, seconds in by_command.items():
+            times = (f"{1000 * value:.1f}" for value in (statistics.median(seconds), max(seconds)))
+            rows.append((host, f"{runs:,}", command, *times))
+            if max(seconds) > MAX_LATENCY_S:
+                shortfalls.append(f"{host}: {command} took more than {MAX_LATENCY_S:g} s")
+    print(table(("host", "live runs", "command", "median ms", "max ms"), rows))
+    return Results({"runs": runs, "latencies_s": latencies}, shortfalls)

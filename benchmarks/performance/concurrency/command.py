@@ -6,7 +6,6 @@ opens.
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import tempfile
 import time
@@ -15,37 +14,71 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
+import click
+import msgspec
+
 from agentraft_ray import Pipeline, RunResult, Task, wrap
 from agentraft_ray._util.extras import require_extra
+from benchmarks.harness import options
+from benchmarks.harness.benchmark import benchmark
+from benchmarks.harness.results import Results
+from benchmarks.harness.terminal import table
 from benchmarks.performance.concurrency import gate
 
 Run = Callable[[Pipeline, list[Task]], list[RunResult]]
 
+_HOSTS = ("process", "cluster")
 _STALL_TIMEOUT_S = 30.0
 
 
-def main(arguments: Sequence[str]) -> int:
-    """Print one line per host and kind of step. Return 1 if a step queued or a run failed."""
-    parser = argparse.ArgumentParser("python -m benchmarks concurrency", description=__doc__)
-    parser.add_argument("--host", choices=["process", "cluster", "both"], default="both")
-    parser.add_argument("--sync-steps", type=int, default=2_000, metavar="N")
-    parser.add_argument("--async-steps", type=int, default=20_000, metavar="N")
-    parser.add_argument("--quick", action="store_true", help="use a tenth of the steps")
-    options = parser.parse_args(arguments)
-    divisor = 10 if options.quick else 1
-    loads = [
-        (gate.SYNC, options.sync_steps // divisor),
-        (gate.ASYNC, options.async_steps // divisor),
+class Measurement(msgspec.Struct, frozen=True):
+    """The result for one host and one kind of step."""
+
+    host: str
+    step: str
+    runs: int
+    concurrent: int
+    succeeded: int
+    ramp_up_s: float
+    total_s: float
+
+
+@benchmark(quick={"sync_steps": 200, "async_steps": 2_000})
+@click.option(
+    "--host",
+    "hosts",
+    type=click.Choice(_HOSTS),
+    multiple=True,
+    default=_HOSTS,
+    help="Where the runs execute. Repeatable.",
+)
+@click.option("--sync-steps", type=options.COUNT, default=2_000, help="Steps in threads.")
+@click.option("--async-steps", type=options.COUNT, default=20_000, help="Async steps.")
+def main(hosts: Sequence[str], sync_steps: int, async_steps: int) -> Results:
+    """Count the steps that can wait at a shared gate at the same time."""
+    loads = [(gate.SYNC, sync_steps), (gate.ASYNC, async_steps)]
+    found = []
+    if "process" in hosts:
+        found += [_measure("process", _run_in_process, *load) for load in loads]
+    if "cluster" in hosts:
+        found += _measure_cluster(loads)
+    rows = [
+        (
+            item.host,
+            item.step,
+            *(f"{count:,}" for count in (item.runs, item.concurrent, item.succeeded)),
+            f"{item.ramp_up_s:.1f} s",
+            f"{item.total_s:.1f} s",
+        )
+        for item in found
     ]
-    passed = []
-    print(
-        f"{'host':<9}{'step':<7}{'runs':>8}{'concurrent':>12}{'succeeded':>11}{'ramp-up':>10}{'total':>9}"
-    )
-    if options.host != "cluster":
-        passed += [_measure("process", _run_in_process, *load) for load in loads]
-    if options.host != "process":
-        passed += _measure_cluster(loads)
-    return 0 if all(passed) else 1
+    print(table(("host", "step", "runs", "concurrent", "succeeded", "ramp-up", "total"), rows))
+    shortfalls = [
+        f"{item.host}, {item.step}: a step had to queue or a run failed"
+        for item in found
+        if not item.concurrent == item.succeeded == item.runs
+    ]
+    return Results({"measurements": found}, shortfalls)
 
 
 def _run_in_process(pipeline: Pipeline, tasks: list[Task]) -> list[RunResult]:
@@ -56,8 +89,8 @@ def _run_in_process(pipeline: Pipeline, tasks: list[Task]) -> list[RunResult]:
     return asyncio.run(run_all())
 
 
-def _measure_cluster(loads: list[tuple[Pipeline, int]]) -> list[bool]:
-    require_extra("python -m benchmarks concurrency", "cluster")
+def _measure_cluster(loads: list[tuple[Pipeline, int]]) -> list[Measurement]:
+    require_extra("python -m benchmarks performance concurrency", "cluster")
     from agentraft_ray.cluster import Cluster  # noqa: PLC0415 - `--host process` works without Ray
 
     def run(cluster: Cluster, pipeline: Pipeline, tasks: list[Task]) -> list[RunResult]:
@@ -67,7 +100,7 @@ def _measure_cluster(loads: list[tuple[Pipeline, int]]) -> list[bool]:
         return [_measure("cluster", partial(run, cluster), *load) for load in loads]
 
 
-def _measure(host: str, run: Run, pipeline: Pipeline, count: int) -> bool:
+def _measure(host: str, run: Run, pipeline: Pipeline, count: int) -> Measurement:
     with tempfile.TemporaryDirectory() as directory, ThreadPoolExecutor(1) as observer:
         started = time.monotonic()
         watching = observer.submit(_open_when_full, Path(directory), count)
@@ -75,11 +108,9 @@ def _measure(host: str, run: Run, pipeline: Pipeline, count: int) -> bool:
         total_s = time.monotonic() - started
         concurrent, reached_at = watching.result()
     succeeded = sum(result.success for result in results)
-    print(
-        f"{host:<9}{pipeline.name:<7}{count:>8,}{concurrent:>12,}{succeeded:>11,}"
-        f"{reached_at - started:>8.1f} s{total_s:>7.1f} s"
+    return Measurement(
+        host, pipeline.name, count, concurrent, succeeded, reached_at - started, total_s
     )
-    return concurrent == succeeded == count
 
 
 def _open_when_full(directory: Path, count: int) -> tuple[int, float]:

@@ -1,8 +1,7 @@
-"""`python -m benchmarks long-agent`: CPU overhead and log size for short and long agents."""
+"""CPU overhead and log size for short and long agents."""
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import functools
 import gc
@@ -12,24 +11,22 @@ import tempfile
 import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import AsyncExitStack, contextmanager
-from pathlib import Path
 from typing import Any
 
+import click
 import msgspec
 
 from agentraft_ray import Coordinator, Pipeline, RedisCheckpointStore, Step, Task, wrap
 from agentraft_ray.checkpoint.embedded import EmbeddedServer
-from benchmarks.harness.machine import Machine, describe_machine
+from benchmarks.harness import options
+from benchmarks.harness.benchmark import benchmark, is_quick
+from benchmarks.harness.results import Results
+from benchmarks.harness.rounds import in_rounds
 from benchmarks.harness.terminal import paragraph, table
 from benchmarks.performance.long_agent.frameworks import ANSWER, FRAMEWORKS, PAGE_BYTES, PROMPT
 
-__all__ = ["Comparison", "Measurement", "Report", "main", "shortfalls"]
-
 MAX_GROWTH = 1.5
 MAX_LOG_BYTES_PER_TURN = 12_500  # 2.5 MB for 200 turns
-
-_TURNS, _QUICK_TURNS = (10, 200), (2, 10)
-_REPETITIONS = 9
 
 
 class Measurement(msgspec.Struct):
@@ -68,62 +65,41 @@ class Comparison(msgspec.Struct):
         return long / short if short > 0 else None
 
 
-class Report(msgspec.Struct):
-    """The content of `--json`."""
+@benchmark(quick={"turns": (2, 10), "repetitions": 1})
+@click.option(
+    "--framework",
+    "frameworks",
+    type=click.Choice(list(FRAMEWORKS)),
+    multiple=True,
+    default=list(FRAMEWORKS),
+    help="A framework to measure. Repeatable.",
+)
+@click.option(
+    "--turns",
+    nargs=2,
+    type=int,
+    default=(10, 200),
+    metavar="SHORT LONG",
+    help="Turns of the two agents.",
+)
+@options.repetitions(default=9)
+def main(frameworks: Sequence[str], turns: tuple[int, int], repetitions: int) -> Results:
+    """Measure the log size and the CPU time per turn that AgentRaft adds to an agent.
 
-    machine: Machine
-    comparisons: list[Comparison]
-
-
-def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the benchmark. Return 1 if a target is missed, otherwise 0.
-
-    A quick run is too short to check the targets.
+    A short and a long agent run alternately in their bare framework and as a step with the embedded
+    store. A quick run does not check the targets.
     """
-    parser = _parser()
-    options = parser.parse_args(arguments)
-    turns = options.turns or (_QUICK_TURNS if options.quick else _TURNS)
-    repetitions = (
-        (1 if options.quick else _REPETITIONS)
-        if options.repetitions is None
-        else options.repetitions
-    )
-    if not 0 < turns[0] < turns[1] or repetitions < 1:
-        parser.error(
-            f"--turns must be positive and increasing and --repetitions positive, got {turns[0]} "
-            f"{turns[1]} and {repetitions}"
-        )
+    if not 0 < turns[0] < turns[1]:
+        raise click.UsageError(f"--turns must be positive and increasing, got {turns}.")
     with (
         tempfile.TemporaryDirectory(prefix="long-agent-") as directory,
         EmbeddedServer(directory) as url,
         _without_warnings(),
     ):
-        machine = describe_machine(Path(directory))
-        report = Report(
-            machine,
-            [
-                asyncio.run(_compare(name, turns, repetitions, url))
-                for name in options.framework or FRAMEWORKS
-            ],
-        )
-    missed = (
-        []
-        if options.quick
-        else [text for comparison in report.comparisons for text in shortfalls(comparison)]
-    )
-    print(
-        "\n".join(
-            [
-                *_lines(report, repetitions),
-                *(paragraph(f"NOT MET: {text}", "  ") for text in missed),
-            ]
-        )
-    )
-    if options.json:
-        Path(options.json).write_bytes(
-            msgspec.json.format(msgspec.json.encode(report), indent=2) + b"\n"
-        )
-    return 1 if missed else 0
+        comparisons = [asyncio.run(_compare(name, turns, repetitions, url)) for name in frameworks]
+    print("\n".join(_lines(comparisons, repetitions)))
+    missed = [text for comparison in comparisons for text in shortfalls(comparison)]
+    return Results({"comparisons": comparisons}, [] if is_quick() else missed)
 
 
 def shortfalls(comparison: Comparison) -> Iterator[str]:
@@ -163,11 +139,10 @@ async def _compare(framework: str, turns: Sequence[int], repetitions: int, url: 
                 (measurement, bare, measurement.bare_ms),
                 (measurement, functools.partial(_run, coordinator), measurement.wrapped_ms),
             ]
-        for repetition in range(repetitions):
-            for measurement, run, samples in reversed(series) if repetition % 2 else series:
-                # Every sample covers about the same number of turns.
-                runs = turns[1] // measurement.turns
-                samples.append(await _cpu_ms(run, runs) / (runs * measurement.turns))
+        for measurement, run, samples in in_rounds(series, repetitions):
+            # Every sample covers about the same number of turns.
+            runs = turns[1] // measurement.turns
+            samples.append(await _cpu_ms(run, runs) / (runs * measurement.turns))
     return comparison
 
 
@@ -198,15 +173,12 @@ def _without_warnings() -> Iterator[None]:
         logger.setLevel(level)
 
 
-def _lines(report: Report, repetitions: int) -> Iterator[str]:
-    machine, rows = report.machine, []
-    yield paragraph(
-        f"{machine.cores} cores ({machine.cpu}), load {machine.load:.1f} before the start"
-    )
+def _lines(comparisons: Sequence[Comparison], repetitions: int) -> Iterator[str]:
+    rows = []
     yield paragraph(
         f"CPU ms per turn, median of {repetitions}; each tool result has {PAGE_BYTES:,} bytes"
     )
-    for comparison in report.comparisons:
+    for comparison in comparisons:
         growth = "-" if comparison.growth is None else f"{comparison.growth:.2f}"
         rows += [
             [comparison.framework, *_cells(comparison.short), ""],
@@ -227,36 +199,3 @@ def _cells(measurement: Measurement) -> list[str]:
         spread,
         f"{measurement.log_bytes:,}",
     ]
-
-
-def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(
-        prog="python -m benchmarks long-agent",
-        description=(
-            "Measure the CPU time per turn that AgentRaft adds to a short and a long agent, and "
-            "the size of the log. The agent runs alternately in its bare framework and as a step "
-            "with the embedded store."
-        ),
-    )
-    parser.add_argument(
-        "--framework",
-        action="append",
-        choices=FRAMEWORKS,
-        metavar="NAME",
-        help=f"default: {', '.join(FRAMEWORKS)}",
-    )
-    parser.add_argument(
-        "--turns",
-        type=int,
-        nargs=2,
-        metavar=("SHORT", "LONG"),
-        help="default: {} {}".format(*_TURNS),
-    )
-    parser.add_argument("--repetitions", type=int, help=f"default: {_REPETITIONS}")
-    parser.add_argument(
-        "--quick",
-        action="store_true",
-        help="{} and {} turns, once, without targets".format(*_QUICK_TURNS),
-    )
-    parser.add_argument("--json", metavar="FILE", help="write every sample to this file")
-    return parser

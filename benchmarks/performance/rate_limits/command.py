@@ -1,26 +1,25 @@
-"""`python -m benchmarks rate-limits`: the requests that a server counts in each sliding minute."""
+"""The requests that a server counts in each sliding minute."""
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import bisect
-import os
 import random
 import secrets
 import statistics
 import time
 from collections.abc import Sequence
 
+import click
 import msgspec
 
 from agentraft_ray import Coordinator, RateLimit, RulesVerifier, Task, wrap
 from agentraft_ray.cluster import Cluster
 from agentraft_ray.testing.model_server import ModelServer, ProviderRequest, Reply
-from benchmarks.harness.results import write_results
+from benchmarks.harness import options
+from benchmarks.harness.benchmark import benchmark
+from benchmarks.harness.results import Results
 from benchmarks.harness.terminal import table
-
-__all__ = ["main", "per_minute"]
 
 _MINUTE_S = 60.0
 _MIN_SHARE = 0.9  # The share of the limit that must be used in every minute under full load.
@@ -33,31 +32,32 @@ _INTERACTIVE_EVERY_S = 3.0
 class Measurement(msgspec.Struct):
     """The result of one measurement. `most` and `fewest` are requests in a sliding minute."""
 
-    limit: int
-    workers: int
     requests: int
     rejected: int
     most: int
     fewest: int
     row_s: float
     interactive_s: float
-    load: float
 
 
-def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the benchmark. Return 1 if the limit was exceeded, or less than 90% of it was used."""
-    options = _parser().parse_args(arguments)
+@benchmark(quick={"seconds": 70})
+@options.seconds(default=180, type=click.FloatRange(min=_MINUTE_S))
+@options.workers(default=4)
+@click.option("--limit", type=options.COUNT, default=600, help="Requests per minute.")
+@click.option("--latency", default=0.15, help="Seconds for each response.")
+def main(seconds: float, workers: int, limit: int, latency: float) -> Results:
+    """Keep a rate limit under full load on a local cluster, and count requests at the server."""
     with Cluster.launch(
-        name=f"limits-{secrets.token_hex(4)}", workers=options.workers, worker_cpus=0
+        name=f"limits-{secrets.token_hex(4)}", workers=workers, worker_cpus=0
     ) as cluster:
-        limits = {"openai": RateLimit(requests_per_minute=options.limit)}
+        limits = {"openai": RateLimit(requests_per_minute=limit)}
         coordinator = wrap(
             "benchmarks.performance.rate_limits.work:pipeline",
             cluster=cluster,
             verifier=RulesVerifier(),
             rate_limits=limits,
         )
-        found = asyncio.run(_measure(coordinator, options))
+        found = asyncio.run(_measure(coordinator, seconds, latency))
     rows = [
         ("requests in total", f"{found.requests:,}"),
         ("  answered with 429", f"{found.rejected:,}"),
@@ -66,23 +66,15 @@ def main(arguments: Sequence[str] | None = None) -> int:
         ("median seconds for a row of the batch", f"{found.row_s:.2f}"),
         ("median seconds for an interactive run", f"{found.interactive_s:.2f}"),
     ]
-    print(
-        table(
-            (
-                (
-                    f"{found.limit} requests per minute, {found.workers} workers, load "
-                    f"{found.load:.1f}"
-                ),
-                "",
-            ),
-            rows,
-        )
+    print(table((f"{limit} requests per minute, {workers} workers", ""), rows))
+    is_met = _MIN_SHARE * limit <= found.fewest <= found.most <= limit
+    return Results(
+        {"limit": limit, "workers": workers, "measurement": found},
+        [] if is_met else [f"each minute must use {_MIN_SHARE:.0%} to 100% of the limit"],
     )
-    write_results(found, options.json)
-    return int(not _MIN_SHARE * found.limit <= found.fewest <= found.most <= found.limit)
 
 
-async def _measure(coordinator: Coordinator, options: argparse.Namespace) -> Measurement:
+async def _measure(coordinator: Coordinator, seconds: float, latency_s: float) -> Measurement:
     arrivals: list[float] = []
     statuses: list[int] = []
     chance = random.Random(0)
@@ -90,7 +82,7 @@ async def _measure(coordinator: Coordinator, options: argparse.Namespace) -> Mea
     def script(_: ProviderRequest) -> Reply:
         arrivals.append(time.monotonic())
         statuses.append(429 if chance.random() < _REJECTED_SHARE else 200)
-        return Reply(text="An answer.", status=statuses[-1], delay_s=options.latency)
+        return Reply(text="An answer.", status=statuses[-1], delay_s=latency_s)
 
     async def repeat(prefix: str, pause_s: float, durations: list[float]) -> None:
         while not arrivals or time.monotonic() < arrivals[0] + seconds:
@@ -104,7 +96,6 @@ async def _measure(coordinator: Coordinator, options: argparse.Namespace) -> Mea
             (await coordinator.run(task)).raise_for_error()
             durations.append(time.monotonic() - started)
 
-    seconds = 70.0 if options.quick else options.seconds
     rows: list[float] = []
     interactive: list[float] = []
     async with ModelServer(script, record_requests=False) as server:
@@ -113,16 +104,7 @@ async def _measure(coordinator: Coordinator, options: argparse.Namespace) -> Mea
         await asyncio.gather(*batch, repeat("chat-", _INTERACTIVE_EVERY_S, interactive))
     most, fewest = per_minute(arrivals, arrivals[0] + seconds)
     medians = statistics.median(rows), statistics.median(interactive)
-    return Measurement(
-        options.limit,
-        options.workers,
-        len(arrivals),
-        statuses.count(429),
-        most,
-        fewest,
-        *medians,
-        os.getloadavg()[0],
-    )
+    return Measurement(len(arrivals), statuses.count(429), most, fewest, *medians)
 
 
 def per_minute(arrivals: Sequence[float], loaded_until: float) -> tuple[int, int]:
@@ -134,31 +116,3 @@ def per_minute(arrivals: Sequence[float], loaded_until: float) -> tuple[int, int
         if arrivals[index] + _MINUTE_S <= loaded_until
     ]
     return max(end - index for index, end in enumerate(ends)), min(loaded)
-
-
-def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(
-        prog="python -m benchmarks rate-limits",
-        description=(
-            "Keep a rate limit under full load on a local cluster, and count the requests at the "
-            "server."
-        ),
-    )
-    parser.add_argument("--quick", action="store_true", help="measure for 70 seconds")
-    parser.add_argument(
-        "--seconds",
-        type=float,
-        default=180.0,
-        help="duration of the full load, at least 60 (default 180)",
-    )
-    parser.add_argument("--limit", type=int, default=600, help="requests per minute (default 600)")
-    parser.add_argument("--workers", type=int, default=4, help="number of workers (default 4)")
-    parser.add_argument(
-        "--latency", type=float, default=0.15, help="seconds for each response (default 0.15)"
-    )
-    parser.add_argument(
-        "--json",
-        metavar="FILE",
-        help="write the result to FILE instead of printing it on the last line",
-    )
-    return parser

@@ -2,24 +2,23 @@
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import hashlib
 import statistics
-import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from pathlib import Path
+
+import click
 
 from agentraft_ray._training.chats import BadLine, Chat, read_chats
 from agentraft_ray._util.intervals import clustered_rate
-from agentraft_ray.errors import AgentRaftError, InvalidConfig
-from benchmarks.harness.machine import describe_machine
-from benchmarks.harness.results import write_results
+from agentraft_ray.errors import InvalidConfig
+from benchmarks.harness import options
+from benchmarks.harness.benchmark import benchmark
+from benchmarks.harness.results import Results
 from benchmarks.harness.terminal import heading, paragraph, progress_on, table
 from benchmarks.verifiers.actions.replay import Outcome, Write, replay
 from examples.airline_guard import guard as airline_guard
-
-__all__ = ["main"]
 
 _REQUIRED_KEYS: dict[str, type | tuple[type, ...]] = {
     "id": (str, int),
@@ -27,31 +26,29 @@ _REQUIRED_KEYS: dict[str, type | tuple[type, ...]] = {
     "group": (str, int),
     "success": bool,
 }
-_QUICK_RUNS = 10
 _MAX_CHECK_MS = 1.0
 
 _Cases = list[tuple[str, bool]]  # The group of each case, and whether the case was flagged.
 
 
-def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the benchmark.
+@benchmark(quick={"max_runs": 10})
+@click.option(
+    "--data", type=options.FOLDER, required=True, help="Runs in *.jsonl or *.jsonl.gz files."
+)
+@click.option(
+    "--half",
+    type=click.IntRange(0, 1),
+    help="Use only one half of the groups: tune on 0, and check on 1.",
+)
+@click.option("--max-runs", type=options.COUNT, help="Use only the first runs of each file.")
+def main(data: Path, half: int | None, max_runs: int | None) -> Results:
+    """Replay recorded runs of real agents through verifiers and the example airline guard.
 
-    Return 2 for invalid data, 1 if a replay fails, and otherwise 0, even if a target is missed.
+    The report counts flagged runs and blocked writes. A missed target does not change the exit
+    code. benchmarks/README.md describes the data.
     """
-    options = _parser().parse_args(arguments)
-    try:
-        chats = list(_load(options.data, options.half, _QUICK_RUNS if options.quick else None))
-        machine = describe_machine(Path.cwd())
-        outcomes = asyncio.run(_replay_all(chats))
-    except (AgentRaftError, OSError) as error:
-        print(f"benchmarks: {error}", file=sys.stderr)
-        return 2 if isinstance(error, (InvalidConfig, OSError)) else 1
-    print(
-        paragraph(
-            f"{len(outcomes)} recorded runs; {machine.cores} cores ({machine.cpu}), load "
-            f"{machine.load:.1f} before the start"
-        )
-    )
+    outcomes = asyncio.run(_replay_all(list(_load(data, half, max_runs))))
+    print(f"{len(outcomes)} recorded runs")
     print(
         paragraph(
             "Brackets are 95% intervals that account for runs of the same group. No agent reacted "
@@ -59,9 +56,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         )
     )
     print("\n".join([*_verifier_tables(outcomes), *_guard_tables(outcomes), *_targets(outcomes)]))
-    if options.json:
-        write_results({"machine": machine, "runs": outcomes}, options.json)
-    return 0
+    return Results({"runs": outcomes})
 
 
 def _load(directory: Path, half: int | None, max_runs: int | None) -> Iterator[Chat]:
@@ -295,34 +290,3 @@ def _targets(outcomes: list[Outcome]) -> Iterator[str]:
             ]
         )
     yield from (heading("Targets"), table(["", "measured", "target", ""], rows))
-
-
-def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(
-        prog="python -m benchmarks actions",
-        description=(
-            "Replay recorded runs of real agents through verifiers and the example airline guard, "
-            "and count the failed and good runs that are flagged and the wrong and right writes "
-            "that are blocked. benchmarks/README.md describes the data."
-        ),
-    )
-    parser.add_argument(
-        "--data",
-        type=Path,
-        required=True,
-        metavar="DIR",
-        help="a directory of *.jsonl or *.jsonl.gz files",
-    )
-    parser.add_argument(
-        "--half",
-        type=int,
-        choices=(0, 1),
-        help="use only one half of the groups: tune on 0, and check on 1",
-    )
-    parser.add_argument(
-        "--quick", action="store_true", help=f"use only the first {_QUICK_RUNS} runs of each file"
-    )
-    parser.add_argument(
-        "--json", metavar="FILE", help="write the verdicts on every run to this file"
-    )
-    return parser

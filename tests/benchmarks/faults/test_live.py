@@ -19,8 +19,9 @@ from agentraft_ray.verifier.callable import CallableVerifier
 from benchmarks import Scenario, evaluate
 from benchmarks.__main__ import main
 from benchmarks.faults import FaultConfig
-from benchmarks.faults.live import CLASSES, confusion_of, facts_of, request_of, text_of
+from benchmarks.faults.live import confusion_of
 from benchmarks.faults.scenario import TrialModel, key_of
+from benchmarks.faults.texts import CLASSES, facts_of, request_of, text_of
 
 KEY = key_of(7)
 
@@ -88,7 +89,7 @@ async def test_rules_catch_only_incomplete_and_malformed_outputs() -> None:
 
 async def test_verifier_fault_is_neither_pass_nor_rejection() -> None:
     found = await confusion_of(CallableVerifier(lambda request: None, "forgets"), 3, 7)
-    assert math.isnan(found.false_positives.value)
+    assert found.false_positives.value is None
     assert math.isnan(found.recall_under(FaultConfig().error_dist))
     assert found.verdicts["NONE"] == {"fault": 3}
 

@@ -12,7 +12,8 @@ from agentraft_ray._protocol.records import StepCommitted, decode_record, encode
 from agentraft_ray._util.identity import GENESIS, chain, digest
 from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray.errors import LogCorrupted
-from benchmarks.faults.million.command import Audit, Findings, Game, audit, lines, shortfalls
+from benchmarks.faults.million.audit import Audit, audit
+from benchmarks.faults.million.game import Findings, Game, lines, shortfalls
 from benchmarks.faults.million.work import (
     Rates,
     after,

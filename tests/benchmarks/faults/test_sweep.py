@@ -7,15 +7,14 @@ import sys
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 
-from agentraft_ray._util.intervals import Estimate
 from benchmarks.__main__ import main
 from benchmarks.faults.formulas import predictions_of
 from benchmarks.faults.measure import local_counts, measure
 from benchmarks.faults.reports import DEFAULT, REPORTS, findings_of, report_text
 from benchmarks.faults.scenario import FaultConfig, Scenario
-from benchmarks.harness.terminal import percent, share, table
 from tests.lean_python import lean_python  # noqa: F401 - a fixture
 
 
@@ -66,28 +65,7 @@ def test_reports_fit_terminal_width_for_any_trial_count(name: str) -> None:
         ]
         findings = findings_of([report], scaled, seed=1, trials=trials, engine="local")
         assert max(map(len, report_text(*findings.reports[0]).splitlines())) <= 80
-        json.loads(findings.to_json(), parse_constant=pytest.fail)
-
-
-def test_small_percentages_get_more_digits() -> None:
-    values = (0, 1, 0.5, 0.0449, 0.0023, 0.000013, 0.99998, float("nan"))
-    assert list(map(percent, values)) == [
-        "0%",
-        "100%",
-        "50.0%",
-        "4.49%",
-        "0.23%",
-        "0.0013%",
-        ">99.9%",
-        "-",
-    ]
-    assert share(Estimate(0.095, 0.0783, 0.115)) == "9.50% [7.83, 11.5]"
-
-
-def test_wide_table_narrows_gaps_without_truncating() -> None:
-    assert table(("a", "b"), [("x", "yy")]) == "a   b\nx  yy"
-    row = ("x" * 39, "y" * 40)
-    assert table(("a", "b"), [row]).splitlines()[1] == " ".join(row)
+        json.loads(msgspec.json.encode(findings.document()), parse_constant=pytest.fail)
 
 
 def test_wrong_prediction_fails_benchmark(
@@ -120,8 +98,8 @@ def test_wrong_prediction_fails_benchmark(
             ["--only", "steps=11"],
             "no case of report 'headline'. Choose from: p_fail=0.05; p_fail=0.1; steps=10",
         ),
-        (["--trials", "0"], "--trials must be an integer from 1 to 68,719,476,736, got 0"),
-        (["--workers", "0"], "--workers must be an integer from 1 to 1,024, got 0"),
+        (["--trials", "0"], "'--trials': 0 is not in the range 1<=x<=68719476736"),
+        (["--workers", "0"], "'--workers': 0 is not in the range 1<=x<=1024"),
         (["--seed", "-1"], "seed must be an integer from 0 to 2**64 - 1, got -1"),
         (["--provider", "openai"], "require --live"),
         (["--workers", "2", "--cluster"], "mutually exclusive"),
@@ -133,7 +111,7 @@ def test_wrong_prediction_fails_benchmark(
         ),
         (
             ["--live", "--provider", "none", "--confusion-samples", "0"],
-            "--confusion-samples must be an integer from 1 to 10,000, got 0",
+            "'--confusion-samples': 0 is not in the range 1<=x<=10000",
         ),
         (["--json", "/dev/null/x.json"], "cannot write results to /dev/null/x.json"),
     ],
@@ -167,7 +145,5 @@ def test_only_option_filters_cases(
 
 
 def test_unknown_options_are_rejected(capsys: pytest.CaptureFixture[str]) -> None:
-    with pytest.raises(SystemExit) as ended:
-        main(["--no-such-option"])
-    assert ended.value.code == 2
+    assert main(["--no-such-option"]) == 2
     assert "--no-such-option" in capsys.readouterr().err

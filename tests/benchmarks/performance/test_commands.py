@@ -1,4 +1,4 @@
-"""`python -m benchmarks commands` at a small size."""
+"""`python -m benchmarks performance commands` at a small size."""
 
 from __future__ import annotations
 

@@ -12,7 +12,6 @@ from benchmarks.performance.long_agent.command import (
     MAX_LOG_BYTES_PER_TURN,
     Comparison,
     Measurement,
-    Report,
     shortfalls,
 )
 from benchmarks.performance.long_agent.frameworks import FRAMEWORKS, PAGE_BYTES
@@ -23,11 +22,12 @@ from benchmarks.performance.long_agent.frameworks import FRAMEWORKS, PAGE_BYTES
 def test_quick_run_measures_every_framework(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert main(["long-agent", "--quick", "--json", str(tmp_path / "report.json")]) == 0
-    assert max(map(len, capsys.readouterr().out.splitlines())) <= 80
-    comparisons = msgspec.json.decode(
-        (tmp_path / "report.json").read_bytes(), type=Report
-    ).comparisons
+    assert (
+        main(["performance", "long-agent", "--quick", "--json", str(tmp_path / "report.json")]) == 0
+    )
+    assert max(map(len, capsys.readouterr().out.splitlines()[:-1])) <= 80
+    report = msgspec.json.decode((tmp_path / "report.json").read_bytes())
+    comparisons = msgspec.convert(report["comparisons"], list[Comparison])
     assert [comparison.framework for comparison in comparisons] == list(FRAMEWORKS)
     for comparison in comparisons:
         short, long = comparison.short, comparison.long
@@ -60,6 +60,5 @@ def test_missed_targets_are_reported(
 
 
 def test_invalid_turns_are_rejected(capsys: pytest.CaptureFixture[str]) -> None:
-    with pytest.raises(SystemExit):
-        main(["long-agent", "--turns", "10", "5"])
+    assert main(["performance", "long-agent", "--turns", "10", "5"]) == 2
     assert "must be positive and increasing" in capsys.readouterr().err

@@ -1,4 +1,4 @@
-"""The arithmetic of `python -m benchmarks rate-limits`."""
+"""The arithmetic of `python -m benchmarks performance rate-limits`."""
 
 from __future__ import annotations
 

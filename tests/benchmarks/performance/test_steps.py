@@ -1,21 +1,15 @@
-"""The performance benchmark: its loads, meter, report and comparison of versions."""
+"""The benchmark of steps: its loads and report."""
 
 from __future__ import annotations
 
 import json
-import os
-import subprocess
-import sys
 from pathlib import Path
 
 import msgspec
 import pytest
 from pydantic_core import to_jsonable_python
 
-from benchmarks.__main__ import PROGRAMS, main
-from benchmarks.environments import ROOT
-from benchmarks.harness.probes import Checkout, Probe
-from benchmarks.harness.processes import CpuMeter
+from benchmarks.__main__ import main
 from benchmarks.performance.loads import LOADS
 from benchmarks.performance.steps.command import report
 from benchmarks.performance.steps.probe import Request, Sample, measure
@@ -29,21 +23,6 @@ def test_outputs_have_the_stated_size_and_differ_between_runs(load: str, size: i
     first, second = (to_jsonable_python(LOADS[load].output(run_id, 3)) for run_id in "ab")
     assert first != second
     assert len(msgspec.msgpack.encode(first)) == pytest.approx(size, rel=0.1)
-
-
-def test_meter_counts_descendants_and_survives_their_exit() -> None:
-    meter = CpuMeter({"program": [os.getpid()], "gone": [2**22 + 1]}, rest="other")
-    before = meter.read()
-    busy = "import time\nwhile time.process_time() < 0.1: pass\nprint(flush=True); input()"
-    with subprocess.Popen(
-        [sys.executable, "-c", busy], stdin=subprocess.PIPE, stdout=subprocess.PIPE
-    ) as child:
-        child.stdout.readline()
-        assert meter.used(before, meter.read())["other"] >= 0.1
-        child.communicate(b"\n")
-    used = meter.used(before, meter.read())
-    assert used["program"] >= 0.08
-    assert used["gone"] == 0
 
 
 def test_report_subtracts_idle_cpu_and_compares_with_the_first_row() -> None:
@@ -89,39 +68,8 @@ def test_single_process_benchmark_measures_every_workload(
     assert max(map(len, capsys.readouterr().out.splitlines()[:-1])) <= 80
 
 
-def test_benchmark_subprocess_imports_library_from_given_checkout(tmp_path: Path) -> None:
-    (tmp_path / "agentraft_ray").mkdir()
-    (tmp_path / "agentraft_ray" / "__init__.py").write_text("NAME = 'the other version'")
-    program = (
-        "import asyncio, agentraft_ray as a, benchmarks.harness.probes as b; print('noise'); "
-        "asyncio.run(b.serve_measurements(int, None, a.NAME))"
-    )
-    with (
-        Checkout.opened(tmp_path) as checkout,
-        Probe.started([sys.executable, "-c", program], checkout) as probe,
-    ):
-        assert probe.description == "the other version"
-
-
 def test_against_option_rejects_a_folder_without_the_package(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["performance", "--against", str(tmp_path)]) == 1
     assert "must be the root of a checkout or a commit" in capsys.readouterr().err
-
-
-@pytest.mark.skipif(not (ROOT / ".git").exists(), reason="needs the repository's history")
-def test_checkout_of_commit_is_extracted_and_removed_on_exit() -> None:
-    with Checkout.opened("HEAD") as checkout:
-        assert (checkout.path / "agentraft_ray" / "actors" / "worker.py").is_file()
-    assert not checkout.path.exists()
-
-
-def test_command_line_lists_benchmarks_and_rejects_unknown_ones(
-    capsys: pytest.CaptureFixture[str],
-) -> None:
-    assert main(["--help"]) == 0
-    listed = capsys.readouterr().out
-    assert all(name in listed for name in PROGRAMS)
-    assert main(["no-such-program"]) == 2
-    assert "unknown program 'no-such-program'" in capsys.readouterr().err

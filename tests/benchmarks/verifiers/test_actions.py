@@ -1,4 +1,4 @@
-"""`python -m benchmarks actions` on a few hand-written runs."""
+"""`python -m benchmarks verifiers actions` on a few hand-written runs."""
 
 from __future__ import annotations
 
@@ -56,7 +56,12 @@ def test_runs_are_replayed_and_counted(tmp_path: Path, capsys: pytest.CaptureFix
         stuck,
     ]
     (tmp_path / "runs.jsonl").write_text("\n".join(map(json.dumps, runs)))
-    assert main(["actions", "--data", str(tmp_path), "--json", str(tmp_path / "out.json")]) == 0
+    assert (
+        main(
+            ["verifiers", "actions", "--data", str(tmp_path), "--json", str(tmp_path / "out.json")]
+        )
+        == 0
+    )
     good, wrong, unfinished = json.loads((tmp_path / "out.json").read_text())["runs"]
     assert good["verdicts"] == {"rules": "pass", "grounding": "pass", "corrupted": "reject"}
     assert [(write["is_wrong"], write["blocked_by"]) for write in good["writes"]] == [(False, [])]
@@ -74,7 +79,7 @@ def test_runs_are_replayed_and_counted(tmp_path: Path, capsys: pytest.CaptureFix
 def test_invalid_data_is_reported_with_its_line(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert main(["actions", "--data", str(tmp_path)]) == 2
+    assert main(["verifiers", "actions", "--data", str(tmp_path)]) == 2
     (tmp_path / "runs.jsonl").write_text('\n{"messages": []}')
-    assert main(["actions", "--data", str(tmp_path)]) == 2
+    assert main(["verifiers", "actions", "--data", str(tmp_path)]) == 2
     assert "line 2" in capsys.readouterr().err

@@ -5,36 +5,44 @@ from __future__ import annotations
 import gzip
 import json
 import re
+import sys
 from pathlib import Path
 
 import pytest
 
 from agentraft_ray._training.dataset import read_outputs
 from agentraft_ray.verifier import VerdictKind
+from benchmarks.__main__ import main
 from benchmarks.environments import VLLM
-from benchmarks.verifiers import command, prepare
+from benchmarks.verifiers import command, speed
 from benchmarks.verifiers.load import load_of
 from benchmarks.verifiers.outputs import Verdict, is_tuning, spoil_calculation
 from benchmarks.verifiers.report import metrics, thresholds_of
 
 
-def test_verifiers_are_compared_on_same_documents(capsys: pytest.CaptureFixture[str]) -> None:
+def test_verifiers_are_compared_on_same_documents(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert (
-        command.main(
+        main(
             [
+                "verifiers",
                 "--quick",
                 "--only",
                 "rules",
+                "--only",
                 "grounding",
                 "--verifier",
                 "agentraft_ray.verifier:MockVerifier",
+                "--json",
+                str(tmp_path / "scores.json"),
             ]
         )
         == 0
     )
-    *printed, results_json = capsys.readouterr().out.splitlines()
+    *printed, _ = capsys.readouterr().out.splitlines()
     assert max(map(len, printed)) <= 80
-    rules, grounding, other = json.loads(results_json)
+    rules, grounding, other = json.loads((tmp_path / "scores.json").read_bytes())["scores"]
     assert (rules["judge"], grounding["judge"], other["judge"]) == ("rules", "grounding", "mock")
     assert rules["values"]["count"] == 0
     assert grounding["values"]["count"] > 2 * grounding["alarms"]["count"]
@@ -61,8 +69,18 @@ def test_labelled_outputs_get_a_table_per_set_and_family(
         gzip.compress("\n".join(map(json.dumps, rows)).encode())
     )
     assert (
-        command.main(
-            ["--data", str(tmp_path), "--only", "rules", "grounding", "--skip-sets", "skip*"]
+        main(
+            [
+                "verifiers",
+                "--data",
+                str(tmp_path),
+                "--only",
+                "rules",
+                "--only",
+                "grounding",
+                "--skip-sets",
+                "skip*",
+            ]
         )
         == 0
     )
@@ -77,7 +95,7 @@ def test_labelled_outputs_get_a_table_per_set_and_family(
     assert re.search(r"^spoiled rejected +0.0 \S+ +100.0", printed, re.MULTILINE)
     assert max(map(len, printed.splitlines())) <= 80
     (tmp_path / "bad.jsonl").write_text('{"id": "x"}')
-    assert command.main(["--data", str(tmp_path)]) == 2
+    assert main(["verifiers", "--data", str(tmp_path)]) == 2
     assert "bad.jsonl, line 1" in capsys.readouterr().err
 
 
@@ -105,19 +123,39 @@ def test_training_documents_are_never_reported(tmp_path: Path) -> None:
     ]
     for name, rows in (("source_info", tasks), ("response", responses)):
         (tmp_path / f"{name}.jsonl").write_text("\n".join(map(json.dumps, rows)))
-    prepare.main(["ragtruth", str(tmp_path), str(tmp_path / "data" / "ragtruth.jsonl")])
-    prepare.main(["tuning", str(tmp_path / "data"), str(tmp_path / "tuning.jsonl")])
+    assert (
+        main(
+            [
+                "verifiers",
+                "prepare",
+                "ragtruth",
+                str(tmp_path),
+                str(tmp_path / "data" / "ragtruth.jsonl"),
+            ]
+        )
+        == 0
+    )
+    assert (
+        main(
+            [
+                "verifiers",
+                "prepare",
+                "tuning",
+                str(tmp_path / "data"),
+                str(tmp_path / "tuning.jsonl"),
+            ]
+        )
+        == 0
+    )
     outputs = read_outputs(tmp_path / "tuning.jsonl")
     assert {output.spans for output in outputs} == {((3, 7),)}
 
     (tmp_path / "training.json").write_text(
         json.dumps({"trained_on": [output.document for output in outputs]})
     )
-    options = command._parser().parse_args(
-        ["--data", str(tmp_path / "data"), "--model", str(tmp_path), "--part", "all"]
-    )
+    selected = command._selected_rows(tmp_path / "data", "all", ["*"], [], None, str(tmp_path))
     reported = [task["source_id"] for task in tasks if not is_tuning(task["source_id"])]
-    assert sorted(row.group for row in command._selected_rows(options)) == sorted(reported)
+    assert sorted(row.group for row in selected) == sorted(reported)
 
 
 def test_thresholds_are_chosen_on_tuning_split_only() -> None:
@@ -175,21 +213,24 @@ def test_hosted_option_measures_throughput(
     pytest.importorskip("openai")
     results_json = tmp_path / "figures.json"
     arguments = [
-        "--hosted",
+        "hosted",
         "--seconds",
         "0.1",
         "--in-flight",
         "1",
+        "--in-flight",
         "4",
-        "--providers",
+        "--provider",
         "openai",
         "--json",
         str(results_json),
     ]
-    assert command.main(arguments) == 0
+    assert main(["verifiers", *arguments]) == 0
     printed = capsys.readouterr().out
     assert max(len(line) for line in printed.splitlines() if "results:" not in line) <= 80
-    ways = [(load["way"], load["in_flight"]) for load in json.loads(results_json.read_bytes())]
+    ways = [
+        (load["way"], load["in_flight"]) for load in json.loads(results_json.read_bytes())["loads"]
+    ]
     assert ways == [
         ("openai's package alone", 1),
         ("openai's package alone", 4),
@@ -215,7 +256,7 @@ async def test_load_generator_reports_throughput_and_latency() -> None:
 def test_missing_vllm_prints_install_hint(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
-    monkeypatch.setattr("importlib.util.find_spec", lambda name: None)
-    monkeypatch.setattr(command, "VLLM", VLLM._replace(path=tmp_path))
-    assert command.main(["--served", "--quick"]) == 2
+    monkeypatch.setitem(sys.modules, "vllm", None)
+    monkeypatch.setattr(speed, "VLLM", VLLM._replace(path=tmp_path))
+    assert main(["verifiers", "served", "--quick"]) == 2
     assert "`make vllm-env`" in capsys.readouterr().err
