@@ -36,7 +36,7 @@ def benchmark(
             context.default_map = dict(quick)
 
     def decorate(measure: Callable[..., Results]) -> click.Command:
-        sizes = "".join(f", {name.replace('_', '-')} {value}" for name, value in quick.items())
+        sizes = ", ".join(f"{name.replace('_', '-')} {value}" for name, value in quick.items())
 
         @click.command()
         @click.option(
@@ -45,7 +45,7 @@ def benchmark(
             is_eager=True,
             expose_value=False,
             callback=use_quick_defaults,
-            help=f"Use small defaults{sizes}.",
+            help=f"Use small defaults: {sizes}." if sizes else "Use small defaults.",
         )
         @click.option("--json", "file", type=Path, help="Write the results to this file.")
         @functools.wraps(measure)

@@ -23,8 +23,9 @@ PACKAGE = ROOT / "agentraft_ray"
 
 
 def modules(*programs: str) -> dict[str, Path]:
-    """Return the file of each module, including those in the symlinked `actors` and `cluster`."""
+    """Return the file of each module of the library and of the top-level folders `programs`."""
     found = {}
+    # `rglob` does not follow the symlinks `actors` and `cluster`.
     for folder in (PACKAGE, PACKAGE / "actors", PACKAGE / "cluster", *map(ROOT.joinpath, programs)):
         for file in folder.rglob("*.py"):
             parts = file.relative_to(ROOT).with_suffix("").parts
