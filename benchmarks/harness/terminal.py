@@ -10,15 +10,12 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 
 from rich.console import Console
-from rich.markup import escape
-from rich.progress import MofNCompleteColumn, Progress
 from rich.table import Table
 
 from agentraft_ray._util.intervals import Estimate
+from agentraft_ray._util.terminal import ProgressLine
 
 WIDTH = 80
-_REDRAW_INTERVAL_S = 0.2
-_REPORT_INTERVAL_S = 10.0
 
 
 def paragraph(text: str, indent: str = "") -> str:
@@ -86,31 +83,14 @@ def share(interval: Estimate) -> str:
 
 @contextmanager
 def progress_on(description: str) -> Iterator[Callable[[int, int], None]]:
-    """Yield a `(done, total)` callback that reports progress on standard error.
-
-    On a terminal it updates one line in place. Otherwise it prints a line every ten seconds.
-    """
-    console, reported_at = Console(stderr=True), time.monotonic()
-    interval_s = _REDRAW_INTERVAL_S if console.is_terminal else _REPORT_INTERVAL_S
-    bar = Progress(
-        *Progress.get_default_columns(),
-        MofNCompleteColumn(),
-        console=console,
-        auto_refresh=False,  # A thread that redraws the bar would add to the measured CPU time.
-        transient=True,
-        redirect_stdout=False,
-        disable=not console.is_terminal,
-    )
-    task = bar.add_task(escape(description), total=None)
+    """Yield a `(done, total)` callback that reports progress on standard error."""
+    line, started = ProgressLine(), time.monotonic()
 
     def report(done: int, total: int) -> None:
-        nonlocal reported_at
-        if time.monotonic() - reported_at < interval_s:
-            return
-        reported_at = time.monotonic()
-        bar.update(task, completed=done, total=total, refresh=True)
-        if not console.is_terminal:
-            console.print(bar)
+        left_s = (total - done) * (time.monotonic() - started) / done if done else 0.0
+        line.update(f"{description}: {done:,} of {total:,}, {left_s:,.0f} s left", done, total)
 
-    with bar:
+    try:
         yield report
+    finally:
+        line.erase()

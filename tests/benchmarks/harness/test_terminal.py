@@ -35,16 +35,12 @@ def test_cells_are_not_markup() -> None:
     assert table(("[red]",), [("[/b]:x:",)]).split() == ["[red]", "[/b]:x:"]
 
 
-@pytest.mark.parametrize("is_terminal", ["0", "1"])
 def test_progress_goes_to_standard_error(
-    is_terminal: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setenv("TTY_COMPATIBLE", is_terminal)
-    monkeypatch.setenv("TERM", "xterm")
-    monkeypatch.setattr(terminal, "_REDRAW_INTERVAL_S", 0)
-    monkeypatch.setattr(terminal, "_REPORT_INTERVAL_S", 0)
+    monkeypatch.setattr("agentraft_ray._util.terminal._PLAIN_S", 0)
     with terminal.progress_on("trials") as progress:
         progress(3, 4)
     printed = capsys.readouterr()
-    assert "3/4" in printed.err
+    assert "trials: 3 of 4" in printed.err
     assert not printed.out
