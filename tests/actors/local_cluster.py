@@ -154,12 +154,12 @@ class Tally:
     def note_sent(self, *entries: AppendEntry) -> None:
         self.sent.update((entry.head + frame((entry.new_head,)), entry) for entry in entries)
 
-    def note_commits(self, script: bytes, replies: Sequence[Reply]) -> None:
+    def note_commits(self, items: Sequence[bytes], replies: Sequence[Reply]) -> None:
         """Record the commits that the server has applied, even if its reply is then lost."""
-        positions = sorted((at, heads) for heads in self.sent if (at := script.find(heads)) >= 0)
-        for (_, heads), reply in zip(positions, replies, strict=True):
-            entry = self.sent[heads]
-            if reply == 1:
+        for item, reply in zip(items, replies, strict=True):
+            # Commands, and admissions without a claim, have no entry.
+            entry = next((entry for heads, entry in self.sent.items() if heads in item), None)
+            if entry is not None and reply == 1:
                 for record in map(decode_record, entry.records):
                     if isinstance(record, StepCommitted):
                         call_key = (
@@ -336,6 +336,7 @@ class WriteInterceptor:
             store._calls.loop_state,
         )
         self._wired: set[int] = set()
+        self._items: dict[bytes, list[bytes]] = {}  # The items of each script.
         store.admit_many, store.append_many = self.admit_many, self.append_many  # type: ignore[method-assign]
         store._calls.loop_state = self.loop_state  # type: ignore[method-assign]
 
@@ -356,7 +357,15 @@ class WriteInterceptor:
         if id(state) not in self._wired:
             self._wired.add(id(state))
             state.connections.pipeline = partial(self._pipeline, state.connections.pipeline)  # type: ignore[method-assign]
+            state.writer._send = partial(self._send, state.writer._send)  # type: ignore[method-assign]
         return state
+
+    async def _send(self, send: Callable[..., Any], batches: Sequence[Any], again: bool) -> Any:
+        for batch in batches:
+            self._items[batch.command] = [
+                write.items[at] for write, positions in batch.parts for at in positions
+            ]
+        return await send(batches, again)
 
     async def _pipeline(
         self,
@@ -376,7 +385,7 @@ class WriteInterceptor:
             await asyncio.sleep(0)  # A coordinator that the fault has killed sends nothing.
             [reply] = await pipeline(key, commands, *kwargs)
             if isinstance(reply, list):
-                cluster.tally.note_commits(command, reply)
+                cluster.tally.note_commits(self._items[command], reply)
             await cluster.faults.after(*call_key)
         except PeerLost as lost:
             raise ConnectionLost(str(lost)) from None

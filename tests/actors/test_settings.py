@@ -351,7 +351,7 @@ SETTINGS: dict[str, dict[str, Runs | Reaches | ShownBy]] = {
             "actors/test_rate_limits.py", "test_workers_and_verifiers_share_a_limit"
         ),
         "require_model": ShownBy(
-            "api/test_agentraft_sdk.py",
+            "coordinator/test_agentraft_sdk.py",
             "test_high_criticality_without_model_warns_or_raises",
         ),
         "require_calibration": ShownBy(
@@ -373,7 +373,9 @@ SETTINGS: dict[str, dict[str, Runs | Reaches | ShownBy]] = {
             "checkpoint/test_durable_runs.py",
             "test_unreachable_server_returns_failed_result",
         ),
-        "archive": ShownBy("archive/test_schedule.py", "test_wrap_passes_the_archive_to_its_store"),
+        "archive": ShownBy(
+            "checkpoint/archive/test_schedule.py", "test_wrap_passes_the_archive_to_its_store"
+        ),
         "durability": ShownBy(
             "runtime/test_edge_cases.py", "test_durability_setting_is_rejected_for_custom_store"
         ),
@@ -457,7 +459,7 @@ SETTINGS: dict[str, dict[str, Runs | Reaches | ShownBy]] = {
         ),
         "retention_s": EXPIRY,
         "archive_retention_s": ShownBy(
-            "archive/test_archive.py", "test_archived_runs_expire_after_retention"
+            "checkpoint/archive/test_archive.py", "test_archived_runs_expire_after_retention"
         ),
         "idempotency_ttl_s": EXPIRY,
         "store_wait_s": ShownBy(
