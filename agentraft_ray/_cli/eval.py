@@ -18,7 +18,14 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from agentraft_ray._cli.options import RunOptions, client_of, json_option, pair, store_options
+from agentraft_ray._cli.options import (
+    RunOptions,
+    check_outputs,
+    client_of,
+    json_option,
+    pair,
+    store_options,
+)
 from agentraft_ray._cli.output import (
     FAILED,
     OK,
@@ -239,6 +246,7 @@ def eval_command(printer: Printer, deployment: ClusterSettings, **options: Any) 
     if not (options["tasks"] or options["run_ids"] or options["recent"]):
         raise click.UsageError("No tasks were given. Pass --tasks FILE, --run ID or --recent N.")
     _check_reports(options["reports"])
+    check_outputs(options["reports"], [options["tasks"]] if options["tasks"] else [])
     sys.path.insert(0, str(Path.cwd()))
     earlier = (
         None if options["compare"] is None else EvaluationReport.load(options["compare"]).evaluation

@@ -9,6 +9,7 @@ from typing import Any
 import click
 
 from agentraft_ray._cli.kubernetes_job import cancel_job, run_job, run_until_signal
+from agentraft_ray._cli.options import check_outputs
 from agentraft_ray._util.extras import importing_extra
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.kubernetes._crds import render_crds
@@ -101,6 +102,7 @@ def render(files: tuple[Path, ...], output_dir: Path | None) -> None:
     if output_dir is None:
         click.echo(_to_yaml([item for items in components.values() for item in items]), nl=False)
         return
+    check_outputs((output_dir / f"{name}.yaml" for name in components), files)
     try:
         output_dir.mkdir(parents=True, exist_ok=True)
         for name, items in components.items():

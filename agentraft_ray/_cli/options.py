@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import os
 import re
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import MISSING, asdict, dataclass, fields
 from pathlib import Path
@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from agentraft_ray._cli.output import Printer
+from agentraft_ray.errors import InvalidConfig
 
 if TYPE_CHECKING:
     from agentraft_ray._runtime.compiled_pipeline import RunSettings
@@ -26,6 +27,7 @@ __all__ = [
     "RunOptions",
     "budget_option",
     "by_option",
+    "check_outputs",
     "client_of",
     "json_option",
     "pair",
@@ -312,3 +314,11 @@ def pair(text: str) -> tuple[str, str]:
     if not mark or not name:
         raise click.BadParameter(f"must be NAME=VALUE, got {text!r}.")
     return name, value
+
+
+def check_outputs(outputs: Iterable[Path], inputs: Iterable[Path]) -> None:
+    """Raise InvalidConfig if a command would write to a file that it reads."""
+    if shared := set(map(Path.resolve, outputs)) & set(map(Path.resolve, inputs)):
+        raise InvalidConfig(
+            f"The output would replace the input {min(shared)}. Choose another output."
+        )

@@ -647,10 +647,11 @@ class AsyncBatch:
 
     async def check_export(self, destination: str | os.PathLike[str]) -> None:
         """Raise InvalidConfig if `export` would reject a destination, without writing anything."""
-        inputs = input_urls(self._source)
+        uid, inputs = "", input_urls(self._source)
         with contextlib.suppress(BatchNotFound):
-            inputs += (await self._call(BatchTable.head)).inputs
-        await runtime_threads.run(check_destination, destination, self.name, inputs)
+            head = await self._call(BatchTable.head)
+            uid, inputs = head.uid, inputs + head.inputs
+        await runtime_threads.run(check_destination, destination, uid, inputs)
 
     async def export(
         self, destination: str | os.PathLike[str], **filters: Unpack[RowFilter]
@@ -673,9 +674,8 @@ class AsyncBatch:
         await self.check_export(destination)
 
         async def write(table: BatchTable) -> int:
-            with contextlib.closing(
-                Exporter(destination, self.name, (await table.head()).columns)
-            ) as exporter:
+            head = await table.head()
+            with contextlib.closing(Exporter(destination, head.uid, head.columns)) as exporter:
                 count = await self._each_chunk(table, filters, exporter.write)
                 await runtime_threads.run(exporter.commit)
             return count

@@ -33,7 +33,7 @@ __all__ = ["Exporter", "check_destination", "input_urls"]
 
 _SUFFIXES = (".parquet", ".jsonl", ".csv")
 _PART = re.compile(r"part-\d{5,}\.parquet")
-_BATCH_KEY = b"agentraft.batch"  # The Parquet metadata that names the batch of a part.
+_BATCH_KEY = b"agentraft.batch"  # The Parquet metadata that holds `Head.uid`.
 _MAX_PART_BYTES = 32 * 1024 * 1024
 _MAX_GROUP_BYTES = 4 * 1024 * 1024  # The maximum size of a Parquet row group in memory.
 _MAX_LINE_BYTES = 64 * 1024 * 1024
@@ -68,7 +68,7 @@ def check_destination(
 
     Args:
         destination: The file or directory to write.
-        batch: The name of the batch.
+        batch: The uid of the batch, or "" if it does not exist yet.
         inputs: The locations from which the batch reads or has read its rows.
 
     Raises:
@@ -107,25 +107,24 @@ def _earlier_export(folder: Location, name: str, batch: str) -> list[str]:
     found = []
     for file in [name] if name else filter(_PART.fullmatch, (info.name for info in folder.files())):
         with contextlib.suppress(FileNotFoundError, NotADirectoryError):
-            if folder.read(file, 0, 1) and not _is_export(folder, file, None if name else batch):
+            if folder.read(file, 0, 1) and not _is_export(folder, file, batch):
                 raise InvalidConfig(
-                    f"{folder.url}/{file} exists and is not an export of "
-                    f"{'a batch' if name else f'batch {batch!r}'}. Choose another output, or "
-                    "delete the file."
+                    f"{folder.url}/{file} exists and is not marked as an export of this batch. "
+                    "Choose another output, or delete the file."
                 )
             found.append(file)
     return found
 
 
-def _is_export(folder: Location, name: str, batch: str | None) -> bool:
-    """Return True if a file has the columns of an export, and belongs to `batch` if given."""
+def _is_export(folder: Location, name: str, batch: str) -> bool:
+    """Return True if a file has the columns of an export, and is no part of another batch."""
     try:
         if name.lower().endswith(".parquet"):
             from pyarrow import parquet  # noqa: PLC0415
 
             system, root = folder.arrow()
             footer = parquet.read_metadata(f"{root}/{name}", filesystem=system)
-            if batch is not None and (footer.metadata or {}).get(_BATCH_KEY) != batch.encode():
+            if _PART.fullmatch(name) and (footer.metadata or {}).get(_BATCH_KEY) != batch.encode():
                 return False
             columns = footer.schema.to_arrow_schema().names
         else:

@@ -28,6 +28,7 @@ from typing import Any, NamedTuple, TypeVar
 import msgspec
 
 from agentraft_ray._runtime.run_log import RunLogs
+from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray.batch._results import ROW_STATUSES, PauseKind, RowStatus
 from agentraft_ray.errors import BatchNotFound, InvalidConfig
 from agentraft_ray.limits import Budget
@@ -326,6 +327,11 @@ class Head(msgspec.Struct):
     definition: bytes = b""
     retention_s: int = 0
     inputs: tuple[str, ...] = ()
+
+    @property
+    def uid(self) -> str:
+        """A public id that differs between batches with the same name."""
+        return digest_of_parts(b"uid", self.salt).hex()[:32]
 
     @property
     def is_finished(self) -> bool:

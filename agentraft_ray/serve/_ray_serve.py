@@ -9,6 +9,7 @@ from collections.abc import Callable
 from typing import Any
 
 from agentraft_ray._util.extras import importing_extra
+from agentraft_ray.errors import InvalidConfig
 
 with importing_extra("Ray Serve", "ray-serve"):
     from fastapi import FastAPI
@@ -84,6 +85,11 @@ def run(
         from ray.serve.context import _get_global_client  # noqa: PLC0415 - the address is not public
 
         before = serve.status()
+        if _APPLICATION in before.applications:
+            raise InvalidConfig(
+                f"Ray Serve already runs an application named {_APPLICATION!r}. Stop its command, "
+                f"or call ray.serve.delete({_APPLICATION!r})."
+            )
         is_shared = bool(before.proxies or before.applications)
         if is_shared:
             reject_settings(settings, "a Ray Serve that is already running", "host", "port")

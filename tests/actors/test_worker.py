@@ -310,13 +310,14 @@ async def test_async_and_sync_steps_time_out() -> None:
         await until(lambda: client.actor._statistics()["overdue_threads"] == 0, "the thread ends")
 
 
+@pytest.mark.slow
 async def test_waiting_for_thread_does_not_count_toward_timeout() -> None:
     async with running_worker(
         compiled([Step("a", lambda ctx: time.sleep(0.1))], limits=ONE_THREAD)
     ) as client:
-        requests = [client.work(timeout_s=0.19) for _ in range(3)]
+        requests = [client.work(timeout_s=2.0) for _ in range(25)]
         await client.exchange(*requests)
-        assert [output(await client.reply(request.ticket)) for request in requests] == [None] * 3
+        assert [output(await client.reply(request.ticket)) for request in requests] == [None] * 25
 
 
 @pytest.mark.parametrize(("limits", "expected"), [(Limits(), 50), (Limits(max_step_threads=3), 3)])

@@ -189,3 +189,10 @@ def test_missing_report_extra_is_reported_before_any_run(
         "eval", "evaluated:pipeline", "--tasks", tasks, "--report", "a.HTML", code=2
     )
     assert "pip install 'agentraft-ray[report]'" in outcome.err
+
+
+def test_report_does_not_replace_the_tasks(agentraft: Callable[..., CommandResult]) -> None:
+    Path("tasks.json").write_text(text := '{"goal": "Refund", "inputs": {"order": 1}}')
+    options = "--detect --yes --tasks tasks.json --report tasks.json".split()
+    assert "would replace" in agentraft("eval", "evaluated:pipeline", *options, code=2).err
+    assert Path("tasks.json").read_text() == text

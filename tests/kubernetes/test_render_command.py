@@ -31,6 +31,13 @@ def test_output_dir_has_one_file_for_each_component(tmp_path: Path) -> None:
     assert written == kubernetes("render", *EXAMPLES)
 
 
+def test_render_does_not_replace_its_input(tmp_path: Path) -> None:
+    (source := tmp_path / "batch-tickets.yaml").write_text(EXAMPLES[1].read_text())
+    with pytest.raises(InvalidConfig, match="would replace"):
+        kubernetes("render", EXAMPLES[0], source, "--output-dir", tmp_path)
+    assert [file.read_text() for file in tmp_path.iterdir()] == [EXAMPLES[1].read_text()]
+
+
 def test_deploy_guide_contains_the_example_manifests() -> None:
     (guide,) = (ROOT / "docs").rglob("deploy.md")
     assert all(example.read_text() in guide.read_text() for example in EXAMPLES)

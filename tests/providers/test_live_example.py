@@ -54,7 +54,7 @@ async def live(**environment: str) -> tuple[int, str, str]:
         redirect_stdout(out),
         redirect_stderr(err),
     ):
-        code = await asyncio.to_thread(document_workflow.main, ["--live"])
+        code = await asyncio.to_thread(document_workflow.main, ["--live"], standalone_mode=False)
     return code, out.getvalue(), err.getvalue()
 
 

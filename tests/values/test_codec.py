@@ -447,6 +447,7 @@ def test_secret_is_rejected_without_being_shown() -> None:
 
 def test_pydantic_and_cryptography_are_imported_lazily() -> None:
     code = (
+        "from agentraft_ray.checkpoint.encryption import NoCipher; "
         "import sys; from agentraft_ray._values.codec import *; "
         "decode_output(encode_output({'a': [1]})); NoCipher();print([m for m in ('pydantic', "
         "'cryptography', 'redis', 'ray') if m in sys.modules])"

@@ -46,7 +46,7 @@ class FileEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     It holds the file's location, whether that location was configured explicitly, the range of its
     runs' finish times, and the number of runs by outcome. `is_written` is set before any tombstone
-    points to the file.
+    points to the file. `store` is the address of the store that wrote it, without passwords.
     """
 
     url: str
@@ -55,6 +55,7 @@ class FileEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
     newest_us: int
     outcomes: dict[str, int]
     is_written: bool = False
+    store: str = ""
 
 
 @dataclass(slots=True)

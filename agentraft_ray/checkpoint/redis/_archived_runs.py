@@ -19,7 +19,7 @@ from agentraft_ray._util.throttled_log import ThrottledWarning
 from agentraft_ray.checkpoint._archive.files import ArchiveFiles, FileIndex, IndexRow
 from agentraft_ray.checkpoint._archive.parquet import LogGroup
 from agentraft_ray.checkpoint.base import ArchivePointer, RunBrief, RunPart, RunPlace
-from agentraft_ray.checkpoint.redis._archive_catalog import Catalog, CatalogFile
+from agentraft_ray.checkpoint.redis._archive_catalog import Catalog, CatalogFile, FileEntry
 from agentraft_ray.checkpoint.redis._group_commit import one_write
 from agentraft_ray.checkpoint.redis._scripts import POINTER, Keys, Op, frame_list, refused
 from agentraft_ray.checkpoint.redis._server_calls import ServerCalls
@@ -109,11 +109,8 @@ class ArchivedRuns:
     ) -> None:
         self.catalog = Catalog(calls, keys)
         self.own_files = None if location is None else ArchiveFiles(location, keys.prefix)
-        self._deletable = {
-            own.url: ArchiveFiles(own, keys.prefix)
-            for own in (location, _default_location(data_directory))
-            if own is not None
-        }
+        default = _default_location(data_directory)
+        self._default_files = None if default is None else ArchiveFiles(default, keys.prefix)
         self._calls = calls
         self._keys = keys
         self.files_at = lru_cache(_CACHED_LOCATIONS)(
@@ -263,23 +260,17 @@ class ArchivedRuns:
         """Return the row index of an archive file."""
         return self._open(name)[1]
 
-    def delete(self, name: str, url: str) -> bool:
-        """Delete a file from the configured archive and from the embedded store's own archive.
+    def delete(self, name: str, entry: FileEntry) -> bool:
+        """Delete a file if it belongs to this store, and return False if it remains.
 
-        The file is never deleted from another location, because the catalog of a restored backup
-        points to the files of the original store.
-
-        Args:
-            name: The name of the file.
-            url: The location that the catalog records for the file.
-
-        Returns:
-            False if the file remains in another location.
+        The catalog of a restored backup lists the files of the original store. A file is therefore
+        deleted only from an embedded store's data directory, or from the configured archive if it
+        was written through this store's address.
         """
-        is_deleted = url in self._deletable
-        for files in self._deletable.values():
+        is_deleted, is_writer = False, entry.store == self._calls.shown_url
+        for files in filter(None, [self._default_files, self.own_files if is_writer else None]):
             with contextlib.suppress(ArchiveFileMissing), _reading(files, name):
-                is_deleted = is_deleted or files.exists(name)
+                is_deleted = is_deleted or files.location.url == entry.url or files.exists(name)
                 files.delete(name)
         return is_deleted
 

@@ -291,6 +291,7 @@ class Archiver:
             runs[0].finished_us,
             runs[-1].finished_us,
             outcomes,
+            store=self._calls.shown_url,
         )
         data, index = await _encode(runs)
         await self._catalog.announce(name, entry)
@@ -364,7 +365,7 @@ class Archiver:
                 # Delete a file of the default archive here, because that archive may no longer be
                 # in use.
                 if file.entry is not None and not file.entry.is_named:
-                    await self._archived.run(self._archived.delete, file.name, file.entry.url)
+                    await self._archived.run(self._archived.delete, file.name, file.entry)
                 await self._catalog.forget(file)
         await runtime_threads.run(self.files.delete_expired, survey.now_s)
         await self.delete_withdrawn()
@@ -372,7 +373,7 @@ class Archiver:
     async def delete_withdrawn(self) -> None:
         """Delete the files whose runs were all retried or deleted.
 
-        A file in another location stays in the catalog, for a process that archives there.
+        A file that may belong to another store stays in the catalog, for its writer to delete.
         """
         for file, entry in (await self._catalog.survey()).published():
             if (
@@ -381,14 +382,14 @@ class Archiver:
                 or await self._is_referenced(file)
             ):
                 continue
-            if await self._archived.run(self._archived.delete, file.name, entry.url):
+            if await self._archived.run(self._archived.delete, file.name, entry):
                 await self._catalog.forget(file)
             else:
                 self._foreign.add(file.name)
                 self._not_deleted.log(
-                    "Files of deleted runs remain in %s, which is not the configured archive. If "
-                    "that location belongs to this store, set archive to it and run "
-                    "`agentraft archive`.",
+                    "Files of deleted runs remain in %s, because they may belong to another store. "
+                    "`agentraft archive` deletes them with the store and archive settings that "
+                    "wrote them.",
                     entry.url,
                 )
 

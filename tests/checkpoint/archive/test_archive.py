@@ -601,6 +601,21 @@ async def test_restored_copy_deletes_only_its_own_files(
     assert (rows(original / "archive"), rows(copy / "archive")) == (["good"], [])
 
 
+@pytest.mark.slow
+async def test_restored_copy_with_the_same_archive_deletes_nothing(tmp_path: Path) -> None:
+    original, copy, archive = tmp_path / "original", tmp_path / "copy", tmp_path / "archive"
+    async with wrap(PIPELINE, store=original, archive=archive) as runner:
+        await runner.run(task("good"))
+        await runner.client.archive()
+    shutil.copytree(original, copy, ignore=shutil.ignore_patterns("*.sock"))
+    for store, left in [(copy, ["good"]), (original, [])]:
+        async with wrap(PIPELINE, store=store, archive=archive) as runner:
+            assert (await runner.result("good")).success
+            assert (await runner.client.prune()).runs == 1
+            await runner.client.archive()
+        assert rows(archive) == left
+
+
 async def test_expiry_keeps_copies_in_other_folders(
     store: RedisCheckpointStore, tmp_path: Path
 ) -> None:
