@@ -321,6 +321,7 @@ async def test_cancelled_calls_cause_no_pings(pinged: Any) -> None:
     assert not pings.count  # The program may already have disconnected from Ray.
 
 
+@pytest.mark.slow
 async def test_connection_survives_peer_too_busy_to_read(
     listener: Listener, pinged: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -372,6 +373,7 @@ async def test_result_waits_for_caller_too_busy_to_read(listener: Listener) -> N
         assert len(await large) == 10_000_000
 
 
+@pytest.mark.slow
 async def test_handshake_survives_repeatedly_blocked_loop(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(listener_module, "_HANDSHAKE_TIMEOUT_S", 0.1)
     addresses: list[Address] = []

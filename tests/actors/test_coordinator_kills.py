@@ -336,6 +336,7 @@ async def test_run_survives_breaker_actor_crash(cluster: LocalCluster) -> None:
     await cluster.check("run")
 
 
+@pytest.mark.slow
 async def test_peer_takes_over_from_unresponsive_coordinator(start: Start) -> None:
     cluster = await start(coordinators=2, limits=replace(LIMITS, lease_ttl_s=0.4))
     client, gates = await cluster.client(), Gates()
@@ -385,6 +386,7 @@ async def test_replaced_coordinator_exits_after_hang(start: Start) -> None:
     await cluster.check("run", strict=False)
 
 
+@pytest.mark.slow
 async def test_store_actor_outage_causes_no_takeovers(
     start: Start,
 ) -> None:
@@ -432,6 +434,7 @@ async def test_adopted_runs_survive_crash_of_new_owner(
     await cluster.check("run", strict=False)
 
 
+@pytest.mark.slow
 async def test_runs_of_lost_cluster_resume_after_lease_expires(
     start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -491,6 +494,7 @@ async def test_only_runs_of_the_given_pipelines_are_adopted(
     assert not actor.manager.holds("foreign")
 
 
+@pytest.mark.slow
 async def test_other_cluster_does_not_steal_runs_during_restart(
     start: Start,
 ) -> None:
@@ -533,6 +537,7 @@ async def test_queued_step_of_dead_coordinator_does_not_run_late(
     await cluster.check("holder", *runs)
 
 
+@pytest.mark.slow
 async def test_queued_step_does_not_run_late_after_lost_call(
     start: Start,
 ) -> None:

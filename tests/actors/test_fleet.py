@@ -239,6 +239,7 @@ async def test_model_startup_failure_is_reported(
     assert (await fleet.verify(verifier)).failure.kind is FaultKind.UNAVAILABLE
 
 
+@pytest.mark.slow
 async def test_shadow_verifier_is_compared_with_live_one_and_then_promoted(
     fleet: LocalFleet, rejecting: Callable
 ) -> None:
@@ -284,6 +285,7 @@ async def test_shadow_verifier_is_compared_with_live_one_and_then_promoted(
     )
 
 
+@pytest.mark.slow
 async def test_verdict_in_flight_finishes_on_the_replaced_version(
     fleet: LocalFleet, rejecting: Callable, tmp_path: Path
 ) -> None:
@@ -349,6 +351,7 @@ async def test_shadow_adapter_needs_no_new_server(fleet: LocalFleet, tmp_path: P
     assert events(base) == ["started", "loaded", "loaded"]
 
 
+@pytest.mark.slow
 async def test_requests_go_to_the_new_server_after_gpu_share_changes(
     fleet: LocalFleet, rejecting: Callable
 ) -> None:

@@ -94,6 +94,7 @@ async def test_lost_call_record_is_resent_and_stored_once(cluster: LocalCluster,
     await cluster.check("run")
 
 
+@pytest.mark.slow
 async def test_stalled_worker_runs_no_effect_after_step_moves(
     cluster: LocalCluster,
 ) -> None:

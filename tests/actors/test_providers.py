@@ -82,6 +82,7 @@ async def test_retry_after_applies_to_all_verifiers(start: Start, model: ModelSe
     assert any(isinstance(record, OutputProposed) for record in records)
 
 
+@pytest.mark.slow
 async def test_waiting_runs_resume_after_one_probe_request(
     start: Start, model: ModelServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -140,6 +141,7 @@ async def test_run_reports_waiting_when_verifier_stays_rate_limited(
     assert result.status == status
 
 
+@pytest.mark.slow
 async def test_failing_provider_opens_only_its_own_breaker(
     start: Start, model: ModelServer
 ) -> None:
@@ -172,6 +174,7 @@ async def test_failing_provider_opens_only_its_own_breaker(
     await cluster.check(*(f"ill{n}" for n in range(20)))
 
 
+@pytest.mark.slow
 async def test_slow_provider_does_not_block_other_verdicts(
     start: Start, model: ModelServer
 ) -> None:
@@ -221,6 +224,7 @@ async def test_open_provider_breaker_survives_actor_crashes(
     assert len(model.requests) == 1  # A restarted verifier checks the breaker before the provider.
 
 
+@pytest.mark.slow
 async def test_breaker_recovers_when_probing_verifier_dies(
     start: Start, model: ModelServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -442,6 +442,7 @@ async def own_server() -> AsyncIterator[TestServer]:
         yield started
 
 
+@pytest.mark.slow
 async def test_runs_survive_long_store_outage(start: Start, own_server: TestServer) -> None:
     limits = replace(LIMITS, store_wait_s=0.2, lease_ttl_s=2.0)
     cluster = await start(spec=StoreSpec.server(own_server.url, limits=limits), limits=limits)
@@ -463,6 +464,7 @@ async def test_runs_survive_long_store_outage(start: Start, own_server: TestServ
     await cluster.check(*[f"run{n}" for n in range(5)])
 
 
+@pytest.mark.slow
 async def test_runs_survive_store_that_stays_full(start: Start, own_server: TestServer) -> None:
     limits = replace(LIMITS, store_wait_s=0.2)
     cluster = await start(spec=StoreSpec.server(own_server.url, limits=limits), limits=limits)

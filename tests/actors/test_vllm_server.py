@@ -110,6 +110,7 @@ async def test_hung_server_is_replaced(path: Path, monkeypatch: pytest.MonkeyPat
     assert (await verifier.verify(request())).passed
 
 
+@pytest.mark.slow
 async def test_server_ends_when_its_owner_is_killed(path: Path) -> None:
     program = f"""
 import os, time
@@ -170,6 +171,7 @@ async def test_adapters_share_a_server_and_are_reloaded_after_a_restart(
         await plum.start()
 
 
+@pytest.mark.slow
 async def test_faithfulness_verifier_uses_a_served_pair_classifier(tmp_path: Path) -> None:
     path = model(
         tmp_path / "pear", id2label={"0": "supported", "1": "unsupported"}, model_type="roberta"

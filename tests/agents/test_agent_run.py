@@ -138,6 +138,7 @@ async def test_second_hint_replaces_the_first_if_no_effect_is_between() -> None:
     assert shop.requests[-1] == ["Go", "receipt 1", hint("second")]
 
 
+@pytest.mark.slow
 async def test_crash_at_any_call_keeps_the_hints_in_place() -> None:
     shop = Shop()
 
@@ -360,6 +361,7 @@ async def test_rate_limit_after_many_turns_does_not_restart_step() -> None:
     assert (len(starts), len(looks), result.cost.tokens) == (1, 35, 36 * TOKENS)
 
 
+@pytest.mark.slow
 async def test_concurrent_sub_agents_change_the_state_one_at_a_time() -> None:
     async def add(ctx: RunContext[list[str]], item: str) -> None:
         ctx.deps.append(item)

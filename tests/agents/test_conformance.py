@@ -42,6 +42,7 @@ def sample() -> list[AgentSpec]:
     return generate_agents(SAMPLE_SIZE)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("framework", FRAMEWORKS)
 async def test_agent_with_every_feature_passes_conformance_suite(framework: str) -> None:
     report = await check_agent(driver_for(framework), EVERY_FEATURE)
@@ -51,6 +52,7 @@ async def test_agent_with_every_feature_passes_conformance_suite(framework: str)
     assert report.interruptions.total() == 17
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", range(SAMPLE_SIZE))
 @pytest.mark.parametrize("framework", FRAMEWORKS)
 async def test_generated_agent_passes_conformance_suite(framework: str, number: int) -> None:

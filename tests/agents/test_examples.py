@@ -7,6 +7,7 @@ import pytest
 from tests.lean_python import lean_python  # noqa: F401 - a fixture
 
 
+@pytest.mark.slow
 def test_killed_research_agent_repeats_no_call(
     capfd: pytest.CaptureFixture[str],
 ) -> None:
@@ -30,6 +31,7 @@ def test_booking_agent_asks_for_approval_and_books_once(
     assert f"bookings: {bookings}, after 2 attempts" in printed
 
 
+@pytest.mark.slow
 def test_support_agent_corrects_a_blocked_refund_and_pays_once(
     capfd: pytest.CaptureFixture[str],
 ) -> None:

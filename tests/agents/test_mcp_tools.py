@@ -61,6 +61,7 @@ async def test_tool_error_commits_nothing() -> None:
     assert "the desk is closed" in str(result.error)
 
 
+@pytest.mark.slow
 async def test_calls_to_stdio_server_are_recorded() -> None:
     from mcp import StdioServerParameters
 
@@ -95,6 +96,7 @@ async def test_concurrent_runs_are_independent() -> None:
     assert [result.output for result in results] == [{"sum": a + 1} for a in range(20)]
 
 
+@pytest.mark.slow
 async def test_step_timeout_stops_tool() -> None:
     from mcp.server.mcpserver import MCPServer
 

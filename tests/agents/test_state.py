@@ -213,6 +213,7 @@ DATA = st.recursive(
 )
 
 
+@pytest.mark.slow
 @given(
     DATA,
     st.lists(
@@ -237,6 +238,7 @@ def test_random_state_edits_are_restored_after_interruptions(
         assert repr(state.value) == repr(bare)
 
 
+@pytest.mark.slow
 def test_snapshot_is_restored_in_another_process() -> None:
     script = """
 import sys, dataclasses

@@ -127,6 +127,7 @@ async def test_expired_row_is_not_retried() -> None:
     assert row.reason.startswith("The row cannot run again: RunExpired")
 
 
+@pytest.mark.slow
 @pytest.mark.server
 async def test_archived_rows_are_read_retried_and_forked(tmp_path: Path) -> None:
     shop, store = Shop(), RedisCheckpointStore.embedded(tmp_path, archive=tmp_path / "archive")
@@ -215,6 +216,7 @@ async def test_fork_notices_the_approval_of_an_inherited_child(is_bulk: bool) ->
     assert shop.refunds.total() == 1
 
 
+@pytest.mark.slow
 async def test_retry_with_changed_child_pipeline_does_not_repeat_its_effect() -> None:
     shop = Shop()
     shop.failing = {"0"}

@@ -157,6 +157,7 @@ async def test_canary_runs_alone_and_repeats_after_a_failure() -> None:
         assert (await batch.run()).succeeded == 18
 
 
+@pytest.mark.slow
 async def test_rows_of_a_dead_driver_do_not_block_the_canary() -> None:
     shop = Shop()
     async with coordinator_of(*shop.steps(), limits=Limits(lease_ttl_s=0.2)) as coordinator:

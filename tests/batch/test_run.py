@@ -177,6 +177,7 @@ batch.run(output=sys.argv[1] + "/out.jsonl")
 """
 
 
+@pytest.mark.slow
 def test_killed_driver_continues_with_reordered_input(tmp_path: Path) -> None:
     for killed_at, order, code in (("5", "1", 9), ("", "-1", 0)):
         command = [sys.executable, "-c", KILLED, str(tmp_path), killed_at, order]

@@ -148,6 +148,7 @@ async def test_append_with_lost_reply_is_applied_once() -> None:
             await peer.close()
 
 
+@pytest.mark.slow
 async def test_outage_leaves_outcome_of_each_append_unknown() -> None:
     with running(binaries()["bundled"]) as server:
         spec = StoreSpec.server(server.url, limits=Limits(store_wait_s=0.3))

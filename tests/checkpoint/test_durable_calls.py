@@ -57,6 +57,7 @@ print(coordinator.run_sync(Task("t", id="r")).output)
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "killed_after"),
     [("async", range(CALLS + 1)), ("sync", (1, CALLS))],

@@ -118,6 +118,7 @@ async def test_embedded_store_needs_only_a_directory(
     assert calls == ["a", "b", "c"]
 
 
+@pytest.mark.slow
 async def test_reading_result_after_close_leaves_no_server_running(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -157,6 +158,7 @@ async def test_large_outputs_are_stored_as_blobs(server: TestServer, size: int) 
         assert (await second.resume(fork)).output == size
 
 
+@pytest.mark.slow
 async def test_thousand_concurrent_runs_succeed_on_one_server(own_server: TestServer) -> None:
     async def work(ctx: StepContext) -> int:
         return len(ctx.outputs)
@@ -266,6 +268,7 @@ async def test_run_continues_after_server_restart(own_server: TestServer) -> Non
     assert calls == ["a", "b", "c"]
 
 
+@pytest.mark.slow
 async def test_run_fails_during_long_outage_and_resumes_later(
     own_server: TestServer,
 ) -> None:
@@ -290,6 +293,7 @@ async def test_run_fails_during_long_outage_and_resumes_later(
     assert calls == ["a", "b", "b", "c"]
 
 
+@pytest.mark.slow
 async def test_submitted_run_returns_result_during_long_outage(
     own_server: TestServer,
 ) -> None:
@@ -382,6 +386,7 @@ async def test_log_shortened_by_failover_suspends_run_as_rewound(server: TestSer
 # --- Run ownership ---
 
 
+@pytest.mark.slow
 async def test_second_coordinator_waits_for_result_of_first(
     server: TestServer,
 ) -> None:
@@ -455,6 +460,7 @@ print(result.output)
 """
 
 
+@pytest.mark.slow
 async def test_run_of_killed_process_is_adopted_after_lease_expires(
     server: TestServer, tmp_path: Path
 ) -> None:
@@ -481,6 +487,7 @@ async def test_run_of_killed_process_is_adopted_after_lease_expires(
     assert calls.read_text().split() == ["a", "b", "b", "c"]
 
 
+@pytest.mark.slow
 async def test_coordinator_with_expired_lease_cannot_write(
     server: TestServer,
 ) -> None:
@@ -522,6 +529,7 @@ async def test_approving_unknown_run_raises_run_not_found(server: TestServer) ->
             await runner.approve("nobody", "a")
 
 
+@pytest.mark.slow
 async def test_summary_and_events_are_json_serializable(server: TestServer) -> None:
     events: list[dict[str, Any]] = []
     async with coordinator(
@@ -535,6 +543,7 @@ async def test_summary_and_events_are_json_serializable(server: TestServer) -> N
 # --- Other failures ---
 
 
+@pytest.mark.slow
 async def test_ctrl_c_leaves_run_resumable(server: TestServer, tmp_path: Path) -> None:
     calls = tmp_path / "calls"
     calls.touch()
@@ -592,6 +601,7 @@ async def test_corrupted_log_raises_clear_error_and_runs_nothing(
     assert calls == ["a", "b"]
 
 
+@pytest.mark.slow
 async def test_redis_url_selects_the_durable_store(
     server: TestServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -623,6 +633,7 @@ async def test_evicted_outputs_are_read_back_from_server(
         assert (await runner.run(Task("t"))).output == ["d", "a", "b", "c"]
 
 
+@pytest.mark.slow
 async def test_checkpoint_methods_read_runs_from_server(server: TestServer) -> None:
     store = RedisCheckpointStore(server.url)
     async with wrap(chain([]), store=store) as runner:
@@ -632,6 +643,7 @@ async def test_checkpoint_methods_read_runs_from_server(server: TestServer) -> N
     await store.close()
 
 
+@pytest.mark.slow
 async def test_run_leaves_no_task_or_thread_behind(server: TestServer) -> None:
     async with coordinator(server, chain([])) as runner:
         await runner.run(Task("t"))
@@ -641,6 +653,7 @@ async def test_run_leaves_no_task_or_thread_behind(server: TestServer) -> None:
     ] == []
 
 
+@pytest.mark.slow
 async def test_user_supplied_store_stays_open_after_close(
     server: TestServer,
 ) -> None:
@@ -652,6 +665,7 @@ async def test_user_supplied_store_stays_open_after_close(
     await store.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stall_s", [1.0])
 async def test_server_stall_past_timeout_duplicates_no_append(
     own_server: TestServer, stall_s: float

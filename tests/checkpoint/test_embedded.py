@@ -181,6 +181,7 @@ def test_joining_and_leaving_server_are_idempotent(home: Path) -> None:
     assert not server.joined
 
 
+@pytest.mark.slow
 def test_processes_share_server_and_last_one_stops_it(home: Path) -> None:
     first, other = User(home), User(home)
     assert (first.url, first.pid) == (other.url, other.pid)
@@ -192,6 +193,7 @@ def test_processes_share_server_and_last_one_stops_it(home: Path) -> None:
     until(lambda: not alive(pid))
 
 
+@pytest.mark.slow
 def test_concurrent_users_start_only_one_server(home: Path) -> None:
     users = [User(home, wait=False) for _ in range(5)]
     for user in users:
@@ -250,6 +252,7 @@ def test_server_outlives_killed_starter_and_is_rejoined(home: Path) -> None:
     until(lambda: not alive(int(user.pid)))
 
 
+@pytest.mark.slow
 def test_killed_user_does_not_prevent_server_stop(home: Path) -> None:
     stays, dies = User(home), User(home)
     dies.kill()
@@ -257,6 +260,7 @@ def test_killed_user_does_not_prevent_server_stop(home: Path) -> None:
     until(lambda: not alive(int(stays.pid)))
 
 
+@pytest.mark.slow
 def test_stop_unused_stops_only_abandoned_server(
     home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -301,6 +305,7 @@ def test_killed_server_restarts_with_acknowledged_writes(home: Path) -> None:
     server.leave()
 
 
+@pytest.mark.slow
 def test_users_of_killed_server_share_its_replacement(home: Path) -> None:
     first_user, other = User(home), User(home)
     os.kill(int(first_user.pid), signal.SIGKILL)
@@ -411,6 +416,7 @@ def test_unreferenced_server_is_stopped_at_exit(home: Path) -> None:
     assert EmbeddedServer(home).pid is None
 
 
+@pytest.mark.slow
 def test_suspended_server_is_not_started_twice(home: Path) -> None:
     server = EmbeddedServer(home, startup_timeout_s=0.3)
     server.ensure()

@@ -265,6 +265,7 @@ def test_errors_are_reported_without_a_traceback(agentraft: Agentraft, project: 
     assert "cannot be read or written" in agentraft(*command, "-o", "orders.py/out.csv", code=1).err
 
 
+@pytest.mark.slow
 def test_interrupted_batch_continues(agentraft: Agentraft, project: Path) -> None:
     command = [*run_command(project, "e", 3), "--concurrency", "1", "--json"]
     (project / "slow-e1").touch()

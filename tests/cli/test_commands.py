@@ -59,6 +59,7 @@ def start(project: Path, *argv: str, **environment: str) -> subprocess.Popen[str
 # Running and resuming.
 
 
+@pytest.mark.slow
 def test_new_project_runs_and_can_be_inspected(agentraft: Agentraft, project: Path) -> None:
     outcome = agentraft("run", "memo", "--goal", "rollbacks", "--id", "memo-1")
     assert (
@@ -252,6 +253,7 @@ def test_show_prints_earlier_outputs_while_step_awaits_approval(
     assert agentraft("show", "timed", "--outputs", "--json").document["outputs"].keys() == {"look"}
 
 
+@pytest.mark.slow
 def test_step_prints_go_to_stderr(project: Path) -> None:
     lines = (
         "import subprocess",
@@ -351,6 +353,7 @@ def run_script(project: Path, name: str, arguments: str) -> None:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "arguments"),
     [
@@ -369,6 +372,7 @@ def test_resume_finds_the_pipeline_of_a_script(
     assert agentraft("resume", name).out == "out 0\n"
 
 
+@pytest.mark.slow
 def test_resume_falls_back_to_served_pipeline(
     agentraft: Agentraft, project: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -382,6 +386,7 @@ def test_resume_falls_back_to_served_pipeline(
     assert agentraft("resume", "old_module").out == "out 0\n"
 
 
+@pytest.mark.slow
 def test_script_pipeline_without_import_path_must_be_named(
     agentraft: Agentraft, project: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -445,6 +450,7 @@ def test_missing_run_does_not_stop_resume_of_others(agentraft: Agentraft) -> Non
     }
 
 
+@pytest.mark.slow
 def test_invalid_arguments_are_usage_errors(agentraft: Agentraft, project: Path) -> None:
     (project / "unfinished.py").write_text("it = Pipeline(")
     for argv, text in (
@@ -524,6 +530,7 @@ def write_slow(project: Path) -> None:
     (project / "go").unlink(missing_ok=True)
 
 
+@pytest.mark.slow
 def test_ctrl_c_suspends_run_and_resume_continues(agentraft: Agentraft, project: Path) -> None:
     write_slow(project)
     process = start(project, "run", "slow:pipeline", "--goal", "g", "--id", "stopped")
@@ -564,6 +571,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.slow
 def test_show_reports_no_owner_after_process_is_killed(agentraft: Agentraft, project: Path) -> None:
     (project / "dies.py").write_text(DIES)
     settings = {**os.environ, "PYTHONPATH": str(ROOT)}
@@ -579,6 +587,7 @@ def test_show_reports_no_owner_after_process_is_killed(agentraft: Agentraft, pro
     assert agentraft("resume", "killed", "--pipeline", "dies:pipeline").out == "lives\n"
 
 
+@pytest.mark.slow
 def test_tail_follows_run_in_another_process(agentraft: Agentraft, project: Path) -> None:
     write_slow(project)
     process = start(project, "run", "slow:pipeline", "--goal", "g", "--id", "followed", "--quiet")
@@ -596,6 +605,7 @@ def test_tail_follows_run_in_another_process(agentraft: Agentraft, project: Path
     assert process.returncode == 0
 
 
+@pytest.mark.slow
 def test_closed_pipe_is_not_an_error(project: Path) -> None:
     with start(project, "ls", "--json") as process:
         assert process.stdout is not None
@@ -604,6 +614,7 @@ def test_closed_pipe_is_not_an_error(project: Path) -> None:
         assert (process.stderr.read(), process.wait(timeout=60)) == ("", 0)
 
 
+@pytest.mark.slow
 def test_closed_pipe_does_not_change_exit_code(agentraft: Agentraft, project: Path) -> None:
     agentraft("run", "memo", "--goal", "rollbacks", "--id", "read-by-nobody", "--quiet")
     agentraft("audit", "read-by-nobody", "--export", project / "broken.log")
@@ -648,6 +659,7 @@ def test_prune_removes_runs_and_leaves_tombstones(agentraft: Agentraft, project:
     assert f"no runs in {project / '.agentraft'} yet" in agentraft("ls", "--prefix", "pruned").err
 
 
+@pytest.mark.slow
 def test_doctor_reports_passed_and_failed_checks(agentraft: Agentraft) -> None:
     found = agentraft("doctor", "--json").document
     states = {finding["what"]: finding["state"] for finding in found["findings"]}
@@ -694,6 +706,7 @@ def test_settings_are_shown_with_their_sources(
     assert re.search(r"store +redis://ann:\*\*\*@elsewhere:1/0 +environment REDIS_URL", outcome.out)
 
 
+@pytest.mark.slow
 def test_retention_setting_expires_finished_runs(
     agentraft: Agentraft, project: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -753,6 +766,7 @@ def test_new_token_entry_contains_digest_but_not_secret(agentraft: Agentraft) ->
     assert "requires an access token" in agentraft("serve", "--host", "0.0.0.0", code=2).err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("argv", [("monitor", "--no-open"), ("serve",)], ids=lambda argv: argv[0])
 def test_servers_start_and_stop_cleanly(project: Path, argv: tuple[str, ...]) -> None:
     process = start(project, *argv, "--port", "0", "--json")
@@ -777,6 +791,7 @@ def test_servers_start_and_stop_cleanly(project: Path, argv: tuple[str, ...]) ->
     assert (process.returncode, outcome) == (0, "")
 
 
+@pytest.mark.slow
 def test_monitor_token_is_not_in_browser_command_line(
     project: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -864,6 +879,7 @@ def test_verifier_command_forwards_help_and_exit_codes(agentraft: Agentraft, pro
     )
 
 
+@pytest.mark.slow
 def test_local_run_does_not_import_ray(project: Path) -> None:
     script = (
         "import sys\n"
@@ -898,6 +914,7 @@ def test_help_does_not_import_ray_or_web_framework(agentraft: Agentraft) -> None
     assert found.stderr.strip() == "heavy []"
 
 
+@pytest.mark.slow
 def test_documented_commands_exit_as_documented(agentraft: Agentraft, project: Path) -> None:
     page = (ROOT / "docs" / "reference/cli.md").read_text()
     [module] = re.findall(r"^```python\n# gated.py\n(.*?)^```", page, re.MULTILINE | re.DOTALL)

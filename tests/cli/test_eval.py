@@ -73,6 +73,7 @@ def test_undeclared_tools_are_listed_and_need_confirmation(
     assert not Path("refunds.txt").exists()
 
 
+@pytest.mark.slow
 def test_trial_of_a_stored_run_is_reproduced(
     agentraft: Callable[..., CommandResult], tasks: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -114,6 +115,7 @@ def test_invalid_files_are_rejected_before_anything_runs(
     )
 
 
+@pytest.mark.slow
 def test_report_is_saved_even_if_comparison_fails(
     agentraft: Callable[..., CommandResult], tasks: str
 ) -> None:
@@ -144,6 +146,7 @@ def test_report_is_saved_even_if_comparison_fails(
     )
 
 
+@pytest.mark.slow
 def test_changed_answer_option_invalidates_stored_results(
     agentraft: Callable[..., CommandResult], tasks: str
 ) -> None:

@@ -61,6 +61,7 @@ def follow(page: str, run: Callable[[list[str]], CommandResult], directory: Path
     return names
 
 
+@pytest.mark.slow
 def test_commands_in_wrong_verdicts_guide_run(
     agentraft: Callable[..., CommandResult], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -68,6 +69,7 @@ def test_commands_in_wrong_verdicts_guide_run(
     follow("how-to/wrong-verdicts.md", lambda argv: agentraft(*argv), tmp_path)
 
 
+@pytest.mark.slow
 def test_commands_in_calibration_guide_run(
     agentraft: Callable[..., CommandResult], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -106,6 +108,7 @@ class _Payments(BaseHTTPRequestHandler):
         self.end_headers()
 
 
+@pytest.mark.slow
 def test_evaluation_example_runs_no_effect(
     agentraft: Callable[..., CommandResult], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -110,6 +110,7 @@ def test_fresh_retry_repeats_calls_but_not_effects(agentraft: Command) -> None:
     assert "without replaying calls" in agentraft("show", "fresh-1").out
 
 
+@pytest.mark.slow
 def test_show_and_audit_handle_cancelled_reused_and_skipped_calls(
     agentraft: Command, tmp_path: Path
 ) -> None:

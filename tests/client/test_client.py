@@ -670,6 +670,7 @@ async def judged(client: Client) -> dict[str, int]:
     return {score.verifier: score.judged for score in scores}
 
 
+@pytest.mark.slow
 async def test_verifier_scores_include_all_runs(
     store: InMemoryCheckpointStore,
 ) -> None:

@@ -66,6 +66,7 @@ def shown(**env: str) -> str:
     return text
 
 
+@pytest.mark.slow
 def test_progress_line_is_redrawn_only_on_terminal() -> None:
     changing = shown(TERM="xterm", NO_COLOR="", COLUMNS="100")
     assert re.match(r".*━.* 1/6 runs.*\r.*━.* 3/6 runs", changing), "both are on the first line"

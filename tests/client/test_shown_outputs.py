@@ -183,6 +183,7 @@ def test_similar_values_are_displayed_differently() -> None:
     assert len(seen) == len(alike)
 
 
+@pytest.mark.slow
 async def test_large_output_is_read_in_parts_before_approval() -> None:
     rows = {"rows": ["x" * 90] * 20_000, 1: "one", "1": "another"}
     store = InMemoryCheckpointStore()

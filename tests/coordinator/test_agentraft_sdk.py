@@ -121,6 +121,7 @@ def test_sdk_submodules_export_their_names(module: str, names: str) -> None:
     assert set(names.split()) <= set(found.__all__)
 
 
+@pytest.mark.slow
 def test_import_does_not_load_heavy_packages() -> None:
     program = (
         "import sys, agentraft_ray, agentraft_ray.coordinator, agentraft_ray.verifier, "

@@ -51,6 +51,7 @@ def expected_output(program: str) -> list[str]:
     return [lines[number - 1].rpartition("  # ")[2] for number in last_lines]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("page", [page for page in PAGES if program_of(page)], ids=page_id)
 def test_python_blocks_run(page: Path, tmp_path: Path) -> None:
     for block in blocks_of(page):
@@ -71,6 +72,7 @@ def test_python_blocks_run(page: Path, tmp_path: Path) -> None:
     assert process.stdout.splitlines() == expected_output(program)
 
 
+@pytest.mark.slow
 @pytest.mark.server
 @pytest.mark.parametrize("page", sorted((DOCS / "tutorials").glob("*.md")), ids=page_id)
 def test_tutorial_commands_run(page: Path, tmp_path: Path) -> None:

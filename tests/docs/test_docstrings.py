@@ -10,6 +10,8 @@ import pkgutil
 import textwrap
 from collections.abc import Iterator
 
+import pytest
+
 import agentraft_ray
 from agentraft_ray.errors import InvalidConfig
 
@@ -68,6 +70,7 @@ def public_values() -> Iterator[object]:
                 yield getattr(module, name)
 
 
+@pytest.mark.slow
 def test_public_api_documents_its_parameters() -> None:
     values = {
         value

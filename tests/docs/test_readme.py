@@ -7,11 +7,14 @@ import re
 import sys
 from pathlib import Path
 
+import pytest
+
 from agentraft_ray.testing.model_server import ModelServer, Reply
 
 README = Path(__file__).resolve().parents[2] / "README.md"
 
 
+@pytest.mark.smoke
 async def test_example_blocks_a_refund_and_rejects_an_invented_number(tmp_path: Path) -> None:
     replies = [
         Reply(tools=(("refund", {"order_id": "A-17", "amount": 150}),)),

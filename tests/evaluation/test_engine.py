@@ -186,6 +186,7 @@ async def test_injected_wrong_arguments_are_caught_only_with_guard_rule(
     assert by_step(await Shop(has_rule=has_rule).evaluate(faults=[ARGUMENTS])) == {"pay": expected}
 
 
+@pytest.mark.slow
 async def test_injected_outages_and_crashes_trigger_normal_recovery() -> None:
     shop = Shop()
     report = await shop.evaluate(
@@ -645,6 +646,7 @@ async def test_rejection_of_stored_output_by_new_verifier_counts_as_alarm() -> N
 # --- seeds, budgets and resuming ---
 
 
+@pytest.mark.slow
 async def test_seed_decides_the_faults_and_one_trial_can_be_repeated() -> None:
     faults = [
         Fault(
@@ -666,6 +668,7 @@ async def test_seed_decides_the_faults_and_one_trial_can_be_repeated() -> None:
     assert (trial.id, trial.after) == (wanted.id, wanted.after)
 
 
+@pytest.mark.slow
 async def test_evaluation_stops_at_budget_and_resumes_under_same_name() -> None:
     shop, store = Shop(checks_reply=True), InMemoryCheckpointStore()
     options = {
@@ -688,6 +691,7 @@ _MODULE = (
 )
 
 
+@pytest.mark.slow
 async def test_results_of_changed_code_are_not_reused(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

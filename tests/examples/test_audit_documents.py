@@ -216,6 +216,7 @@ def _where(tmp_path: Path) -> dict[str, Any]:
     return {"cwd": tmp_path, "env": {**own, **lean_ray(), "AGENTRAFT_HOME": str(tmp_path / "home")}}
 
 
+@pytest.mark.slow
 @pytest.mark.server
 def test_second_audit_reuses_run_unless_fresh(documents: Path, tmp_path: Path) -> None:
     first = run_audit(tmp_path, str(documents))
@@ -267,6 +268,7 @@ def test_interrupted_audit_resumes(
     assert "🎉 run_success verified 9/9" in resumed.stdout
 
 
+@pytest.mark.slow
 def test_usage_errors_exit_with_code_2(tmp_path: Path) -> None:
     (tmp_path / "empty").mkdir()
     assert run_audit(tmp_path, "nowhere").returncode == 2

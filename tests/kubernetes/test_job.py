@@ -125,6 +125,7 @@ def test_cancel_command_succeeds_without_head_or_batch(
     assert last_report(result.stdout) == JobReport("tickets", "pending")
 
 
+@pytest.mark.slow
 async def test_cancel_job_finds_executions_whose_jobs_are_deleted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

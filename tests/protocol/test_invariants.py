@@ -282,6 +282,7 @@ def test_late_and_unknown_replies_change_nothing(make: Callable[[], ScriptedRun]
         assert machine.take_ready() is None
 
 
+@pytest.mark.slow
 @given(st.text(max_size=12), st.integers(-2, 3), st.integers(0, 3), st.binary(max_size=32))
 def test_unknown_command_is_removed_from_inbox_and_ignored(
     kind: str, step: int, lineage: int, output: bytes

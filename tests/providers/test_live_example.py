@@ -84,6 +84,7 @@ async def test_live_example_works_with_openai_compatible_server(
     assert {asked.model for asked in server.requests} == {"qwen3:4b"}
 
 
+@pytest.mark.slow
 def test_live_example_without_provider_lists_variables() -> None:
     command = [sys.executable, "-m", "examples.document_workflow", "--live"]
     done = subprocess.run(

@@ -84,6 +84,7 @@ def limited(after_s: float) -> Reply:
     )
 
 
+@pytest.mark.slow
 async def test_run_waits_for_retry_after_and_continues(
     server: ModelServer,
 ) -> None:
@@ -136,6 +137,7 @@ async def test_endless_rate_limit_returns_a_waiting_run(
     assert (steps.ran, len(server.requests) > 1) == ([0], True)
 
 
+@pytest.mark.slow
 async def test_submitted_run_resumes_after_rate_limit(
     server: ModelServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:

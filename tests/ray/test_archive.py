@@ -13,6 +13,7 @@ from agentraft_ray.cluster import Cluster
 pytestmark = pytest.mark.ray
 
 
+@pytest.mark.smoke
 async def test_archived_run_is_retried_and_forked(cluster: Cluster, tmp_path: Path) -> None:
     def draft(ctx: StepContext) -> str:
         # This is large enough to be stored as a blob.

@@ -17,6 +17,7 @@ from agentraft_ray.limits import RateLimit
 pytestmark = pytest.mark.ray
 
 
+@pytest.mark.smoke
 def test_trials_run_on_workers_and_perform_no_effect(cluster: Cluster, tmp_path: Path) -> None:
     refunds, driver = tmp_path / "refunds", os.getpid()
 

@@ -124,6 +124,7 @@ async def test_calls_are_redacted_and_verified_on_cluster(cluster: Cluster) -> N
         ]
 
 
+@pytest.mark.smoke
 async def test_guard_blocks_asks_human_and_records_effects(
     cluster: Cluster, tmp_path: Path
 ) -> None:

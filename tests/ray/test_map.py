@@ -18,6 +18,7 @@ from tests.ray.pipelines import QUICKSTART
 pytestmark = pytest.mark.ray
 
 
+@pytest.mark.smoke
 def test_map_yields_each_result_once_and_reports_progress(cluster: Cluster) -> None:
     tasks = [Task(f"task {number}") for number in range(300)]
     updates: list[Progress] = []

@@ -49,6 +49,7 @@ def counting(tally: Path, seconds: float = 0.0) -> Task:
     return Task("count", {"tally": str(tally), "seconds": seconds})
 
 
+@pytest.mark.smoke
 def test_quickstart_result_matches_single_process(cluster: Cluster) -> None:
     here, there = (
         wrap(QUICKSTART).run_sync(Task("durable agents")),
@@ -69,6 +70,7 @@ def test_pipeline_can_be_given_by_import_path(cluster: Cluster) -> None:
     )
 
 
+@pytest.mark.smoke
 def test_pipeline_without_import_path_is_pickled(cluster: Cluster) -> None:
     word = uuid.uuid4().hex
 
@@ -178,6 +180,7 @@ async def test_worker_traceback_is_in_the_result(cluster: Cluster) -> None:
         assert "ZeroDivisionError" in result.failed_step.traceback
 
 
+@pytest.mark.smoke
 async def test_rejected_output_is_retried_on_cluster(cluster: Cluster, tmp_path: Path) -> None:
     verifier = MockVerifier({"s01": [ErrorType.GOAL_DRIFT, ErrorType.NONE]})
     result = await wrap(COUNT_3, verifier=verifier, cluster=cluster).run(
@@ -187,6 +190,7 @@ async def test_rejected_output_is_retried_on_cluster(cluster: Cluster, tmp_path:
     assert executions_of(tmp_path / "tally") == {"s00": 1, "s01": 2, "s02": 1}
 
 
+@pytest.mark.smoke
 async def test_vote_returns_majority_sample(cluster: Cluster) -> None:
     assert (await wrap(VOTING, cluster=cluster).run(Task("vote"))).output == "yes"
 
@@ -247,6 +251,7 @@ async def test_submit_returns_handle_and_result_reads_log(cluster: Cluster, tmp_
     assert executions_of(tmp_path / "tally").total() == 3
 
 
+@pytest.mark.smoke
 async def test_waiting_run_continues_after_approval(cluster: Cluster, tmp_path: Path) -> None:
     coordinator, task = wrap(COUNT_3_ASKING, cluster=cluster), counting(tmp_path / "tally")
     waiting = await coordinator.run(task)
@@ -337,6 +342,7 @@ async def test_repeated_rejected_output_waits_for_human(cluster: Cluster) -> Non
     assert (await coordinator.resume(task.id)).output == "See you on 2 May."
 
 
+@pytest.mark.smoke
 async def test_fork_continues_from_step_of_another_run(cluster: Cluster, tmp_path: Path) -> None:
     coordinator, task = wrap(COUNT_3, cluster=cluster), counting(tmp_path / "tally")
     assert (await coordinator.run(task)).success
@@ -396,6 +402,7 @@ def test_fan_out_repeats_no_child_run_after_worker_kill(
     assert paid == {f"Summarise document {number}": 1 for number in range(12)}
 
 
+@pytest.mark.smoke
 def test_child_runs_share_parent_budget(cluster: Cluster) -> None:
     result = wrap(SHARING, cluster=cluster, budget=Budget(tokens=100)).run_sync(
         Task("spend it all")

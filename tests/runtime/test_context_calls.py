@@ -337,6 +337,7 @@ async def test_spending_before_replayed_effect_is_charged() -> None:
     assert (result.output, result.cost.tokens, tools.used) == ("paid 5", 20, [5])
 
 
+@pytest.mark.slow
 async def test_interrupted_effect_repeats_if_idempotent_or_asks_human() -> None:
     keys: list[str] = []
     reached = asyncio.Event()

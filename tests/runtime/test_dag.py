@@ -204,6 +204,7 @@ async def test_pipeline_repeat_runs_copies_of_a_step_in_sequence() -> None:
     assert time.monotonic() - started < 5
 
 
+@pytest.mark.slow
 async def test_chain_of_5000_steps_sees_all_earlier_outputs() -> None:
     async def count(ctx: StepContext) -> int:
         return len(ctx.outputs)

@@ -279,6 +279,7 @@ ANY_VERDICT = st.one_of(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=120)
 @given(
     output=ANY_VALUE,

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from agentraft_ray import MockVerifier, Pipeline, Step, StepContext, Task, wrap
 
 TIMEOUT_S = 0.3
 
 
+@pytest.mark.slow
 async def test_waiting_for_effect_of_earlier_attempt_pauses_timeout() -> None:
     payments, is_retried = [], asyncio.Event()
 

@@ -289,6 +289,7 @@ async def test_step_timeout_starts_when_step_gets_a_thread() -> None:
     assert result.success, result.error
 
 
+@pytest.mark.slow
 def test_hanging_sync_step_does_not_block_process_exit() -> None:
     program = (
         "import time\n"

@@ -105,6 +105,7 @@ async def test_inboxes_of_runs_that_start_to_wait_are_read_in_batches() -> None:
     assert len(batches) <= 2
 
 
+@pytest.mark.slow
 async def test_cancel_command_is_applied_even_if_its_notification_is_lost() -> None:
     store = InMemoryCheckpointStore()
     async with asyncio.timeout(WAIT_S), coordinator_for(store) as coordinator:

@@ -7,6 +7,8 @@ import time
 from collections import Counter
 from typing import Any
 
+import pytest
+
 from agentraft_ray import (
     Budget,
     Event,
@@ -42,6 +44,7 @@ class Provider:
         return "An answer."
 
 
+@pytest.mark.slow
 async def test_concurrent_runs_wait_out_provider_outage_and_each_pay_once() -> None:
     provider = Provider(outage_s=1.5)
     async with wrap(
@@ -55,6 +58,7 @@ async def test_concurrent_runs_wait_out_provider_outage_and_each_pay_once() -> N
     assert provider.refused.total() <= 30 + 5, "only one run at a time probes the provider"
 
 
+@pytest.mark.slow
 async def test_outage_does_not_affect_parallel_branch_or_budget() -> None:
     provider, ran = Provider(outage_s=1.5), []
 
@@ -82,6 +86,7 @@ async def test_outage_does_not_affect_parallel_branch_or_budget() -> None:
     assert ran[0] < provider.is_back_at
 
 
+@pytest.mark.slow
 async def test_outage_does_not_use_attempts_of_voting_steps() -> None:
     provider = Provider(outage_s=1.0)
     steps = [Step(name, provider, vote=Vote(margin=2)) for name in ("one", "two", "three")]
@@ -110,6 +115,7 @@ async def test_bug_in_step_fails_runs_without_waiting() -> None:
     assert time.monotonic() - began < 5.0
 
 
+@pytest.mark.slow
 async def test_run_reports_outage_after_timeout_and_can_be_resumed() -> None:
     provider = Provider(outage_s=1.0)
     async with wrap(
@@ -125,6 +131,7 @@ async def test_run_reports_outage_after_timeout_and_can_be_resumed() -> None:
         assert (await coordinator.resume("r")).success
 
 
+@pytest.mark.slow
 async def test_verifier_outage_does_not_rerun_step() -> None:
     away, ran = Provider(outage_s=2.2), Counter[str]()
 

@@ -191,6 +191,7 @@ async def test_caller_timeout_cancels_running_steps() -> None:
     ]
 
 
+@pytest.mark.slow
 def test_step_that_blocks_event_loop_is_logged(
     caplog: pytest.LogCaptureFixture,
 ) -> None:

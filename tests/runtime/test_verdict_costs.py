@@ -86,6 +86,7 @@ async def test_unknown_price_makes_total_unknown_with_lower_bound() -> None:
     assert (result.cost.usd, result.cost.usd_at_least) == (None, pytest.approx(0.22))
 
 
+@pytest.mark.slow
 async def test_timed_out_verdict_is_charged() -> None:
     class HangsOnce(Model):
         async def __call__(self, system: str, user: str) -> Any:

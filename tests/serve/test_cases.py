@@ -58,6 +58,7 @@ async def test_cases_are_paginated_and_posted_labels_are_visible_in_cli(
     assert f"r1  letter  attempt 0: HALLUCINATION (person; {DOUBT})" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 async def test_concurrent_labels_are_all_saved(file: Path) -> None:
     runs = [f"r{number}" for number in range(16)]
     # Large cases make each write slow enough to overlap with others.
@@ -76,6 +77,7 @@ async def test_concurrent_labels_are_all_saved(file: Path) -> None:
     assert {item.origin for item in read_cases(file)} == {"person"}
 
 
+@pytest.mark.slow
 async def test_label_requires_operate_scope_and_existing_case(file: Path) -> None:
     label_body = {"step": "letter", "attempt": 0, "label": "FORMAT"}
     async with served(tokens=TOKENS, token=BOSS, cases=file) as server:

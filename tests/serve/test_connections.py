@@ -166,6 +166,7 @@ def _silent(url: httpx.URL, number: int) -> Iterator[None]:
             process.kill()
 
 
+@pytest.mark.slow
 async def test_client_with_incomplete_request_is_disconnected() -> None:
     async with served(client_timeout_s=0.3) as server:
         for sent in (
@@ -188,6 +189,7 @@ async def test_client_with_incomplete_request_is_disconnected() -> None:
         writer.close()
 
 
+@pytest.mark.slow
 async def test_client_that_stops_reading_is_disconnected() -> None:
     async with served(client_timeout_s=0.3) as server:
         await server.submit("odd", run_id="r")

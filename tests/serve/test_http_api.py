@@ -453,6 +453,7 @@ async def test_server_resumes_approved_run_started_by_script(
         )
 
 
+@pytest.mark.slow
 async def test_server_adopts_ownerless_runs() -> None:
     store = InMemoryCheckpointStore(limits=LIMITS)
     async with served(store) as server:
@@ -598,6 +599,7 @@ async def test_change_feed_lists_changed_runs() -> None:
 # Authentication and authorization.
 
 
+@pytest.mark.slow
 async def test_missing_or_invalid_token_is_rejected() -> None:
     async with served(tokens=TOKENS, token=BOSS) as server:
         await server.submit("memo", run_id="r")
@@ -693,6 +695,7 @@ async def test_token_scopes_are_enforced() -> None:
         assert made[0] != made[1], "idempotency keys are per client"
 
 
+@pytest.mark.slow
 async def test_local_server_rejects_foreign_host_and_origin() -> None:
     async with served() as server:
         for host in ("evil.example", "evil.example:80", ""):
@@ -970,6 +973,7 @@ async def test_verifier_list_includes_calibrated_recall(
 # Limits.
 
 
+@pytest.mark.slow
 async def test_size_time_and_rate_limits_are_enforced(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

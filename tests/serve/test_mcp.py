@@ -75,6 +75,7 @@ async def test_tools_are_limited_by_token_permissions() -> None:
         ).status_code == 401
 
 
+@pytest.mark.slow
 async def test_large_output_is_returned_in_marked_parts() -> None:
     text = "".join(f"line {number}\n" for number in range(30_000))
     async with (

@@ -37,6 +37,7 @@ _ARGUMENTS = (
 )
 
 
+@pytest.mark.slow
 async def test_every_operation_has_id_description_and_auth() -> None:
     async with served(tokens=TOKENS, token=BOSS) as server:
         document = (await server.client.get("/v1/openapi.json")).json()

@@ -151,6 +151,7 @@ async def test_resent_answer_is_not_applied_to_the_next_child_run() -> None:
         assert await output(server, "both") == ["booked: book", "booked: wait"]
 
 
+@pytest.mark.slow
 async def test_answer_sent_to_parent_run_needs_permission_for_child_run() -> None:
     tokens = {name: new_token(name) for name in ("ann", "bob", "eve", "restricted")}
     lines = ";".join(

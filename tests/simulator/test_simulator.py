@@ -36,6 +36,14 @@ def smoke() -> list[Outcome]:
     return list(simulate_many(SMOKE_SEEDS))
 
 
+@pytest.mark.smoke
+@pytest.mark.parametrize("kind", ["cluster", "replay"])
+def test_invariants_hold_on_a_few_seeds(kind: str) -> None:
+    broken = [seed for seed in range(700, 716) if simulate(seed, kind=kind).invariant]
+    assert [repeat_command(seed, kind=kind) for seed in broken] == []
+
+
+@pytest.mark.slow
 def test_invariants_hold_on_smoke_seeds(smoke: list[Outcome]) -> None:
     broken = [
         f"{outcome.what}\n  repeat it: {repeat_command(outcome.seed)}"
@@ -45,6 +53,7 @@ def test_invariants_hold_on_smoke_seeds(smoke: list[Outcome]) -> None:
     assert not broken, "\n".join(broken)
 
 
+@pytest.mark.slow
 def test_smoke_seeds_cover_all_faults_records_and_outcomes(
     smoke: list[Outcome],
 ) -> None:
@@ -110,6 +119,7 @@ def test_smoke_seeds_cover_all_faults_records_and_outcomes(
     assert sorted(expected - (+seen).keys()) == []
 
 
+@pytest.mark.slow
 def test_same_seed_gives_same_digest(smoke: list[Outcome]) -> None:
     assert [simulate(seed).digest for seed in SMOKE_SEEDS[:40]] == [
         outcome.digest for outcome in smoke[:40]
@@ -117,6 +127,7 @@ def test_same_seed_gives_same_digest(smoke: list[Outcome]) -> None:
     assert len({outcome.digest for outcome in smoke}) == len(smoke)
 
 
+@pytest.mark.slow
 def test_digest_does_not_depend_on_python_hash_seed(
     smoke: list[Outcome],
 ) -> None:
@@ -137,6 +148,7 @@ def test_digest_does_not_depend_on_python_hash_seed(
         assert found.stdout.strip() == str([outcome.digest for outcome in smoke[:25]])
 
 
+@pytest.mark.slow
 def test_simulation_without_faults_finishes_every_run(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Faults, "drawn", classmethod(lambda _cls, _rng: NO_FAULTS))
     for seed in range(40):

@@ -175,6 +175,7 @@ def shape(value: Any) -> Any:
     return type(value)
 
 
+@pytest.mark.slow
 @given(values)
 @settings(max_examples=150, deadline=None)
 def test_value_round_trips_with_same_types_and_bytes(
@@ -445,6 +446,7 @@ def test_secret_is_rejected_without_being_shown() -> None:
     assert "hunter2" not in str(caught.value)
 
 
+@pytest.mark.slow
 def test_pydantic_and_cryptography_are_imported_lazily() -> None:
     code = (
         "from agentraft_ray.checkpoint.encryption import NoCipher; "

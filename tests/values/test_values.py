@@ -877,6 +877,7 @@ for step, output in zip(compiled.pipeline.block, compiled.output_types):
 """
 
 
+@pytest.mark.slow
 def test_classes_from_main_work_in_other_processes(tmp_path: Path) -> None:
     def run(name: str, program: str) -> list[str]:
         (tmp_path / name).write_text(program)

@@ -100,6 +100,7 @@ async def test_long_output_is_verified_in_a_thread(verifier: Verifier) -> None:
     assert ask_now(verifier, request) is None
 
 
+@pytest.mark.slow
 async def test_rules_abstain_when_long_output_exceeds_deadline() -> None:
     for output, source in ((LONG * 3, LONG), ("Acme earned 12.5 %.", {"page": LONG * 3})):
         request = VerifyInput(Task("t"), Step("s", print), output, [("a", source)], deadline_s=0.5)

@@ -232,6 +232,7 @@ def assert_final(result: RunResult, text: str) -> None:
 # --- agents ---
 
 
+@pytest.mark.slow
 async def test_wrapped_agent_sends_same_requests_as_unwrapped_agent(provider: Provider) -> None:
     script = calls("look_up", {"key": "a"}, {"key": "b"}), calls("refund", {"amount": 5}), DONE
     agent = create_agent(provider.model("main", *script), [look_up, refund], system_prompt="Help.")

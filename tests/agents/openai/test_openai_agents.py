@@ -345,6 +345,7 @@ async def test_effect_that_times_out_waits_for_a_human() -> None:
     assert "Has it happened?" in questions[0]
 
 
+@pytest.mark.slow
 async def test_effect_parallel_to_a_failing_tool_is_recorded() -> None:
     started, errors = asyncio.Event(), [ValueError("flaky")]
 
@@ -379,6 +380,7 @@ async def test_effect_parallel_to_a_failing_tool_is_recorded() -> None:
     )
 
 
+@pytest.mark.slow
 async def test_replay_does_not_reevaluate_needs_approval_or_is_enabled() -> None:
     async def is_large(_: Any, arguments: dict[str, Any], call_id: str) -> bool:
         return not actions  # the answer changes once the tool has run
@@ -416,6 +418,7 @@ async def test_declared_effects_are_not_repeated(options: dict[str, Any], count:
     assert len(actions) == count
 
 
+@pytest.mark.slow
 async def test_mcp_tool_with_approval_runs_once(tmp_path: Path) -> None:
     source = """
 import sys
@@ -458,6 +461,7 @@ async def test_context_changes_are_restored() -> None:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_own_context", [False, True])
 async def test_concurrent_sub_agents_change_the_context_one_at_a_time(is_own_context: bool) -> None:
     @function_tool
@@ -624,6 +628,7 @@ def test_output_type_includes_handoff_targets() -> None:
 # --- guardrails, hooks and limits ---
 
 
+@pytest.mark.slow
 async def test_guardrails_and_hooks_run_once() -> None:
     backend = Backend(steps(main=[[LOOK_UP, ("look_up", {"topic": "secrets"})]]))
 

@@ -147,6 +147,7 @@ async def drain(ctx: RunContext[Any], events: Any) -> None:
 # --- tools ---
 
 
+@pytest.mark.slow
 async def test_model_sees_same_tool_results_as_in_unwrapped_agent(log: list[Any]) -> None:
     image = BinaryContent(PNG, media_type="image/png")
     results = [
@@ -182,6 +183,7 @@ async def test_result_that_is_not_data_becomes_text(log: list[Any]) -> None:
     assert log[-1] == ["Go", "1 2 3"]
 
 
+@pytest.mark.slow
 async def test_model_sees_same_tool_errors_as_in_unwrapped_agent(log: list[Any]) -> None:
     async def retry(ctx: RunContext[None]) -> None:
         log.append(ctx.retry)
@@ -253,6 +255,7 @@ async def test_toolsets_and_deferred_capabilities_match_unwrapped_agent(log: lis
     assert log.count("stock") == 2
 
 
+@pytest.mark.slow
 async def test_tools_of_an_mcp_server_run_once(log: list[Any], tmp_path: Path) -> None:
     from fastmcp.client.transports import StdioTransport
     from pydantic_ai.mcp import MCPToolset
@@ -277,6 +280,7 @@ async def test_tools_of_an_mcp_server_run_once(log: list[Any], tmp_path: Path) -
     assert (issues.read_text(), log[-1]) == ("issue ", ["Go", "6", "sent"])
 
 
+@pytest.mark.slow
 async def test_enqueued_messages_are_restored(log: list[Any]) -> None:
     async def notify(ctx: RunContext[None]) -> str:
         ctx.enqueue("now")
@@ -342,6 +346,7 @@ async def test_tool_cannot_call_a_tool_that_needs_approval(log: list[Any]) -> No
     )
 
 
+@pytest.mark.slow
 async def test_sync_tool_can_ask_a_human_and_make_recorded_calls(log: list[Any]) -> None:
     def order() -> str:
         step = current_step(sync=True)
@@ -367,6 +372,7 @@ async def test_each_approval_in_a_turn_has_its_own_answer(log: list[Any]) -> Non
     assert log == [["Go"], ["Go", "The tool call was denied.", "paid b"]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("effects", [[], ["pay"]])
 async def test_tool_that_raises_approval_required_reruns_once_approved(
     log: list[Any], effects: list[str]
@@ -456,6 +462,7 @@ async def test_concurrent_runs_share_nothing(log: list[Any]) -> None:
 # --- sub-agents ---
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shares_usage", [True, False])
 async def test_parallel_sub_agents_are_journaled_and_charged(
     log: list[Any], shares_usage: bool
@@ -497,6 +504,7 @@ async def test_usage_limit_counts_replayed_sub_agents(log: list[Any]) -> None:
     assert_final(result, "request_limit of 3", log, 3)
 
 
+@pytest.mark.slow
 async def test_sub_agent_asks_for_approval_and_changes_part_of_the_deps(log: list[Any]) -> None:
     inner = Agent(scripted(log, calls("add"), calls("order")), tools=[add])
 
@@ -527,6 +535,7 @@ async def test_change_to_a_sub_agents_own_deps_is_rejected(log: list[Any]) -> No
     )
 
 
+@pytest.mark.slow
 async def test_sub_agent_can_return_its_deferred_calls(log: list[Any]) -> None:
     pay = Tool(lambda: log.append("paid") or "receipt", name="pay", requires_approval=True)
     inner = Agent(scripted(log, calls("pay")), tools=[pay], output_type=[str, DeferredToolRequests])
@@ -699,6 +708,7 @@ async def test_in_place_change_by_output_validator_is_kept(log: list[Any]) -> No
     await same_as_bare(agent, log)
 
 
+@pytest.mark.slow
 async def test_output_function_hands_off_to_another_agent(log: list[Any]) -> None:
     expert = Agent(scripted(log, "expert"))
 

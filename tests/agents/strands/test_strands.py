@@ -589,6 +589,7 @@ async def test_state_is_restored(provider: Provider) -> None:
     )
 
 
+@pytest.mark.slow
 async def test_concurrent_sub_agents_change_shared_values_one_at_a_time(provider: Provider) -> None:
     @tool(context=True)
     async def put(item: str, tool_context: ToolContext) -> None:
@@ -683,6 +684,7 @@ async def test_sync_tool_runs_only_the_effect_that_a_human_confirms(provider: Pr
     assert (result.output, actions) == ("Done.", [1])
 
 
+@pytest.mark.slow
 async def test_mcp_tool_is_replayed_and_its_client_closed(provider: Provider) -> None:
     provider.scripts["main"] = [calls("add", a=1, b=2), calls("refund", amount=3), DONE]
     model, clients, invoked = provider.bedrock(), [], []
@@ -968,6 +970,7 @@ async def test_approved_effect_in_sub_agent_survives_rejection(
     assert (result.output, actions, len(provider.requests)) == ("Done again.", ["b"], 5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("effects", [(), ("helper",)])
 async def test_result_of_interrupted_sub_agent_follows_other_tool_results(
     provider: Provider, effects: tuple[str, ...]

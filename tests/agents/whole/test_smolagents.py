@@ -82,6 +82,7 @@ class TestSmolagents(WholeAgentSuite):
         )
         assert "'clerk' reached its limit on turns" in str(result.error)
 
+    @pytest.mark.slow
     async def test_outage_of_a_managed_agent_is_not_a_tool_error(
         self, monkeypatch: pytest.MonkeyPatch
     ) -> None:

@@ -173,6 +173,7 @@ MEASURED = [
 ]
 
 
+@pytest.mark.slow
 def test_predictions_agree_with_measured_trials() -> None:
     checks = []
     for scenario in MEASURED:

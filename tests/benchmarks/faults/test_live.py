@@ -138,6 +138,7 @@ def test_live_benchmark_measures_rules_without_model(
     assert [cell["counts"]["trials"] for cell in found["reports"][0]["cells"]] == [3, 3, 3]
 
 
+@pytest.mark.slow
 async def test_live_benchmark_measures_model_over_http(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -215,6 +216,7 @@ async def test_provider_error_aborts_benchmark_with_its_message(
     assert expected in capsys.readouterr().err
 
 
+@pytest.mark.slow
 async def test_revoked_key_aborts_running_measurement(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

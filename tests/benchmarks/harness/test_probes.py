@@ -44,6 +44,7 @@ def test_benchmark_subprocess_imports_library_from_given_checkout(tmp_path: Path
         assert probe.description == "the other version"
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not (ROOT / ".git").exists(), reason="needs the repository's history")
 def test_checkout_of_commit_is_extracted_and_removed_on_exit() -> None:
     with Checkout.opened("HEAD") as checkout:

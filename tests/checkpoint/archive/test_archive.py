@@ -101,6 +101,7 @@ async def crash() -> None:
     raise Crash
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("place", ["directory", "s3"])
 async def test_runs_read_the_same_before_and_after_archiving(
     open_store: Open, place: str, request: pytest.FixtureRequest, tmp_path: Path
@@ -204,12 +205,14 @@ async def check_retry_and_fork(store: RedisCheckpointStore, location: Path) -> N
     assert (await client.audit("bad")).is_sound
 
 
+@pytest.mark.slow
 async def test_archived_run_can_be_retried_and_forked(
     store: RedisCheckpointStore, tmp_path: Path
 ) -> None:
     await check_retry_and_fork(store, tmp_path / "archive")
 
 
+@pytest.mark.slow
 async def test_archived_run_can_be_retried_and_forked_on_redis_cluster(
     open_store: Open, tmp_path: Path
 ) -> None:
@@ -239,6 +242,7 @@ async def test_parent_reads_and_retries_an_archived_child(store: RedisCheckpoint
     assert calls == ["first", "second", "second"]
 
 
+@pytest.mark.slow
 async def test_run_list_includes_stored_and_archived_runs(
     store: RedisCheckpointStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -313,6 +317,7 @@ async def test_run_retried_during_archiving_can_be_resumed(
         assert (await runner.resume("bad")).success
 
 
+@pytest.mark.slow
 async def test_interrupted_retry_is_archived_again(
     store: RedisCheckpointStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -345,6 +350,7 @@ async def test_racing_archivers_archive_each_run_once(
     assert rows(tmp_path / "archive") == ["bad", "good"]
 
 
+@pytest.mark.slow
 async def test_abandoned_archive_file_is_found_if_its_writer_resumes(
     open_store: Open, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -376,6 +382,7 @@ async def archive_again(store: RedisCheckpointStore, run_id: str) -> None:
     await store._archiver.delete_withdrawn()
 
 
+@pytest.mark.slow
 async def test_stalled_archiver_never_points_to_a_deleted_file(
     open_store: Open, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -412,6 +419,7 @@ async def test_late_publication_of_a_deleted_file_is_ignored(
     assert (await listed(Client(other)), await counts(other)) == (["bad"], (1, 0))
 
 
+@pytest.mark.slow
 async def test_retry_finds_run_that_moved_to_another_archive_file(
     open_store: Open, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -428,6 +436,7 @@ async def test_retry_finds_run_that_moved_to_another_archive_file(
     assert (await store.open_runs(), await counts(store)) == (["bad"], (0, 0))
 
 
+@pytest.mark.slow
 async def test_restoring_from_outdated_archive_file_keeps_run_counts(open_store: Open) -> None:
     store, other = open_store(), open_store()
     await finish(store, "bad")
@@ -628,6 +637,7 @@ async def test_expiry_keeps_copies_in_other_folders(
     assert [path for path in file.parent.rglob("*") if path.is_file()] == [copy]
 
 
+@pytest.mark.slow
 async def test_archived_runs_expire_after_retention(
     server: TestServer, open_store: Open, tmp_path: Path
 ) -> None:

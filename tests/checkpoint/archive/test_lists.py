@@ -25,6 +25,7 @@ async def store(server: TestServer) -> AsyncIterator[RedisCheckpointStore]:
     await store.close()
 
 
+@pytest.mark.slow
 async def test_list_transfers_no_inputs_or_outputs(
     server: TestServer, store: RedisCheckpointStore
 ) -> None:
@@ -62,6 +63,7 @@ async def test_search_finds_the_end_of_a_long_goal(store: RedisCheckpointStore) 
     ]
 
 
+@pytest.mark.slow
 async def test_index_entry_uses_retention_of_the_store_that_wrote_it(
     server: TestServer, store: RedisCheckpointStore
 ) -> None:

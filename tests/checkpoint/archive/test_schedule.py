@@ -96,6 +96,7 @@ def test_wrap_passes_the_archive_to_its_store(
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("fast_checks")
 async def test_archiving_lets_total_run_data_exceed_server_memory(tmp_path: Path) -> None:
     with running(binaries()["bundled"], maxmemory="6mb") as server:
@@ -170,6 +171,7 @@ async def test_expired_files_are_deleted_while_writes_fail(
     await store.close()
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("fast_checks")
 async def test_logs_stay_while_the_archive_fails(
     server: TestServer, tmp_path: Path, caplog: pytest.LogCaptureFixture
@@ -195,6 +197,7 @@ async def test_logs_stay_while_the_archive_fails(
     await store.close()
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("fast_checks")
 async def test_store_actor_archives_for_its_cluster(server: TestServer, tmp_path: Path) -> None:
     peer = ActorPeer(
@@ -210,6 +213,7 @@ async def test_store_actor_archives_for_its_cluster(server: TestServer, tmp_path
     await peer.close()
 
 
+@pytest.mark.slow
 def test_short_script_leaves_archiving_to_cli(tmp_path: Path) -> None:
     script = (
         "import pathlib, sys\n"

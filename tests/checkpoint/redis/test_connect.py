@@ -371,6 +371,7 @@ async def test_connects_with_tls_client_certificate(
         await client.aclose()
 
 
+@pytest.mark.slow
 async def test_sentinel_url_follows_primary_through_failover(
     start: Callable[..., Server],
 ) -> None:
@@ -402,6 +403,7 @@ async def test_sentinel_url_follows_primary_through_failover(
         await client.aclose()
 
 
+@pytest.mark.slow
 async def test_cluster_url_reaches_all_nodes_with_bounded_pool(
     start: Callable[..., Server],
 ) -> None:
@@ -496,6 +498,7 @@ async def test_missing_server_fails_immediately(tmp_path: Path, blocking: bool) 
         await client.aclose()
 
 
+@pytest.mark.slow
 async def test_callers_wait_when_pool_is_full(
     start: Callable[..., Server],
 ) -> None:
@@ -641,6 +644,7 @@ async def test_waitaof_barrier_is_used_when_server_syncs_later(
     await client.aclose()
 
 
+@pytest.mark.slow
 async def test_replicated_durability_requires_primary_with_replicas(
     start: Callable[..., Server],
 ) -> None:

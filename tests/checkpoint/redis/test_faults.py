@@ -80,6 +80,7 @@ async def test_cancellation_propagates_even_if_client_swallows_it(
         await store.close()
 
 
+@pytest.mark.slow
 async def test_cancelled_queue_read_leaves_no_unawaited_coroutine(
     server: TestServer, recwarn: pytest.WarningsRecorder
 ) -> None:
@@ -102,6 +103,7 @@ async def test_cancelled_queue_read_leaves_no_unawaited_coroutine(
 # --- Unknown outcomes ---
 
 
+@pytest.mark.slow
 async def test_writes_to_stalled_server_are_applied_once(
     server: TestServer,
 ) -> None:
@@ -154,6 +156,7 @@ async def test_timed_out_append_can_be_resent_after_recovery(
     await store.close()
 
 
+@pytest.mark.slow
 async def test_acknowledged_writes_survive_server_kills(
     server: TestServer,
 ) -> None:
@@ -219,6 +222,7 @@ async def test_write_with_lost_reply_is_applied_once(
 # --- Changes in the server's durability or state ---
 
 
+@pytest.mark.slow
 async def test_durability_is_checked_again_after_a_reconnect(server: TestServer) -> None:
     store = store_on(server, wait_s=0.5)
     writer = await create_run(store)
@@ -309,6 +313,7 @@ async def wait_until_synced(replica: TestServer) -> None:
                 await asyncio.sleep(0.02)
 
 
+@pytest.mark.slow
 async def test_replicated_write_is_on_replica_when_acknowledged(
     pair: tuple[TestServer, TestServer],
 ) -> None:
@@ -331,6 +336,7 @@ async def test_replicated_write_is_on_replica_when_acknowledged(
     await store.close()
 
 
+@pytest.mark.slow
 async def test_records_missing_on_promoted_replica_are_detected(
     pair: tuple[TestServer, TestServer],
 ) -> None:

@@ -196,6 +196,7 @@ class Twins:
         await self.both(lambda s: s.append(entry))
 
 
+@pytest.mark.slow
 @given(steps=st.lists(st.one_of(_APPENDS, _APPENDS, _OTHERS), min_size=5, max_size=40))
 @settings(max_examples=30)
 def test_redis_and_memory_stores_return_same_results(
@@ -379,6 +380,7 @@ async def test_last_write_sets_the_expiry_of_a_table(server: TestServer) -> None
     await store.close()
 
 
+@pytest.mark.slow
 async def test_finished_run_keys_expire_and_tombstone_remains(
     server: TestServer,
 ) -> None:
@@ -520,6 +522,7 @@ def test_store_works_across_event_loops_without_leaks(server: TestServer) -> Non
     asyncio.run(store.close())
 
 
+@pytest.mark.slow
 async def test_hundreds_of_runs_need_few_connections(server: TestServer) -> None:
     store = RedisCheckpointStore(server.url, max_connections=5)
 
@@ -631,6 +634,7 @@ async def test_finished_run_is_indexed_after_scripts_are_flushed(
     await store.close()
 
 
+@pytest.mark.slow
 async def test_dropping_connections_does_not_affect_other_calls(
     store: RedisCheckpointStore,
 ) -> None:
@@ -689,6 +693,7 @@ def test_invalid_settings_are_rejected() -> None:
             RedisCheckpointStore("redis://localhost", **options)
 
 
+@pytest.mark.slow
 async def test_unreachable_server_is_named_in_error() -> None:
     store = RedisCheckpointStore("unix:///nowhere/socket", limits=Limits(store_wait_s=0.2))
     with pytest.raises(StoreUnavailable, match="nowhere"):

@@ -13,12 +13,14 @@ from tests.checkpoint.redis.failovers import campaign, sentinel_group
 pytestmark = pytest.mark.server
 
 
+@pytest.mark.slow
 async def test_planned_failover_under_load_loses_no_run() -> None:
     async with sentinel_group(replicas=1, fast=True) as group:
         report = await campaign(group, failovers=1, concurrency=4)
     assert (list(report.results), report.lost) == (["succeeded"], [])
 
 
+@pytest.mark.slow
 async def test_write_fails_if_promoted_replica_did_not_receive_it() -> None:
     async with sentinel_group(replicas=2, fast=True) as group:
         store = RedisCheckpointStore(group.url, durability="replicated(1)")
@@ -37,6 +39,7 @@ async def test_write_fails_if_promoted_replica_did_not_receive_it() -> None:
         await store.close()
 
 
+@pytest.mark.slow
 async def test_writes_continue_when_a_replica_and_then_the_primary_die() -> None:
     async with sentinel_group(replicas=2, fast=True) as group:
         group.sentinel.execute_command(

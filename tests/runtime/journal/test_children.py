@@ -207,6 +207,7 @@ async def test_different_child_pipelines_with_same_fingerprint_fail(
     assert "Give each pipeline its own name" in (result.error or "")
 
 
+@pytest.mark.slow
 async def test_child_pipelines_built_in_step_are_garbage_collected() -> None:
     pipelines: list[weakref.ref[Pipeline]] = []
 

@@ -15,6 +15,7 @@ from tests.actors.local_cluster import until
 from tests.runtime.journal.helpers import TASK, coordinator_for
 
 
+@pytest.mark.slow
 async def test_local_function_passed_to_call_is_garbage_collected() -> None:
     functions: list[weakref.ref[Any]] = []
 
@@ -71,6 +72,7 @@ async def test_context_is_released_without_garbage_collection(kind: str) -> None
     await until(lambda: contexts[0]() is None, "the context is released")
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("no_collector")
 async def test_finished_run_is_released_without_garbage_collection() -> None:
     def live_runs() -> int:

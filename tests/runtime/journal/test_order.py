@@ -88,6 +88,7 @@ async def test_recorded_result_is_replayed_even_if_timeout_fires_early(then_hang
     assert result.output == ["a 1", "b 2", *["timeout"] * then_hangs, "yes"]
 
 
+@pytest.mark.slow
 async def test_replay_waits_for_a_timeout_that_covers_several_calls() -> None:
     starts = []
 
@@ -113,6 +114,7 @@ async def test_replay_waits_for_a_timeout_that_covers_several_calls() -> None:
     assert starts == ["slow", "last"]
 
 
+@pytest.mark.slow
 async def test_handled_failure_is_replayed_after_outage() -> None:
     service = Service(card=[ValueError("declined")], model=[HttpError(429)])
 
@@ -128,6 +130,7 @@ async def test_handled_failure_is_replayed_after_outage() -> None:
     assert service.calls.count("card") == 1
 
 
+@pytest.mark.slow
 async def test_outage_after_parallel_inner_calls_keeps_their_order() -> None:
     orders: list[list[str]] = []
 
@@ -156,6 +159,7 @@ async def test_outage_after_parallel_inner_calls_keeps_their_order() -> None:
     assert orders == [["fast", "slow"]] * 2
 
 
+@pytest.mark.slow
 async def test_retry_replays_reordered_effect_at_its_new_position() -> None:
     service = Service()
 

@@ -76,6 +76,7 @@ async def test_call_that_retries_does_not_repeat_its_inner_calls() -> None:
     ]
 
 
+@pytest.mark.slow
 async def test_outage_stops_the_timeout_clock() -> None:
     error = HttpError(429)
     error.headers = {"retry-after": "2.5"}  # type: ignore[attr-defined]
@@ -89,6 +90,7 @@ async def test_outage_stops_the_timeout_clock() -> None:
     ).output == "model 2"
 
 
+@pytest.mark.slow
 async def test_long_outage_suspends_the_step_after_its_other_calls() -> None:
     service = Service(model=[HttpError(503)])
 
@@ -124,6 +126,7 @@ async def test_on_outage_raise_records_the_error() -> None:
     ).output == "fallback 2 after 429 yes"
 
 
+@pytest.mark.slow
 async def test_outage_raised_by_step_is_not_replayed() -> None:
     service = Service(model=[HttpError(429)])
 

@@ -10,6 +10,8 @@ import threading
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 import agentraft_ray
 from agentraft_ray import SyncStepContext
 from agentraft_ray._protocol.messages import CallAcknowledged, StepAsked
@@ -59,6 +61,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.slow
 def test_run_started_by_script_resumes_when_script_is_imported(tmp_path: Path) -> None:
     (tmp_path / "shop.py").write_text(PROGRAM)
     env = os.environ | {"PYTHONPATH": str(Path(agentraft_ray.__file__).parent.parent)}
@@ -79,6 +82,7 @@ class Acknowledger:
         return encode(CallAcknowledged(0))
 
 
+@pytest.mark.slow
 async def test_isolated_worker_survives_a_suspended_sync_step() -> None:
     exits: list[int] = []
     may_return = threading.Event()

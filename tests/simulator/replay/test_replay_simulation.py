@@ -50,6 +50,7 @@ def smoke() -> list[Outcome]:
     return list(simulate_many(SMOKE_SEEDS, kind="replay"))
 
 
+@pytest.mark.slow
 def test_replay_invariants_hold_on_smoke_seeds(smoke: list[Outcome]) -> None:
     broken = [
         f"{outcome.what}\n  repeat it: {repeat_command(outcome.seed, kind='replay')}"
@@ -65,6 +66,7 @@ def test_regression_seed_passes(seed: int) -> None:
     assert not outcome.invariant, outcome.what
 
 
+@pytest.mark.slow
 def test_smoke_seeds_cover_all_faults_and_call_kinds(smoke: list[Outcome]) -> None:
     seen = sum((outcome.seen for outcome in smoke), Counter[str]())
     expected = {field.name for field in fields(Faults)}
@@ -91,6 +93,7 @@ def test_smoke_seeds_cover_all_faults_and_call_kinds(smoke: list[Outcome]) -> No
     assert sorted(expected - seen.keys()) == []
 
 
+@pytest.mark.slow
 def test_seed_is_reproducible_in_another_process(smoke: list[Outcome]) -> None:
     script = (
         "from tests.simulator.__main__ import simulate\nprint([simulate(seed, "

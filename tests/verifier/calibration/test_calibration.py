@@ -125,6 +125,7 @@ def test_simulated_false_alarm_rate_matches_theory(
     assert rates[1_800] == pytest.approx(ninth_decile, abs=0.015)
 
 
+@pytest.mark.slow
 async def test_false_alarm_rate_holds_with_grouped_duplicate_cases() -> None:
     generator, stopped = random.Random(0), []
     for _ in range(150):

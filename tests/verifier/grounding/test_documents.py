@@ -4,6 +4,8 @@ import tomllib
 from collections import Counter
 from pathlib import Path
 
+import pytest
+
 from agentraft_ray.pipeline import Step, Task
 from agentraft_ray.verifier import GroundingVerifier, VerifyInput
 
@@ -14,6 +16,7 @@ MAX_FALSE_ALARM_RATE = 3 / 34
 MAX_MISS_RATE = 1 / 34
 
 
+@pytest.mark.slow
 async def test_grounding_error_rates_stay_within_limits():
     verifier = GroundingVerifier()
     alarms, misses, outputs, pairs = [], [], 0, 0
