@@ -28,6 +28,7 @@ from agentraft_ray._protocol.records import CallRecorded
 from agentraft_ray._runtime.journal.call import CallSpec, TrackedState
 from agentraft_ray._runtime.journal.effects import EffectSpec, GuardedAction
 from agentraft_ray._runtime.journal.failures import explicit_causes
+from agentraft_ray._runtime.journal.identity import EffectKey
 from agentraft_ray._runtime.journal.questions import approval_text, as_json, checked_question
 from agentraft_ray._runtime.journal.recording import TraceSpec
 from agentraft_ray._runtime.journal.scopes import Scope, current_scope
@@ -296,9 +297,7 @@ class AgentRun:
         question = checked_question(
             text, ("yes", "no"), None, None, None, journal.execution.limits.max_payload_bytes
         )
-        is_repeat = tool not in self._shared.repeatable and journal.has_succeeded(
-            self._effect_id(tool, arguments, schema, b"")
-        )
+        is_repeat = journal.has_succeeded(self._effect_key(tool, arguments, schema))
         call = tool_trace(label(tool), arguments, None, is_effect=True)
         return journal.question(
             parent, question, None, key, known="yes" if is_repeat else None, approves=call
@@ -338,13 +337,9 @@ class AgentRun:
                 named,
                 None if info.parameters is None else info.parameters.union(named),
             )
-        effect_id = self._effect_id(
-            tool, arguments, schema, scope.path if tool in self._shared.repeatable else b""
-        )
-        effect = EffectSpec(
-            id=effect_id,
+        effect = replace(
+            self.journal.identify(scope, self._effect_key(tool, arguments, schema)),
             is_idempotent=is_sub_agent,
-            retries_failure=True,
             lost_result=LOST_RESULT,
             action=action,
         )
@@ -358,13 +353,9 @@ class AgentRun:
         shared = self._shared
         return None if shared.state is None else _StateOfCall(shared, shared.state)
 
-    def _effect_id(
-        self, tool: str, arguments: Any, schema: Schema | None, position: bytes
-    ) -> bytes:
+    def _effect_key(self, tool: str, arguments: Any, schema: Schema | None) -> EffectKey:
         digest = digest_of_arguments(normalized(arguments, schema or {}), tool)
-        return digest_of_parts(
-            b"tool", self.ctx.step_name.encode(), tool.encode(), digest, position
-        )[:16]
+        return EffectKey(tool, digest, tool in self._shared.repeatable)
 
 
 class Turn:

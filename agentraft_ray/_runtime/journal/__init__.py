@@ -4,6 +4,7 @@
 - `call`: running, recording and replaying one call.
 - `execution`: the state of one execution of a step, including outages and suspension.
 - `effects`: effects and child runs, which must not run twice.
+- `identity`: the ids of declared effects.
 - `guarded_effects`: effects that must pass the rules of a guard.
 - `gate`: the order of guarded effects, and the limit on blocked calls.
 - `questions`: questions and the validation of their answers.

@@ -33,6 +33,7 @@ from agentraft_ray._runtime.journal.effects import (
 from agentraft_ray._runtime.journal.execution import Execution
 from agentraft_ray._runtime.journal.gate import Gate
 from agentraft_ray._runtime.journal.guarded_effects import REFUSAL_HINT, GuardedEffectCall
+from agentraft_ray._runtime.journal.identity import EffectKey
 from agentraft_ray._runtime.journal.interception import ChangedArguments
 from agentraft_ray._runtime.journal.questions import AnswerForm, approval_text, checked_question
 from agentraft_ray._runtime.journal.recording import TraceSpec, bound_arguments, is_lasting
@@ -335,9 +336,14 @@ class StepJournal:
             lambda bridge: bridge.on_host(self.execution.skip_to(path, within.path))
         )
 
-    def has_succeeded(self, effect_id: bytes) -> bool:
-        """Return True if this step has performed an effect and its result is recorded."""
-        return effect_id in self._history.succeeded
+    def identify(self, scope: Scope, key: EffectKey) -> EffectSpec:
+        """Return the identity of the call of a declared effect at `scope`, for `invoke`."""
+        position = scope.path if key.is_repeatable else b""
+        return EffectSpec(id=key.id_in(self._ctx.step_name, position), retries_failure=True)
+
+    def has_succeeded(self, key: EffectKey) -> bool:
+        """Return True if a call will not run, because an equal call has been performed."""
+        return not key.is_repeatable and key.id_in(self._ctx.step_name) in self._history.succeeded
 
     @property
     def has_earlier_effects(self) -> bool:
