@@ -23,6 +23,7 @@ __all__ = [
     "CallRejected",
     "CircuitBreakerOpen",
     "DurabilityUnverified",
+    "EffectNotPerformed",
     "ErrorType",
     "FingerprintMismatch",
     "ForeignKey",
@@ -220,6 +221,14 @@ class ActionBlocked(CallFailed):
         call: The name of the tool.
         rule: The name of the first rule that did not pass.
         hint: The reasons given by all rules that did not pass.
+    """
+
+
+class EffectNotPerformed(AgentRaftError):
+    """An error with which the function of an effect reports that it has changed nothing.
+
+    The effect may then run again. After most other exceptions its outcome is unknown, and it runs
+    again only with an idempotency key or a human's answer.
     """
 
 

@@ -122,7 +122,10 @@ _FIELD_TYPES: dict[str, type | tuple[type, ...]] = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Action(TracedCall):
-    """An effect in the result of a run.
+    """One execution of an effect, in the result of a run.
+
+    The status is "succeeded" if the effect was performed, "failed" if it was not performed, and
+    "unknown" if it may have been performed.
 
     If the log of a child run has expired, one entry of the kind "child_run" replaces its effects.
 

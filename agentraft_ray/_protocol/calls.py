@@ -252,6 +252,7 @@ def _record(run: Run, step: int, lineage: int, number: int, inner: InnerCall, co
             inner.details and _stored_details(run, inner.details),
             inner.is_generated,
             inner.check,
+            inner.disproves,
         )
     )
 

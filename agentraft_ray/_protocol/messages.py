@@ -128,6 +128,7 @@ class InnerCall(msgspec.Struct, frozen=True, array_like=True, gc=False):
     details: CallDetails | None = None
     is_generated: bool = False
     check: GuardCheck | None = None
+    disproves: bool = False
 
 
 class StepCalled(_Event, frozen=True):

@@ -295,7 +295,8 @@ CallStage = Literal["began", "ended", "cancelled", "interrupted", "void", "reuse
 """The event that a `CallRecorded` describes.
 
 - ``began``: an effect is about to run, or a question was asked.
-- ``ended``: a call or effect returned or raised, or the step received an answer.
+- ``ended``: a call or effect returned or raised, or the step received an answer. If an effect
+  raised, it is unknown whether it happened.
 - ``cancelled``: step code cancelled the call before it received an outcome.
 - ``interrupted``: an effect is no longer running, and it is unknown whether it happened.
 - ``void``: an effect did not happen, or a child run failed. It may begin again.
@@ -446,6 +447,7 @@ class CallRecorded(_Record, frozen=True, tag="called.2"):
         details: How the call appears in the trace, or None if it is internal to an adapter.
         is_generated: Whether the call is a model call, contains one, or spent tokens.
         check: The verdicts with which a guarded effect started, or which blocked this call.
+        disproves: Whether a human has answered that the effect's previous execution did not happen.
     """
 
     step: int
@@ -471,6 +473,14 @@ class CallRecorded(_Record, frozen=True, tag="called.2"):
     details: CallDetails | None = None
     is_generated: bool = False
     check: GuardCheck | None = None
+    disproves: bool = False
+
+    @property
+    def is_performed(self) -> bool:
+        """Whether the effect's function returned, even if its result could not be stored."""
+        return self.stage == "ended" and (
+            self.error is None or self.error.fields.get("kind") == "EffectResultLost"
+        )
 
     @property
     def public_name(self) -> str:

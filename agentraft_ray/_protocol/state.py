@@ -177,6 +177,7 @@ class RunState:
         "journals",
         "keys_of",
         "max_score",
+        "not_performed",
         "parked",
         "parked_at",
         "paused_s",
@@ -238,6 +239,8 @@ class RunState:
         self.booked: dict[int, Cost] = {}
         # Effects by id. They outlive rejections and rollbacks.
         self.effects: dict[bytes, Effect] = {}
+        # The positions of the executions of effects that ended without being performed.
+        self.not_performed: tuple[int, ...] = ()
         # Child runs by id, including failed ones.
         self.started_children: dict[bytes, StartedChild] = {}
         # For each step, the latest trace entry of each effect that it has started.
@@ -313,7 +316,7 @@ class RunState:
     @property
     def may_have_actions(self) -> bool:
         """Whether the run has started an effect or a child run, or a call was blocked."""
-        return bool(self.effects or self.started_children or self.blocked)
+        return bool(self.effects or self.started_children or self.blocked or self.not_performed)
 
     @property
     def effect_positions(self) -> list[int]:
@@ -653,14 +656,14 @@ class RunState:
 
     def _effect_called(self, record: CallRecorded, entry: TraceEntry | None) -> None:
         known = self.effects.get(record.id)
-        if (
-            known is not None
-            and known.is_over
-            and not (known.has_failed and (record.stage == "began" or self._is_copied()))
-        ):
+        if known is not None and known.is_over and not known.has_failed:
             self._reject_record(f"the effect {record.name!r} has already completed")
         if known is None and record.stage != "began" and not self._is_copied():
             self._reject_record(f"the effect {record.name!r} has an outcome but never started")
+        if record.disproves and known is not None:
+            self.not_performed += (known.position,)
+        elif record.kind == "effect" and record.stage == "void" and record.output is not None:
+            self.not_performed += (self.index,)
         if record.kind == "run":
             self.started_children[record.id] = StartedChild(
                 self.index, record.path, None if record.lineage == ORPHANED else record.step

@@ -322,7 +322,7 @@ def is_shared_context_full(fault: VerifierFault) -> bool:
 def fault_of_raise(error: BaseException, source: str) -> VerifierFault:
     """Convert an exception to a fault, for requests without a readable response."""
     name, module = type(error).__name__.lower(), type(error).__module__.partition(".")[0]
-    outage = outage_of(error)
+    outage = outage_of(error, is_model_call=True)
     kind = FaultKind.OTHER
     if outage is not None:
         kind = outage.kind

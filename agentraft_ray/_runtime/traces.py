@@ -22,7 +22,7 @@ from agentraft_ray.checkpoint._log_reader import read_blob, read_records
 from agentraft_ray.checkpoint.base import RunMeta, RunStore
 from agentraft_ray.checkpoint.encryption import Cipher
 from agentraft_ray.errors import LogCorrupted
-from agentraft_ray.trace import Action, BlockedAction, TracedCall
+from agentraft_ray.trace import Action, BlockedAction, CallStatus, TracedCall
 
 __all__ = [
     "ActionCache",
@@ -106,10 +106,21 @@ def traced_call(record: CallRecorded, depth: int, *, is_repeat: bool) -> TracedC
     )
 
 
-def _action(record: CallRecorded, run_id: str, step: str) -> Action:
+def _outcome(record: CallRecorded) -> CallStatus:
+    """Return the status of an effect that is not known to have failed."""
+    returned_error = record.error is None and status_of(record) == "failed"
+    return "succeeded" if record.is_performed and not returned_error else "unknown"
+
+
+def _action(record: CallRecorded, run_id: str, step: str, status: CallStatus) -> Action:
     call = traced_call(record, 0, is_repeat=False)
     return Action(
-        **{field.name: getattr(call, field.name) for field in fields(call)},
+        **{
+            field.name: getattr(call, field.name)
+            for field in fields(call)
+            if field.name != "status"
+        },
+        status=status,
         run_id=run_id,
         step=step,
     )
@@ -195,13 +206,18 @@ class CallReader:
             _blocked(blocked, self._run_id, state.plan.name(blocked.step))
             for blocked in await self.records(state.blocked)
         ]
+        actions += [
+            _action(record, self._run_id, state.plan.name(record.step), "failed")
+            for record in await self.records(sorted(state.not_performed))
+            if record.details is not None
+        ]
         children: dict[str, str] = {}
         for record in await self.records(state.effect_positions):
             if record.details is None:
                 continue
             step = state.plan.name(record.step)
             if record.kind == "effect":
-                actions.append(_action(record, self._run_id, step))
+                actions.append(_action(record, self._run_id, step, _outcome(record)))
             elif record.details.actions is not None or record.stage != "ended":
                 children[record.name] = step
         return _OwnActions(state.head, actions, children)

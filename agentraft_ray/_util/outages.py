@@ -13,7 +13,7 @@ import math
 import re
 import ssl
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from datetime import datetime
 from email.utils import parsedate_to_datetime
 from typing import Any, TypeGuard
@@ -30,6 +30,8 @@ __all__ = [
     "duration_s",
     "endpoint_of",
     "http_response_of",
+    "is_bedrock_error",
+    "is_model_error",
     "outage_of",
     "retry_after_s",
 ]
@@ -145,12 +147,21 @@ _GRPC = {
     "RESOURCE_EXHAUSTED": (FaultKind.RATE_LIMITED, False),
 }
 
-_REFUSED = {
-    402: FaultKind.QUOTA,
-    429: FaultKind.RATE_LIMITED,
-    503: FaultKind.OVERLOADED,
-    529: FaultKind.OVERLOADED,
-}
+_REFUSED = {429: FaultKind.RATE_LIMITED, 503: FaultKind.OVERLOADED}
+# Other services use these statuses differently. For example, 402 is a declined card.
+_REFUSED_BY_MODELS = {**_REFUSED, 402: FaultKind.QUOTA, 529: FaultKind.OVERLOADED}
+_MODEL_CLIENTS = (
+    "anthropic",
+    "cohere",
+    "google.genai",
+    "groq",
+    "litellm",
+    "mistralai",
+    "ollama",
+    "openai",
+    "pydantic_ai",
+)
+_BEDROCK_OPERATIONS = ("Converse", "InvokeModel")
 _TIMEOUT_STATUSES = frozenset({408, 504})
 _PERMANENT_STATUSES = frozenset({501, 505, 511})  # Retrying never helps with these statuses.
 _QUOTA = re.compile(r"quota|billing|spend_limit", re.IGNORECASE)
@@ -176,29 +187,50 @@ _MAX_CAUSES = 10
 _MAX_RETRY_AFTER_S = 24 * 3600.0
 
 
-def outage_of(error: BaseException) -> Outage | None:
+def is_bedrock_error(error: BaseException) -> bool:
+    """Return True if boto3 raised the exception for a model call."""
+    return str(getattr(error, "operation_name", "")).startswith(_BEDROCK_OPERATIONS)
+
+
+def is_model_error(error: BaseException) -> bool:
+    """Return True if the client of a model provider raised the exception."""
+    return is_bedrock_error(error) or any(
+        kind.__module__.startswith(_MODEL_CLIENTS) for kind in type(error).__mro__
+    )
+
+
+def outage_of(
+    error: BaseException, *, is_model_call: bool = False, ignored: Collection[int] = ()
+) -> Outage | None:
     """Return the outage that caused `error`, or None if `error` has another cause.
 
-    Bugs in the code and permanently rejected requests are not outages.
+    Bugs in the code and permanently rejected requests are not outages. Neither are the exceptions
+    whose `id` is in `ignored`. The statuses of model providers apply if `is_model_call` is set or a
+    provider's client raised the error.
 
     >>> outage_of(ConnectionRefusedError(111, "Connection refused")).is_harmless
     True
     >>> outage_of(KeyError("total")) is None
     True
     """
-    if isinstance(error, BaseExceptionGroup):
-        return _outage_of_group(error)
     found: tuple[BaseException, _Classification] | None = None
     endpoint = ""
-    for cause in causes_of(error):
+    for cause in causes_of(error, ignored):
         if isinstance(cause, BaseExceptionGroup):
-            return _outage_of_group(cause)
+            return _most_severe(
+                [
+                    outage_of(part, is_model_call=is_model_call, ignored=ignored)
+                    for part in cause.exceptions
+                ]
+            )
         if isinstance(cause, ssl.SSLCertVerificationError):
             return None
         endpoint = endpoint or endpoint_of(cause)
+        is_model_call = is_model_call or is_model_error(cause)
         answer = http_response_of(cause)
         if answer is not None:
-            return _outage_of_response(cause, *answer, endpoint)
+            refused = _REFUSED_BY_MODELS if is_model_call else _REFUSED
+            return _outage_of_response(cause, *answer, endpoint, refused)
         classification = _classify(cause)
         if classification is not None and (found is None or classification[1] is not None):
             found = cause, classification
@@ -210,9 +242,8 @@ def outage_of(error: BaseException) -> Outage | None:
     return Outage(kind, was_sent is False, endpoint or endpoint_of(found[0]))
 
 
-def _outage_of_group(group: BaseExceptionGroup[BaseException]) -> Outage | None:
+def _most_severe(parts: list[Outage | None]) -> Outage | None:
     """Return the most severe outage in an exception group, or None unless all are outages."""
-    parts = [outage_of(exception) for exception in group.exceptions]
     found = [part for part in parts if part is not None]
     if len(found) < len(parts):
         return None
@@ -221,12 +252,15 @@ def _outage_of_group(group: BaseExceptionGroup[BaseException]) -> Outage | None:
     return msgspec.structs.replace(worst, retry_after_s=max(waits, default=None))
 
 
-def causes_of(error: BaseException) -> Iterator[BaseException]:
-    """Yield an exception and then its causes, from the outermost to the root cause."""
+def causes_of(error: BaseException, ignored: Collection[int] = ()) -> Iterator[BaseException]:
+    """Yield an exception and then its causes, up to the first whose `id` is in `ignored`."""
     seen: set[int] = set()
     current: Any = error
     while (
-        isinstance(current, BaseException) and id(current) not in seen and len(seen) < _MAX_CAUSES
+        isinstance(current, BaseException)
+        and id(current) not in seen
+        and id(current) not in ignored
+        and len(seen) < _MAX_CAUSES
     ):
         seen.add(id(current))
         yield current
@@ -306,7 +340,7 @@ def http_response_of(error: BaseException) -> tuple[int, Any] | None:
 
 
 def _outage_of_response(
-    error: BaseException, status: int, headers: Any, endpoint: str
+    error: BaseException, status: int, headers: Any, endpoint: str, refused: Mapping[int, FaultKind]
 ) -> Outage | None:
     """Return the outage that an HTTP error response indicates, or None if it is permanent."""
     response = _read(error, "response")
@@ -316,7 +350,7 @@ def _outage_of_response(
         if isinstance(error_body, Mapping)
         else _read(error, "code") or ""
     )
-    kind = _REFUSED.get(status)
+    kind = refused.get(status)
     if _THROTTLED.search(code):
         kind = FaultKind.RATE_LIMITED
     elif kind is not None and _QUOTA.search(code):
@@ -334,7 +368,7 @@ def _outage_of_response(
         except (AttributeError, TypeError, ValueError):
             wait_s = None
     requested_s = min(wait_s, _MAX_RETRY_AFTER_S) if wait_s else None
-    return Outage(kind, status in _REFUSED or kind is FaultKind.RATE_LIMITED, endpoint, requested_s)
+    return Outage(kind, status in refused or kind is FaultKind.RATE_LIMITED, endpoint, requested_s)
 
 
 def _is_status(value: Any) -> TypeGuard[int]:

@@ -721,7 +721,7 @@ def describe_effects(records: list[CallRecorded]) -> str:
             outcome = (
                 as_json(decode_output(record.output.data))
                 if record.error is None
-                else record.error.message
+                else f"outcome unknown ({record.error.message})"
             )
         lines.append(
             f"- {record.name}: {outcome[:_MAX_RECEIPT_CHARS]}"

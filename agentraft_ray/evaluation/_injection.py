@@ -302,7 +302,7 @@ class TrialInterceptor:
             self.clean.state.plan.policies.redacts,
         )
         for _, record in self.clean.effects:
-            if record.stage == "ended" and is_same_effect(
+            if record.output is not None and is_same_effect(
                 record, name, call.spec.arguments, arguments, is_redacted=is_redacted
             ):
                 assert record.details is not None

@@ -291,7 +291,9 @@ class Recording:
                 )
                 latest[position if is_in_child else -1, record.id] = (position, record)
         return [
-            (position, record) for position, record in latest.values() if record.stage != "void"
+            (position, record)
+            for position, record in latest.values()
+            if record.stage != "void" or record.output is not None
         ]
 
     @cached_property

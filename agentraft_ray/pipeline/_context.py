@@ -276,9 +276,9 @@ class StepContext(BaseContext):
 
         Later requests for the same effect return the recorded outcome.
 
-        The start is recorded before `fn` runs. After a crash, a timeout or another ambiguous
-        failure, a keyed effect runs again with the same key. For an effect without a key, a human
-        is asked whether it happened.
+        The start is recorded before `fn` runs. After a crash, or an exception other than
+        `EffectNotPerformed` or a refused request, the outcome is unknown. The effect then runs
+        again only with the same key, or after a human has answered that it did not happen.
 
         Args:
             name: Identifies the effect across attempts, rollbacks and forks.

@@ -30,7 +30,8 @@ class CallOptions(TypedDict, total=False):
         name: The name of the call. Required for a lambda, closure, partial or bound method.
         key: Distinguishes equal calls whose order can vary.
         on_outage: With "wait", the default, `fn` runs again after a refused connection or HTTP 429,
-            503 or 529. With "raise", such an error is recorded and raised like any other.
+            503, or a model's 402 or 529.
+            With "raise", such an error is recorded and raised like any other.
         kind: Pass "model" if a model generates the result, so that verifiers do not treat it as
             a source. A call that spends tokens or contains a model call is never a source
             either.

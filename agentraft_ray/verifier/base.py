@@ -203,7 +203,7 @@ def fault(
     )
     if not resource:
         _log.warning("the verifier %s raised an exception\n%s", verifier, text_of(problem))
-    outage = None if resource else outage_of(problem)
+    outage = None if resource else outage_of(problem, is_model_call=True)
     failure = (
         None
         if outage is None

@@ -15,6 +15,7 @@ from agentraft_ray import ErrorType, Limits, Pipeline, Step, StepContext, Verifi
 from agentraft_ray.agents import current_step, pydantic_ai
 from agentraft_ray.agents.adapter import describe_rejection
 from agentraft_ray.agents.agent_run import LOST_RESULT
+from agentraft_ray.errors import EffectNotPerformed
 from agentraft_ray.pipeline import StepFunction
 from agentraft_ray.testing import check_replay, interrupt_at_call
 from agentraft_ray.testing._crashes import CrashingHost
@@ -61,7 +62,7 @@ class Shop:
 def declined_once(shop: Shop) -> Tool[None]:
     async def pay(item: str) -> str:
         if len(shop.questions) == 1:
-            raise ModelRetry("declined")
+            raise ModelRetry("declined") from EffectNotPerformed()
         return await shop.pay(item)
 
     return Tool(pay, requires_approval=True)
@@ -299,6 +300,8 @@ async def test_approved_tool_that_raises_runs_again_only_after_a_new_approval() 
         assert (await coordinator.resume(fork)).status == "waiting"
         assert shop.paid == ["room"]
         await coordinator.answer(fork, "yes")
+        assert "Has it happened?" in (await coordinator.resume(fork)).waiting_for[0]
+        await coordinator.answer(fork, "no")
         result = await coordinator.resume(fork)
     assert result.success, result.error or result.waiting_for
     assert shop.requests[-1][-1] == "receipt 2"

@@ -611,7 +611,7 @@ async def test_mcp_tool_is_guarded_by_name(framework: str) -> None:
         )
         assert "the desk is closed" in result.output
         assert [(effect.name, effect.status) for effect in result.effects] == [
-            ("fail", "failed"),
+            ("fail", "unknown"),
             ("add", "succeeded"),
         ]
         if framework == "openai_agents":

@@ -36,6 +36,7 @@ async def all_stages(ctx):
         await ctx.call(str, "x" * 100_000, name="large")
         await ctx.once("mail", len, "ann")
         await ctx.once("mail", len, "ann")
+        await asyncio.gather(ctx.once("pay", flaky), return_exceptions=True)
         await ctx.once("pay", flaky)
         raise ValueError("try another way")
     return "done"

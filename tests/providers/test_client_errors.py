@@ -147,7 +147,9 @@ def test_refused_connection_is_safe_to_retry(
 def test_http_status_determines_outage_kind(
     client: Callable[[str], None], status: int, kind: FaultKind, is_harmless: bool, service: str
 ) -> None:
-    outage = outage_of(raised_by(lambda: client(f"{service}/{status}")))
+    outage = outage_of(
+        raised_by(lambda: client(f"{service}/{status}")), is_model_call=status == 529
+    )
     assert outage is not None
     assert (outage.kind, outage.is_harmless, outage.retry_after_s) == (kind, is_harmless, 7.0)
 

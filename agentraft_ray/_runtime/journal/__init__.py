@@ -5,6 +5,8 @@
 - `execution`: the state of one execution of a step, including outages and suspension.
 - `effects`: effects and child runs, which must not run twice.
 - `identity`: the ids of declared effects.
+- `outcomes`: the exceptions that show that an effect was not performed.
+- `write_requests`: the HTTP requests with which an effect may have changed something.
 - `guarded_effects`: effects that must pass the rules of a guard.
 - `gate`: the order of guarded effects, and the limit on blocked calls.
 - `questions`: questions and the validation of their answers.

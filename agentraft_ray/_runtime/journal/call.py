@@ -304,9 +304,15 @@ class StepCall:
             )
         return data
 
+    def outage_in(self, error: Exception) -> Outage | None:
+        """Return the outage that caused an exception of the function, or None."""
+        trace = self.spec.trace
+        is_model_call = trace is not None and trace.kind == "model"
+        return self.execution.outage_in(error, is_model_call=is_model_call)
+
     def failed(self, error: Exception) -> CallOutcome:
         """Return the outcome for an exception of the function."""
-        name, outage = self.spec.name, self.execution.outage_in(error)
+        name, outage = self.spec.name, self.outage_in(error)
         if isinstance(error, CallRejected):
             info = ErrorInfo(CallRejected.__name__, str(error), error.fields)
         else:

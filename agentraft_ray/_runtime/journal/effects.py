@@ -9,6 +9,7 @@ import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from msgspec.structs import replace
@@ -27,9 +28,12 @@ from agentraft_ray._runtime.child_runs import ChildMode
 from agentraft_ray._runtime.journal.call import CallOutcome, StepCall
 from agentraft_ray._runtime.journal.delivery import IDLE_TICK_S
 from agentraft_ray._runtime.journal.execution import Backoff, Execution, Pause
+from agentraft_ray._runtime.journal.identity import EffectKey
 from agentraft_ray._runtime.journal.interception import current_interceptor
+from agentraft_ray._runtime.journal.outcomes import declares_not_performed, was_refused
 from agentraft_ray._runtime.journal.recording import encode_actions
 from agentraft_ray._runtime.journal.scopes import Scope, agent_step
+from agentraft_ray._runtime.journal.write_requests import WriteRequests
 from agentraft_ray._runtime.sanitize import described
 from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray._util.outages import Outage
@@ -45,7 +49,7 @@ from agentraft_ray.errors import (
 from agentraft_ray.guard import Guard
 from agentraft_ray.pipeline import Pipeline, Task
 from agentraft_ray.result import RunResult
-from agentraft_ray.taxonomy import FREE, Cost, FaultKind
+from agentraft_ray.taxonomy import FREE, Cost
 
 __all__ = [
     "ChildCall",
@@ -59,13 +63,6 @@ __all__ = [
 _MAX_NAME_CHARS = 200
 _MAX_LIST_CHARS = 1_000
 _POLL_S = 0.1  # the interval between checks on an effect that another call is running
-_NOT_SENT = (
-    FaultKind.CONNECTION,
-    FaultKind.RATE_LIMITED,
-    FaultKind.QUOTA,
-    FaultKind.AUTH,
-    FaultKind.BAD_REQUEST,
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,8 +88,7 @@ class EffectSpec:
     Attributes:
         id: The identity of the effect in its run.
         is_idempotent: Whether it is safe to run again when its outcome is unknown.
-        retries_failure: Whether it may run again after an error, if it is requested at another path
-            or the journal was discarded.
+        key: The declared name and arguments, or None if the effect has a `ctx.once` name.
         lost_result: The result that step code receives if a human confirms an effect whose result
             was not recorded.
         action: The call as its guard sees it, or None if it has no guard.
@@ -100,7 +96,7 @@ class EffectSpec:
 
     id: bytes
     is_idempotent: bool = False
-    retries_failure: bool = False
+    key: EffectKey | None = None
     lost_result: Any = None
     action: GuardedAction | None = None
 
@@ -250,6 +246,9 @@ class EffectHistory:
         self.earlier = [effect for effect in known if not effect.path]
         self.succeeded = {effect.id for effect in known if effect.is_over and not effect.has_failed}
         self.started: dict[bytes, Scope] = {}
+        self._unfinished = [effect for effect in known if not effect.is_over]
+        # The declared and the full name of each effect that raised an error about a lost response.
+        self._lost: dict[bytes, tuple[str, str]] = {}
         journaled = [effect for effect in known if effect.path and not effect.has_failed]
         self._unrequested = {effect.id: effect for effect in journaled}
         self._within: defaultdict[bytes, list[bytes]] = defaultdict(list)
@@ -272,6 +271,43 @@ class EffectHistory:
         """Note that the step has requested an effect. Return True if the journal lacks it."""
         self._unrequested.pop(effect_id, None)
         return effect_id not in self._journaled
+
+    def note_end(self, event: InnerCall | CallRecorded) -> None:
+        """Note the end of an execution of an effect."""
+        self._unfinished = [effect for effect in self._unfinished if effect.id != event.id]
+        self._lost.pop(event.id, None)
+        if event.stage == "ended" and event.error is None:
+            self.succeeded.add(event.id)
+        elif event.stage == "interrupted" and event.error and event.details:
+            self._lost[event.id] = (event.details.name, event.name)
+
+    async def check_lost(self, scope: Scope, effect_id: bytes, name: str) -> None:
+        """Ask a human before a function is called with other arguments after a lost response.
+
+        A model that sees a timeout often repeats the action in other words. This must run on the
+        host's event loop.
+
+        Raises:
+            NonRetryableError: A human chose to fail the step.
+        """
+        for effect in self._unfinished:
+            record = await self._execution.read(effect.position)
+            if effect in self._unfinished:
+                self.note_end(record)
+        lost = {other: full for other, (declared, full) in self._lost.items() if declared == name}
+        if not lost or effect_id in lost or effect_id in self.succeeded:
+            return
+        names = abbreviated(", ".join(map(repr, lost.values())), _MAX_LIST_CHARS)
+        question = Question(
+            f"The outcome of {names} is unknown, and the step calls {name} again with other "
+            "arguments. Continue anyway?",
+            ("continue", "fail"),
+        )
+        question_id = digest_of_parts(b"lost", effect_id, *sorted(lost))[:16]
+        if await request_answer(self._execution, scope, question_id, question) == "fail":
+            raise NonRetryableError(
+                f"a reviewer stopped the step, because it could repeat the effect {name!r}"
+            )
 
     async def check(self, scope: Scope, *, may_wait: bool) -> None:
         """Wait until the step requests its earlier effects again, or a human lets it skip them.
@@ -396,10 +432,17 @@ class EffectCall(_RunOnce):
     kind = "effect"
     is_effect = True
     _is_delivering = False
+    _is_disproved = False  # whether a human has answered that the previous execution had no effect
+    _is_resumed = False  # whether an execution with the same idempotency key may have succeeded
+    _writes: WriteRequests | None = None  # None unless the function was called
 
     async def produce(self) -> CallOutcome:
         """Check that the step has skipped no earlier effect, then perform this effect."""
         await self.check_divergence()
+        if self.effect.key is not None and not self.effect.is_idempotent:
+            await self.bridge.on_host(
+                self.history.check_lost(self.scope, self.effect.id, self.spec.public_name)
+            )
         return await self.perform()
 
     async def perform(self) -> CallOutcome:
@@ -411,8 +454,7 @@ class EffectCall(_RunOnce):
             if isinstance(result, CallOutcome):
                 if result.outage is None:
                     return result
-                if self.effect.is_idempotent or _was_not_sent(result.outage):
-                    await self.wait_out(result, backoff)
+                await self.wait_out(result, backoff)
             elif result.is_running:
                 if any(
                     outer is self.history.started.get(self.effect.id)
@@ -451,16 +493,14 @@ class EffectCall(_RunOnce):
                 "second action, give it its own name."
             )
             raise CallFailed(message, call=name, kind="EffectExists")
-        if reply.is_over:
-            is_new_request = record.path != self.scope.path or any(
-                earlier.position == reply.position for earlier in self.history.earlier
-            )
-            may_retry = effect.is_idempotent or (effect.retries_failure and is_new_request)
-            has_failed = (
-                record.error is not None
-                and record.error.fields.get("kind") != EffectResultLost.__name__
-            )
-            return None if has_failed and may_retry else await self.reuse(record)
+        if record.is_performed:
+            return await self.reuse(record)
+        is_new_request = record.path != self.scope.path or any(
+            earlier.position == reply.position for earlier in self.history.earlier
+        )
+        # An automatic retry of the step receives the same error.
+        if reply.is_over and not is_new_request and not effect.is_idempotent:
+            return await self.reuse(record)
         if effect.is_idempotent:
             return None
         reason = "" if record.error is None else f" ({record.error.message})"
@@ -475,7 +515,9 @@ class EffectCall(_RunOnce):
             )
             == "no"
         ):
+            self._is_disproved = True
             return None
+        self.bridge.soon(partial(self.history.note_end, self.event("ended")))
         outcome = CallOutcome(encode_output(effect.lost_result))
         await self.deliver(self.event("ended", outcome, restarts=reply.position))
         return outcome
@@ -489,7 +531,11 @@ class EffectCall(_RunOnce):
         # Clear the error of the previous try.
         self.details = self.details and replace(self.details, error="")
         with execution.opened(bridge, scope), execution.as_effect(scope):
-            reply = await bridge.on_host(execution.write(self.event("began", restarts=restarts)))
+            self._writes, self._is_resumed = None, restarts >= 0 and self.effect.is_idempotent
+            began = self.event(
+                "began", restarts=restarts, disproves=restarts >= 0 and self._is_disproved
+            )
+            reply = await bridge.on_host(execution.write(began))
             if reply is None:
                 return await bridge.on_host(execution.stop())
             if reply.position >= 0 or reply.is_running:
@@ -497,41 +543,73 @@ class EffectCall(_RunOnce):
             assert not reply.needs_verdicts
             if self.is_cancelled or execution.is_closed:
                 await bridge.on_host(
-                    execution.write(self.event("void" if restarts < 0 else "interrupted"))
+                    execution.write(self.event("interrupted" if self._is_resumed else "void"))
                 )
                 if self.is_cancelled:
                     raise asyncio.CancelledError
                 await bridge.on_host(execution.stop())
             execution.pin_open_calls(scope)
             self.history.started[self.effect.id] = scope
+            details = self.details
             try:
                 outcome = await self.attempt(self.spec.fn)
             except BaseException as error:
-                stage: CallStage = (
-                    "void" if isinstance(error, self.spec.passthrough) else "interrupted"
-                )
+                is_void = isinstance(error, self.spec.passthrough) and not self._may_have_written
+                stage: CallStage = "void" if is_void else "interrupted"
                 if not isinstance(error, GeneratorExit):
                     event = self.event(stage)
                     bridge.soon(lambda: execution.write_later(event))
                 raise
-            await self._record_end(outcome)
+            stage = self._stage_after(outcome.cause)
+            if stage != "void":  # A tool that pauses after a write must still be listed.
+                self.details = self.details or details
+            await self._record_end(stage, outcome)
             return outcome
 
-    async def _record_end(self, outcome: CallOutcome) -> None:
-        if outcome.error is None:
-            self.history.succeeded.add(self.effect.id)
+    async def _run(self, fn: Callable[[], Any]) -> Any:
+        self._writes = WriteRequests()
+        with self._writes.observing():
+            return await super()._run(fn)
+
+    @property
+    def _may_have_written(self) -> bool:
+        return self._writes is not None and self._writes.may_have_succeeded
+
+    def _is_declined(self, error: Exception) -> bool:
+        """Return True if the function itself, not a call inside it, raised `EffectNotPerformed`."""
+        return declares_not_performed(error) and not self.execution.inner_causes_of(
+            error, self.scope.path
+        )
+
+    def _is_not_performed(self, error: Exception) -> bool:
+        return not isinstance(error, EffectResultLost) and (
+            self._writes is None
+            or self._is_declined(error)
+            or (not self._may_have_written and was_refused(error, super().outage_in(error)))
+        )
+
+    def outage_in(self, error: Exception) -> Outage | None:
+        """Return the outage that caused an error, if the function may run again after it."""
+        may_repeat = self.effect.is_idempotent or self._is_not_performed(error)
+        return super().outage_in(error) if may_repeat and not self._is_declined(error) else None
+
+    def _stage_after(self, error: Exception | None) -> CallStage:
+        """Return the stage that records the end of the function."""
+        if error is None:
+            return "ended"
+        if self._is_not_performed(error) and not self._is_resumed:
+            return "void"
+        return "ended" if super().outage_in(error) is None else "interrupted"
+
+    async def _record_end(self, stage: CallStage, outcome: CallOutcome) -> None:
+        self.bridge.soon(partial(self.history.note_end, self.event(stage, outcome)))
         if outcome.outage is not None:
-            is_void = _was_not_sent(outcome.outage) and not self.effect.is_idempotent
-            await self.bridge.on_host(
-                self.execution.write(
-                    self.event("void" if is_void else "interrupted", error=outcome.error)
-                )
-            )
+            await self.bridge.on_host(self.execution.write(self.event(stage, error=outcome.error)))
         elif self.is_cancelled:
-            await self.bridge.on_host(self.execution.write(self.event("ended", outcome)))
+            await self.bridge.on_host(self.execution.write(self.event(stage, outcome)))
         else:
             self._is_delivering = True
-            await self.deliver(self.event("ended", outcome))
+            await self.deliver(self.event(stage, outcome))
 
     def encode(self, output: Any) -> bytes:
         """Encode the result, or raise EffectResultLost so that the effect does not run again."""
@@ -557,14 +635,6 @@ class EffectCall(_RunOnce):
 
 class EffectResultLost(NonRetryableError):
     """Raised when an effect has happened but its result cannot be recorded."""
-
-
-def _was_not_sent(outage: Outage) -> bool:
-    """Return True if the request certainly had no effect.
-
-    A 503 does not qualify, because a proxy may send it after the service has acted.
-    """
-    return outage.is_harmless and outage.kind in _NOT_SENT
 
 
 class ChildCall(_RunOnce):

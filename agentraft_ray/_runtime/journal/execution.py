@@ -576,7 +576,7 @@ class Execution:
                 paths += (*failure.inner_paths, failure.path)
         return tuple(dict.fromkeys(paths))
 
-    def outage_in(self, error: BaseException) -> Outage | None:
+    def outage_in(self, error: BaseException, *, is_model_call: bool = False) -> Outage | None:
         """Return the outage that caused `error`, or None. A replayed error uses its record."""
         chain = (
             {id(cause) for cause in explicit_causes(error)}
@@ -586,7 +586,11 @@ class Execution:
         known = next(
             (failure for failure in reversed(self._failures) if id(failure.error) in chain), None
         )
-        return unavailable_service(error) if known is None else known.outage
+        if known is not None:
+            return known.outage
+        # The error of an unknown effect can look like an outage, but waiting does not resolve it.
+        ignored = {id(failure.error) for failure in self._failures if failure.outage is None}
+        return unavailable_service(error, is_model_call=is_model_call, ignored=ignored)
 
     # --- waiting ---
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from datetime import date, datetime, timedelta
 from decimal import Decimal
 from enum import Enum
@@ -16,7 +16,15 @@ import msgspec
 from agentraft_ray._providers.base import fault_of_status
 from agentraft_ray._runtime.sanitize import plain_text
 from agentraft_ray._util.import_paths import module_name
-from agentraft_ray._util.outages import Outage, causes_of, endpoint_of, http_response_of, outage_of
+from agentraft_ray._util.outages import (
+    Outage,
+    causes_of,
+    endpoint_of,
+    http_response_of,
+    is_bedrock_error,
+    is_model_error,
+    outage_of,
+)
 from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray.errors import NonRetryableError, OutputNotEncodable
 from agentraft_ray.taxonomy import FaultKind
@@ -32,18 +40,6 @@ __all__ = [
 
 T = TypeVar("T")
 
-_MODEL_CLIENTS = (
-    "anthropic",
-    "cohere",
-    "google.genai",
-    "groq",
-    "litellm",
-    "mistralai",
-    "ollama",
-    "openai",
-    "pydantic_ai",
-)
-_BEDROCK_OPERATIONS = ("Converse", "InvokeModel")
 _ABOUT_ACCESS = re.compile(
     r"\bkey\b|token|model|credential|authoriz|permission|country", re.IGNORECASE
 )
@@ -75,24 +71,24 @@ def is_final(error: BaseException) -> bool:
     )
 
 
-def unavailable_service(error: BaseException) -> Outage | None:
+def unavailable_service(
+    error: BaseException, *, is_model_call: bool = False, ignored: Collection[int] = ()
+) -> Outage | None:
     """Return the outage that caused an error, or None.
 
-    An invalid key or unknown model counts as an outage, because it affects every run.
+    An invalid key or unknown model counts as an outage, because it affects every run. See
+    `outage_of` for the options.
     """
-    for cause in causes_of(error):
+    for cause in causes_of(error, ignored):
         kind = _model_fault(cause)
         if kind in (FaultKind.AUTH, FaultKind.BAD_REQUEST):
             return Outage(kind, is_harmless=True, endpoint=endpoint_of(cause))
-    return outage_of(error)
+    return outage_of(error, is_model_call=is_model_call, ignored=ignored)
 
 
 def _model_fault(error: BaseException) -> FaultKind | None:
     """Classify a provider's error as TOO_LONG, AUTH, BAD_REQUEST (unknown model) or None."""
-    is_bedrock = str(getattr(error, "operation_name", "")).startswith(_BEDROCK_OPERATIONS)
-    if not is_bedrock and not any(
-        kind.__module__.startswith(_MODEL_CLIENTS) for kind in type(error).__mro__
-    ):
+    if not is_model_error(error):
         return None
     response = http_response_of(error)
     if response is None:
@@ -105,7 +101,7 @@ def _model_fault(error: BaseException) -> FaultKind | None:
         return FaultKind.TOO_LONG
     if (
         status == 401
-        or (status == 403 and (is_bedrock or _ABOUT_ACCESS.search(text)))
+        or (status == 403 and (is_bedrock_error(error) or _ABOUT_ACCESS.search(text)))
         or (status == 400 and _INVALID_KEY.search(text))
     ):
         return FaultKind.AUTH

@@ -74,8 +74,6 @@ class GuardedEffectCall(EffectCall):
         self._check = self._unchecked
         # The verdicts of an idempotent effect that has started but not ended.
         self._resumed_check: GuardCheck | None = None
-        # Whether a human confirmed that the previous start had no effect.
-        self._is_disproved = False
         self._backoff = Backoff()
 
     def event(
@@ -122,7 +120,6 @@ class GuardedEffectCall(EffectCall):
         self._resumed_check = (
             replace(record.check, is_copy=True) if is_resumed and record.check is not None else None
         )
-        self._is_disproved = not self.effect.is_idempotent and not reply.is_over
         return await super().resolve(record, reply)
 
     async def attempt(self, fn: Callable[[], Any]) -> CallOutcome:
@@ -240,7 +237,7 @@ class GuardedEffectCall(EffectCall):
         The error is recorded as the outcome of an ordinary call, because the effect never started.
         """
         if is_restart and self._is_disproved:
-            await self.bridge.on_host(self.execution.request(self.event("void")))
+            await self.bridge.on_host(self.execution.request(self.event("void", disproves=True)))
         check = self._check
         error = blocked_error(
             check.tool, [(verdict.rule, verdict.hint) for verdict in check.objections]

@@ -339,7 +339,7 @@ class StepJournal:
     def identify(self, scope: Scope, key: EffectKey) -> EffectSpec:
         """Return the identity of the call of a declared effect at `scope`, for `invoke`."""
         position = scope.path if key.is_repeatable else b""
-        return EffectSpec(id=key.id_in(self._ctx.step_name, position), retries_failure=True)
+        return EffectSpec(id=key.id_in(self._ctx.step_name, position), key=key)
 
     def has_succeeded(self, key: EffectKey) -> bool:
         """Return True if a call will not run, because an equal call has been performed."""

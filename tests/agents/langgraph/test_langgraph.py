@@ -300,7 +300,7 @@ async def test_repeated_effect_runs_again_only_if_repeatable(
     )
 
 
-async def test_effect_that_reports_error_may_run_again(provider: Provider) -> None:
+async def test_effect_that_reports_error_runs_again_after_an_answer(provider: Provider) -> None:
     @tool
     async def pay() -> str:
         """Pay."""
@@ -314,7 +314,8 @@ async def test_effect_that_reports_error_may_run_again(provider: Provider) -> No
         langgraph(
             create_agent(provider.model("main", calls("pay", {}), calls("pay", {}), DONE), [pay]),
             effects=["pay"],
-        )
+        ),
+        "no",
     )
     assert provider.requests[-1] == ["Work.", None, "declined", None, "paid"]
 

@@ -336,12 +336,13 @@ async def test_effect_that_times_out_waits_for_a_human() -> None:
         actions.append("send")
         await asyncio.Event().wait()
 
-    backend, questions = Backend(steps(main=[("send", {})])), []
+    backend, questions = Backend(steps(main=[("send", {})] * 2)), []
     step = openai_agents(agent_of(backend, tools=[send]), effects=["send"])
     result = await CrashingHost(maker(step)).run(
         Task("Go"), lambda question: questions.append(question) or "yes"
     )
-    assert (result.output, actions) == (f"main: ['{LOST_RESULT}']", ["send"])
+    told = ["Tool 'send' timed out after 0.01 seconds.", LOST_RESULT]
+    assert (result.output, actions) == (f"main: {told}", ["send"])
     assert "Has it happened?" in questions[0]
 
 

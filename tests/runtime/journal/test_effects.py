@@ -138,7 +138,7 @@ async def test_ambiguous_failure_repeats_idempotent_effect_or_asks_human(
         return f"result: {await ctx.once('pay', service, 'pay', keyed=keyed)}"
 
     assert (
-        await run_with_answers(coordinator_for(step, max_retries=0), *answers)
+        await run_with_answers(coordinator_for(step, max_retries=0 if keyed else 1), *answers)
     ).output == f"result: {output}"
 
 

@@ -39,7 +39,7 @@ def aws_error(operation: str, status: int, code: str, message: str) -> Exception
 
 @pytest.mark.parametrize(
     "error",
-    [ConnectionRefusedError(111, "refused"), HttpError(429), HttpError(503), HttpError(529)],
+    [ConnectionRefusedError(111, "refused"), HttpError(429), HttpError(503)],
 )
 async def test_innermost_call_is_retried_without_restarting_step(error: Exception) -> None:
     service, entered = Service(model=[error, error]), []

@@ -263,7 +263,13 @@ BUGS: dict[str, Bug] = {
     ),
     "effect_result_lost_with_its_attempt": planted((calls, "called_late", always(None))),
     "skipped_effect_unnoticed": planted((EffectHistory, "check", lambda _: _nothing)),
-    "ambiguous_failure_repeats_the_effect": planted((effects, "_was_not_sent", always(True))),
+    "ambiguous_failure_repeats_the_effect": planted((effects, "was_refused", always(True))),
+    "refusal_hides_an_earlier_write": planted(
+        (effects.EffectCall, "_may_have_written", lambda _: False)
+    ),
+    "refused_effect_is_unknown": planted(
+        (effects, "declares_not_performed", always(False)), (effects, "was_refused", always(False))
+    ),
     "keyed_effect_changes_its_key": planted((step_journal, "idempotency_key", changes_the_key)),
     "effect_starts_without_verdicts": planted((GuardCheck, "allows", always(True))),
     "failed_rule_passes": planted((Guard, "check", passes_after("error"))),

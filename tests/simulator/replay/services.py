@@ -9,7 +9,8 @@ from itertools import count
 from typing import TYPE_CHECKING
 
 from agentraft_ray._protocol.run import EFFECT_GRACE_S
-from agentraft_ray.errors import NonRetryableError
+from agentraft_ray._runtime.journal import write_requests
+from agentraft_ray.errors import EffectNotPerformed, NonRetryableError
 
 if TYPE_CHECKING:
     from tests.simulator.replay.history import Key
@@ -137,13 +138,15 @@ class Services:
         if not is_declined and not (is_ambiguous and world.rng.random() < 0.5):
             effect.has_happened = True
             step.history.performed(name)
-        # A manual retry asks about failed effects.
-        effect.is_certain = not is_declined and not is_ambiguous
+        effect.is_certain = not is_ambiguous
         await self._take_time(step)
         if is_ambiguous:
-            raise ConnectionResetError("the service became unavailable")
+            error = world.rng.choice((ConnectionResetError, ConnectionRefusedError, Declined))
+            if error is ConnectionRefusedError:  # by a second service, after a write to the first
+                write_requests._count(1)
+            raise error(token)
         if is_declined:
-            raise Declined(token)
+            raise EffectNotPerformed(token)
         return token
 
     def answer(self, run: str, text: str) -> str:
@@ -151,7 +154,7 @@ class Services:
         if found := _UNKNOWN_OUTCOME.match(text):
             effect = self._effects.get((run, found[1]))
             return "yes" if effect is not None and effect.has_happened else "no"
-        if "skips it" in text:
+        if "skips it" in text or "would replace" in text:
             return "continue"
         if self.world.verdicts is not None and (answer := self.world.verdicts.answer(run, text)):
             return answer
@@ -169,6 +172,8 @@ class Services:
             history.waived += text
             if not history.has_retried:
                 world.fail("replay takes the same course", text)
+        elif "would replace" in text and not history.has_retried:
+            world.fail("replay takes the same course", text)
         elif found := _UNKNOWN_OUTCOME.match(text):
             world.seen["question about an unknown outcome"] += 1
             effect = self._effects.get((run, found[1]))

@@ -34,6 +34,10 @@ CAUGHT_BY = {
     "keyed_effect_changes_its_key": 122,
     "effect_cancelled_with_its_caller": 172,
     "outage_discards_handled_failures": 173,
+    "ambiguous_failure_repeats_the_effect": 118,
+    "refusal_hides_an_earlier_write": 104,
+    "refused_effect_is_unknown": 116,
+    "cancellation_not_deferred": 135,
     "inner_cause_is_replayed": 866,
 }
 

@@ -1,0 +1,185 @@
+"""Counts the HTTP requests of an effect that may have changed something.
+
+An effect wraps public methods of the HTTP libraries that the process has imported: httpx, httpx2,
+aiohttp, and `http.client`, which urllib, urllib3, requests and boto3 use. Outside an effect, each
+wrapper only calls the original method.
+"""
+
+from __future__ import annotations
+
+import functools
+import http.client  # noqa: F401 - observed even if an effect is the first to import it
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import Any
+
+from agentraft_ray._util.outages import outage_of
+
+_Method = Callable[..., Any]
+
+_SAFE_METHODS = frozenset({"GET", "HEAD", "OPTIONS", "TRACE", "CONNECT"})
+_METHOD_PRESERVING_REDIRECTS = (307, 308)
+_IS_WRITE = "_agentraft_is_write"
+
+_lock = threading.Lock()
+_hooked: set[str] = set()
+_observers: ContextVar[tuple[WriteRequests, ...]] = ContextVar("agentraft_writes", default=())
+
+
+def is_refusal(status: int) -> bool:
+    """Return True if an HTTP status means that the service did not act on the request."""
+    return 400 <= status < 500 and status not in (408, 409)
+
+
+class WriteRequests:
+    """The write requests of one execution of an effect, including the effects inside it.
+
+    Attributes:
+        count: The number of requests that were started and not refused.
+    """
+
+    def __init__(self) -> None:
+        self.count = 0
+        self._unobserved = _install_hooks()
+
+    @property
+    def may_have_succeeded(self) -> bool:
+        """Whether a write was not refused, or a library was imported too late to observe it."""
+        return self.count != 0 or any(package in sys.modules for package in self._unobserved)
+
+    @contextmanager
+    def observing(self) -> Iterator[None]:
+        """Count the requests that the block makes."""
+        token = _observers.set((*_observers.get(), self))
+        try:
+            yield
+        finally:
+            _observers.reset(token)
+
+
+def _is_write(method: object) -> bool:
+    return bool(_observers.get()) and str(method).upper() not in _SAFE_METHODS
+
+
+def _count(change: int) -> None:
+    with _lock:
+        for observer in _observers.get():
+            observer.count += change
+
+
+@contextmanager
+def _sending() -> Iterator[None]:
+    """Count a write request, unless the block fails to connect."""
+    _count(1)
+    try:
+        yield
+    except Exception as error:
+        if (outage := outage_of(error)) is not None and outage.is_harmless:
+            _count(-1)
+        raise
+
+
+def _answered(status: int) -> None:
+    if is_refusal(status) or status in _METHOD_PRESERVING_REDIRECTS:
+        _count(-1)
+
+
+def _httpx_request(send: _Method) -> _Method:
+    def wrapper(self: Any, request: Any) -> Any:
+        if not _is_write(request.method):
+            return send(self, request)
+        with _sending():
+            response = send(self, request)
+        _answered(response.status_code)
+        return response
+
+    return wrapper
+
+
+def _httpx_async_request(send: _Method) -> _Method:
+    async def wrapper(self: Any, request: Any) -> Any:
+        if not _is_write(request.method):
+            return await send(self, request)
+        with _sending():
+            response = await send(self, request)
+        _answered(response.status_code)
+        return response
+
+    return wrapper
+
+
+def _putrequest(put: _Method) -> _Method:
+    def wrapper(self: Any, method: str, *args: Any, **kwargs: Any) -> Any:
+        setattr(self, _IS_WRITE, _is_write(method))
+        return put(self, method, *args, **kwargs)
+
+    return wrapper
+
+
+def _endheaders(send: _Method) -> _Method:
+    def wrapper(self: Any, *args: Any, **kwargs: Any) -> Any:
+        if not getattr(self, _IS_WRITE, False):
+            return send(self, *args, **kwargs)
+        with _sending():
+            return send(self, *args, **kwargs)
+
+    return wrapper
+
+
+def _getresponse(receive: _Method) -> _Method:
+    def wrapper(self: Any) -> Any:
+        response = receive(self)
+        if getattr(self, _IS_WRITE, False):
+            _answered(response.status)
+        return response
+
+    return wrapper
+
+
+def _aiohttp_start(receive: _Method) -> _Method:
+    # aiohttp starts to read the response as soon as it is connected and begins to send.
+    async def wrapper(self: Any, *args: Any, **kwargs: Any) -> Any:
+        if not _is_write(self.method):
+            return await receive(self, *args, **kwargs)
+        _count(1)
+        result = await receive(self, *args, **kwargs)
+        _answered(self.status)
+        return result
+
+    return wrapper
+
+
+_Hooks = tuple[tuple[str, str, Callable[[_Method], _Method]], ...]
+_HTTPX: _Hooks = (
+    ("HTTPTransport", "handle_request", _httpx_request),
+    ("AsyncHTTPTransport", "handle_async_request", _httpx_async_request),
+    ("MockTransport", "handle_request", _httpx_request),
+    ("MockTransport", "handle_async_request", _httpx_async_request),
+)
+_HOOKS: dict[str, _Hooks] = {
+    "httpx": _HTTPX,
+    "httpx2": _HTTPX,
+    "aiohttp": (("ClientResponse", "start", _aiohttp_start),),
+    "http.client": (
+        ("HTTPConnection", "putrequest", _putrequest),
+        ("HTTPConnection", "endheaders", _endheaders),
+        ("HTTPConnection", "getresponse", _getresponse),
+    ),
+}
+
+
+def _install_hooks() -> set[str]:
+    """Wrap the methods of the imported libraries, and return the names of the other libraries."""
+    with _lock:
+        for package in _HOOKS.keys() - _hooked:
+            module, hooks = sys.modules.get(package), _HOOKS[package]
+            if all(hasattr(getattr(module, name, None), method) for name, method, _ in hooks):
+                for name, method, wrap in hooks:
+                    owner = getattr(module, name)
+                    original = getattr(owner, method)
+                    setattr(owner, method, functools.wraps(original)(wrap(original)))
+                _hooked.add(package)
+        return _HOOKS.keys() - _hooked
