@@ -24,6 +24,7 @@ __all__ = [
     "CircuitBreakerOpen",
     "DurabilityUnverified",
     "EffectNotPerformed",
+    "EffectRepeated",
     "ErrorType",
     "FingerprintMismatch",
     "ForeignKey",
@@ -221,6 +222,13 @@ class ActionBlocked(CallFailed):
         call: The name of the tool.
         rule: The name of the first rule that did not pass.
         hint: The reasons given by all rules that did not pass.
+    """
+
+
+class EffectRepeated(ActionBlocked):
+    """An effect did not run, because the step has already performed it with the same arguments.
+
+    Declare the effect as repeatable if equal calls are separate actions. `rule` is "".
     """
 
 

@@ -50,9 +50,19 @@ def replay_for(run: Run, attempt: Attempt) -> Replay:
     for path, use in () if journal is None else journal.effects.items():
         paths.setdefault(use.id, []).append(path)
     effects = tuple(
-        KnownEffect(name, effect.position, path, effect.is_over, effect.has_failed)
+        KnownEffect(
+            name,
+            effect.position,
+            path,
+            effect.is_over,
+            effect.has_failed,
+            effect.former_step,
+            effect.outer,
+            journal is not None and journal.has_result(path),
+            journal is not None and name in journal.acknowledged,
+        )
         for name, effect in state.effects.items()
-        if not effect.is_child and (effect.step == attempt.step or name in paths)
+        if not effect.is_child and (effect.step in (attempt.step, None) or name in paths)
         for path in paths.get(name, (b"",))
     )
     entries = () if journal is None else journal.to_replay()
@@ -253,6 +263,9 @@ def _record(run: Run, step: int, lineage: int, number: int, inner: InnerCall, co
             inner.is_generated,
             inner.check,
             inner.disproves,
+            inner.is_repeat,
+            inner.former_step,
+            inner.outer,
         )
     )
 

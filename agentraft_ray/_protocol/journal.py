@@ -52,6 +52,8 @@ class Journal:
             a call's path, which identifies the call within the step.
         effects: The finished and unfinished effects and child runs of the step, by path.
         answers: The answers that have not been delivered to the step yet, by question id.
+        acknowledged: The ids of the earlier effects that the step need not request again, because
+            its model has seen them or a human has waived them.
         retried_at: The log position of the latest retry that may make different calls than the
             attempt before it, or -1.
         has_progressed: Whether a call has succeeded since that retry.
@@ -60,6 +62,7 @@ class Journal:
     outcomes: dict[bytes, _Outcome] = field(default_factory=dict)
     effects: dict[bytes, _EffectUse] = field(default_factory=dict)
     answers: dict[bytes, str] = field(default_factory=dict)
+    acknowledged: set[bytes] = field(default_factory=set)
     retried_at: int = -1
     has_progressed: bool = False
 
@@ -68,6 +71,8 @@ class Journal:
 
     def add(self, record: CallRecorded, position: int, entry: TraceEntry | None) -> None:
         """Add the record at a log position, replacing any earlier outcome with the same path."""
+        if record.stage in ("waived", "shown"):
+            self.acknowledged.add(record.id)
         if record.stage == "void":
             self.effects.pop(record.path, None)
         elif record.stage == "waived":
@@ -83,6 +88,10 @@ class Journal:
             )
             self.answers.pop(record.id, None)
             self.has_progressed |= record.output is not None and record.error is None
+
+    def has_result(self, path: bytes) -> bool:
+        """Return True if the step has received a result or an error from the call at `path`."""
+        return path in self.outcomes and not self.outcomes[path].is_cancelled
 
     def forget(self, paths: Collection[bytes], position: int) -> None:
         """Discard outcomes, so that the retry that starts at `position` repeats those calls."""

@@ -129,6 +129,9 @@ class InnerCall(msgspec.Struct, frozen=True, array_like=True, gc=False):
     is_generated: bool = False
     check: GuardCheck | None = None
     disproves: bool = False
+    is_repeat: bool = False
+    former_step: str = ""
+    outer: bytes = b""
 
 
 class StepCalled(_Event, frozen=True):
@@ -266,7 +269,8 @@ class KnownEffect(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A side effect of a step, with the log position of its latest record.
 
     `path` identifies the call within the step. It is empty if a rollback or fork removed the effect
-    from the calls that the step replays.
+    from the calls that the step replays. `is_received` means that the call has an outcome to
+    replay. See `Journal.acknowledged` and `CallRecorded` for the other attributes.
     """
 
     id: bytes
@@ -274,6 +278,10 @@ class KnownEffect(msgspec.Struct, frozen=True, array_like=True, gc=False):
     path: bytes
     is_over: bool
     has_failed: bool
+    former_step: str = ""
+    outer: bytes = b""
+    is_received: bool = False
+    is_acknowledged: bool = False
 
 
 class KnownChild(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -294,7 +302,7 @@ class Replay(msgspec.Struct, frozen=True, array_like=True, gc=False):
     Attributes:
         entries: The outcomes to replay, in log order.
         effects: The effects that the step has requested in this run, once for each path that
-            requested them.
+            requested them, and the effects of steps that a fork has removed.
         feedback: The attempt number and hint of the step's latest rejection. Errors and timeouts do
             not change it.
         is_probing: Whether this execution checks if an outage is over.

@@ -291,7 +291,9 @@ An entry is repeatable work, an action that must happen once, a question to a hu
 A child run is an effect whose `name` is the child's run id.
 """
 
-CallStage = Literal["began", "ended", "cancelled", "interrupted", "void", "reused", "waived"]
+CallStage = Literal[
+    "began", "ended", "cancelled", "interrupted", "void", "reused", "waived", "shown"
+]
 """The event that a `CallRecorded` describes.
 
 - ``began``: an effect is about to run, or a question was asked.
@@ -302,10 +304,11 @@ CallStage = Literal["began", "ended", "cancelled", "interrupted", "void", "reuse
 - ``void``: an effect did not happen, or a child run failed. It may begin again.
 - ``reused``: the step received the result of an effect that had already happened.
 - ``waived``: a human allowed the step to continue without requesting this effect again.
+- ``shown``: the step's model was told about the earlier effect `id`. The kind is "call".
 """
 
 ORPHANED = -1
-"""The `lineage` of a copied child run record whose step is not part of the fork."""
+"""The `lineage` of a copied effect or child run record whose step is not part of the fork."""
 
 EFFECT_END_STAGES = ("ended", "interrupted", "void")
 """The stages after which an effect is no longer running."""
@@ -448,6 +451,9 @@ class CallRecorded(_Record, frozen=True, tag="called.2"):
         is_generated: Whether the call is a model call, contains one, or spent tokens.
         check: The verdicts with which a guarded effect started, or which blocked this call.
         disproves: Whether a human has answered that the effect's previous execution did not happen.
+        is_repeat: Whether the caller receives `EffectRepeated` instead of this reused result.
+        former_step: The name of the removed step that first requested the effect, or "".
+        outer: The id of the effect whose function requested this effect, or b"".
     """
 
     step: int
@@ -474,6 +480,9 @@ class CallRecorded(_Record, frozen=True, tag="called.2"):
     is_generated: bool = False
     check: GuardCheck | None = None
     disproves: bool = False
+    is_repeat: bool = False
+    former_step: str = ""
+    outer: bytes = b""
 
     @property
     def is_performed(self) -> bool:

@@ -115,13 +115,18 @@ def digest_of_task(task: TaskRecord) -> bytes:
 
 
 class Effect(NamedTuple):
-    """The status of an effect or child run, as of its latest record at `position`."""
+    """The status of an effect or child run, as of its latest record at `position`.
+
+    `step` is None if a fork has removed the step, and no other step has taken over the effect.
+    """
 
     position: int
     is_over: bool
     has_failed: bool
-    step: int
+    step: int | None
     is_child: bool
+    former_step: str = ""
+    outer: bytes = b""
 
 
 class StartedChild(NamedTuple):
@@ -629,16 +634,26 @@ class RunState:
         self.has_generated |= record.is_generated
         if is_effect and record.stage not in ("reused", "waived"):
             self._effect_called(record, entry)
+        elif is_effect and record.stage == "reused":
+            self._adopt(record.id, record.step)
         elif record.question is not None:
             self.questions.setdefault(record.step, {})[record.id] = record.question
         elif record.kind == "question":  # a cancelled question needs no answer
             self.questions.get(record.step, {}).pop(record.id, None)
-        if record.step in self.ready and (record.path or record.stage == "waived"):
+        if record.step in self.ready and (record.path or record.stage in ("waived", "shown")):
             self._journal(record.step).add(record, self.index, entry)
         if record.cost != FREE:
             self.booked[record.step] = self.booked.get(record.step, FREE) + record.cost
             self._charge_part(record.step, record.attempt, record.cost)
         self._progress(record.at)
+
+    def _adopt(self, effect_id: bytes, step: int) -> None:
+        """Assign the effect of a removed step, and the effects inside it, to `step`."""
+        effect = self.effects.get(effect_id)
+        if effect is not None and effect.step is None:
+            self.effects[effect_id] = effect._replace(step=step)
+            for inner in [name for name, other in self.effects.items() if other.outer == effect_id]:
+                self._adopt(inner, step)
 
     def _checked(self, record: CallRecorded, check: GuardCheck) -> None:
         if record.kind == "effect" and not check.allows(record.arguments):
@@ -686,8 +701,10 @@ class RunState:
                 self.index,
                 is_over,
                 is_over and record.error is not None,
-                record.step,
+                None if record.lineage == ORPHANED else record.step,
                 record.kind == "run",
+                record.former_step,
+                record.outer,
             )
 
     def _forgotten(self, record: CallsForgotten) -> None:

@@ -529,22 +529,20 @@ def _later_effects(
         for record in last
         if (one := known.get(record.id)) is None or not (_has_succeeded(one) or one == record)
     ]
-    steps = [plan.index_of(origin.plan.name(record.step)) for record in missing]
+    return [inherited(record, origin.plan, plan, at) for record in missing]
+
+
+def inherited(record: CallRecorded, source: Plan, plan: Plan, at: int) -> CallRecorded:
+    """Return a copy of the record of an effect or child run for a run that has another plan.
+
+    If `plan` lacks the record's step, the copy is stored under step `at` and matches in any step.
+    """
+    name = record.former_step if record.lineage == ORPHANED else source.name(record.step)
     # Without a path, the effect counts as performed but is not part of any journal.
-    return [
-        replace(
-            _orphaned(record, at) if step is None else replace(record, step=step),
-            cost=FREE,
-            path=b"",
-            is_delivered=False,
-        )
-        for record, step in zip(missing, steps, strict=True)
-    ]
-
-
-def _orphaned(record: CallRecorded, at: int) -> CallRecorded:
-    """Reassign an effect or child run record to step `at`, as the fork lacks its own step."""
-    return replace(record, step=at, lineage=ORPHANED if record.kind == "run" else record.lineage)
+    record = replace(record, cost=FREE, path=b"", is_delivered=False, disproves=False)
+    if (step := plan.index_of(name)) is None:
+        return replace(record, step=at, lineage=ORPHANED, former_step=record.former_step or name)
+    return replace(record, step=step, lineage=max(record.lineage, 0))
 
 
 def _without_effects(shared: list[Record], steps: set[int]) -> list[Record]:

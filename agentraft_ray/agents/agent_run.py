@@ -411,6 +411,7 @@ class Turn:
             effects = (
                 await journal.execution.host.enter(journal.earlier_effects) if tells_effects else []
             )
+            journal.note_shown(effects)
             parts = [
                 describe_effects(effects) if effects else "",
                 "" if feedback is None else describe_rejection(feedback[1]),
@@ -465,7 +466,7 @@ class Turn:
         """Ask a human whether a tool call may run, and return True if it may.
 
         The question shows all arguments, and the answer covers one execution. A repeat of an effect
-        needs no approval, because it only returns the result of the first call.
+        needs no approval, because it does not run.
 
         Args:
             index: The position of the call in the model's response.

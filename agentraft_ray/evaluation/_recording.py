@@ -544,8 +544,8 @@ def is_same_effect(
 ) -> bool:
     """Return True if an effect has the name and arguments of a recorded one.
 
-    The digest of a repeatable effect includes its position, so the arguments are compared too,
-    unless they may have been redacted.
+    In older logs, the digest of a repeatable effect includes its position. So the arguments are
+    compared too, unless they may have been redacted.
     """
     assert recorded.details is not None
     if recorded.details.name != name:

@@ -210,7 +210,7 @@ class RunTrace:
                     )
                 case AttemptFailed():
                     self._end_attempt(record.step, "failed", record.cost, record.cause)
-                case CallRecorded() if record.stage not in ("began", "reused", "waived"):
+                case CallRecorded() if record.stage not in ("began", "reused", "waived", "shown"):
                     self._called(record)
                 case RolledBack():
                     self._rolled_back(record)

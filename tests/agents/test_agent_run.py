@@ -31,6 +31,10 @@ from tests.agents.pydantic_ai.scripted_pydantic_ai import (
     transcript,
 )
 
+REPEAT = (
+    '{"error":"This call of pay did not run and changed nothing. It was already carried out with '
+    'the same arguments, and it is not repeatable."}'
+)
 PAY: Reply = [("pay", {"item": "room"})]
 LOOK: Reply = [("look", {})]
 
@@ -246,7 +250,7 @@ async def test_manual_retry_resumes_failed_agent(fresh: bool) -> None:
 @pytest.mark.parametrize("needs_approval", [False, True])
 @pytest.mark.parametrize(
     ("repeatable", "receipts"),
-    [((), ["receipt 1", "receipt 1"]), (["pay"], ["receipt 1", "receipt 2"])],
+    [((), ["receipt 1", REPEAT]), (["pay"], ["receipt 1", "receipt 2"])],
 )
 async def test_repeated_effect_runs_again_only_if_repeatable(
     needs_approval: bool, repeatable: list[str], receipts: list[str]
@@ -260,14 +264,14 @@ async def test_repeated_effect_runs_again_only_if_repeatable(
         shop.approve,
     )
     assert shop.requests[-1] == ["Go", *receipts]
-    assert len(shop.paid) == len(set(receipts))
+    assert len(shop.paid) == len(set(receipts) - {REPEAT})
     assert len(shop.questions) == (len(shop.paid) if needs_approval else 0)
 
 
 async def test_equal_effects_in_one_turn_run_once() -> None:
     shop = Shop()
     await run_step(shop.step(lambda seen: [*PAY, *PAY] if len(seen) == 1 else "done"))
-    assert shop.requests[-1] == ["Go", "receipt 1", "receipt 1"]
+    assert shop.requests[-1] == ["Go", "receipt 1", REPEAT]
 
 
 async def test_approved_tool_that_fails_needs_a_new_approval() -> None:

@@ -278,10 +278,11 @@ async def test_blocked_call_returns_to_the_model_and_is_replayed(
         "The call of refund was blocked and did not run. Refund at most the total." in result.output
     )
     assert (result.output.count("paid 100 EUR"), shop.paid, result.steps[0].attempts) == (
-        2,
+        1,
         [100],
         1,
     )
+    assert "This call of refund did not run" in result.output
     assert trace == [("delegate", "succeeded")] * delegates + [
         ("refund", "blocked"),
         ("refund", "succeeded"),

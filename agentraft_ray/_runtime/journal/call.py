@@ -105,7 +105,7 @@ class CallSpec:
 class CallOutcome(NamedTuple):
     """The encoded result of a call or, if `error` is set, its encoded exception.
 
-    `cause` is the exception object itself.
+    `cause` is the exception object itself. `is_repeat` marks the result of an equal effect.
     """
 
     data: bytes
@@ -113,6 +113,7 @@ class CallOutcome(NamedTuple):
     state: bytes | None = None
     outage: Outage | None = None
     cause: Exception | None = None
+    is_repeat: bool = False
 
     @classmethod
     def of(cls, record: CallRecorded) -> CallOutcome:
@@ -120,7 +121,7 @@ class CallOutcome(NamedTuple):
         assert record.output is not None
         assert record.output.data is not None
         if record.error is None:
-            return cls(record.output.data, None, record.state)
+            return cls(record.output.data, None, record.state, is_repeat=record.is_repeat)
         cause, outage = decode_failure(record.output.data)
         return cls(record.output.data, record.error, record.state, outage, cause)
 

@@ -6,6 +6,7 @@ If the outcome of an effect is unknown, a human is asked whether it happened.
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
@@ -28,7 +29,7 @@ from agentraft_ray._runtime.child_runs import ChildMode
 from agentraft_ray._runtime.journal.call import CallOutcome, StepCall
 from agentraft_ray._runtime.journal.delivery import IDLE_TICK_S
 from agentraft_ray._runtime.journal.execution import Backoff, Execution, Pause
-from agentraft_ray._runtime.journal.identity import EffectKey
+from agentraft_ray._runtime.journal.identity import EffectIds, EffectKey
 from agentraft_ray._runtime.journal.interception import current_interceptor
 from agentraft_ray._runtime.journal.outcomes import declares_not_performed, was_refused
 from agentraft_ray._runtime.journal.recording import encode_actions
@@ -42,6 +43,7 @@ from agentraft_ray._values.output_type import OutputType
 from agentraft_ray.errors import (
     AgentRaftError,
     CallFailed,
+    EffectRepeated,
     NonRetryableError,
     RunExpired,
     RunNotFound,
@@ -235,6 +237,7 @@ class EffectHistory:
         earlier: The effects that a rollback, fork or fresh retry removed from the journal.
         succeeded: The ids of the effects that are known to have a result.
         started: The calls with which this execution has started effects, by effect id.
+        ids: The ids of the calls of declared effects.
         children: The history of the step's child runs.
     """
 
@@ -243,19 +246,68 @@ class EffectHistory:
     ) -> None:
         self._execution = execution
         self.children = _ChildHistory(execution, children)
-        self.earlier = [effect for effect in known if not effect.path]
-        self.succeeded = {effect.id for effect in known if effect.is_over and not effect.has_failed}
+        self.ids = EffectIds(execution.host.ctx.step_name, execution.limits.max_step_calls)
+        self.earlier: list[KnownEffect] = []
+        self.succeeded: set[bytes] = set()
         self.started: dict[bytes, Scope] = {}
-        self._unfinished = [effect for effect in known if not effect.is_over]
+        self._unfinished: list[KnownEffect] = []
         # The declared and the full name of each effect that raised an error about a lost response.
         self._lost: dict[bytes, tuple[str, str]] = {}
-        journaled = [effect for effect in known if effect.path and not effect.has_failed]
-        self._unrequested = {effect.id: effect for effect in journaled}
-        self._within: defaultdict[bytes, list[bytes]] = defaultdict(list)
-        for effect in journaled:
+        # The step must request the effects of its journal again before it returns or acts.
+        self._unrequested: dict[bytes, KnownEffect] = {}
+        self._journaled: set[bytes] = set()
+        # The other effects matter only if the step starts a new effect.
+        self._unseen: dict[bytes, KnownEffect] = {}
+        self._within: defaultdict[bytes, list[KnownEffect]] = defaultdict(list)
+        for effect in known:
+            self._add(effect)
+
+    def _add(self, effect: KnownEffect) -> None:
+        self.ids.add(effect)
+        if not effect.is_over:
+            self._unfinished.append(effect)
+        elif not effect.has_failed:
+            self.succeeded.add(effect.id)
+        if effect.path:
             for path in (*enclosing_paths(effect.path), effect.path):
-                self._within[path].append(effect.id)
-        self._journaled = set(self._unrequested)
+                self._within[path].append(effect)
+        else:
+            self.earlier.append(effect)
+        if effect.path and not effect.has_failed:
+            self._unrequested[effect.id] = effect
+            self._journaled.add(effect.id)
+        elif not effect.is_acknowledged:
+            self._unseen[effect.id] = effect
+
+    async def assign(self, scope: Scope, key: EffectKey) -> bytes:
+        """Return the id of a call of a declared effect. This must run on the host's event loop."""
+        ids, path = self.ids, scope.path
+        ids.release_retried(scope, self._execution.failed_paths)
+
+        def belongs_to_another_call() -> bool:
+            found = ids.find(key, path)
+            return found in self._unrequested and not ids.is_journaled(found, path)
+
+        await _wait_while_active(self._execution, belongs_to_another_call)
+        effect_id = ids.find(key, path)
+        ids.hold(effect_id, path)
+        return effect_id
+
+    def enclosing_effect(self, scope: Scope) -> bytes:
+        """Return the id of the effect whose function makes the call `scope`, or b""."""
+        for outer in scope.lineage():
+            if outer.is_effect and outer is not scope:
+                started = list(self.started.items())
+                return next((name for name, call in started if call is outer), b"")
+        return b""
+
+    def note_shown(self, effects: Sequence[CallRecorded]) -> None:
+        """Record that the step's model sees earlier effects. Runs on the host's event loop."""
+        for record in effects:
+            if self._unseen.pop(record.id, None) is not None:
+                self._execution.write_later(
+                    InnerCall(record.id, "call", "shown", record.public_name, b"")
+                )
 
     def note_replay(self, path: bytes) -> bool:
         """Note that the step has repeated the effects at or inside the replayed call `path`.
@@ -263,13 +315,16 @@ class EffectHistory:
         Return True if there are any such effects.
         """
         self.children.note_replay(path)
-        for effect_id in self._within.get(path, ()):
-            self._unrequested.pop(effect_id, None)
+        for effect in self._within.get(path, ()):
+            self.note_request(effect.id)
+            if effect.is_received and effect.id in self.succeeded:
+                self.ids.hold(effect.id, effect.path)
         return path in self._within
 
     def note_request(self, effect_id: bytes) -> bool:
         """Note that the step has requested an effect. Return True if the journal lacks it."""
         self._unrequested.pop(effect_id, None)
+        self._unseen.pop(effect_id, None)
         return effect_id not in self._journaled
 
     def note_end(self, event: InnerCall | CallRecorded) -> None:
@@ -309,18 +364,28 @@ class EffectHistory:
                 f"a reviewer stopped the step, because it could repeat the effect {name!r}"
             )
 
-    async def check(self, scope: Scope, *, may_wait: bool) -> None:
+    async def check(self, scope: Scope, *, may_wait: bool, is_new: bool = False) -> None:
         """Wait until the step requests its earlier effects again, or a human lets it skip them.
 
+        `is_new` means that the step is about to start a new effect.
         This must run on the host's event loop.
 
         Raises:
             NonRetryableError: A human chose to fail the step.
         """
         execution = self._execution
+
+        def missing() -> list[KnownEffect]:
+            unseen = list(self._unseen.values()) if is_new else []
+            # The receipt of an effect covers the effects inside it.
+            return [
+                *self._unrequested.values(),
+                *(effect for effect in unseen if effect.outer not in self.succeeded),
+            ]
+
         if may_wait:
-            await _wait_while_active(execution, lambda: bool(self._unrequested))
-        skipped = list(self._unrequested.values())
+            await _wait_while_active(execution, lambda: bool(missing()))
+        skipped = missing()
         if not skipped:
             return
         records = [await execution.read(effect.position) for effect in skipped]
@@ -342,7 +407,7 @@ class EffectHistory:
                 "performed earlier"
             )
         for record in records:
-            if self._unrequested.pop(record.id, None) is not None:
+            if self._unrequested.pop(record.id, None) or self._unseen.pop(record.id, None):
                 await execution.request(
                     InnerCall(record.id, "effect", "waived", record.name, record.arguments)
                 )
@@ -375,6 +440,8 @@ class _RunOnce(StepCall):
             spec.arguments,
             seconds=self.seconds,
             path=self.scope.path,
+            former_step=self.history.ids.former_step(self.effect.id),
+            outer=self.history.enclosing_effect(self.scope),
             **fields,
         )
         event = self.traced(event)
@@ -394,14 +461,15 @@ class _RunOnce(StepCall):
     async def check_divergence(self) -> None:
         """Check that a new effect does not replace an effect that the step performed earlier."""
         if self.history.note_request(self.effect.id):
-            await self.bridge.on_host(self.history.check(self.scope, may_wait=True))
+            is_new = self.is_effect and not self.history.ids.is_known(self.effect.id)
+            await self.bridge.on_host(self.history.check(self.scope, may_wait=True, is_new=is_new))
 
-    async def reuse(self, record: CallRecorded) -> CallOutcome:
+    async def reuse(self, record: CallRecorded, *, is_repeat: bool = False) -> CallOutcome:
         """Give the step the recorded outcome of this call instead of running it again.
 
         The `TrackedState` snapshot is restored only if the recorded call had the same journal path.
         """
-        outcome = CallOutcome.of(record)
+        outcome = CallOutcome.of(record)._replace(is_repeat=is_repeat)
         outcome = outcome if record.path == self.scope.path else outcome._replace(state=None)
         if self.details is not None and record.details is not None:
             self.details = replace(
@@ -412,7 +480,7 @@ class _RunOnce(StepCall):
             )
         if record.is_generated:
             self.scope.mark_generated()
-        await self.deliver(self.event("reused", outcome))
+        await self.deliver(self.event("reused", outcome, is_repeat=is_repeat))
         await self.restore(outcome)
         return outcome
 
@@ -438,12 +506,41 @@ class EffectCall(_RunOnce):
 
     async def produce(self) -> CallOutcome:
         """Check that the step has skipped no earlier effect, then perform this effect."""
-        await self.check_divergence()
-        if self.effect.key is not None and not self.effect.is_idempotent:
-            await self.bridge.on_host(
-                self.history.check_lost(self.scope, self.effect.id, self.spec.public_name)
-            )
-        return await self.perform()
+        key, history, scope = self.effect.key, self.history, self.scope
+        if key is None:
+            await self.check_divergence()
+            return await self.perform()
+        outcome = None
+        try:
+            effect_id = await self.bridge.on_host(history.assign(scope, key))
+            self.effect = dataclasses.replace(self.effect, id=effect_id)
+            await self.check_divergence()
+            if not self.effect.is_idempotent:
+                await self.bridge.on_host(
+                    history.check_lost(scope, effect_id, self.spec.public_name)
+                )
+            outcome = await self.perform()
+        finally:
+            if outcome is None or outcome.error is not None:
+                self.bridge.soon(partial(history.ids.release, scope.path))
+        history.ids.hold(effect_id, scope.path)
+        return outcome
+
+    def _is_repeat(self, record: CallRecorded) -> bool:
+        """Return True if another call of this execution has received the recorded result."""
+        ids, effect, path = self.history.ids, self.effect, self.scope.path
+        is_own = record.path == path and ids.is_journaled(effect.id, path)
+        return not (effect.key is None or record.error or is_own or ids.hold(effect.id, path))
+
+    def _unwrap(self, outcome: CallOutcome) -> Any:
+        if not outcome.is_repeat:
+            return super()._unwrap(outcome)
+        name = self.spec.public_name
+        hint = "It was already carried out with the same arguments, and it is not repeatable."
+        message = f"This call of {name} did not run and changed nothing. {hint}"
+        error = EffectRepeated(message, call=name, kind=EffectRepeated.__name__, rule="", hint=hint)
+        self.execution.note_failure(self.scope.path, error, None)
+        raise error
 
     async def perform(self) -> CallOutcome:
         """Run the effect, or deliver the outcome of its earlier execution."""
@@ -486,7 +583,7 @@ class EffectCall(_RunOnce):
     async def resolve(self, record: CallRecorded, reply: CallAcknowledged) -> CallOutcome | None:
         """Return the outcome of an effect that started earlier, or None if it may run again."""
         effect, name = self.effect, self.spec.name
-        if record.arguments != self.spec.arguments:
+        if effect.key is None and record.arguments != self.spec.arguments:
             message = (
                 f"the effect {name!r} was already requested with other arguments in this run. If "
                 "it is the same action, pass the same arguments in every attempt. If it is a "
@@ -494,7 +591,7 @@ class EffectCall(_RunOnce):
             )
             raise CallFailed(message, call=name, kind="EffectExists")
         if record.is_performed:
-            return await self.reuse(record)
+            return await self.reuse(record, is_repeat=self._is_repeat(record))
         is_new_request = record.path != self.scope.path or any(
             earlier.position == reply.position for earlier in self.history.earlier
         )

@@ -537,6 +537,11 @@ class Execution:
         """Record that step code receives `error` from the call at `path`."""
         self._failures.append(_Failure(path, error, outage, inner_paths))
 
+    @property
+    def failed_paths(self) -> list[bytes]:
+        """The paths of the calls that have failed or were cancelled."""
+        return [failure.path for failure in self._failures if failure.path]
+
     def blame_results(self) -> None:
         """Mark the step's call results as the cause of its failure, so a retry discards them."""
         self._blames_results = True
@@ -792,4 +797,5 @@ def _as_reused(record: CallRecorded) -> InnerCall:
         details=record.details,
         is_generated=record.is_generated,
         check=record.check and replace(record.check, is_copy=True),
+        is_repeat=record.is_repeat,
     )

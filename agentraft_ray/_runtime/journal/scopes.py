@@ -44,7 +44,9 @@ class Scope:
 
     __slots__ = (
         "_counts",
+        "_key",
         "_open_calls",
+        "_ordinal",
         "cost",
         "holds_thread",
         "is_effect",
@@ -75,15 +77,22 @@ class Scope:
         self.holds_thread = False
         self.is_generated = False
         self.cost: Cost | None = None
+        self._key, self._ordinal = b"", 0
         self._counts: Counter[bytes] = Counter()
 
     def child(self, *identity: bytes, is_turn: bool = False) -> Scope:
         """Create the next child scope. Children with equal identities are numbered in order."""
         key = digest_of_parts(*identity)
         with _counting:
-            path = self._path_of(key)
+            child = Scope(self._path_of(key), self, is_turn=is_turn)
+            child._key, child._ordinal = key, self._counts[key]
             self._counts[key] += 1
-        return Scope(path, self, is_turn=is_turn)
+        return child
+
+    def equal_paths(self) -> Iterator[bytes]:
+        """Yield the paths of the earlier siblings that have the same identity."""
+        prefix = self.path[:-SEGMENT_BYTES]
+        return (prefix + _segment(self._key, ordinal) for ordinal in range(self._ordinal))
 
     def next_path(self, *identity: bytes) -> bytes:
         """Return the path that the next child with this identity will have."""
@@ -143,7 +152,11 @@ class Scope:
             scope = scope.parent
 
     def _path_of(self, key: bytes) -> bytes:
-        return self.path + digest_of_parts(key, b"%d" % self._counts[key])[:SEGMENT_BYTES]
+        return self.path + _segment(key, self._counts[key])
+
+
+def _segment(key: bytes, ordinal: int) -> bytes:
+    return digest_of_parts(key, b"%d" % ordinal)[:SEGMENT_BYTES]
 
 
 current_scope: ContextVar[Scope | None] = ContextVar("agentraft_scope", default=None)

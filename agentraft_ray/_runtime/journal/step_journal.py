@@ -337,13 +337,15 @@ class StepJournal:
         )
 
     def identify(self, scope: Scope, key: EffectKey) -> EffectSpec:
-        """Return the identity of the call of a declared effect at `scope`, for `invoke`."""
-        position = scope.path if key.is_repeatable else b""
-        return EffectSpec(id=key.id_in(self._ctx.step_name, position), key=key)
+        """Return the identity of the call of a declared effect at `scope`, for `invoke`.
+
+        Equal calls have the same `id`. The call replaces it when it runs; see `EffectIds`.
+        """
+        return EffectSpec(id=key.id_in(self._ctx.step_name), key=key)
 
     def has_succeeded(self, key: EffectKey) -> bool:
         """Return True if a call will not run, because an equal call has been performed."""
-        return not key.is_repeatable and key.id_in(self._ctx.step_name) in self._history.succeeded
+        return not key.is_repeatable and self._history.ids.find(key, b"") in self._history.succeeded
 
     @property
     def has_earlier_effects(self) -> bool:
@@ -359,6 +361,10 @@ class StepJournal:
             await bridge.on_host(self.execution.read(effect.position))
             for effect in self._history.earlier
         ]
+
+    def note_shown(self, effects: Sequence[CallRecorded]) -> None:
+        """Record that the step's model is told about these results of `earlier_effects`."""
+        self.execution.host.loop.call_soon_threadsafe(self._history.note_shown, effects)
 
     async def check_output(self) -> None:
         """Require a human's decision if the step returns without requesting an earlier effect.
@@ -528,7 +534,13 @@ def _with_arguments(
         spec, name=trace.name, fn=_no_function, arguments=identity, trace=trace
     )
     return spec, dataclasses.replace(
-        effect, id=digest_of_parts(effect.id, identity)[:16], action=action
+        effect,
+        id=digest_of_parts(effect.id, identity)[:16],
+        action=action,
+        key=effect.key
+        and dataclasses.replace(
+            effect.key, arguments=digest_of_parts(effect.key.arguments, identity)
+        ),
     )
 
 

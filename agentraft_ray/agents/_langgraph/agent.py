@@ -23,6 +23,7 @@ from langgraph.graph.state import CompiledStateGraph
 from langgraph.pregel import Pregel
 from pydantic import BaseModel
 
+from agentraft_ray._protocol.records import CallRecorded
 from agentraft_ray._values.annotations import classes_within, is_typed_dict
 from agentraft_ray.agents._langgraph import private
 from agentraft_ray.agents._langgraph.graphs import (
@@ -132,8 +133,14 @@ def langgraph(
             guard=guard,
         )
         agent.note_tools(known_tools)
+        earlier = await agent.journal.execution.host.enter(agent.journal.earlier_effects)
         graph_run = GraphRun(
-            agent, await _hints(agent), agent.effects, on_outage, is_serial=state.is_mutable
+            agent,
+            _hints(agent, earlier),
+            earlier,
+            agent.effects,
+            on_outage,
+            is_serial=state.is_mutable,
         )
         config: RunnableConfig = {"configurable": {"thread_id": ctx.run_id}}
         if max_steps is not None:
@@ -185,12 +192,10 @@ async def _invoke(graph: _Graph, state: Any, config: RunnableConfig, context: An
         raise
 
 
-async def _hints(agent: AgentRun) -> dict[str, str]:
+def _hints(agent: AgentRun, earlier: list[CallRecorded]) -> dict[str, str]:
     journal, hints = agent.journal, {}
-    if journal.has_earlier_effects:
-        hints["effects"] = describe_effects(
-            await journal.execution.host.enter(journal.earlier_effects)
-        )
+    if earlier:
+        hints["effects"] = describe_effects(earlier)
     if journal.feedback is not None:
         hints[f"rejection {journal.feedback[0]}"] = describe_rejection(journal.feedback[1])
     return hints

@@ -233,6 +233,8 @@ def _with_hints(frame: Frame, messages: Conversation) -> tuple[list[BaseMessage]
             hinted.append(HumanMessage("\n\n".join(earlier.values())))
             new = {key: text for key, text in new.items() if key not in earlier}
         hinted.append(message)
+    if "effects" in new:
+        frame.run.journal.note_shown(frame.run.earlier_effects)
     return [*hinted, HumanMessage("\n\n".join(new.values()))] if new else hinted, new
 
 

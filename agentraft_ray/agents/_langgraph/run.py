@@ -15,6 +15,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal, NoReturn, TypeVar
 
+from agentraft_ray._protocol.records import CallRecorded
 from agentraft_ray._runtime.journal.bridges import run_blocking
 from agentraft_ray._runtime.journal.call import CallSpec
 from agentraft_ray._runtime.journal.effects import EffectSpec
@@ -49,6 +50,7 @@ class GraphRun:
         seed: The source of stable message ids.
         hints: The messages that tell the model about a rejection or about earlier effects, by a key
             that is stable across attempts.
+        earlier_effects: The effects that the hint "effects" lists.
         is_serial: Whether nodes and tools run one at a time, because they may change the context.
     """
 
@@ -56,6 +58,7 @@ class GraphRun:
         self,
         agent: AgentRun,
         hints: dict[str, str],
+        earlier_effects: list[CallRecorded],
         effects: Collection[str],
         on_outage: Literal["wait", "raise"],
         *,
@@ -68,6 +71,7 @@ class GraphRun:
             agent.ctx.run_id.encode(), agent.ctx.step_name.encode(), self.journal.scope.path
         )
         self.hints = hints
+        self.earlier_effects = earlier_effects
         self.effects = effects
         self.on_outage = on_outage
         self.is_serial = is_serial

@@ -40,6 +40,7 @@ INJECTED_QUESTION = "Continue with"
 TOOL_QUESTION = "Which label for"
 
 _MARKER = re.compile(r"mk[0-9a-f]{10}")
+_REPEAT = "did not run and changed nothing"
 _PADDING = "." * 2_500
 
 Point = tuple[str, int]
@@ -109,6 +110,8 @@ class World:
         self._questioned: set[Point] = set()
         self._delegated_by: dict[str, str] = {}
         self._decisions: dict[tuple[str, str], bool] = {}
+        self._effect_calls: dict[str, tuple[str, str]] = {}  # The tool and argument, by call id.
+        self._receivers: dict[tuple[str, str], str] = {}  # The call that received each result.
         self._effect_checks = 0
         self._answers = 0
 
@@ -217,6 +220,8 @@ class World:
     def _compare(self, point: Point, body: Any) -> None:
         if self._reference is None:
             return
+        if point[0].startswith("model") and point in self._reference.requests:
+            body = self._with_receipts(body, self._reference.requests[point])
         if point not in self._reference.requests:
             self._problem(f"{'repeated' if point[1] else 'unexpected'} call: {point[0]}")
         elif body != self._reference.requests[point]:
@@ -232,6 +237,22 @@ class World:
                     ]
                 )
             )
+
+    def _with_receipts(self, body: dict[str, Any], bare: dict[str, Any]) -> dict[str, Any]:
+        """Check that the model is told about repeated effects, and return a request like `bare`.
+
+        The bare run has no journal, so a repeat returns the result of the first call.
+        """
+        messages = [dict(message) for message in body["messages"]]
+        for message, expected in zip(messages, bare["messages"], strict=False):
+            call_id, text = message.get("tool_call_id", ""), str(message.get("content"))
+            if (effect := self._effect_calls.get(call_id)) is None:
+                continue
+            if _REPEAT in text and list(self._effect_calls.values()).count(effect) > 1:
+                message["content"] = expected.get("content")
+            elif _MARKER.search(text) and self._receivers.setdefault(effect, call_id) != call_id:
+                self._problem(f"the model was not told that a repeat of {effect[0]} did not run")
+        return {**body, "messages": messages}
 
     def _interruption(self, point: Point, message: dict[str, Any]) -> Interruption | None:
         kind = self.planned.pop(point, None)
@@ -330,7 +351,10 @@ class World:
             "name": self._spec.tool_name(call),
             "arguments": json.dumps({"input": argument}),
         }
-        return {"id": f"call_{marker}_{index}", "type": "function", "function": function}
+        call_id = f"call_{marker}_{index}"
+        if call.tool in ONCE_PER_ARGUMENT:
+            self._effect_calls[call_id] = (call.tool, argument)
+        return {"id": call_id, "type": "function", "function": function}
 
     def _problem(self, text: str) -> None:
         self.problems.append(text)

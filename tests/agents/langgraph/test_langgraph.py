@@ -293,11 +293,8 @@ async def test_repeated_effect_runs_again_only_if_repeatable(
         )
     ).success
     *_, call, receipt = provider.server.requests[-1].body["messages"]
-    assert (actions, receipt["content"], receipt["tool_call_id"]) == (
-        expected,
-        "receipt 1",
-        call["tool_calls"][0]["id"],
-    )
+    assert (actions, receipt["tool_call_id"]) == (expected, call["tool_calls"][0]["id"])
+    assert ("receipt 1" if repeatable else "did not run") in receipt["content"]
 
 
 async def test_effect_that_reports_error_runs_again_after_an_answer(provider: Provider) -> None:

@@ -786,7 +786,7 @@ async def test_retry_hint_is_inserted_after_approved_effect(provider: Provider, 
     assert earlier == provider.requests[1]["messages"]
     assert "Name the amount." in json.dumps(hint)
     assert hint in provider.requests[3]["messages"]
-    assert "receipt 1" in json.dumps(provider.requests[3]["messages"][-1])
+    assert "already carried out" in json.dumps(provider.requests[3]["messages"][-1])
 
 
 @pytest.mark.parametrize("effects", [(), ("delete",)])

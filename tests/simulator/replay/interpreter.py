@@ -69,6 +69,7 @@ class Interpreter:
         self.history = self.world.history(ctx.run_id)
         self.trace = self.history.start()
         self._guard = self.world.verdicts and self.world.verdicts.guard_for(self)
+        self._receipts: dict[str, Key] = {}
         self._execution = ctx.host.journal.execution
 
     @property
@@ -236,6 +237,7 @@ class Interpreter:
             and not TOKEN.search(outcome)
             and "'run.1." not in outcome
             and "refused it" not in outcome
+            and "EffectRepeated" not in outcome
         ):
             self.world.fail(
                 "an outage is not an outcome"
@@ -301,4 +303,13 @@ class Interpreter:
         )
         if outcome.startswith("error"):
             failures.append(key)
+        # Only inside a call can an agent be retried within one execution.
+        elif (
+            node.kind != "tool"
+            and len(turn_key) == 2
+            and self.is_live
+            and TOKEN.search(outcome)
+            and self._receipts.setdefault(outcome, key) != key
+        ):
+            self.world.fail("a model is told that a repeat did not run", f"{key}: {outcome}")
         return _mix(seen, outcome)

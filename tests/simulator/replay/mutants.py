@@ -270,6 +270,7 @@ BUGS: dict[str, Bug] = {
     "refused_effect_is_unknown": planted(
         (effects, "declares_not_performed", always(False)), (effects, "was_refused", always(False))
     ),
+    "repeat_receives_the_receipt": planted((effects.EffectCall, "_is_repeat", always(False))),
     "keyed_effect_changes_its_key": planted((step_journal, "idempotency_key", changes_the_key)),
     "effect_starts_without_verdicts": planted((GuardCheck, "allows", always(True))),
     "failed_rule_passes": planted((Guard, "check", passes_after("error"))),

@@ -1,0 +1,152 @@
+"""Tests of which calls of a declared effect are the same action."""
+
+from __future__ import annotations
+
+import contextlib
+from functools import partial
+
+import pytest
+
+from agentraft_ray import InMemoryCheckpointStore, RunResult, Step, StepContext
+from agentraft_ray._runtime.journal.identity import EffectIds
+from agentraft_ray.agents.agent_run import AgentRun
+from agentraft_ray.errors import CallFailed, EffectRepeated
+from tests.runtime.journal.helpers import TASK, Service, coordinator_for, run_with_answers
+
+
+def acting(
+    name: str, service: Service, *actions: str, repeatable: bool = False, has_model: bool = False
+) -> Step:
+    """Return a step that calls one effect with each argument. The argument "?" asks a question."""
+
+    async def step(ctx: StepContext) -> list[str]:
+        run, results = AgentRun(ctx, "agent", effects=["act"], repeatable=["act"] * repeatable), []
+        for action in actions:
+            turn = run.next_turn()
+            if has_model:
+                await turn.hint()
+            try:
+                if action == "?":
+                    await ctx.ask("Go on?")
+                else:
+                    results.append(
+                        await turn.tool(0, "act", {"action": action}, partial(service, action))
+                    )
+            except (EffectRepeated, TimeoutError) as error:
+                results.append(type(error).__name__)
+        return results
+
+    return Step(name, step)
+
+
+async def run_and_fork(first: Step, *versions: list[Step]) -> RunResult:
+    """Run a step, and then fork the latest run with each list of steps."""
+    store = InMemoryCheckpointStore()
+    result = await run_with_answers(coordinator_for(first, store=store))
+    for steps in versions:
+        async with coordinator_for(*steps, store=store) as coordinator:
+            result = await coordinator.resume(await coordinator.fork(result.run_id, steps[0].name))
+            if "Go on?" in str(result.waiting_for):
+                await coordinator.answer(result.run_id, "yes")
+                result = await coordinator.resume(result.run_id)
+    return result
+
+
+@pytest.mark.parametrize(("repeatable", "last"), [(False, "EffectRepeated"), (True, "on 3")])
+async def test_equal_call_runs_only_if_repeatable(repeatable: bool, last: str) -> None:
+    step = acting("step", Service(), "on", "off", "?", "on", "?", repeatable=repeatable)
+    result = await run_with_answers(coordinator_for(step), "yes", "yes")
+    assert result.output == ["on 1", "off 2", last]
+
+
+async def test_ordinals_survive_renames_and_other_positions() -> None:
+    step = partial(acting, repeatable=True)
+    service = Service()
+    result = await run_and_fork(
+        step("a", service, "on", "on"),
+        [step("b", service, "on", "on", "on")],
+        [Step("new", lambda ctx: "ready"), step("c", service, "?", "on", "on", "on")],
+    )
+    assert (result.output, len(service.calls)) == (["on 1", "on 2", "on 3"], 3)
+
+
+async def test_effect_of_a_removed_step_matches_in_one_step() -> None:
+    service = Service()
+    await run_and_fork(
+        acting("a", service, "on"), [acting("b", service, "on"), acting("c", service, "on")]
+    )
+    assert service.calls == ["on", "on"]
+
+
+async def test_id_without_an_ordinal_still_matches(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with coordinator_for(acting("a", Service(), "on", "on", repeatable=True)) as coordinator:
+        with monkeypatch.context() as patch:
+            patch.setattr(EffectIds, "find", lambda _, key, path: key.id_in("a", path))
+            await coordinator.run(TASK)
+        result = await coordinator.resume(await coordinator.fork(TASK.id, "a"))
+    assert result.output == ["on 1", "on 2"]
+
+
+@pytest.mark.parametrize("name", ["a", "renamed"])
+@pytest.mark.parametrize(
+    ("actions", "has_model", "status"),
+    [
+        (["other"], False, "waiting"),
+        (["?", "other"], True, "succeeded"),
+        (["on", "other"], False, "succeeded"),
+    ],
+)
+async def test_new_effect_needs_earlier_effects_requested_or_shown(
+    name: str, actions: list[str], has_model: bool, status: str
+) -> None:
+    service = Service()
+    result = await run_and_fork(
+        acting("a", service, "on"), [acting(name, service, *actions, has_model=has_model)]
+    )
+    assert (result.status, len(service.calls)) == (status, 1 if status == "waiting" else 2)
+
+
+async def test_receipt_covers_the_effects_inside_it() -> None:
+    service = Service()
+
+    async def step(ctx: StepContext) -> str:
+        await ctx.once("outer", lambda: ctx.once("inner", service, "inner"))
+        return await ctx.once("new", service, "new") if ctx.keys_of else "done"
+
+    assert (await run_and_fork(Step("a", step), [Step("a", step)])).output == "new 2"
+
+
+@pytest.mark.parametrize("second", ["on", "other"])
+@pytest.mark.parametrize("pause", [(), ("?",)])
+async def test_call_after_a_lost_response_needs_an_answer(
+    second: str, pause: tuple[str, ...]
+) -> None:
+    service = Service(on=[TimeoutError()])
+    step = acting("a", service, "on", *pause, second, repeatable=True)
+    result = await run_with_answers(coordinator_for(step), *pause)
+    assert (result.status, service.calls) == ("waiting", ["on"])
+
+
+async def test_retry_of_a_failed_call_receives_the_receipt() -> None:
+    service = Service(check=[ValueError()])
+
+    async def step(ctx: StepContext) -> list[str]:
+        async def node() -> list[str]:
+            return [*await acting("a", service, "on").fn(ctx), await service("check")]
+
+        with contextlib.suppress(CallFailed):
+            await ctx.call(node, name="node")
+        return await ctx.call(node, name="node")
+
+    assert (await run_with_answers(coordinator_for(step))).output == ["on 1", "check 3"]
+
+
+async def test_effect_that_one_step_waives_still_matches_in_the_next() -> None:
+    service, store = Service(), InMemoryCheckpointStore()
+    await run_with_answers(coordinator_for(acting("a", service, "on"), store=store))
+    steps = acting("b", service, "other"), acting("c", service, "on")
+    async with coordinator_for(*steps, store=store) as coordinator:
+        fork = await coordinator.fork(TASK.id, "b")
+        await coordinator.resume(fork)
+        await coordinator.answer(fork, "continue")
+        assert (await coordinator.resume(fork)).output == ["on 1"]
