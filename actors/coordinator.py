@@ -18,6 +18,7 @@ import msgspec
 from agentraft_ray._protocol.messages import Announce, CallAcknowledged, StepCalled
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._runtime.lease import Owner
+from agentraft_ray._runtime.lineage import view_ledger
 from agentraft_ray._runtime.managed_run import ManagedRun, RunReport, RunRequest
 from agentraft_ray._runtime.manager import OUTAGES, AtCapacity, RunManager
 from agentraft_ray._runtime.rate_limits import warn_unused
@@ -331,6 +332,14 @@ class CoordinatorActor(ControlledActor):
         await self._ready()
         live = self.scheduler.runs.get(run_id)
         return encode(None if live is None else await live.outputs.fetch_call(position))
+
+    async def ledger(self, run_id: str, reads_logs: bool) -> bytes:
+        """Return a run's encoded `LedgerView`, or an encoded None if it is no longer active."""
+        await self._ready()
+        live = self.scheduler.runs.get(run_id)
+        if live is None:
+            return encode(None)
+        return encode(await view_ledger(self.manager.logs, live.state, reads_logs=reads_logs))
 
     async def resume(self, run_ids: list[str], definition: bytes = b"") -> bool:
         """Take ownership of waiting runs and resume them, loading them from the store if needed.

@@ -20,6 +20,7 @@ from agentraft_ray._protocol.messages import (
     Call,
     CallAcknowledged,
     InnerCall,
+    LedgerView,
     StepCalled,
     StepRaised,
     StepReturned,
@@ -152,6 +153,13 @@ class CoordinatorRecorder:
     ) -> RunResult:
         """Run a pipeline as a child run and return its result."""
         return await self._children().run(pipeline, task, run_id, budget, self._run_id, mode)
+
+    async def ledger(self, *, reads_logs: bool) -> LedgerView | None:
+        """Return the result of `view_ledger` for the run, or None if the attempt is over."""
+        view: LedgerView | None = decode(
+            await self._request("ledger", reads_logs), LedgerView | None
+        )
+        return view
 
     async def child_result(self, pipeline: Pipeline, run_id: str) -> RunResult:
         """Return the result of an existing child run."""

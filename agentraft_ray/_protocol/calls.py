@@ -21,6 +21,7 @@ from agentraft_ray._protocol.messages import (
 )
 from agentraft_ray._protocol.records import (
     EFFECT_END_STAGES,
+    ORPHANED,
     CallDetails,
     CallRecorded,
     CallsForgotten,
@@ -130,6 +131,8 @@ def called(run: Run, attempt: Attempt, event: StepCalled) -> None:
             budget=share,
             earlier=tuple([replace(child, budget=share) for child in children]),
         )
+    elif inner.inherited is not None:
+        reply = replace(reply, replay=_replay_with(run, attempt, inner.inherited))
     elif inner.kind == "call" and inner.stage == "began":
         reply = replace(
             reply,
@@ -139,6 +142,34 @@ def called(run: Run, attempt: Attempt, event: StepCalled) -> None:
         reply = replace(reply, is_budget_spent=True)
     attempt.acknowledged[event.call.number] = (event.sequence, reply)
     run.command(reply)
+
+
+def _replay_with(run: Run, attempt: Attempt, inherited: tuple[CallRecorded, ...]) -> Replay:
+    for record in inherited:
+        _inherit(run, attempt, record)
+    return replay_for(run, attempt)
+
+
+def _inherit(run: Run, attempt: Attempt, record: CallRecorded) -> None:
+    """Log an effect or child run of another run, unless this run's own record takes precedence."""
+    state, output = run.state, record.output
+    known = state.effects.get(record.id)
+    if (
+        (known is not None and known.is_over and not known.has_failed)
+        or record.id in run.running_effects
+        or record.id in state.started_children
+    ):
+        return
+    run.persist(
+        replace(
+            record,
+            step=attempt.step if record.lineage == ORPHANED else record.step,
+            output=output and run.stored(state.payload_of(output.data or b"")),
+            details=record.details and _stored_details(run, record.details),
+            check=record.check and replace(record.check, is_copy=True),
+            is_inherited=True,
+        )
+    )
 
 
 def _record_live(run: Run, attempt: Attempt, call: int, inner: InnerCall, cost: Cost) -> None:
@@ -170,7 +201,7 @@ def _reply_if_already_started(
     effect = state.effects.get(inner.id)
     is_running = inner.id in run.running_effects
     if effect is None or (effect.position == inner.restarts and not is_running):
-        return None
+        return reply if inner.is_lookup else None
     return replace(reply, position=effect.position, is_over=effect.is_over, is_running=is_running)
 
 

@@ -14,6 +14,7 @@ from agentraft_ray._protocol.plan import BudgetSpec
 from agentraft_ray._protocol.records import (
     CallDetails,
     CallKind,
+    CallRecorded,
     CallStage,
     Certificate,
     ErrorInfo,
@@ -41,6 +42,7 @@ __all__ = [
     "InnerCall",
     "KnownChild",
     "KnownEffect",
+    "LedgerView",
     "OpenBreaker",
     "PermitDenied",
     "PermitGranted",
@@ -106,7 +108,9 @@ class InnerCall(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     The fields match those of `CallRecorded`, with the encoded output in `data`. An effect that has
     started before may restart, or be confirmed by a human, only if `restarts` is the log position
-    of its latest record.
+    of its latest record. With `is_lookup`, the effect does not start, and the reply has its status.
+
+    An event with `inherited` adds those effects of other runs to the log, and requests a `Replay`.
     """
 
     id: bytes
@@ -132,6 +136,8 @@ class InnerCall(msgspec.Struct, frozen=True, array_like=True, gc=False):
     is_repeat: bool = False
     former_step: str = ""
     outer: bytes = b""
+    inherited: tuple[CallRecorded, ...] | None = None
+    is_lookup: bool = False
 
 
 class StepCalled(_Event, frozen=True):
@@ -296,6 +302,22 @@ class KnownChild(msgspec.Struct, frozen=True, array_like=True, gc=False):
     path: bytes
 
 
+class LedgerView(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The effect ledger of a run and its forks, as one of these runs sees it.
+
+    Attributes:
+        term: A number that changes when another run may start effects, or 0 without any fork.
+        replaced_by: The run that may start effects instead of this run, or "".
+        missing: The records of other runs' effects and child runs that this run lacks.
+        expired: The runs that may have further effects, but whose logs have expired.
+    """
+
+    term: int = 0
+    replaced_by: str = ""
+    missing: tuple[CallRecorded, ...] = ()
+    expired: tuple[str, ...] = ()
+
+
 class Replay(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The recorded calls, effects and feedback that a step receives when it is executed.
 
@@ -386,6 +408,7 @@ class CallAcknowledged(_Event, frozen=True):
         trace: The log positions of the step's trace, in reply to the start of a plain call.
         needs_verdicts: Whether the effect has not begun because its guard must pass it first.
         earlier: The replies to the child runs that the message starts before its last event.
+        replay: The history of the step, in reply to inherited effects.
     """
 
     number: int
@@ -400,6 +423,7 @@ class CallAcknowledged(_Event, frozen=True):
     trace: tuple[int, ...] = ()
     needs_verdicts: bool = False
     earlier: tuple[CallAcknowledged, ...] = ()
+    replay: Replay | None = None
 
 
 class CancelAttempt(_Event, frozen=True):

@@ -454,6 +454,7 @@ class CallRecorded(_Record, frozen=True, tag="called.2"):
         is_repeat: Whether the caller receives `EffectRepeated` instead of this reused result.
         former_step: The name of the removed step that first requested the effect, or "".
         outer: The id of the effect whose function requested this effect, or b"".
+        is_inherited: Whether a running step has copied this record from another run of the lineage.
     """
 
     step: int
@@ -483,6 +484,7 @@ class CallRecorded(_Record, frozen=True, tag="called.2"):
     is_repeat: bool = False
     former_step: str = ""
     outer: bytes = b""
+    is_inherited: bool = False
 
     @property
     def is_performed(self) -> bool:

@@ -624,7 +624,7 @@ class RunState:
     def _called(self, record: CallRecorded) -> None:
         is_effect = record.kind in ("effect", "run")
         is_late_result = is_effect and record.stage in EFFECT_END_STAGES and not record.is_delivered
-        if not self._is_copied() and not is_late_result:
+        if not self._is_copied() and not record.is_inherited and not is_late_result:
             self._check_attempt(record.step, record.lineage, record.attempt)
         for payload in record.payloads:
             self._check_payload(payload, payload.digest)
@@ -645,7 +645,8 @@ class RunState:
         if record.cost != FREE:
             self.booked[record.step] = self.booked.get(record.step, FREE) + record.cost
             self._charge_part(record.step, record.attempt, record.cost)
-        self._progress(record.at)
+        if not record.is_inherited:
+            self._progress(record.at)
 
     def _adopt(self, effect_id: bytes, step: int) -> None:
         """Assign the effect of a removed step, and the effects inside it, to `step`."""
@@ -670,10 +671,10 @@ class RunState:
                 )
 
     def _effect_called(self, record: CallRecorded, entry: TraceEntry | None) -> None:
-        known = self.effects.get(record.id)
+        known, is_copied = self.effects.get(record.id), self._is_copied() or record.is_inherited
         if known is not None and known.is_over and not known.has_failed:
             self._reject_record(f"the effect {record.name!r} has already completed")
-        if known is None and record.stage != "began" and not self._is_copied():
+        if known is None and record.stage != "began" and not is_copied:
             self._reject_record(f"the effect {record.name!r} has an outcome but never started")
         if record.disproves and known is not None:
             self.not_performed += (known.position,)
@@ -684,7 +685,7 @@ class RunState:
                 self.index, record.path, None if record.lineage == ORPHANED else record.step
             )
         # A fork did not start the child runs in its copied records.
-        if record.kind == "run" and not self._is_copied():
+        if record.kind == "run" and not is_copied:
             if record.stage == "ended":
                 self.children.pop(record.name, None)
             elif record.stage == "void" or record.name not in self.children:

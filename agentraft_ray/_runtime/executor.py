@@ -14,6 +14,7 @@ from agentraft_ray._protocol.messages import (
     Call,
     CallAcknowledged,
     InnerCall,
+    LedgerView,
     RunStep,
     StepCalled,
     StepRaised,
@@ -29,6 +30,7 @@ from agentraft_ray._runtime.child_runs import ChildMode, ChildRuns
 from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline, HostedPipeline
 from agentraft_ray._runtime.journal.interception import current_interceptor
 from agentraft_ray._runtime.judging import RunningVerdict, judge
+from agentraft_ray._runtime.lineage import view_ledger
 from agentraft_ray._runtime.local_breakers import LocalBreakers
 from agentraft_ray._runtime.managed_run import ManagedRun
 from agentraft_ray._runtime.manager import RunManager
@@ -136,6 +138,10 @@ class LocalRecorder:
         return await self._run.hosted.children.run(
             pipeline, task, run_id, budget, self._run.run_id, mode
         )
+
+    async def ledger(self, *, reads_logs: bool) -> LedgerView | None:
+        """Return the result of `view_ledger` for the run, or None if the attempt is over."""
+        return await view_ledger(self._manager.logs, self._run.state, reads_logs=reads_logs)
 
     async def child_result(self, pipeline: Pipeline, run_id: str) -> RunResult:
         """Return the current result of an earlier child run."""

@@ -11,7 +11,6 @@ from msgspec.structs import replace
 
 from agentraft_ray._protocol.plan import Plan, plan_of
 from agentraft_ray._protocol.records import (
-    ORPHANED,
     AttemptFailed,
     AttemptRejected,
     AttemptStarted,
@@ -32,6 +31,7 @@ from agentraft_ray._protocol.records import (
 )
 from agentraft_ray._protocol.state import RunState, fold
 from agentraft_ray._runtime.labels import encode_label
+from agentraft_ray._runtime.lineage import add_fork, inherited
 from agentraft_ray._runtime.run_log import RunLogs, blobs_of, changed_between, is_partial
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.identity import OwnerToken
@@ -366,6 +366,8 @@ async def fork(
         state = await _interrupted_fork(logs, state, meta)
     elif span is not None:
         span.end()
+    if state.keys_of:
+        await add_fork(logs, origin, new_id)
     await _copy(logs, origin, shared[state.index - 1 :], state, meta.token, owner)
     return state
 
@@ -530,19 +532,6 @@ def _later_effects(
         if (one := known.get(record.id)) is None or not (_has_succeeded(one) or one == record)
     ]
     return [inherited(record, origin.plan, plan, at) for record in missing]
-
-
-def inherited(record: CallRecorded, source: Plan, plan: Plan, at: int) -> CallRecorded:
-    """Return a copy of the record of an effect or child run for a run that has another plan.
-
-    If `plan` lacks the record's step, the copy is stored under step `at` and matches in any step.
-    """
-    name = record.former_step if record.lineage == ORPHANED else source.name(record.step)
-    # Without a path, the effect counts as performed but is not part of any journal.
-    record = replace(record, cost=FREE, path=b"", is_delivered=False, disproves=False)
-    if (step := plan.index_of(name)) is None:
-        return replace(record, step=at, lineage=ORPHANED, former_step=record.former_step or name)
-    return replace(record, step=step, lineage=max(record.lineage, 0))
 
 
 def _without_effects(shared: list[Record], steps: set[int]) -> list[Record]:

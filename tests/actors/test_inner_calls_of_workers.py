@@ -117,8 +117,8 @@ async def test_stalled_worker_runs_no_effect_after_step_moves(
     await until(lambda: "awake" in started, "the first worker wakes up")
     cluster.thaw(stood)
     await until(
-        lambda: cluster.calls[COORDINATOR, "record"] > 2,
-        "the first worker also tries to record the payment",
+        lambda: cluster.calls[COORDINATOR, "ledger"] > 2,
+        "the first worker also tries to start the payment",
     )
     await asyncio.sleep(0.05)
     assert agent.executed == ["pay"]

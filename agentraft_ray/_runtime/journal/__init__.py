@@ -7,6 +7,7 @@
 - `identity`: the ids of declared effects.
 - `outcomes`: the exceptions that show that an effect was not performed.
 - `write_requests`: the HTTP requests with which an effect may have changed something.
+- `fence`: the check that no fork has replaced the run.
 - `guarded_effects`: effects that must pass the rules of a guard.
 - `gate`: the order of guarded effects, and the limit on blocked calls.
 - `questions`: questions and the validation of their answers.

@@ -6,6 +6,7 @@ If the outcome of an effect is unknown, a human is asked whether it happened.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import dataclasses
 from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -16,7 +17,14 @@ from typing import Any
 from msgspec.structs import replace
 
 from agentraft_ray._protocol.journal import enclosing_paths
-from agentraft_ray._protocol.messages import CallAcknowledged, InnerCall, KnownChild, KnownEffect
+from agentraft_ray._protocol.messages import (
+    CallAcknowledged,
+    InnerCall,
+    KnownChild,
+    KnownEffect,
+    LedgerView,
+    Replay,
+)
 from agentraft_ray._protocol.records import (
     CallKind,
     CallRecorded,
@@ -29,6 +37,7 @@ from agentraft_ray._runtime.child_runs import ChildMode
 from agentraft_ray._runtime.journal.call import CallOutcome, StepCall
 from agentraft_ray._runtime.journal.delivery import IDLE_TICK_S
 from agentraft_ray._runtime.journal.execution import Backoff, Execution, Pause
+from agentraft_ray._runtime.journal.fence import LineageFence
 from agentraft_ray._runtime.journal.identity import EffectIds, EffectKey
 from agentraft_ray._runtime.journal.interception import current_interceptor
 from agentraft_ray._runtime.journal.outcomes import declares_not_performed, was_refused
@@ -145,11 +154,19 @@ class _ChildHistory:
         self._execution = execution
         self._known = {child.id for child in known}
         self._unrequested = {child.id: child for child in known}
+        self._requested: set[bytes] = set()
         self._effects: dict[bytes, str] = {}
         self._within: defaultdict[bytes, list[bytes]] = defaultdict(list)
         for child in known:
             for path in enclosing_paths(child.path):
                 self._within[path].append(child.id)
+
+    def inherit(self, child: KnownChild) -> None:
+        """Add a child run that another run of the lineage has started."""
+        if child.id not in self._known:
+            self._known.add(child.id)
+            if child.id not in self._requested:
+                self._unrequested[child.id] = child
 
     def note_replay(self, path: bytes) -> None:
         """Note that the step has repeated the child runs inside the replayed call at `path`."""
@@ -158,6 +175,7 @@ class _ChildHistory:
 
     def note_request(self, child_id: bytes) -> None:
         """Note that the current execution of the step has requested this child run."""
+        self._requested.add(child_id)
         self._unrequested.pop(child_id, None)
 
     def may_replace(self, child_id: bytes) -> bool:
@@ -237,6 +255,7 @@ class EffectHistory:
         earlier: The effects that a rollback, fork or fresh retry removed from the journal.
         succeeded: The ids of the effects that are known to have a result.
         started: The calls with which this execution has started effects, by effect id.
+        fence: The right of the run to start effects.
         ids: The ids of the calls of declared effects.
         children: The history of the step's child runs.
     """
@@ -247,6 +266,7 @@ class EffectHistory:
         self._execution = execution
         self.children = _ChildHistory(execution, children)
         self.ids = EffectIds(execution.host.ctx.step_name, execution.limits.max_step_calls)
+        self.fence = LineageFence(execution)
         self.earlier: list[KnownEffect] = []
         self.succeeded: set[bytes] = set()
         self.started: dict[bytes, Scope] = {}
@@ -261,6 +281,14 @@ class EffectHistory:
         self._within: defaultdict[bytes, list[KnownEffect]] = defaultdict(list)
         for effect in known:
             self._add(effect)
+
+    def inherit(self, replay: Replay) -> None:
+        """Add the effects and child runs that were copied from other runs during this execution."""
+        for effect in replay.effects:
+            if not effect.path and not self.ids.is_known(effect.id):
+                self._add(effect)
+        for child in replay.children:
+            self.children.inherit(child)
 
     def _add(self, effect: KnownEffect) -> None:
         self.ids.add(effect)
@@ -490,6 +518,10 @@ class _RunOnce(StepCall):
         await super().deliver(event)
 
 
+class _TermEnded(Exception):
+    """Raised if the run was forked, or another run took over, while an effect was starting."""
+
+
 class EffectCall(_RunOnce):
     """A call with a side effect.
 
@@ -499,13 +531,58 @@ class EffectCall(_RunOnce):
 
     kind = "effect"
     is_effect = True
+    _ledger = LedgerView()
     _is_delivering = False
     _is_disproved = False  # whether a human has answered that the previous execution had no effect
     _is_resumed = False  # whether an execution with the same idempotency key may have succeeded
     _writes: WriteRequests | None = None  # None unless the function was called
 
     async def produce(self) -> CallOutcome:
-        """Check that the step has skipped no earlier effect, then perform this effect."""
+        """Perform this effect, or deliver its outcome if any run of the lineage has one."""
+        while True:
+            self._ledger = await self.bridge.on_host(self.history.fence.enter(self.history.inherit))
+            with contextlib.suppress(_TermEnded):
+                return await self._produce_in_term()
+
+    async def _check_ledger(self) -> None:
+        """Stop the step unless this effect has a receipt, or the run may start it."""
+        ledger, execution, name = self._ledger, self.execution, self.spec.public_name
+        if not ledger.replaced_by and not ledger.expired:
+            return
+        lookup = self.event("began", is_lookup=True)
+        reply = await self.bridge.on_host(execution.request(lookup))
+        if (
+            reply.is_over
+            and (await self.bridge.on_host(execution.read(reply.position))).is_performed
+        ):
+            return
+        if ledger.replaced_by:
+            message = (
+                f"the effect {name!r} did not start, because run {ledger.replaced_by!r} has "
+                "replaced this run. Continue or cancel that run, or create a new fork."
+            )
+            await self.abort(NonRetryableError(message))
+        runs = abbreviated(", ".join(ledger.expired), _MAX_LIST_CHARS)
+        question = Question(
+            f"The log of {runs} has expired, so {self.spec.name!r} may repeat one of its effects. "
+            "Continue anyway?",
+            ("continue", "fail"),
+        )
+        question_id = digest_of_parts(b"expired", self.effect.id, runs.encode())[:16]
+        if (
+            await self.bridge.on_host(request_answer(execution, self.scope, question_id, question))
+            == "fail"
+        ):
+            raise NonRetryableError(
+                f"a reviewer stopped the step, because it could repeat the effect {name!r}"
+            )
+
+    async def check_divergence(self) -> None:
+        """Check that the run may start this effect, and that the step has skipped none."""
+        await self._check_ledger()
+        await super().check_divergence()
+
+    async def _produce_in_term(self) -> CallOutcome:
         key, history, scope = self.effect.key, self.history, self.scope
         if key is None:
             await self.check_divergence()
@@ -552,6 +629,8 @@ class EffectCall(_RunOnce):
                 if result.outage is None:
                     return result
                 await self.wait_out(result, backoff)
+            elif result.is_abandoned:
+                raise _TermEnded
             elif result.is_running:
                 if any(
                     outer is self.history.started.get(self.effect.id)
@@ -638,13 +717,16 @@ class EffectCall(_RunOnce):
             if reply.position >= 0 or reply.is_running:
                 return reply
             assert not reply.needs_verdicts
-            if self.is_cancelled or execution.is_closed:
+            may_start = await bridge.on_host(self.history.fence.confirm(self._ledger))
+            if self.is_cancelled or execution.is_closed or not may_start:
                 await bridge.on_host(
                     execution.write(self.event("interrupted" if self._is_resumed else "void"))
                 )
                 if self.is_cancelled:
                     raise asyncio.CancelledError
-                await bridge.on_host(execution.stop())
+                if execution.is_closed:
+                    await bridge.on_host(execution.stop())
+                return replace(reply, is_abandoned=True)
             execution.pin_open_calls(scope)
             self.history.started[self.effect.id] = scope
             details = self.details
@@ -768,6 +850,7 @@ class ChildCall(_RunOnce):
 
     async def produce(self) -> CallOutcome:
         """Start, resume or retry the child run, or reuse its result if it has already finished."""
+        await self.bridge.on_host(self.history.fence.enter(self.history.inherit))
         await self.check_divergence()
         execution, bridge = self.execution, self.bridge
         if self.history.children.may_replace(self.effect.id):

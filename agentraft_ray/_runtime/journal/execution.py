@@ -14,7 +14,13 @@ from typing import NamedTuple, NoReturn, Protocol
 from msgspec.structs import replace
 
 from agentraft_ray._protocol.journal import WHOLE_STEP, enclosing_paths
-from agentraft_ray._protocol.messages import CallAcknowledged, InnerCall, Replay, ReplayEntry
+from agentraft_ray._protocol.messages import (
+    CallAcknowledged,
+    InnerCall,
+    LedgerView,
+    Replay,
+    ReplayEntry,
+)
 from agentraft_ray._protocol.plan import BudgetSpec
 from agentraft_ray._protocol.records import EFFECT_END_STAGES, CallRecorded, Wait
 from agentraft_ray._runtime.child_runs import ChildMode
@@ -58,6 +64,9 @@ class Recorder(Protocol):
 
     async def recorded(self, position: int) -> CallRecorded | None:
         """Return the record at a log position with its output, or None if the attempt is over."""
+
+    async def ledger(self, *, reads_logs: bool) -> LedgerView | None:
+        """Return the result of `view_ledger` for the run, or None if the attempt is over."""
 
     async def run(
         self,

@@ -1,0 +1,236 @@
+"""The effect ledger of a lineage: a run and the forks that share its idempotency keys.
+
+The ledger consists of the effect records in the logs of these runs. A table in the store lists the
+runs, and has a term that increases whenever another run gains the right to start effects.
+
+- A run first takes a term, and then copies the effects of the other logs to its own.
+- An effect first records its start, and then checks that the term has not changed.
+
+In any order of these operations, either the effect does not run or the next run finds its start.
+A run that was never forked has no table.
+"""
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import Iterable
+from functools import partial
+from typing import NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from agentraft_ray._protocol.messages import LedgerView
+from agentraft_ray._protocol.plan import Plan
+from agentraft_ray._protocol.records import ORPHANED, CallRecorded
+from agentraft_ray._protocol.state import RunState
+from agentraft_ray._runtime.run_log import RunLogs
+from agentraft_ray._runtime.traces import CallReader
+from agentraft_ray._util.identity import digest
+from agentraft_ray._util.retries import retry
+from agentraft_ray.errors import RunExpired, RunNotFound, StoreError, StoreUnavailable
+from agentraft_ray.taxonomy import FREE
+
+_FIELD = "lineage"
+_MAX_CONFLICTS = 100
+_RETRY_DELAYS_S = (0.1, 0.5, 2.0)
+_STORE_TIMEOUT_S = 60.0
+
+
+class _Lineage(msgspec.Struct):
+    """The content of a lineage's table.
+
+    Attributes:
+        admitted_at: When the first run was created, or 0 if that is unknown. A later run can have
+            the same id once the first has expired.
+        origins: The origin of each fork, oldest fork first.
+        holder: The run that has taken the current term, or "".
+        unread: For each run, the runs that may have effects that it was not created with.
+    """
+
+    admitted_at: float = 0.0
+    origins: dict[str, str] = {}
+    term: int = 0
+    holder: str = ""
+    unread: dict[str, set[str]] = {}
+
+
+class _Table:
+    """The table of a lineage, as of its latest read or write."""
+
+    def __init__(self, logs: RunLogs, run_id: str, keys_of: str, admitted_at: float) -> None:
+        self.root = keys_of or run_id
+        self._store = logs.store
+        self._name = f"lineage-{digest(self.root.encode()).hex()}"
+        self._admitted_at = 0.0 if keys_of else admitted_at
+        self._version = b""
+
+    @classmethod
+    def of(cls, logs: RunLogs, state: RunState) -> _Table:
+        return cls(logs, state.run_id, state.keys_of, state.admitted_at)
+
+    async def read(self) -> _Lineage:
+        self._version, [data] = await self._store.read_table(self._name, [_FIELD])
+        if data is not None:
+            lineage = msgspec.msgpack.decode(data, type=_Lineage)
+            if not self._admitted_at or lineage.admitted_at in (0.0, self._admitted_at):
+                return lineage
+        return _Lineage(self._admitted_at)
+
+    async def write(self, lineage: _Lineage) -> bool:
+        """Replace the content, or return False if it has changed in the meantime."""
+        expected, self._version = self._version, uuid.uuid4().bytes
+        values = {_FIELD: msgspec.msgpack.encode(lineage)}
+        return await self._store.write_table(self._name, expected, self._version, values)
+
+    def contention(self) -> StoreError:
+        return StoreError(f"run {self.root!r} is being forked by too many processes. Try again.")
+
+
+async def add_fork(logs: RunLogs, origin: RunState, fork_id: str) -> None:
+    """Make a fork of `origin` the only run of its lineage that may start effects."""
+    table = _Table.of(logs, origin)
+    for _ in range(_MAX_CONFLICTS):
+        lineage = await table.read()
+        if fork_id in lineage.origins:
+            return
+        unread = lineage.unread.setdefault(origin.run_id, set())
+        lineage.unread[fork_id] = {*unread, origin.run_id}
+        lineage.origins[fork_id], lineage.holder = origin.run_id, ""
+        lineage.term += 1
+        if await table.write(lineage):
+            # If the origin has not advanced, the fork copies all its effects and can outlive it.
+            if (await logs.meta(origin.run_id)).head == origin.head:
+                lineage.unread[fork_id] = unread
+                await table.write(lineage)
+            return
+    raise table.contention()
+
+
+async def view_ledger(logs: RunLogs, state: RunState, *, reads_logs: bool) -> LedgerView:
+    """Return whether a run may start effects and, if `reads_logs` is set, the effects it lacks."""
+    view = partial(_view, logs, state, reads_logs=reads_logs)
+    try:
+        return await view()
+    except StoreUnavailable:
+        return await retry(
+            view, retry_on=StoreUnavailable, delays_s=_RETRY_DELAYS_S, timeout_s=_STORE_TIMEOUT_S
+        )
+
+
+async def _view(logs: RunLogs, state: RunState, *, reads_logs: bool) -> LedgerView:
+    table, run_id = _Table.of(logs, state), state.run_id
+    replaced_by = await _replacing_ancestor(logs, table.root, state.task.parent)
+    for _ in range(_MAX_CONFLICTS):
+        lineage = await table.read()
+        if not lineage.origins or not reads_logs:
+            return LedgerView(lineage.term, replaced_by)
+        active = await _active_run(logs, lineage)
+        if active == run_id and lineage.holder != run_id:
+            lineage.term, lineage.holder = lineage.term + 1, run_id
+            for other in lineage.unread.keys() - {run_id}:
+                lineage.unread[other].add(run_id)
+            if not await table.write(lineage):
+                continue
+        others = {
+            other: await _read_log(logs, other) for other in lineage.unread if other != run_id
+        }
+        expired = [other for other in sorted(lineage.unread.get(run_id, ())) if not others[other]]
+        return LedgerView(
+            lineage.term,
+            replaced_by if active == run_id else active,
+            await _missing_effects(logs, run_id, filter(None, others.values())),
+            tuple(expired),
+        )
+    raise table.contention()
+
+
+async def _active_run(logs: RunLogs, lineage: _Lineage) -> str:
+    """Return the newest fork, or else the closest of its origins that is not cancelled."""
+    run_id = next(reversed(lineage.origins))
+    while run_id in lineage.origins:
+        meta = await logs.store.meta(run_id)
+        if meta is not None and meta.outcome != "cancelled":
+            break
+        run_id = lineage.origins[run_id]
+    return run_id
+
+
+async def _replacing_ancestor(logs: RunLogs, child: str, parent: str) -> str:
+    """Return the run that has replaced an ancestor of a child run without requesting the child."""
+    seen = {""}
+    while parent not in seen:
+        seen.add(parent)
+        try:
+            first = await logs.first_record(parent)
+            table, grandparent = _Table(logs, parent, first.keys_of, first.at), first.task.parent
+        except (RunNotFound, RunExpired):
+            table, grandparent = _Table(logs, parent, "", 0.0), ""
+        lineage = await table.read()
+        if lineage.origins and (active := await _active_run(logs, lineage)) != parent:
+            log = await _read_log(logs, active)
+            if log is None or child not in log.state.children:
+                return active
+        child, parent = table.root, grandparent
+    return ""
+
+
+class _Log(NamedTuple):
+    """A run's state, and its records of effects and child runs by position."""
+
+    state: RunState
+    records: dict[int, CallRecorded]
+
+
+async def _read_log(logs: RunLogs, run_id: str) -> _Log | None:
+    records: dict[int, CallRecorded] = {}
+    state = None
+    try:
+        async for state, record in logs.replay(run_id):
+            if isinstance(record, CallRecorded) and record.kind in ("effect", "run"):
+                records[state.index - 1] = record
+    except (RunNotFound, RunExpired):
+        return None
+    return None if state is None else _Log(state, records)
+
+
+def _event(record: CallRecorded) -> tuple[bytes, str, float]:
+    """Return the properties that a record shares with its copies in other logs."""
+    return record.id, record.stage, record.at
+
+
+async def _missing_effects(
+    logs: RunLogs, run_id: str, others: Iterable[_Log]
+) -> tuple[CallRecorded, ...]:
+    """Return the latest records of other runs' effects that are new to a run."""
+    own = await _read_log(logs, run_id)
+    if own is None:
+        raise RunNotFound(f"run {run_id!r} has no log in this store.", run_id=run_id)
+    latest = [(log, set(log.state.effect_positions)) for log in others]
+    seen = set(map(_event, own.records.values()))
+    # A record is also outdated if any run has recorded a later event of its effect.
+    for log, positions in latest:
+        current = {_event(log.records[position]) for position in positions}
+        seen |= set(map(_event, log.records.values())) - current
+    missing: list[CallRecorded] = []
+    for log, positions in latest:
+        new = [
+            position for position in sorted(positions) if _event(log.records[position]) not in seen
+        ]
+        for record in await CallReader(logs.store, logs.cipher, log.state.run_id).records(new):
+            seen.add(_event(record))
+            missing.append(inherited(record, log.state.plan, own.state.plan, 0))
+    return tuple(missing)
+
+
+def inherited(record: CallRecorded, source: Plan, plan: Plan, at: int) -> CallRecorded:
+    """Return a copy of the record of an effect or child run for a run that has another plan.
+
+    If `plan` lacks the record's step, the copy is stored under step `at` and matches in any step.
+    """
+    name = record.former_step if record.lineage == ORPHANED else source.name(record.step)
+    # Without a path, the effect counts as performed but is not part of any journal.
+    record = replace(record, cost=FREE, path=b"", is_delivered=False, disproves=False)
+    if (step := plan.index_of(name)) is None:
+        return replace(record, step=at, lineage=ORPHANED, former_step=record.former_step or name)
+    return replace(record, step=step, lineage=max(record.lineage, 0))
