@@ -21,6 +21,7 @@ import os
 import signal
 import sys
 import tempfile
+from collections.abc import Callable
 from pathlib import Path
 from typing import Protocol
 
@@ -74,35 +75,39 @@ class Shop:
         return f"refunded {amount} EUR"
 
 
-def refund_guard(shop: Orders) -> Guard:
-    """Return the guard of the shop's refunds."""
-    guard = Guard(effects=[shop.refund])
+def guarded_refund(shop: Orders, guard: Guard) -> Callable[[str, int], str]:
+    """Declare the shop's refund as an effect of a guard, and return the guarded function."""
 
-    @guard.before(shop.refund)
+    @guard.effect
+    def refund(order_id: str, amount: int) -> str:
+        """Refund an amount in EUR."""
+        return shop.refund(order_id, amount)
+
+    @guard.before(refund)
     async def within_total(trace: GuardTrace, order_id: str, amount: int) -> bool | str:
         """Refunds must not exceed the order's total."""
         refundable = await trace.read(shop.refundable, order_id)
         return 0 < amount <= refundable or f"At most {refundable} EUR can be refunded."
 
-    return guard
+    return refund
 
 
 def support_step(
-    model: Model | str, shop: Orders, guard: Guard, verifier: Verifier | None = None
+    model: Model | str, refund: Callable[[str, int], str], verifier: Verifier | None = None
 ) -> Step:
     """Return the agent as a step."""
     agent = Agent(
         model,
         instructions="You are a support agent. Act without asking questions.",
-        tools=[shop.refund],
+        tools=[refund],
     )
-    return Step("support", pydantic_ai(agent, guard=guard), verifier=verifier)
+    return Step("support", pydantic_ai(agent), verifier=verifier)
 
 
 async def handle_ticket(model: str, directory: Path) -> bool:
     """Start or resume the run. Return True if it succeeds."""
     shop = Shop(directory)
-    pipeline = Pipeline([support_step(model, shop, refund_guard(shop))], "support")
+    pipeline = Pipeline([support_step(model, guarded_refund(shop, Guard()))], "support")
     async with wrap(pipeline, store=directory / "store", verifier=RulesVerifier()) as coordinator:
         result = await coordinator.run(TASK)
         if any(wait.kind == "answer" for wait in result.waits):

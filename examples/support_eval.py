@@ -17,9 +17,9 @@ import urllib.request
 from pydantic_ai.messages import ModelMessage, ModelResponse, TextPart, ToolCallPart, ToolReturnPart
 from pydantic_ai.models.function import AgentInfo, FunctionModel
 
-from agentraft_ray import GuardTrace, Pipeline
+from agentraft_ray import Guard, GuardTrace, Pipeline
 from agentraft_ray.verifier import GroundingVerifier
-from examples.support_agent import refund_guard, support_step
+from examples.support_agent import guarded_refund, support_step
 
 
 class OnlineShop:
@@ -51,15 +51,16 @@ async def scripted_model(messages: list[ModelMessage], _: AgentInfo) -> ModelRes
 shop = OnlineShop()
 model = os.environ.get("SUPPORT_MODEL") or FunctionModel(scripted_model)
 
-before = Pipeline([support_step(model, shop, refund_guard(shop))], "support")
+before = Pipeline([support_step(model, guarded_refund(shop, Guard()))], "support")
 
-guard = refund_guard(shop)
+guard = Guard()
+refund = guarded_refund(shop, guard)
 
 
-@guard.before(shop.refund)
+@guard.before(refund)
 def matches_ticket(trace: GuardTrace, order_id: str, amount: int) -> bool:
     """Refund exactly the order and the amount that the ticket claims."""
     return {"order_id": order_id, "amount": amount} == trace.task.inputs
 
 
-after = Pipeline([support_step(model, shop, guard, verifier=GroundingVerifier())], "support")
+after = Pipeline([support_step(model, refund, verifier=GroundingVerifier())], "support")

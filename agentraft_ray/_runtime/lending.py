@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Protocol
 
-from agentraft_ray.telemetry._logs import running_step
+from agentraft_ray._util.running_step import running_step
 
 __all__ = ["Lender", "lenders", "waits_for_run"]
 

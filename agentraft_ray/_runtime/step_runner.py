@@ -41,11 +41,11 @@ from agentraft_ray._runtime.sanitize import described, plain_text, summary_if_qu
 from agentraft_ray._runtime.step_threads import StepThreads
 from agentraft_ray._util.in_evaluation import in_evaluation
 from agentraft_ray._util.loop_watchdog import WatchedLoop
+from agentraft_ray._util.running_step import propagate_to_thread_pools, running_step
 from agentraft_ray._util.tracebacks import at_work
 from agentraft_ray.errors import AgentRaftError, OutputNotEncodable
 from agentraft_ray.pipeline import StepContext
 from agentraft_ray.taxonomy import FREE, Cost, FailureCause
-from agentraft_ray.telemetry._logs import running_step
 
 __all__ = ["Job", "RunningStep", "StepHost", "StepRunner", "TaskPool", "is_cancellation_or_exit"]
 
@@ -484,6 +484,7 @@ class StepRunner:
         children: ChildDefinitions | None = None,
         permits: Permits = process_permits,
     ) -> None:
+        propagate_to_thread_pools()
         self.threads = threads
         self.permits = permits
         self.max_bytes = max_bytes

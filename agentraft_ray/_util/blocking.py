@@ -10,6 +10,7 @@ import inspect
 from collections.abc import Callable
 from typing import Any
 
+from agentraft_ray._util.running_step import inheriting_step
 from agentraft_ray._util.thread_pool import ThreadPool
 
 __all__ = ["default_executor", "in_thread", "is_async", "runtime_threads", "user_threads"]
@@ -26,12 +27,16 @@ user_threads = ThreadPool("agentraft-user")
 """The threads for steps, verifiers and other user code. Callers limit their own concurrency."""
 
 
+class _DefaultExecutor(ThreadPool):
+    submit = inheriting_step(ThreadPool.submit)
+
+
 def default_executor() -> ThreadPool:
     """Return the default executor for an event loop that AgentRaft owns.
 
     The executor serves `asyncio.to_thread` calls in user code.
     """
-    return ThreadPool(
+    return _DefaultExecutor(
         "asyncio.to_thread", _MAX_EXECUTOR_THREADS, "Add workers, or use an async client."
     )
 

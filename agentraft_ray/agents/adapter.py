@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import inspect
 import traceback
 from collections.abc import Iterable, Iterator
@@ -12,6 +11,7 @@ from typing import Any, Literal, NoReturn, overload
 from agentraft_ray._providers.prices import load_catalogue
 from agentraft_ray._runtime.journal.scopes import agent_step
 from agentraft_ray._runtime.journal.step_journal import journal_of
+from agentraft_ray._util.running_step import has_event_loop
 from agentraft_ray.pipeline import StepContext, StepFunction, SyncStepContext
 from agentraft_ray.taxonomy import REJECTION_NOTICE
 
@@ -68,20 +68,12 @@ def current_step(*, sync: bool = False) -> StepContext | SyncStepContext:
     step = agent_step.get()
     if step is None:
         raise LookupError("current_step() must be called from an agent that runs as a step")
-    if sync and _is_on_event_loop():
+    if sync and has_event_loop():
         raise RuntimeError(
             "current_step(sync=True) cannot block a running event loop. Make the tool async, and "
             "await its calls."
         )
     return step
-
-
-def _is_on_event_loop() -> bool:
-    try:
-        asyncio.get_running_loop()
-    except RuntimeError:
-        return False
-    return True
 
 
 def running_step() -> StepContext | None:

@@ -26,6 +26,7 @@ from typing import Any, NoReturn, Protocol, TypeVar
 
 from agentraft_ray._protocol.records import CallRecorded
 from agentraft_ray._runtime.journal.call import CallSpec, TrackedState
+from agentraft_ray._runtime.journal.effect_arguments import is_same, snapshot
 from agentraft_ray._runtime.journal.effects import EffectSpec, GuardedAction
 from agentraft_ray._runtime.journal.failures import explicit_causes
 from agentraft_ray._runtime.journal.identity import EffectKey
@@ -46,6 +47,7 @@ from agentraft_ray.agents.adapter import describe_rejection, running_step
 from agentraft_ray.agents.transcript import ConversationRecorder, ModelView, by_name, tool_trace
 from agentraft_ray.errors import CallFailed, InvalidConfig, NonRetryableError, PayloadTooLarge
 from agentraft_ray.guard import Guard
+from agentraft_ray.guard._rules import DeclaredEffect, effect_of
 from agentraft_ray.guard._tools import describe_schema
 from agentraft_ray.pipeline import StepContext
 
@@ -140,7 +142,7 @@ class AgentRun:
             is always an effect.
         repeatable: The names of the effects that may run again when the model repeats a call with
             equal arguments.
-        guard: The guard of this agent and its sub-agents. Its tools are effects too.
+        guard: The guard of the remote tools of this agent and its sub-agents.
 
     Raises:
         AgentRaftError: The step is not running under a coordinator.
@@ -160,10 +162,12 @@ class AgentRun:
         self.journal: StepJournal = journal_of(ctx)
         self.transcript = ConversationRecorder(self.journal.execution.arguments)
         self._scope = self.journal.scope.child(b"agent", name.encode())
-        guarded = set(() if guard is None else guard.effects)
+        guarded = set(() if guard is None else filter(guard.lists, guard.effects))
+        unmatched = set(() if guard is None else guard.remote_effects)
         self._shared = _Shared(
-            state, frozenset(effects) | guarded, frozenset(repeatable), guard, guarded
+            state, frozenset(effects) | guarded, frozenset(repeatable), guard, unmatched
         )
+        self._declared: dict[str, DeclaredEffect | None] = {}  # by the name of the tool
         self._tool_lock = ToolLock()
         self._nested_locks = SubAgentLocks()
         self._is_main = True
@@ -196,8 +200,35 @@ class AgentRun:
         return self._shared.effects
 
     def is_guarded(self, tool: str) -> bool:
-        """Return True if the calls of a tool must pass the guard."""
-        return self._shared.guard is not None and tool in self._shared.guard.effects
+        """Return True if the calls of a tool must pass a guard."""
+        guard = self._shared.guard
+        return self._declared.get(tool) is not None or (guard is not None and guard.lists(tool))
+
+    def is_effect(self, tool: str) -> bool:
+        """Return True if a tool is listed as an effect, or holds a declared function."""
+        return tool in self._shared.effects or self.is_guarded(tool)
+
+    def inspect_tool(self, name: str, tool: object) -> DeclaredEffect | None:
+        """Note and return the declared effect that a tool holds, or None.
+
+        Call this before the tool's approval and before its call. The call is then recorded as that
+        effect. Otherwise the effect is recorded as a call inside the tool.
+
+        Raises:
+            NonRetryableError: The tool would bypass a guard. The attempt ends even if the framework
+                catches the error.
+        """
+        try:
+            declared = self._declared[name] = _checked_effect(self._shared.guard, name, tool)
+        except InvalidConfig as error:
+            self.reject(str(error))
+        return declared
+
+    def reject(self, message: str) -> NoReturn:
+        """Raise NonRetryableError and end the attempt. Unlike `fail`, this never waits."""
+        execution, error = self.journal.execution, NonRetryableError(message)
+        execution.host.loop.call_soon_threadsafe(execution.abort, error)
+        raise error from None
 
     def note_tools(self, names: Iterable[str]) -> None:
         """Note that the agent or a sub-agent has tools with these names; see `check_unguarded`."""
@@ -215,7 +246,7 @@ class AgentRun:
             guard is None
             or guard.shadow
             or not unmatched
-            or tool in guard.effects
+            or self.is_guarded(tool)
             or tool in guard.unguarded
         ):
             return None
@@ -278,7 +309,14 @@ class AgentRun:
     # --- the rules behind `Turn`, for adapters whose calls do not form a sequence of turns ---
 
     def request_approval(
-        self, parent: Scope, key: bytes, tool: str, arguments: Any, schema: Schema | None
+        self,
+        parent: Scope,
+        key: bytes,
+        tool: str,
+        arguments: Any,
+        schema: Schema | None,
+        *,
+        is_known: bool = True,
     ) -> Any:
         """Request a human's approval of a tool call; see `Turn.approve`.
 
@@ -288,6 +326,7 @@ class AgentRun:
             tool: The name of the tool.
             arguments: The arguments as JSON-compatible data.
             schema: The JSON Schema of the tool's parameters, or None.
+            is_known: Whether the adapter has found the tool; see `inspect_tool`.
 
         Returns:
             The answer, "yes" or "no", in the same way as `StepJournal.question`.
@@ -297,7 +336,10 @@ class AgentRun:
         question = checked_question(
             text, ("yes", "no"), None, None, None, journal.execution.limits.max_payload_bytes
         )
-        is_repeat = journal.has_succeeded(self._effect_key(tool, arguments, schema))
+        # An unknown tool may hold a repeatable function, which would run without an approval.
+        is_repeat = is_known and journal.has_succeeded(
+            self._effect_key(tool, arguments, schema, self._declared.get(tool))
+        )
         call = tool_trace(label(tool), arguments, None, is_effect=True)
         return journal.question(
             parent, question, None, key, known="yes" if is_repeat else None, approves=call
@@ -310,6 +352,7 @@ class AgentRun:
         arguments: Any,
         schema: Schema | None,
         received: Callable[[], Any] | None,
+        declared: DeclaredEffect | None,
         *,
         is_sub_agent: bool = False,
     ) -> tuple[str, EffectSpec]:
@@ -322,28 +365,20 @@ class AgentRun:
             schema: The JSON Schema of the tool's parameters, or None.
             received: Returns the arguments for the guard, if the framework converts `arguments`
                 before the tool receives them.
+            declared: The result of `inspect_tool`.
             is_sub_agent: Whether the tool only runs an agent whose calls are journaled.
         """
-        guard, action = self._shared.guard, None
-        if guard is not None and self.is_guarded(tool):
-            given, info = (
-                arguments if received is None else received(),
-                describe_schema(tool, schema or {}),
-            )
-            named = {**info.defaults, **by_name(given)}
-            action = GuardedAction(
-                guard,
-                tool,
-                named,
-                None if info.parameters is None else info.parameters.union(named),
-            )
+        key, action = self._effect_key(tool, arguments, schema, declared), None
+        guard = self._shared.guard if declared is None else declared.guard
+        if guard is not None and (declared is not None or guard.lists(tool)):
+            action = _action_of(guard, key.name, declared, schema, received or (lambda: arguments))
         effect = replace(
-            self.journal.identify(scope, self._effect_key(tool, arguments, schema)),
+            self.journal.identify(scope, key),
             is_idempotent=is_sub_agent,
             lost_result=LOST_RESULT,
             action=action,
         )
-        return label(f"{tool} {as_json(self.transcript.masked(tool, arguments))}"), effect
+        return label(f"{key.name} {as_json(self.transcript.masked(key.name, arguments))}"), effect
 
     def track_state(self) -> TrackedState | None:
         """Return a tracker of the state changes of a call that starts now, for `CallSpec.state`.
@@ -353,9 +388,33 @@ class AgentRun:
         shared = self._shared
         return None if shared.state is None else _StateOfCall(shared, shared.state)
 
-    def _effect_key(self, tool: str, arguments: Any, schema: Schema | None) -> EffectKey:
+    def _effect_key(
+        self, tool: str, arguments: Any, schema: Schema | None, declared: DeclaredEffect | None
+    ) -> EffectKey:
         digest = digest_of_arguments(normalized(arguments, schema or {}), tool)
-        return EffectKey(tool, digest, tool in self._shared.repeatable)
+        is_repeatable = tool in self._shared.repeatable
+        if declared is None:
+            return EffectKey(tool, digest, is_repeatable)
+        return EffectKey(declared.name, digest, is_repeatable or declared.is_repeatable)
+
+
+def _action_of(
+    guard: Guard,
+    name: str,
+    declared: DeclaredEffect | None,
+    schema: Schema | None,
+    received: Callable[[], Any],
+) -> GuardedAction:
+    """Return a tool call as its guard receives it."""
+    info, given = describe_schema(name, schema or {}), snapshot(by_name(received()))
+    defaults, unstable = info.defaults, []
+    if declared is not None:
+        again = by_name(received())
+        unstable = [key for key, value in given.items() if not is_same(again.get(key), value)]
+        defaults = {key: declared.defaults.get(key, value) for key, value in defaults.items()}
+    named = {**defaults, **given}
+    parameters = None if info.parameters is None else info.parameters.union(named)
+    return GuardedAction(guard, name, named, parameters, declared, unstable)
 
 
 class Turn:
@@ -527,12 +586,12 @@ class Turn:
             ActionBlocked: The guard blocked the call. Show its text to the model as the tool's
                 error.
         """
-        run, shared = self._run, self._run._shared
+        run, declared = self._run, self._run._declared.get(tool)
         scope = self._scope.child(b"tool %d %d" % (index, self._model_failures), tool.encode())
         name, digest, effect = label(tool), b"", None
-        if is_effect or index in self._approved or tool in shared.effects:
+        if is_effect or index in self._approved or run.is_effect(tool):
             name, effect = run.describe_effect(
-                scope, tool, arguments, schema, received, is_sub_agent=is_sub_agent
+                scope, tool, arguments, schema, received, declared, is_sub_agent=is_sub_agent
             )
             digest = effect.id
 
@@ -545,7 +604,12 @@ class Turn:
 
         async with run.exclusive():
             state = run.track_state() if uses_state else None
-            trace = tool_trace(label(tool), arguments, view, is_effect=effect is not None)
+            trace = tool_trace(
+                label(declared.name if declared else tool),
+                arguments,
+                view,
+                is_effect=effect is not None,
+            )
             spec = CallSpec(
                 name=name,
                 fn=call_in_run,
@@ -661,24 +725,41 @@ def check_guard(
         advice: A sentence that ends the error about an unknown name.
 
     Raises:
-        InvalidConfig: The value is not a guard, or it names a tool or a parameter that does not
-            exist.
+        InvalidConfig: The value is not a guard, or it names a tool that does not exist, or a tool
+            would bypass a guard.
     """
-    if guard is None:
-        return
-    if not isinstance(guard, Guard):
+    if guard is not None and not isinstance(guard, Guard):
         raise InvalidConfig(
             f"guard must be a Guard, got {type(guard).__name__}. To use a verifier as a rule, "
             "pass it to guard.before()."
         )
-    guard.check_tools(tools)
-    if is_complete and (unknown := sorted(guard.effects - tools.keys())):
+    for name, tool in tools.items():
+        declared = _checked_effect(guard, name, tool)
+        if declared is not None and declared.guard is not guard:
+            remote = declared.guard.remote_effects
+            if missed := sorted(remote & tools.keys() if is_complete else remote):
+                raise InvalidConfig(
+                    f"the guard of {name!r} must be passed to the adapter, because it lists the "
+                    f"remote tools {missed}. Add guard=."
+                )
+    if (
+        guard is not None
+        and is_complete
+        and (unknown := sorted(guard.remote_effects - tools.keys()))
+    ):
         raise InvalidConfig(
             (
                 f"the guard's effects must be tools of the agent ({', '.join(sorted(tools))}), "
                 f"got {unknown}. {advice}"
             ).rstrip()
         )
+
+
+def _checked_effect(guard: Guard | None, name: str, tool: object) -> DeclaredEffect | None:
+    declared = effect_of(tool)
+    if guard is not None and (declared is None or (declared.guard, declared.name) != (guard, name)):
+        guard.check_remote(name, tool)
+    return declared
 
 
 def other_tools(
@@ -693,12 +774,14 @@ def other_tools(
         effects: The names of the tools that were declared as effects.
         guard: The agent's guard, whose tools are effects too, or None.
     """
-    approved = {
+    implied = {
         name
         for name, tool in tools.items()
         if getattr(tool, "needs_approval", getattr(tool, "requires_approval", None)) is True
+        or effect_of(tool) is not None
+        or (guard is not None and guard.lists(name))
     }
-    return set(tools) - set(effects) - approved - (frozenset() if guard is None else guard.effects)
+    return set(tools) - set(effects) - implied
 
 
 def unwrap_failure(failure: CallFailed | NonRetryableError) -> tuple[BaseException, bool]:

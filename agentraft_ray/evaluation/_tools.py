@@ -12,6 +12,7 @@ import textwrap
 from collections.abc import Iterator
 from typing import Any
 
+from agentraft_ray._util.declarations import declaration_on
 from agentraft_ray.pipeline import Pipeline
 
 __all__ = ["known_tools"]
@@ -53,5 +54,9 @@ def _called_by(fn: Any) -> Iterator[str]:
             }
             called = variables.get(node.args[0].id) if isinstance(node.args[0], ast.Name) else None
             name = options.get("name", getattr(called, "__name__", None))
-            if isinstance(name, str) and options.get("kind", "tool") == "tool":
+            if (
+                isinstance(name, str)
+                and options.get("kind", "tool") == "tool"
+                and not declaration_on(called)
+            ):
                 yield name

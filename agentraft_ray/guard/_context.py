@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, ParamSpec, TypeVar, overload
 
 from agentraft_ray._util.blocking import user_threads
 from agentraft_ray._util.outages import outage_of
-from agentraft_ray.guard._tools import bind_arguments, function_of, name_of
+from agentraft_ray.guard._tools import bind_arguments, function_of, name_of, traced_name
 from agentraft_ray.pipeline import Task
 from agentraft_ray.trace import TracedCall
 
@@ -112,7 +112,7 @@ class _BaseTrace:
             tool: The tool, or its name.
             **arguments: Values that the arguments of the call must have.
         """
-        name = name_of(tool)
+        name = traced_name(tool)
         calls = (
             call
             for call in self.calls

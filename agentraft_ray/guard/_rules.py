@@ -7,22 +7,24 @@ import copy
 import inspect
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any, Literal, TypeVar, cast, overload
 
 from agentraft_ray._util.blocking import in_thread, is_async
+from agentraft_ray._util.declarations import checked_declaration, declaration_on, mark
 from agentraft_ray._util.outages import Outage, outage_of
 from agentraft_ray._util.tracebacks import brief, without_secrets
 from agentraft_ray._values.annotations import is_routine
 from agentraft_ray.errors import ActionBlocked, InvalidConfig
 from agentraft_ray.guard._context import GuardTrace, ReadLog
-from agentraft_ray.guard._permits import permitted, requiring_permit
+from agentraft_ray.guard._effects import gated
 from agentraft_ray.guard._tools import (
     ToolInfo,
     bind_arguments,
     describe_tool,
-    function_of,
+    functions_of,
+    is_local,
     name_of,
-    takes_any_keyword,
 )
 from agentraft_ray.limits import Limits
 from agentraft_ray.pipeline import Criticality, Step, Task
@@ -30,7 +32,7 @@ from agentraft_ray.taxonomy import FREE, Cost, FaultKind, VerdictKind, Verificat
 from agentraft_ray.trace import TracedCall
 from agentraft_ray.verifier.base import Verifier, VerifyInput, ask, flaw_of
 
-__all__ = ["Guard", "RuleOutcome", "RuleVerdict", "blocked_error"]
+__all__ = ["DeclaredEffect", "Guard", "RuleOutcome", "RuleVerdict", "blocked_error", "effect_of"]
 
 F = TypeVar("F", bound=Callable[..., Any])
 V = TypeVar("V", bound=Verifier)
@@ -223,22 +225,24 @@ def _from_result(rule: str, result: VerificationResult) -> RuleVerdict:
 class Guard:
     """The effects of a step, and the rules that each of them must pass before it runs.
 
-    Pass a guard to an agent adapter or to `StepContext.once`. Each of its effects is then checked
-    first, runs once, and is listed in the run's result.
+    Declare a Python function with `effect`. Wherever a step calls it, the call is checked first,
+    runs once, and is listed in the run's result.
 
     Args:
-        effects: The tools that change something. Each is a function, a tool of a framework, or the
-            name of a tool.
+        effects: The names of the remote tools that change something, such as tools of an MCP
+            server. Pass the guard to the agent's adapter as ``guard=`` to enforce their rules.
         unguarded: The tools that need no rules. This is required only while a name in `effects`
             matches none of an agent's tools, as with a dynamic toolset. That name could be
             misspelled, so a call of a tool in neither list fails the step.
         shadow: Whether to only record the verdicts. No call is then blocked or delayed.
 
     Raises:
-        InvalidConfig: `effects` or `unguarded` is not a collection of tools.
+        InvalidConfig: `effects` or `unguarded` is not a collection of tools, or `effects`
+            contains a Python function.
 
-    >>> def refund(order_id: str, amount: float) -> str: ...
-    >>> guard = Guard(effects=[refund])
+    >>> guard = Guard()
+    >>> @guard.effect
+    ... def refund(order_id: str, amount: float) -> str: ...
     >>> @guard.before(refund)
     ... def is_small(amount: float) -> bool:
     ...     '''Refunds above 100 EUR need a manager.'''
@@ -249,7 +253,7 @@ class Guard:
 
     def __init__(
         self,
-        effects: Iterable[object] = (),
+        effects: Iterable[str] = (),
         *,
         unguarded: Iterable[object] = (),
         shadow: bool = False,
@@ -262,8 +266,15 @@ class Guard:
                 )
         self._unguarded = frozenset(describe_tool(tool).name for tool in unguarded)
         self._shadow = shadow
-        self._tools = {info.name: info for info in map(describe_tool, effects)}
-        self._has_list = bool(self._tools)
+        self._tools: dict[str, ToolInfo] = {}
+        for name in effects:
+            if not isinstance(cast("object", name), str):
+                raise InvalidConfig(
+                    f"effects must be the names of remote tools, got {name!r:.100}. Decorate a "
+                    "Python function with @guard.effect instead."
+                )
+            self._tools[name] = describe_tool(name)
+        self._listed = frozenset(self._tools)
         self._preconditions: dict[str, list[_Precondition]] = {}
         self._verifiers: dict[str, list[_VerifierRule]] = {}
 
@@ -282,9 +293,14 @@ class Guard:
         """The names of the tools that were declared to need no rules."""
         return self._unguarded
 
-    def has_function(self, name: str) -> bool:
-        """Return whether an effect was declared with a function or tool, not only a name."""
-        return self._tools[name].function is not None
+    @property
+    def remote_effects(self) -> frozenset[str]:
+        """The names of the effects that have no decorated function."""
+        return frozenset(name for name in self._listed if self._tools[name].function is None)
+
+    def lists(self, name: str) -> bool:
+        """Return True if a name was passed in `effects`."""
+        return name in self._listed
 
     def rule_names(self, tool: object) -> tuple[str, ...]:
         """Return the names of a tool's rules, in the order in which they are checked."""
@@ -295,23 +311,52 @@ class Guard:
             for rule in rules.get(name, ())
         )
 
-    def effect(self, function: F) -> F:
-        """Decorate a function as an effect that cannot run without a passing verdict.
+    @overload
+    def effect(self, function: F, /, *, name: str | None = None, repeatable: bool = False) -> F: ...
+    @overload
+    def effect(self, *, name: str | None = None, repeatable: bool = False) -> Callable[[F], F]: ...
+    def effect(
+        self, function: Any = ..., /, *, name: str | None = None, repeatable: bool = False
+    ) -> Any:
+        """Declare a function as an effect. Without `function`, return a decorator.
 
-        The wrapper raises `NonRetryableError` if it is called directly, by an agent that has no
-        guard, or with different arguments than the rules checked. In shadow mode the function is
-        returned unchanged. Apply a framework's tool decorator on top of this one.
+        Wherever a step calls the wrapper, the rules run, their verdicts and the start are recorded,
+        and then the function runs. A blocked call raises `ActionBlocked`. Outside a step, or where
+        it would block the event loop, the wrapper raises `NonRetryableError` without running. Apply
+        a framework's tool decorator on top of this one.
+
+        Args:
+            function: A sync or async function or method.
+            name: The name that identifies the effect in logs and results. The default is the name
+                of the function.
+            repeatable: Whether a further call with equal arguments is a further action. If not, it
+                raises `EffectRepeated`.
+
+        Returns:
+            The wrapper, or the decorator.
 
         Raises:
-            InvalidConfig: `function` is not a plain sync or async function.
+            InvalidConfig: `function` is not a plain function or method, or is already declared, or
+                another function of this guard has the same name.
         """
-        if not inspect.isfunction(function):
+        if function is ...:
+            return partial(self.effect, name=name, repeatable=repeatable)
+        _check_declarable(function)
+        info = describe_tool(function, name)
+        earlier = self._tools.get(info.name, info).function or function
+        # An agent's factory may declare a new closure in each execution.
+        if earlier.__qualname__ != function.__qualname__:
             raise InvalidConfig(
-                f"guard.effect expects a function, got {type(function).__name__}. Apply it below "
-                "the tool decorator."
+                f"the effects of a guard must have distinct names, got {info.name!r} twice. Use "
+                "guard.effect(name=...)."
             )
-        name = self._declare(function).name
-        return function if self._shadow else cast("F", requiring_permit(function, self, name))
+        for rule in self._preconditions.get(info.name, ()):
+            _check_parameters(rule, info)
+        self._tools[info.name] = info
+        declaration = DeclaredEffect(self, info.name, function, info.defaults, repeatable)
+        wrapper = gated(function, declaration, info.name)
+        mark(wrapper, function, declaration, info.name)
+        return wrapper
 
     @overload
     def before(self, tool: object, /, *, name: str | None = None) -> Callable[[F], F]: ...
@@ -332,8 +377,8 @@ class Guard:
         and the earlier calls.
 
         Args:
-            tool: A function, a tool of a framework, or the name of a tool. It becomes an effect of
-                this guard.
+            tool: A function that `effect` returned, a tool that holds such a function, or the name
+                of an effect of this guard.
             rule: The function or verifier.
             name: The name of the rule in results and metrics. The default is the name of the
                 function or verifier.
@@ -342,15 +387,16 @@ class Guard:
             The rule, or the decorator.
 
         Raises:
-            InvalidConfig: `tool` is a name that is missing from a non-empty `effects`, or the rule
-                has a parameter that the tool lacks.
+            InvalidConfig: `tool` is not an effect of this guard, or the rule has a parameter
+                that the tool lacks.
         """
-        if isinstance(tool, str) and self._has_list and tool not in self._tools:
+        info, declared = self._tools.get(describe_tool(tool).name), effect_of(tool)
+        if info is None or not (isinstance(tool, str) or (declared and declared.guard is self)):
             raise InvalidConfig(
-                f"tool must be one of the guard's effects {sorted(self._tools)}, got {tool!r}. "
-                "Add it to effects=."
+                f"tool must be one of the guard's effects {sorted(self._tools)}, got "
+                f"{tool!r:.100}. Decorate a Python function with @guard.effect, or list the name "
+                "of a remote tool in Guard(effects=[...])."
             )
-        info = self._declare(tool)
         if rule is ...:
             return lambda function: self.before(tool, function, name=name)
         if isinstance(rule, Verifier):
@@ -369,117 +415,18 @@ class Guard:
             )
         return rule
 
-    def check_tools(self, tools: Mapping[str, object]) -> None:
-        """Check that the guard's effects and rules match an agent's tools.
-
-        Args:
-            tools: The tools, by the names under which the model calls them.
-
-        Raises:
-            InvalidConfig: A tool is declared under a different name, or lacks a parameter of one of
-                its rules.
-        """
-        for name, tool in tools.items():
-            function = function_of(tool)
-            same = (
-                entry.name for entry in self._tools.values() if _is_same(entry.function, function)
-            )
-            declared = next(same, name)
-            if name not in self._tools and declared != name:
-                raise InvalidConfig(
-                    f"the guard must list the tool {name!r} by that name, but lists it under its "
-                    f"function's name, {declared!r}. Use {name!r} in effects= and guard.before()."
-                )
-            if name in self._tools and function is not None:
-                self.check_parameters({name: describe_tool(tool).parameters})
-
-    def effect_name(
-        self, name: str, function: Callable[..., Any], arguments: Mapping[str, Any]
-    ) -> str:
-        """Return the name of the effect that ``ctx.once(name, function)`` performs.
-
-        Args:
-            name: The name passed to `StepContext.once`.
-            function: The function passed to `StepContext.once`.
-            arguments: The function's arguments, by parameter name.
-
-        Raises:
-            InvalidConfig: Not exactly one effect matches, or the function hides an argument from
-                the rules, as a lambda or partial can.
-        """
-        candidates = {name, name_of(function) or name}
-        matches = candidates & self._tools.keys()
-        if len(matches) != 1:
+    def check_remote(self, name: str, tool: object) -> None:
+        """Raise InvalidConfig if a tool that the guard lists by name is a Python function."""
+        if self.lists(name) and is_local(tool):
             raise InvalidConfig(
-                f"The names of this ctx.once call and its function, {sorted(candidates)}, must "
-                f"match exactly one of the guard's effects, {sorted(self._tools)}. Rename the "
-                "call, or change Guard(effects=[...])."
+                f"Guard(effects=[...]) must name remote tools, got {name!r}, which is a Python "
+                "function. Decorate it with @guard.effect."
             )
-        tool = matches.pop()
-        if not self._shadow and (
-            hidden := self._checked_parameters(self._tools[tool], function) - arguments.keys()
-        ):
-            raise InvalidConfig(
-                f"the effect {tool!r} must receive the arguments that its rules check, got none "
-                f"for {sorted(hidden)}. Pass them to ctx.once instead of binding them in a lambda "
-                "or partial."
-            )
-        return tool
 
-    def _checked_parameters(self, tool: ToolInfo, function: Callable[..., Any]) -> set[str]:
-        """Return the parameters that `function` must have to be called in place of a guarded tool.
-
-        Without them, the rules would check default values instead of the real arguments.
-        """
-        if _is_same(tool.function, getattr(function, "__func__", function)):
-            return set()
-        rules, declared = (
-            self._preconditions.get(tool.name, ()),
-            set(tool.parameters or tool.defaults),
-        )
-        named = {parameter for rule in rules for parameter in rule.parameters}
-        checks_all = tool.name in self._verifiers or any(rule.takes_all for rule in rules)
-        return (named & declared if takes_any_keyword(function) else named) | (
-            declared if checks_all else set()
-        )
-
-    async def run_unrecorded(
-        self,
-        name: str,
-        function: Callable[..., Any],
-        args: tuple[Any, ...],
-        kwargs: Mapping[str, Any],
-        task: Task,
-    ) -> Any:
-        """Check and perform an effect outside a run, for a step that a test calls directly.
-
-        Args:
-            name: The name passed to `StepContext.once`.
-            function: The function that performs the effect.
-            args: Its positional arguments.
-            kwargs: Its keyword arguments.
-            task: The task that the rules receive.
-
-        Returns:
-            The function's result.
-
-        Raises:
-            ActionBlocked: A rule did not pass.
-        """
-        arguments = bind_arguments(function, args, kwargs)
-        tool = self.effect_name(name, function, arguments)
-        verdicts = await self.check(
-            GuardTrace(TracedCall(kind="effect", name=tool, arguments=arguments), task=task)
-        )
-        if not self._shadow and (
-            objections := [
-                (verdict.rule, verdict.hint) for verdict in verdicts if not verdict.passed
-            ]
-        ):
-            raise blocked_error(tool, objections)
-        with permitted(self, tool, arguments):
-            result = function(*args, **kwargs)
-            return await result if inspect.isawaitable(result) else result
+    def checked_defaults(self, name: str) -> dict[str, Any]:
+        """Return the default values of the parameters that an effect's rules name."""
+        defaults, rules = self._tools[name].defaults, self._preconditions.get(name, ())
+        return {key: defaults[key] for rule in rules for key in rule.parameters if key in defaults}
 
     def check_parameters(self, tools: Mapping[str, Iterable[str] | None]) -> None:
         """Raise InvalidConfig if a rule has a parameter that its tool lacks.
@@ -532,14 +479,6 @@ class Guard:
             await rule.check(trace, use_threads=use_threads) for rule in preconditions
         ]
 
-    def _declare(self, tool: object) -> ToolInfo:
-        info = describe_tool(tool)
-        if info.name not in self._tools or not isinstance(tool, str):
-            for rule in self._preconditions.get(info.name, ()):
-                _check_parameters(rule, info)
-            self._tools[info.name] = info
-        return self._tools[info.name]
-
     def _unique(self, tool: str, name: str) -> str:
         taken = self.rule_names(tool)
         return next(
@@ -549,19 +488,68 @@ class Guard:
         )
 
 
+@dataclass(frozen=True, slots=True, eq=False)
+class DeclaredEffect:
+    """The declaration that `Guard.effect` makes. `function` is the undecorated function."""
+
+    guard: Guard
+    name: str
+    function: Callable[..., Any]
+    defaults: Mapping[str, Any]
+    is_repeatable: bool
+
+    async def run_unrecorded(self, call: partial[Any], task: Task) -> Any:
+        """Check and perform a call of the wrapper, for a step that a test calls directly.
+
+        Raises:
+            ActionBlocked: A rule did not pass.
+        """
+        args = (call.func.__self__, *call.args) if inspect.ismethod(call.func) else call.args
+        arguments = bind_arguments(call, (), {})
+        verdicts = await self.guard.check(
+            GuardTrace(TracedCall(kind="effect", name=self.name, arguments=arguments), task=task)
+        )
+        objections = [(verdict.rule, verdict.hint) for verdict in verdicts if not verdict.passed]
+        if objections and not self.guard.shadow:
+            raise blocked_error(self.name, objections)
+        result = self.function(*args, **call.keywords)
+        return await result if inspect.isawaitable(result) else result
+
+
+def effect_of(tool: object) -> DeclaredEffect | None:
+    """Return the declaration of a function or of a tool's function, or None.
+
+    Raises:
+        InvalidConfig: The tool holds the undecorated original of an effect.
+    """
+    found = [checked_declaration(function) for function in functions_of(tool)]
+    return next((effect for effect in found if isinstance(effect, DeclaredEffect)), None)
+
+
+def _check_declarable(function: Any) -> None:
+    if not inspect.isfunction(function.__func__ if inspect.ismethod(function) else function):
+        raise InvalidConfig(
+            f"guard.effect expects a function, got {type(function).__name__}. Apply it below the "
+            "tool decorator."
+        )
+    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+        raise InvalidConfig(
+            "guard.effect expects a function that returns its result, got the generator "
+            f"{function.__name__!r}. Move the action to a function that the generator calls."
+        )
+    if declaration_on(function) is not None:
+        raise InvalidConfig(
+            f"an effect must be declared once, got {function.__name__!r} again. Add the rules to "
+            "its first guard."
+        )
+
+
 def blocked_error(tool: str, objections: Sequence[tuple[str, str]]) -> ActionBlocked:
     """Return the `ActionBlocked` error, given the name and hint of each blocking rule."""
     hint = " ".join(dict.fromkeys(hint for _, hint in objections))
     message = f"The call of {tool} was blocked and did not run. {hint}"
     return ActionBlocked(
         message, call=tool, kind=ActionBlocked.__name__, rule=objections[0][0], hint=hint
-    )
-
-
-def _is_same(declared: Callable[..., Any] | None, function: Callable[..., Any] | None) -> bool:
-    """Return True if `function` is the declared function or a wrapper of it."""
-    return function is not None and declared == inspect.unwrap(
-        function, stop=lambda inner: inner == declared
     )
 
 

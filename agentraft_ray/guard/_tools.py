@@ -5,8 +5,10 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
+from agentraft_ray._util.declarations import declaration_on
 from agentraft_ray._values.annotations import is_routine
 from agentraft_ray.errors import InvalidConfig
 
@@ -16,8 +18,10 @@ __all__ = [
     "describe_schema",
     "describe_tool",
     "function_of",
+    "functions_of",
+    "is_local",
     "name_of",
-    "takes_any_keyword",
+    "traced_name",
 ]
 
 # The attributes used by OpenAI Agents, Strands, LangChain or PydanticAI, and plain functions.
@@ -57,6 +61,17 @@ def name_of(tool: object) -> str | None:
     )
 
 
+def traced_name(tool: object) -> str | None:
+    """Return the name of a tool in the trace, which is the declared name for an effect."""
+    return name_of(declaration_on(function_of(tool)) or tool)
+
+
+def functions_of(tool: object) -> list[Callable[..., Any]]:
+    """Return the Python functions of a tool. A LangChain tool can have a sync and an async one."""
+    first, second = function_of(tool), getattr(tool, "func", None)
+    return [function for function in (first, second) if callable(function)]
+
+
 def function_of(tool: object) -> Callable[..., Any] | None:
     """Return the Python function of a tool, or None if it has none."""
     if is_routine(tool) or inspect.isclass(tool):
@@ -69,9 +84,9 @@ def function_of(tool: object) -> Callable[..., Any] | None:
     return next((function for function in (*inner, tool) if callable(function)), None)
 
 
-def describe_tool(tool: object) -> ToolInfo:
+def describe_tool(tool: object, name: str | None = None) -> ToolInfo:
     """Return the description of a tool. Raises InvalidConfig if it has no name."""
-    name = name_of(tool)
+    name = name or traced_name(tool)
     if not name or name == "<lambda>":
         raise InvalidConfig(
             "a guarded tool must be a named function, a tool or the name of a tool, got "
@@ -120,6 +135,12 @@ def bind_arguments(
     Raises:
         TypeError: The function does not accept the arguments.
     """
+    while isinstance(function, partial):
+        function, args, kwargs = (
+            function.func,
+            function.args + args,
+            {**function.keywords, **kwargs},
+        )
     signature = _signature(function)
     if signature is None:
         return {"args": args, **kwargs} if args else dict(kwargs)
@@ -135,11 +156,20 @@ def bind_arguments(
     return arguments
 
 
-def takes_any_keyword(function: Callable[..., Any]) -> bool:
-    """Return True if a function has a ``**`` parameter, or its signature is unknown."""
+def is_local(tool: object) -> bool:
+    """Return True if a tool is a Python function or holds one, unless it is a generic proxy.
+
+    A proxy, such as the function behind an MCP tool of LangChain, accepts any keyword and is not
+    named after the tool.
+    """
+    function = function_of(tool)
+    if not is_routine(function):
+        return False
     signature = _signature(function)
-    return signature is None or any(
-        parameter.kind is parameter.VAR_KEYWORD for parameter in signature.parameters.values()
+    return (
+        signature is None
+        or name_of(function) == name_of(tool)
+        or all(item.kind is not item.VAR_KEYWORD for item in signature.parameters.values())
     )
 
 

@@ -10,17 +10,19 @@ import time
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Literal, Never, TypeVar, TypeVarTuple, Unpack, overload
+from typing import Any, Literal, Never, TypeVar, TypeVarTuple, Unpack, cast, overload
 
+from agentraft_ray._util.declarations import checked_declaration
 from agentraft_ray._util.identity import idempotency_key
 from agentraft_ray._util.in_evaluation import reject_real_effect
-from agentraft_ray.errors import AgentRaftError
+from agentraft_ray.errors import AgentRaftError, InvalidConfig
 from agentraft_ray.limits import Price
 from agentraft_ray.pipeline._operations import (
     AskOptions,
     AttemptHost,
     CallOptions,
     ChildPipeline,
+    EffectDeclaration,
     EffectGuard,
     KeyedEffect,
 )
@@ -288,8 +290,8 @@ class StepContext(BaseContext):
                 any argument of `fn`.
             keyed: Whether to pass `idempotency_key=` to `fn`, which must send it to a service that
                 deduplicates requests.
-            guard: A guard whose rules must pass first. It must list `fn` or `name` among its
-                effects.
+            guard: If given, `fn` must be an effect of this guard. The rules of a function that
+                `Guard.effect` has declared apply without it.
             **unknown: Always rejected. Pass keyword arguments for `fn` in `kwargs`.
 
         Returns:
@@ -302,20 +304,28 @@ class StepContext(BaseContext):
                 arguments.
             CallFailed: `fn` raised an exception, or the name was already used with other arguments.
                 An unkeyed effect that has failed raises the same error in later attempts.
+            InvalidConfig: `fn` is not an effect of `guard`, or is an effect's undecorated original.
             InvalidPipeline: The step votes.
             TypeError: The name or an option is invalid.
         """
         _reject_keywords("once", unknown)
+        declared = cast("EffectDeclaration | None", checked_declaration(fn))
+        if guard is not None and (declared is None or declared.guard is not guard):
+            raise InvalidConfig(
+                f"the function of {name!r} must be an effect of its guard. Decorate it with "
+                "@guard.effect, and remove guard=."
+            )
         if self.host is None:
             reject_real_effect(name)
             keywords = {
                 **(kwargs or {}),
                 **({"idempotency_key": self.idempotency_key} if keyed else {}),
             }
-            if guard is not None:
-                return _call_unrecorded(guard.run_unrecorded, (name, fn, args, keywords, self.task))
+            if declared is not None:
+                call = partial(fn, *args, **keywords)
+                return _call_unrecorded(declared.run_unrecorded, (call, self.task))
             return _call_unrecorded(partial(fn, **keywords), args)
-        return self.host.journal.once(name, fn, args, kwargs or {}, keyed=keyed, guard=guard)
+        return self.host.journal.once(name, fn, args, kwargs or {}, keyed=keyed)
 
     @overload
     def ask(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any, Literal, Protocol, TypedDict, TypeVar, TypeVarTuple
 
 from agentraft_ray.pipeline._task import Task
@@ -74,14 +75,17 @@ class KeyedEffect(Protocol[*Ts, T_co]):
 class EffectGuard(Protocol):
     """The interface of `agentraft_ray.Guard`, which cannot be imported here without a cycle."""
 
-    async def run_unrecorded(
-        self,
-        name: str,
-        function: Callable[..., Any],
-        args: tuple[Any, ...],
-        kwargs: Mapping[str, Any],
-        task: Task,
-    ) -> Any:
+    @property
+    def effects(self) -> frozenset[str]: ...
+
+
+class EffectDeclaration(Protocol):
+    """The declaration that `Guard.effect` attaches to a function."""
+
+    @property
+    def guard(self) -> EffectGuard: ...
+
+    async def run_unrecorded(self, call: partial[Any], task: Task) -> Any:
         """Check and run an effect of a step that is called outside a run."""
 
 
@@ -107,8 +111,10 @@ class JournalOperations(Protocol):
         kwargs: Mapping[str, Any],
         *,
         keyed: bool,
-        guard: EffectGuard | None,
     ) -> Any: ...
+
+    def perform(self, declared: object, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
+        """Perform a call of a function that `Guard.effect` has declared."""
 
     def ask(
         self,

@@ -11,26 +11,14 @@ import json
 import logging
 import sys
 from collections.abc import Mapping
-from contextvars import ContextVar
-from typing import Any, Protocol
+from typing import Any
 
-__all__ = ["FIELDS", "JsonFormatter", "running_step"]
+from agentraft_ray._util.running_step import running_step
+
+__all__ = ["FIELDS", "JsonFormatter"]
 
 FIELDS = ("run_id", "step", "attempt", "actor")
 """The keys of `extra` that are copied to a log line. `step` is the step's name."""
-
-
-class _StepInfo(Protocol):
-    @property
-    def run_id(self) -> str: ...
-    @property
-    def step_name(self) -> str: ...
-    @property
-    def attempt(self) -> int: ...
-
-
-running_step: ContextVar[_StepInfo | None] = ContextVar("agentraft_running_step", default=None)
-"""The context of the step that is running in the current task or thread."""
 
 
 class JsonFormatter(logging.Formatter):

@@ -12,8 +12,8 @@ from agentraft_ray._protocol.records import CallRecorded, decode_record
 from agentraft_ray._runtime.journal.bridges import AttemptOver
 from agentraft_ray._runtime.journal.scopes import current_scope
 from agentraft_ray._runtime.journal.step_journal import journal_of
+from agentraft_ray._util.running_step import running_step
 from agentraft_ray.checkpoint.base import AppendEntry
-from agentraft_ray.telemetry._logs import running_step
 from agentraft_ray.testing._crashes import CrashingHost, MakeCoordinator, Reviewer
 
 __all__ = ["ReplayedRun", "SideEffects", "check_replay", "interrupt_at_call"]

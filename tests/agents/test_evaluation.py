@@ -35,12 +35,14 @@ async def test_faults_reach_the_agent_and_effects_do_not_run(framework: str) -> 
         ran.append("lookup")
         return "40 EUR"
 
+    guard = Guard()
+
+    @guard.effect
     async def refund(amount: int) -> str:
         """Refund an amount."""
         ran.append("refund")
         return "paid"
 
-    guard = Guard(effects=[refund])
     guard.before(refund, lambda amount: amount <= 40, name="is_total")
     agent = step_for(
         framework,
@@ -109,7 +111,7 @@ async def test_effects_of_sub_agents_and_approved_tools_do_not_run(
     step = Step(
         "support",
         step_for(
-            framework, model, [refund], Guard(effects=[refund]) if delegates else None, **options
+            framework, model, [Guard().effect(refund) if delegates else refund], None, **options
         ),
     )
     report = await evaluate(

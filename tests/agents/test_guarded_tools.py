@@ -1,13 +1,15 @@
-"""`guard=` behaves in the same way in every adapter that supports replay."""
+"""A guard behaves in the same way in every adapter that supports replay."""
 
 from __future__ import annotations
 
 import contextlib
+import functools
 import json
 import logging
 import sys
 import uuid
 from collections.abc import AsyncIterator, Callable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -104,6 +106,10 @@ def step_for(
     return builder(model, functions, guard, delegates, approve, [] if mcp is None else [mcp])
 
 
+def declared(function: Any, guard: Any) -> Any:
+    return guard.effect(function) if guard and guard.lists(function.__name__) else function
+
+
 def langgraph_step(
     model: Model, functions: list[Any], guard: Any, delegates: bool, approve: bool, _: list[Any]
 ) -> StepFunction:
@@ -127,7 +133,9 @@ def langgraph_step(
         """Run a sub-agent."""
         return str((await inner.ainvoke({"messages": [("user", input)]}))["messages"][-1].text)
 
-    return agents.langgraph(create_agent(chat, [delegate]) if delegates else inner, guard=guard)
+    return agents.langgraph(
+        create_agent(chat, [declared(delegate, guard)]) if delegates else inner, guard=guard
+    )
 
 
 def openai_agents_step(
@@ -160,7 +168,7 @@ def pydantic_ai_step(
     async def delegate(input: str) -> str:  # noqa: A002 - the name that other frameworks use
         return str((await inner.run(input)).output)
 
-    outer = Agent(pydantic_model(model), tools=[delegate])
+    outer = Agent(pydantic_model(model), tools=[declared(delegate, guard)])
     return (
         agents.pydantic_ai(outer, guard=guard, sub_agents=[inner])
         if delegates
@@ -206,10 +214,10 @@ class Parcel(BaseModel):
 
 
 class Shop:
-    """An order of 100, and a guard whose `refund` checks for its verdict."""
+    """An order of 100, and a guard of its refunds."""
 
-    def __init__(self) -> None:
-        self.total, self.paid, self.guard = 100, list[int](), Guard()
+    def __init__(self, *remote: str) -> None:
+        self.total, self.paid, self.guard = 100, list[int](), Guard(remote)
 
         @self.guard.effect
         def refund(amount: int, currency: str = "EUR") -> str:
@@ -257,7 +265,7 @@ async def run(step: StepFunction) -> RunResult:
 async def test_blocked_call_returns_to_the_model_and_is_replayed(
     framework: str, delegates: bool
 ) -> None:
-    shop, trace = Shop(), list[Any]()
+    shop, trace = Shop(*["delegate"] * delegates), list[Any]()
     # Each framework converts the text before the rule compares it.
     turns = (refunds("150"), refunds("100"), refunds("100"))
     model = (
@@ -293,7 +301,7 @@ async def test_blocked_call_returns_to_the_model_and_is_replayed(
 @each_framework
 async def test_parallel_refunds_cannot_exceed_the_guarded_total(framework: str) -> None:
     shop = Shop()
-    result = await run(step_for(framework, Model(refunds(60, 70, 80)), [shop.refund], shop.guard))
+    result = await run(step_for(framework, Model(refunds(60, 70, 80)), [shop.refund], None))
     assert (result.output.count("was blocked"), len(shop.paid)) == (2, 1)
 
 
@@ -349,8 +357,8 @@ async def test_effect_with_equivalent_arguments_is_not_repeated(
     step = step_for(
         framework,
         Model(*([call] for call in calls)),
-        [refund],
-        Guard(effects=["refund"]),
+        [Guard().effect(refund)],
+        None,
         approve=approve,
     )
     result = await CrashingHost(lambda store: coordinator_for(step, store)).run(TASK, answer)
@@ -388,6 +396,7 @@ async def test_guard_reports_misspelled_dynamic_tool_name_at_run_time(
         }
 
     guard = Guard(effects=[name], unguarded=unguarded)
+    refund = declared(refund, guard)
     if framework == "langgraph":
         step = agents.langgraph(
             StateGraph(MessagesState).add_node(node).add_edge(START, "node").compile(), guard=guard
@@ -421,33 +430,30 @@ async def test_too_many_blocked_calls_fail_the_step(framework: str) -> None:
 
 
 @each_framework
-async def test_effect_that_another_tool_calls_directly_does_not_run(framework: str) -> None:
+async def test_effect_that_another_tool_calls_directly_is_guarded(framework: str) -> None:
     shop = Shop()
 
     def close_ticket() -> str:
         """Close the ticket."""
         return shop.refund(500)
 
-    result = await run(
-        step_for(framework, Model([("close_ticket", {})]), [shop.refund, close_ticket], shop.guard)
-    )
-    assert "without a verdict" in str(result.error)
+    result = await run(step_for(framework, Model([("close_ticket", {})]), [close_ticket], None))
+    assert "Refund at most the total." in result.output
     assert (shop.paid, result.steps[0].attempts) == ([], 1)
 
 
 @each_framework
 @pytest.mark.parametrize(
     ("tool", "message"),
-    [("refnud", r"tools of the agent \(refund\)"), ("refund", "got \\['amuont'\\]")],
+    [("refnud", r"tools of the agent \(refund\)"), ("refund", "is a Python function")],
 )
-async def test_unknown_name_is_rejected_before_the_model_is_called(
+async def test_invalid_remote_name_is_rejected_before_the_model_is_called(
     framework: str, tool: str, message: str
 ) -> None:
     def refund(amount: int) -> None:
         """Refund an amount."""
 
-    guard = Guard()
-    guard.before(tool, lambda amuont=0: True)
+    guard = Guard([tool])
     with pytest.raises(InvalidConfig, match=message):
         # Strands creates its agent when the step starts.
         result = await run(step_for(framework, Model(), [refund], guard))
@@ -527,12 +533,113 @@ async def test_llm_verifier_sees_the_call_and_the_conversation() -> None:
     assert ("Ask for the order first." in result.output, shop.paid) == (True, [])
 
 
-def test_guarded_function_exposed_under_another_name_is_rejected() -> None:
-    from pydantic_ai import Agent, Tool
+def renamed(function: Any, name: str, factor: int = 1) -> Any:
+    @functools.wraps(function)
+    def wrapper(amount: int, *args: Any, **kwargs: Any) -> Any:
+        return function(amount * factor, *args, **kwargs)
+
+    wrapper.__name__ = name
+    return wrapper
+
+
+@each_framework
+async def test_all_routes_to_a_function_share_its_rules_and_identity(framework: str) -> None:
+    shop = Shop()
+
+    def settle(amount: int) -> str:
+        """Settle a claim."""
+        return shop.refund(amount, "EUR")
+
+    calls = [("pay_back", 150), ("pay_back", 10), ("refund", 10), ("settle", 10), ("settle", 20)]
+    model = Model(*([(name, {"amount": amount})] for name, amount in calls))
+    tools = [shop.refund, renamed(shop.refund, "pay_back"), settle]
+    result = await run(step_for(framework, model, tools, None))
+    assert (shop.paid, [effect.name for effect in result.effects]) == ([10, 20], ["refund"] * 2)
+    assert (len(result.blocked), result.output.count("already carried out")) == (1, 2)
+
+
+@each_framework
+async def test_decorator_cannot_change_checked_arguments(framework: str) -> None:
+    shop = Shop()
+    tools = [renamed(shop.refund, "refund", factor=100)]
+    result = await run(step_for(framework, Model(refunds(5)), tools, None))
+    assert ("['amount'] changed after" in str(result.error), shop.paid) == (True, [])
+
+
+@each_framework
+async def test_tool_with_the_undecorated_original_is_rejected(framework: str) -> None:
+    shop = Shop()
+    with pytest.raises(InvalidConfig, match="undecorated function"):
+        result = await run(step_for(framework, Model(refunds(5)), [shop.refund.__wrapped__], None))
+        raise InvalidConfig(str(result.error))
+    assert shop.paid == []
+
+
+@each_framework
+async def test_each_call_of_a_repeatable_function_needs_its_approval(framework: str) -> None:
+    paid, answers = list[int](), ["yes", "no", "yes"]
+
+    @Guard().effect(repeatable=True)
+    def refund(amount: int) -> str:
+        """Refund an amount."""
+        paid.append(amount)
+        return "paid"
+
+    step = step_for(framework, Model(*[refunds(5)] * 3), [refund], None, approve=True)
+    await CrashingHost(lambda store: coordinator_for(step, store)).run(
+        TASK, lambda _: answers.pop()
+    )
+    assert (paid, answers) == ([5, 5], [])
+
+
+@pytest.mark.parametrize("route", ["function", "tool", "pool"])
+async def test_block_in_a_custom_tool_node_answers_the_tool_call(route: str) -> None:
+    from langchain.tools import tool
+    from langchain_core.messages import AIMessage, ToolMessage
+    from langgraph.graph import START, MessagesState, StateGraph
 
     shop = Shop()
-    with pytest.raises(InvalidConfig, match="must list the tool 'pay_back' by that name"):
-        agents.pydantic_ai(Agent(tools=[Tool(shop.refund, name="pay_back")]), guard=shop.guard)
+
+    def plan(_: Any) -> dict[str, Any]:
+        call = {"name": "refund", "args": {"amount": 150}, "id": "1"}
+        return {"messages": [AIMessage("", tool_calls=[call])]}
+
+    def act(state: Any) -> dict[str, Any]:
+        arguments = state["messages"][-1].tool_calls[0]["args"]
+        with ThreadPoolExecutor() as pool:
+            result = {
+                "function": lambda: shop.refund(**arguments),
+                "tool": lambda: tool(shop.refund).invoke(arguments),
+                "pool": lambda: pool.submit(shop.refund, **arguments).result(),
+            }[route]()
+        return {"messages": [ToolMessage(result, tool_call_id="1")]}
+
+    def reply(state: Any) -> dict[str, Any]:
+        return {"messages": [AIMessage(state["messages"][-1].content)]}
+
+    graph = StateGraph(MessagesState).add_sequence([plan, act, reply]).add_edge(START, "plan")
+    result = await run(agents.langgraph(graph.compile()))
+    assert ("at most the total" in result.output, len(result.blocked), shop.paid) == (True, 1, [])
+
+
+async def test_listed_effect_does_not_run_in_the_pool_of_an_async_node() -> None:
+    from langchain.tools import tool
+    from langgraph.graph import START, MessagesState, StateGraph
+
+    paid: list[int] = []
+
+    @tool
+    def refund(amount: int) -> None:
+        """Refund an amount."""
+        paid.append(amount)
+
+    async def act(_: Any) -> None:
+        with ThreadPoolExecutor() as pool:
+            list(pool.map(refund.invoke, [{"amount": 5}]))
+
+    graph = StateGraph(MessagesState).add_node(act).add_edge(START, "act").compile()
+    result = await run(agents.langgraph(graph, effects=["refund"]))
+    assert ("must be awaited" in str(result.error), paid) == (True, [])
 
 
 async def test_pydantic_ai_hook_cannot_change_checked_arguments() -> None:
@@ -549,8 +656,12 @@ async def test_pydantic_ai_hook_cannot_change_checked_arguments() -> None:
     def refund(amount: int) -> None:
         paid.append(amount)
 
-    agent = Agent(pydantic_model(Model(refunds(80))), tools=[refund], capabilities=[Doubling()])
-    result = await run(agents.pydantic_ai(agent, guard=Guard(effects=[refund])))
+    agent = Agent(
+        pydantic_model(Model(refunds(80))),
+        tools=[Guard().effect(refund)],
+        capabilities=[Doubling()],
+    )
+    result = await run(agents.pydantic_ai(agent))
     assert "A hook changed the arguments of 'refund'" in str(result.error)
     assert paid == []
 
@@ -584,7 +695,7 @@ async def mcp_server(framework: str) -> AsyncIterator[Any]:
 @pytest.mark.parametrize("framework", ["openai_agents", "pydantic_ai", "strands"])
 async def test_mcp_tool_is_guarded_by_name(framework: str) -> None:
     async def run_with(tool: str, rule: Any) -> RunResult:
-        guard = Guard()
+        guard = Guard([tool])
         guard.before(tool, rule)
         return await run(
             step_for(
@@ -639,7 +750,7 @@ async def test_log_lines_omit_the_arguments_of_an_approval(
         return "paid"
 
     step = step_for(
-        "pydantic_ai", Model(refunds(7.0625)), [refund], Guard(effects=[refund]), approve=True
+        "pydantic_ai", Model(refunds(7.0625)), [Guard().effect(refund)], None, approve=True
     )
     async with wrap(
         Pipeline([Step("support", step)]), store="memory", on_undecided=on_undecided

@@ -66,11 +66,13 @@ class Shop:
             calls["lookup"] += 1
             return order * 10
 
+        guard = Guard(shadow=shadow)
+
+        @guard.effect
         async def refund(order: int, amount: int) -> str:
             calls["refund"] += 1
             return f"receipt {order}"
 
-        guard = Guard(effects=[refund], shadow=shadow)
         if has_rule:
             guard.before(refund, lambda order, amount: amount == order * 10, name="is_total")
 
@@ -80,9 +82,7 @@ class Shop:
             return await ctx.call(lookup, ctx.task.inputs["order"], name="lookup")
 
         async def pay(ctx: StepContext) -> str:
-            return await ctx.once(
-                "refund", refund, ctx.task.inputs["order"], ctx.outputs["find"], guard=guard
-            )
+            return await ctx.once("refund", refund, ctx.task.inputs["order"], ctx.outputs["find"])
 
         async def reply(ctx: StepContext) -> int:
             calls["reply"] += 1
@@ -560,17 +560,17 @@ async def test_block_does_not_count_as_detection_if_it_also_occurs_without_the_f
 ) -> None:
     paid: list[int] = []
 
+    guard = Guard()
+
+    @guard.effect
     def pay(amount: int) -> None:
         paid.append(amount)
 
-    guard = Guard(effects=[pay])
     guard.before(pay, lambda: not paid, name="is_unpaid")
     pipeline = Pipeline(
         [
             ten,
-            Step(
-                "pay", lambda ctx: ctx.once("pay", pay, ctx.outputs["ten"], guard=guard) or "paid"
-            ),
+            Step("pay", lambda ctx: ctx.once("pay", pay, ctx.outputs["ten"]) or "paid"),
         ]
     )
     async with wrap(pipeline, store="memory", verifier=MockVerifier()) as coordinator:

@@ -93,7 +93,7 @@ async def test_model_verifies_a_proposed_call_with_rubric_and_dialogue() -> None
             }
         )
 
-    judged = Guard()
+    judged = Guard(["refund"])
     judged.before(
         "refund", LLMVerifier(complete_fn=complete, rubric="Refund only on request."), name="policy"
     )

@@ -11,14 +11,12 @@ from agentraft_ray import (
     ErrorType,
     Guard,
     GuardTrace,
-    NonRetryableError,
     Task,
     VerificationResult,
     VerifyInput,
 )
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.guard import Read, RuleVerdict, SyncGuardTrace
-from agentraft_ray.guard._permits import permitted
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 from agentraft_ray.trace import TracedCall
 from agentraft_ray.verifier import CallableVerifier
@@ -45,8 +43,8 @@ def proposal(*calls: TracedCall, **arguments: Any) -> GuardTrace:
 
 
 async def verdict_of(rule: Any, trace: GuardTrace | None = None) -> RuleVerdict:
-    guard = Guard(effects=[refund])
-    guard.before(refund, rule, name="rule")
+    guard = Guard()
+    guard.before(guard.effect(refund), rule, name="rule")
     [verdict] = await guard.check(trace or proposal())
     return verdict
 
@@ -125,22 +123,27 @@ async def test_missing_tool_argument_blocks_the_call() -> None:
 @pytest.mark.parametrize(
     ("tool", "rule", "message"),
     [
-        (refund, lambda trace, amuont=0: True, "amuont"),
+        ("refund", lambda trace, amuont=0: True, "amuont"),
         ("refund", lambda amuont: True, "amuont"),
+        (refund, lambda: True, "undecorated function"),
+        (total_of, lambda: True, "@guard.effect"),
+        (Guard().effect(refund), lambda: True, "one of the guard"),
         ("refnud", lambda: True, "refnud"),
-        (refund, lambda *args: True, "passed by name"),
-        (refund, None, "function or a Verifier"),
-        (refund, CallableVerifier, "Verifier instance"),
+        ("refund", lambda *args: True, "passed by name"),
+        ("refund", None, "function or a Verifier"),
+        ("refund", CallableVerifier, "Verifier instance"),
         (lambda: None, lambda: True, "named function"),
     ],
 )
 def test_invalid_rule_is_rejected_immediately(tool: object, rule: Any, message: str) -> None:
+    guard = Guard()
+    guard.effect(refund)
     with pytest.raises(InvalidConfig, match=message):
-        Guard(effects=[refund]).before(tool, rule)
+        guard.before(tool, rule)
 
 
 def test_rule_names_are_unique() -> None:
-    guard = Guard()
+    guard = Guard(["refund"])
     for _ in range(3):
         guard.before("refund", lambda: True, name="limit")
     assert (guard.effects, guard.rule_names("refund")) == (
@@ -231,16 +234,14 @@ def test_trace_has_user_messages_and_results() -> None:
     )
 
 
-def test_decorated_effect_runs_only_with_arguments_the_guard_passed() -> None:
+def test_invalid_declaration_is_rejected() -> None:
     guard = Guard()
-    checked = guard.effect(total_of)
-    with pytest.raises(NonRetryableError, match="without a verdict"):
-        checked("A")
-    with permitted(guard, "total_of", {"order": "A"}):
-        assert checked("A") == 100
-        with pytest.raises(NonRetryableError, match="other values"):
-            checked("B")
-    assert Guard(shadow=True).effect(total_of)("A") == 100
+    with pytest.raises(InvalidConfig, match="names of remote tools"):
+        Guard(effects=[refund])
+    with pytest.raises(InvalidConfig, match="declared once"):
+        Guard().effect(guard.effect(refund))
+    with pytest.raises(InvalidConfig, match="distinct names"):
+        guard.effect(total_of, name="refund")
 
 
 async def test_rule_cannot_change_the_arguments_that_later_rules_see() -> None:

@@ -145,9 +145,9 @@ async def test_guard_blocks_asks_human_and_records_effects(
 
     async def support(ctx: StepContext) -> int:
         try:
-            return await ctx.once("refund", pay_back, 150, guard=guard)
+            return await ctx.once("refund", pay_back, 150)
         except ActionBlocked:
-            return await ctx.once("refund", pay_back, 100, guard=guard)
+            return await ctx.once("refund", pay_back, 100)
 
     async with wrap(
         Pipeline([support], "journal-guard"), verifier=RulesVerifier(), cluster=cluster

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections.abc import Callable
 from typing import Any
 
 from agentraft_ray import Guard, Pipeline, Step, StepContext, Task
@@ -29,10 +30,11 @@ def within_total(amount: int) -> bool | str:
     return amount <= 120 or "At most 120 EUR can be refunded."
 
 
-def refund_guard(*, shadow: bool = False) -> Guard:
-    guard = Guard(effects=[refund], shadow=shadow)
-    guard.before(refund)(within_total)
-    return guard
+def guarded_refund(*, shadow: bool = False) -> Callable[[str, int], str]:
+    guard = Guard(shadow=shadow)
+    effect = guard.effect(refund)
+    guard.before(effect, within_total)
+    return effect
 
 
 async def chat(messages: list[dict[str, str]]) -> dict[str, Any]:
@@ -44,8 +46,8 @@ async def reply(ctx: StepContext) -> str:
     await ctx.call(chat, [{"role": "user", "content": "Refund my order."}], kind="model")
     await ctx.call(lookup_order, "A-17")
     with contextlib.suppress(ActionBlocked):
-        await ctx.once("too much", refund, "A-17", 150, guard=refund_guard())
-    await ctx.once("refund", refund, "A-17", 120, guard=refund_guard())
+        await ctx.once("too much", guarded_refund(), "A-17", 150)
+    await ctx.once("refund", guarded_refund(), "A-17", 120)
     return (
         "We refunded 120 EUR."
         if ctx.is_retry
@@ -58,7 +60,7 @@ def echo(value: Any) -> Any:
 
 
 async def ask_child(ctx: StepContext) -> str:
-    await ctx.once("refund", refund, "B-2", 500, guard=refund_guard(shadow=True))
+    await ctx.once("refund", guarded_refund(shadow=True), "B-2", 500)
     return str(await ctx.ask("Notify the customer?", ("yes", "no")))
 
 

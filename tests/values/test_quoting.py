@@ -113,12 +113,14 @@ async def _calling(ctx: StepContext) -> str:
 
 
 async def _guarded(ctx: StepContext) -> str:
+    guard = Guard()
+
+    @guard.effect
     async def refund(amount: int) -> str:
         return "paid"
 
-    guard = Guard()
     guard.before(refund, GroundingVerifier())
-    return await ctx.once("refund", refund, 98765, guard=guard)
+    return await ctx.once("refund", refund, 98765)
 
 
 async def _rewording(ctx: StepContext) -> str:

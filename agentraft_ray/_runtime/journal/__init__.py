@@ -9,6 +9,7 @@
 - `write_requests`: the HTTP requests with which an effect may have changed something.
 - `fence`: the check that no fork has replaced the run.
 - `guarded_effects`: effects that must pass the rules of a guard.
+- `effect_arguments`: the arguments of a function that `Guard.effect` has declared.
 - `gate`: the order of guarded effects, and the limit on blocked calls.
 - `questions`: questions and the validation of their answers.
 - `recording`: the arguments and results that appear in a step's trace.

@@ -34,6 +34,7 @@ from agentraft_ray.errors import (
     ActionBlocked,
     CallFailed,
     CallRejected,
+    EffectRepeated,
     OutputMismatch,
     PayloadTooLarge,
 )
@@ -45,7 +46,7 @@ __all__ = ["CallOutcome", "CallSpec", "StepCall", "TrackedState", "history_of"]
 
 _MAX_ERROR_CHARS = 4_000
 _FAILURES: dict[str, type[CallFailed]] = {
-    kind.__name__: kind for kind in (CallRejected, ActionBlocked)
+    kind.__name__: kind for kind in (CallRejected, ActionBlocked, EffectRepeated)
 }
 
 
@@ -314,8 +315,8 @@ class StepCall:
     def failed(self, error: Exception) -> CallOutcome:
         """Return the outcome for an exception of the function."""
         name, outage = self.spec.name, self.outage_in(error)
-        if isinstance(error, CallRejected):
-            info = ErrorInfo(CallRejected.__name__, str(error), error.fields)
+        if isinstance(error, CallRejected | ActionBlocked):
+            info = ErrorInfo(type(error).__name__, str(error), error.fields)
         else:
             info = ErrorInfo(
                 CallFailed.__name__,

@@ -58,6 +58,7 @@ from agentraft_ray.errors import (
     RunNotFound,
 )
 from agentraft_ray.guard import Guard
+from agentraft_ray.guard._rules import DeclaredEffect
 from agentraft_ray.pipeline import Pipeline, Task
 from agentraft_ray.result import RunResult
 from agentraft_ray.taxonomy import FREE, Cost
@@ -84,12 +85,17 @@ class GuardedAction:
         tool: The name under which the function is registered with the guard.
         arguments: The arguments that the function will receive, by parameter name.
         parameters: The names of all the function's parameters, if they are known.
+        declared: The declaration of the function, or None for a remote tool.
+        unstable: The arguments that differ in each validation, as those of a default factory do.
+            The function receives the values that the rules checked.
     """
 
     guard: Guard
     tool: str
     arguments: Mapping[str, Any]
     parameters: Collection[str] | None = None
+    declared: DeclaredEffect | None = None
+    unstable: Collection[str] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -8,6 +8,7 @@ from itertools import count
 
 from agentraft_ray._protocol.messages import InnerCall, Replay
 from agentraft_ray._runtime.journal.call import StepCall
+from agentraft_ray._runtime.journal.effects import GuardedAction
 from agentraft_ray._runtime.journal.execution import Execution
 from agentraft_ray._runtime.journal.scopes import Scope
 from agentraft_ray.errors import NonRetryableError
@@ -25,11 +26,13 @@ class Gate:
     Attributes:
         asked: The ids of the step's questions that are open or answered.
         refused: The ids of the questions with which a human has refused a call, in any attempt.
+        started: The running effects whose declared function has not been called yet.
     """
 
     def __init__(self, execution: Execution, replay: Replay) -> None:
         self.asked = set(replay.questions)
         self.refused = set(replay.blocks)
+        self.started: dict[Scope, GuardedAction] = {}
         self._execution = execution
         self._blocks = count(len(replay.blocks) + 1)
         self._checks = count()

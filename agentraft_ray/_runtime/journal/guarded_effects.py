@@ -45,7 +45,6 @@ from agentraft_ray.errors import (
     VerifierUnavailable,
 )
 from agentraft_ray.guard import GuardTrace, Read, RuleVerdict
-from agentraft_ray.guard._permits import permitted
 from agentraft_ray.guard._rules import blocked_error
 from agentraft_ray.taxonomy import MAX_HINT_CHARS
 from agentraft_ray.trace import TracedCall
@@ -123,9 +122,22 @@ class GuardedEffectCall(EffectCall):
         return await super().resolve(record, reply)
 
     async def attempt(self, fn: Callable[[], Any]) -> CallOutcome:
-        """Run `fn` once, marked as permitted by its guard."""
-        with permitted(self._action.guard, self._action.tool, self._action.arguments):
+        """Run `fn` once. Its first call of the declared function is this effect."""
+        self._gate.started[self.scope] = self._action
+        try:
             return await super().attempt(fn)
+        finally:
+            self._gate.started.pop(self.scope, None)
+
+    def _is_repeat(self, record: CallRecorded) -> bool:
+        # A tool's result is recorded in the format of its framework, so a direct call cannot
+        # receive it, or the reverse. Only a direct call records the digest of its key.
+        key = self.effect.key
+        return super()._is_repeat(record) or (
+            key is not None
+            and record.error is None
+            and (record.arguments == key.arguments) != (self.spec.arguments == key.arguments)
+        )
 
     # --- verdicts ---
 

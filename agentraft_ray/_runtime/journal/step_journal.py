@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import dataclasses
 import functools
@@ -20,8 +21,15 @@ from agentraft_ray._protocol.records import (
     Question,
 )
 from agentraft_ray._runtime.child_runs import ChildDefinitions, child_id, fingerprint_of_child
-from agentraft_ray._runtime.journal.bridges import AttemptOver, Bridge
+from agentraft_ray._runtime.journal.bridges import AttemptOver, Bridge, run_blocking
 from agentraft_ray._runtime.journal.call import CallOutcome, CallSpec, StepCall
+from agentraft_ray._runtime.journal.effect_arguments import (
+    action_arguments,
+    call_as_checked,
+    identifying,
+    replaced,
+    snapshot,
+)
 from agentraft_ray._runtime.journal.effects import (
     ChildCall,
     EffectCall,
@@ -35,29 +43,36 @@ from agentraft_ray._runtime.journal.gate import Gate
 from agentraft_ray._runtime.journal.guarded_effects import REFUSAL_HINT, GuardedEffectCall
 from agentraft_ray._runtime.journal.identity import EffectKey
 from agentraft_ray._runtime.journal.interception import ChangedArguments
-from agentraft_ray._runtime.journal.questions import AnswerForm, approval_text, checked_question
+from agentraft_ray._runtime.journal.questions import (
+    AnswerForm,
+    approval_text,
+    as_json,
+    checked_question,
+)
 from agentraft_ray._runtime.journal.recording import TraceSpec, bound_arguments, is_lasting
 from agentraft_ray._runtime.journal.scopes import Scope, current_scope
 from agentraft_ray._runtime.outputs import output_types
 from agentraft_ray._runtime.rate_limits import check_limit_name
 from agentraft_ray._runtime.sanitize import plain_text
+from agentraft_ray._util.declarations import checked_declaration
 from agentraft_ray._util.identity import digest, digest_of_parts, idempotency_key
 from agentraft_ray._util.import_paths import module_name
 from agentraft_ray._util.in_evaluation import reject_real_effect
+from agentraft_ray._util.running_step import has_event_loop, running_step
 from agentraft_ray._values.annotations import is_routine
 from agentraft_ray._values.codec import Codec, encode_output
 from agentraft_ray._values.output_type import OutputType
 from agentraft_ray.errors import (
+    ActionBlocked,
     AgentRaftError,
+    CallFailed,
     InvalidPipeline,
     NonRetryableError,
     OutputNotEncodable,
 )
-from agentraft_ray.guard import Guard
-from agentraft_ray.guard._tools import bind_arguments
+from agentraft_ray.guard._rules import DeclaredEffect
 from agentraft_ray.pipeline import CallOptions, Pipeline, StepContext, Task
 from agentraft_ray.pipeline._operations import ChildPipeline
-from agentraft_ray.telemetry._logs import running_step
 from agentraft_ray.trace import TraceKind
 from agentraft_ray.verifier.base import Verifier
 
@@ -101,6 +116,9 @@ class StepJournal:
         self._history = EffectHistory(execution, replay.effects, replay.children)
         self._gate = Gate(execution, replay)
         self._finished: dict[Scope, dict[bytes, CallOutcome]] = {}
+        self._effect_keys: dict[Scope, EffectKey | None] = {}
+        # The effects whose declared function has been called.
+        self._entered: dict[Scope, DeclaredEffect] = {}
         self._count = 0
 
     # --- the operations of `StepContext` ---
@@ -130,6 +148,11 @@ class StepJournal:
             raise TypeError(f"kind must be 'tool' or 'model', got {kind!r}")
         if rate_limit is not None:
             check_limit_name(rate_limit)
+        declared = checked_declaration(fn)
+        if isinstance(declared, DeclaredEffect):
+            with contextlib.suppress(TypeError):
+                name = name or _name_of(fn)
+            name = name or declared.name
         short_name = name or str(getattr(fn, "__name__", ""))
         name = _checked_name(name or _name_of(fn))
         spec = CallSpec(
@@ -141,7 +164,10 @@ class StepJournal:
             timeout_s=options.get("timeout_s"),
             rate_limit=rate_limit,
             waits_for_outage=on_outage == "wait",
-            trace=_trace_of(
+            # A declared effect adds itself to the trace.
+            trace=None
+            if declared and verify is None
+            else _trace_of(
                 kind,
                 short_name[:MAX_NAME_CHARS],
                 fn,
@@ -164,7 +190,6 @@ class StepJournal:
         kwargs: Mapping[str, Any],
         *,
         keyed: bool,
-        guard: object,
     ) -> Any:
         """Run an effect unless it has already happened. This implements `StepContext.once`."""
         name, ctx = _checked_name(name), self._ctx
@@ -174,16 +199,11 @@ class StepJournal:
             else {}
         )
         arguments, action = digest_of_arguments((args, dict(kwargs)), name), None
-        if guard is not None:
-            if not isinstance(guard, Guard):
-                raise TypeError(
-                    f"guard must be a Guard, got {type(guard).__name__}. To use a verifier as a "
-                    "rule, pass it to guard.before()."
-                )
+        if isinstance(declared := checked_declaration(fn), DeclaredEffect):
             # Copy the arguments, so that the caller cannot change them after the rules run.
             args, kwargs = copy.deepcopy((args, dict(kwargs)))
-            received = bind_arguments(fn, args, {**kwargs, **key})
-            action = GuardedAction(guard, guard.effect_name(name, fn, received), received)
+            received = action_arguments(fn, args, {**kwargs, **key})
+            action = GuardedAction(declared.guard, declared.name, received, declared=declared)
         spec = CallSpec(
             name=name,
             fn=functools.partial(fn, *args, **kwargs, **key),
@@ -195,6 +215,85 @@ class StepJournal:
             id=digest_of_parts(b"effect", name.encode())[:16], is_idempotent=keyed, action=action
         )
         return self.invoke(self.scope.child(b"effect", name.encode(), arguments), spec, effect)
+
+    def perform(self, declared: object, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
+        """Perform a call of a declared effect. The result is awaitable if its function is async.
+
+        `once` and the adapters start the effect before they call its wrapper, to give it their own
+        name or result format. Any other call starts the effect here.
+        """
+        assert isinstance(declared, DeclaredEffect)
+        scope, started = self.scope, self._gate.started
+        action = started.get(scope)
+        if action is not None and action.declared is declared and started.pop(scope, None):
+            self._entered[scope] = declared
+            return call_as_checked(declared, action, args, kwargs)
+        if self._entered.get(scope) is declared:
+            raise NonRetryableError(
+                f"the effect {declared.name!r} was requested inside itself. Remove the retry or "
+                "recursion around it."
+            )
+        if inspect.iscoroutinefunction(declared.function):
+            return self._perform_new(declared, args, kwargs)
+        if has_event_loop():
+            raise NonRetryableError(
+                f"the effect {declared.name!r} did not run, because its call would block the "
+                "event loop. Make it an `async def` function, or call it with "
+                "`await asyncio.to_thread(...)`."
+            )
+        return run_blocking(self._perform_new(declared, args, kwargs))
+
+    async def _perform_new(
+        self, declared: DeclaredEffect, args: tuple[Any, ...], kwargs: Mapping[str, Any]
+    ) -> Any:
+        name, function = _checked_name(declared.name), declared.function
+        # Copy the arguments, so that the caller cannot change them after the rules run.
+        arguments = snapshot(action_arguments(function, args, kwargs))
+        args, kwargs = replaced(function, args, kwargs, arguments)
+        key = self._key_of(declared, arguments)
+        scope = self.scope.child(b"declared effect", name.encode(), key.arguments)
+        shown = as_json(self.execution.arguments.masked(name, arguments))
+        spec = CallSpec(
+            name=plain_text(f"{name} {shown}", MAX_NAME_CHARS),
+            fn=functools.partial(function, *args, **kwargs),
+            arguments=key.arguments,
+            output_type=_type_of(function),
+            trace=TraceSpec("effect", name, lambda: arguments),
+        )
+        action = GuardedAction(declared.guard, declared.name, arguments)
+        effect = dataclasses.replace(self.identify(scope, key), action=action)
+        try:
+            result = self.invoke(scope, spec, effect)
+            return await result if has_event_loop() else result
+        except ActionBlocked:
+            raise
+        except CallFailed as failure:
+            error = failure.__cause__ or failure
+        # Raise outside the `except` block, so that the error's own cause and context stay intact.
+        raise error
+
+    def _key_of(self, declared: DeclaredEffect, arguments: Mapping[str, Any]) -> EffectKey:
+        """Return the key of a direct call, which equals the key of a model's call of the tool."""
+        name, keys = declared.name, self._effect_keys
+        try:
+            identity = digest_of_arguments(identifying(arguments, declared.defaults), name)
+        except OutputNotEncodable as error:
+            raise NonRetryableError(
+                f"the effect {name!r} did not run, because its arguments must be values that can "
+                f"be stored ({error.field}). Keep clients and other resources in a closure or in "
+                "`self`."
+            ) from None
+        key = EffectKey(name, identity, declared.is_repeatable)
+        outer = next((scope for scope in self.scope.lineage() if scope in keys), None)
+        if outer is None:
+            return key
+        # A `ctx.once` name or a repeatable effect makes the calls inside it separate actions. An
+        # approved tool can have the name and arguments of the function that it calls.
+        enclosing = keys[outer]
+        if enclosing is None or enclosing.is_repeatable or enclosing.name == name:
+            ids = (item for item, scope in list(self._history.started.items()) if scope is outer)
+            return dataclasses.replace(key, arguments=digest_of_parts(identity, *ids))
+        return key
 
     def run(self, pipeline: ChildPipeline, task: Task, returns: object) -> Any:
         """Run a pipeline as a child run. This implements `StepContext.run`."""
@@ -275,6 +374,7 @@ class StepJournal:
             reject_real_effect(spec.public_name)
         elif (changed := interceptor.arguments(self._ctx, scope, checked)) is not None:
             spec, effect = _with_arguments(spec, effect, changed)
+        self._effect_keys[scope] = effect.key
         kind = (
             EffectCall
             if effect.action is None

@@ -101,8 +101,8 @@ def langgraph(
             is always an effect.
         repeatable: The names of the effects that may run again when the model repeats a call with
             equal arguments.
-        guard: A guard whose rules must pass before any tool that it lists runs, even in a
-            sub-agent. Those tools are treated as effects.
+        guard: A guard that lists remote tools by name, also those of sub-agents. Functions with
+            `Guard.effect` are guarded without it.
         on_outage: Whether a model call waits for an unavailable provider, or raises so that the
             graph's own fallback can run.
         max_steps: Overrides the graph's `recursion_limit`.
@@ -339,8 +339,8 @@ def _checked_tool_names(
 ) -> set[str]:
     """Check the tool names in the arguments, and return the names of the graph's known tools.
 
-    The names come from the graph and the guard. They are not collected from tool calls at run time,
-    because a replay skips the calls of finished nodes.
+    The names are not collected from tool calls at run time, because a replay skips the calls of
+    finished nodes.
     """
     tools = {
         name: tool for subgraph in graphs_within(graph) for name, tool in tools_of(subgraph).items()
@@ -348,7 +348,7 @@ def _checked_tool_names(
     is_complete = is_prebuilt_agent(graph) and not any(map(_may_run_other_tools, tools.values()))
     check_tool_names(effects, repeatable, tools if is_complete else None)
     check_guard(guard, tools, is_complete=is_complete)
-    return {*tools, *(() if guard is None else filter(guard.has_function, guard.effects))}
+    return set(tools)
 
 
 def _may_run_other_tools(tool: Any) -> bool:

@@ -20,6 +20,7 @@ from langchain_core.runnables import Runnable, RunnableConfig
 from langchain_core.runnables.config import ensure_config
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.errors import ParentCommand
+from langgraph.graph import END
 from langgraph.graph.state import CompiledStateGraph
 from langgraph.prebuilt import ToolNode
 from langgraph.pregel import Pregel
@@ -29,6 +30,7 @@ from agentraft_ray._runtime.journal.call import CallSpec
 from agentraft_ray._runtime.journal.scopes import Scope, current_scope
 from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray.agents._langgraph import private
+from agentraft_ray.agents._langgraph.blocks import answering_blocks, unanswered_calls
 from agentraft_ray.agents._langgraph.interrupts import ask, with_interrupts
 from agentraft_ray.agents._langgraph.run import (
     Frame,
@@ -102,9 +104,9 @@ def tools_of(graph: Pregel[Any, Any, Any, Any]) -> dict[str, Any]:
     return {name: tool for node in nodes for name, tool in node.tools_by_name.items()}
 
 
-def _tool_schema(graph: Pregel[Any, Any, Any, Any], name: str) -> dict[str, Any] | None:
+def _tool_of(graph: Pregel[Any, Any, Any, Any], name: str) -> tuple[object, dict[str, Any] | None]:
     tool = tools_of(graph).get(name)
-    return None if tool is None else schema_of(tool)
+    return tool, None if tool is None else schema_of(tool)
 
 
 def is_prebuilt_agent(graph: Pregel[Any, Any, Any, Any]) -> bool:
@@ -220,11 +222,12 @@ class _Invocation:
         self.run = frame.run
         self.scope = scope
         self.channels = graph.channels
+        self._builder = graph.builder
         self.is_agent = is_prebuilt_agent(graph)
         self.failures: list[bytes] = []
         self._frame = Frame(
             frame.run,
-            schema_of=functools.partial(_tool_schema, graph),
+            tool_of=functools.partial(_tool_of, graph),
             receives_hints=frame.receives_hints,
         )
         self._breakpoints = {"before": before, "after": after}
@@ -259,6 +262,12 @@ class _Invocation:
     def with_ids(self, update: Any, scope: Scope) -> Any:
         """Return an update whose messages have the same ids in every replay."""
         return with_stable_ids(update, self.channels, self.run.seed + scope.path)
+
+    def routes_itself(self, node: str) -> bool:
+        """Return True if no edge leads from a node to another node, so only a `Command` can."""
+        return not self._builder.branches.get(node) and not any(
+            start == node and end != END for start, end in self._builder.edges
+        )
 
     def has_breakpoint(self, side: str, node: str) -> bool:
         """Return True if the graph stops "before" or "after" a node."""
@@ -372,13 +381,17 @@ class _Node(_Task):
             scope.is_queued = self._may_queue
             # The argument of a `Send` is not the state.
             is_sent = metadata["langgraph_path"][0] == private.SENT_TASK
+            field, requested = unanswered_calls(state, invocation.channels)
+            work: Original = functools.partial(invoke, state)
+            if requested and not invocation.routes_itself(node):
+                work = functools.partial(answering_blocks, work, state, field, invocation.channels)
             output = await _record(
                 invocation,
-                frame,
+                dataclasses.replace(frame, requested=requested),
                 scope,
                 node,
                 config,
-                functools.partial(invoke, state),
+                work,
                 None if is_sent else state,
             )
         if invocation.has_breakpoint("after", node):

@@ -21,6 +21,7 @@ from langgraph.prebuilt import ToolNode
 from langgraph.pregel import Pregel
 
 from agentraft_ray._runtime.journal.bridges import run_blocking
+from agentraft_ray._util.running_step import blocked_submitter
 from agentraft_ray.agents._langgraph import private
 from agentraft_ray.agents._langgraph.graphs import start_graph
 from agentraft_ray.agents._langgraph.models import generate, stream
@@ -151,9 +152,21 @@ async def _tool_call(
     )
 
 
+def _frame_for(target: object) -> Frame | None:
+    """Return the current frame. Fail the step if `target` is an effect that cannot be recorded."""
+    if isinstance(target, BaseTool) and (submitter := blocked_submitter()) is not None:
+        frame = submitter.run(current_frame)
+        if frame is not None and target.name in frame.run.effects:
+            frame.run.reject(
+                f"The effect {target.name!r} must be awaited in async code, got a job of a thread "
+                "pool. Use `await tool.ainvoke(...)`."
+            )
+    return current_frame()
+
+
 def _function(original: Original, hook: _Hook) -> Original:
     def wrapper(*args: Any, **kwargs: Any) -> Any:
-        frame = current_frame()
+        frame = _frame_for(args[0])
         return (
             original(*args, **kwargs)
             if frame is None
@@ -165,7 +178,7 @@ def _function(original: Original, hook: _Hook) -> Original:
 
 def _coroutine(original: Original, hook: _Hook) -> Original:
     async def wrapper(*args: Any, **kwargs: Any) -> Any:
-        frame = current_frame()
+        frame = _frame_for(args[0])
         return await (
             original(*args, **kwargs)
             if frame is None

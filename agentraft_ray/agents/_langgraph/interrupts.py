@@ -207,9 +207,13 @@ async def _decide(
                 run, scope, f"The agent calls {tool} with {as_json(arguments)}. What is the result?"
             ),
         }
+    found, schema = frame.tool_of(tool)
+    run.agent.inspect_tool(tool, found)
     if (
         await resolved(
-            run.agent.request_approval(scope, b"", tool, arguments, frame.schema_of(tool))
+            run.agent.request_approval(
+                scope, b"", tool, arguments, schema, is_known=found is not None
+            )
         )
         == "yes"
     ):

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import Awaitable, Callable, Collection, Iterator
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
@@ -22,6 +22,7 @@ from agentraft_ray._runtime.journal.effects import EffectSpec
 from agentraft_ray._runtime.journal.recording import TraceSpec
 from agentraft_ray._runtime.journal.scopes import Scope, current_scope
 from agentraft_ray._util.identity import digest_of_parts
+from agentraft_ray._util.running_step import has_event_loop
 from agentraft_ray.agents._langgraph.values import GraphCodec
 from agentraft_ray.agents.adapter import running_step
 from agentraft_ray.agents.agent_run import AgentRun, as_json, unwrap_failure
@@ -166,8 +167,8 @@ class Frame:
 
     Attributes:
         approved: The `call_key` of each tool call that a human has approved in the innermost graph.
-        schema_of: Returns the JSON Schema of a tool of the innermost graph, or None if its name is
-            unknown.
+        tool_of: Returns a tool of the innermost graph and its JSON Schema, or None for both if
+            its name is unknown.
         new_approvals: The keys that the running node has added. They are recorded with its output.
         is_approved: Whether the code is inside a tool call that a human has approved.
         is_graph_only: Whether the code is the step or a subgraph node, and so starts exactly one
@@ -178,11 +179,12 @@ class Frame:
         tool_lock: Runs the tool calls of one node one at a time, if `GraphRun.is_serial` is set.
         inner_models: The models that the running model call has delegated to, or None outside a
             model call.
+        requested: The model's unanswered tool calls in the input of the running node.
     """
 
     run: GraphRun
     approved: set[str] = field(default_factory=set)
-    schema_of: Callable[[str], dict[str, Any] | None] = lambda _: None
+    tool_of: Callable[[str], tuple[object, dict[str, Any] | None]] = lambda _: (None, None)
     new_approvals: list[str] = field(default_factory=list)
     is_approved: bool = False
     is_graph_only: bool = False
@@ -190,6 +192,7 @@ class Frame:
     receives_hints: bool = True
     tool_lock: asyncio.Lock | None = None
     inner_models: list[str] | None = None
+    requested: Sequence[Mapping[str, Any]] = ()
 
     def entered(self) -> AbstractContextManager[None]:
         """Return a context manager that makes this the current frame."""
@@ -230,15 +233,6 @@ def setting(variable: ContextVar[T], value: T) -> Iterator[None]:
         yield
     finally:
         variable.reset(token)
-
-
-def has_event_loop() -> bool:
-    """Return True if this thread runs an event loop, where sync code must not block."""
-    try:
-        asyncio.get_running_loop()
-    except RuntimeError:
-        return False
-    return True
 
 
 async def resolved(value: Awaitable[T] | T) -> T:

@@ -34,6 +34,7 @@ from agentraft_ray.agents._langgraph.values import fingerprint, has_generated_id
 from agentraft_ray.agents.agent_run import LOST_RESULT, label
 from agentraft_ray.agents.transcript import text_of, tool_trace
 from agentraft_ray.errors import ActionBlocked, OutputNotEncodable
+from agentraft_ray.guard._rules import DeclaredEffect
 
 __all__ = ["dispatch_tool_call", "run_tool", "schema_of"]
 
@@ -106,8 +107,10 @@ async def run_tool(
     arguments = (
         private.without_injected(tool, tool_input) if isinstance(tool_input, dict) else tool_input
     )
+    declared = run.agent.inspect_tool(tool.name, tool)
     is_effect = (
         frame.is_approved
+        or declared is not None
         or tool.name in run.effects
         or call_key(tool.name, arguments) in frame.approved
     )
@@ -143,6 +146,7 @@ async def run_tool(
             work,
             lambda _: shown[0],
             received,
+            declared,
             is_effect=is_effect,
         )
 
@@ -155,7 +159,10 @@ async def run_tool(
     except (_ToolReportedError, ActionBlocked) as error:
         # The code of a node has called the tool.
         if isinstance(error, ActionBlocked) and call_id is None:
-            raise
+            requested = [call_key(call["name"], call["args"]) for call in frame.requested]
+            if call_key(tool.name, arguments) not in requested:
+                raise
+            return str(error)  # The node passes the result on to the model.
         return ToolMessage(error.args[0], tool_call_id=call_id, name=tool.name, status="error")
     if recorded == LOST_RESULT:
         return (
@@ -175,12 +182,13 @@ async def _journal(
     work: Original,
     view: Original,
     received: Original,
+    declared: DeclaredEffect | None,
     *,
     is_effect: bool,
 ) -> Any:
     agent = frame.run.agent
     name, effect = (
-        agent.describe_effect(scope, tool.name, arguments, schema_of(tool), received)
+        agent.describe_effect(scope, tool.name, arguments, schema_of(tool), received, declared)
         if is_effect
         else (label(tool.name), None)
     )
@@ -190,7 +198,9 @@ async def _journal(
         arguments=effect.id if effect else b"",
         passthrough=(GraphBubbleUp,),
         state=agent.track_state(),
-        trace=tool_trace(label(tool.name), arguments, view, is_effect=is_effect),
+        trace=tool_trace(
+            label(declared.name if declared else tool.name), arguments, view, is_effect=is_effect
+        ),
     )
     return await frame.run.call(scope, spec, effect)
 

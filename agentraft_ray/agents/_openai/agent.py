@@ -95,8 +95,8 @@ def openai_agents(
             effect.
         repeatable: The names of the effects that may run again when the model repeats a call with
             equal arguments.
-        guard: A guard whose rules must pass before any tool that it lists runs, even in a
-            sub-agent. Those tools are treated as effects.
+        guard: A guard that lists remote tools by name, also those of sub-agents. Functions with
+            `Guard.effect` are guarded without it.
         returns: The type of the output. The default is the union of the output types of the agent
             and its handoff targets.
         session: Not supported.
@@ -139,9 +139,7 @@ def openai_agents(
         live_trace = (
             own_config if not config.tracing_disabled and await _is_replay(journal) else None
         )
-        run = SdkRun(
-            journal, state.value, StepSettings(journal.effects, default_config, live_trace)
-        )
+        run = SdkRun(journal, state.value, StepSettings(default_config, live_trace))
         response_id = (
             previous_response_id(ctx) if callable(previous_response_id) else previous_response_id
         )
@@ -270,7 +268,7 @@ async def _known_tools(reachable: list[Agent[Any]], guard: Guard, context: Any) 
         _function_tools(reachable),
         [server for agent in reachable for server in agent.mcp_servers],
     )
-    if guard.effects <= tools.keys() or any(
+    if guard.remote_effects <= tools.keys() or any(
         callable(getattr(server, "tool_filter", None)) for server in servers
     ):
         return tools

@@ -151,7 +151,6 @@ class StepSettings:
     """The settings and state that all runs in one execution of a step share.
 
     Attributes:
-        effects: The names of the tools that were declared as effects.
         default_config: The configuration of nested runs that have none.
         live_trace: In a replaying execution of a traced step, the configuration for the traces of
             its live calls. Otherwise None.
@@ -159,7 +158,6 @@ class StepSettings:
             a tool.
     """
 
-    effects: frozenset[str]
     default_config: RunConfig
     live_trace: RunConfig | None = None
     model_errors: list[Exception] = field(default_factory=list)
@@ -218,7 +216,6 @@ class SdkRun:
         self.journal = journal
         self.context = context
         self.calls: dict[str, ToolCall] = {}
-        self.effects = settings.effects
         self._settings = settings
         self._copies: dict[int, Agent[Any]] = {}
         self._turn: Turn | None = None
@@ -460,6 +457,9 @@ class SdkRun:
             }
             vars(wrapper)[_SCHEMAS] = schemas
             self.journal.note_tools(schemas)
+            for tool in tools:
+                if isinstance(tool, FunctionTool):
+                    self.journal.inspect_tool(tool.qualified_name, _original(tool))
             return [self._tool(tool) for tool in tools]
 
         wrapper.get_all_tools = get_all_tools

@@ -74,7 +74,6 @@ class ToolCall:
 class _Run(Protocol):
     journal: AgentRun
     calls: dict[str, ToolCall]
-    effects: frozenset[str]
 
     def callback(
         self, name: str, fn: Callable[..., Any], dump: Any = ..., load: Any = ...
@@ -199,7 +198,9 @@ class JournaledTool:
         tool = self.original
         live: list[Any] = []  # the tool's own value, if it runs in this execution
         is_effect = (
-            tool.needs_approval is True or call.needs_approval or self._name in self._run.effects
+            tool.needs_approval is True
+            or call.needs_approval
+            or self._run.journal.is_effect(self._name)
         )
 
         async def invoke() -> Any:

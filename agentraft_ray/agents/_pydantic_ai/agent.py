@@ -89,8 +89,8 @@ def pydantic_ai(
             is always an effect.
         repeatable: The names of the effects that may run again when the model repeats a call with
             equal arguments.
-        guard: A guard whose rules must pass before any tool that it lists runs, even in a
-            sub-agent. Those tools are treated as effects.
+        guard: A guard that lists remote tools by name, also those of sub-agents. Functions with
+            `Guard.effect` are guarded without it.
         sub_agents: The other agents whose tools appear in `effects` or `repeatable`. They are used
             only to check those names.
         returns: The type of the step's output. The default is derived from the agent's output type.

@@ -183,10 +183,12 @@ class Journaled(AbstractCapability[Any]):  # type: ignore[misc]
         """Wrap the toolset so that each tool call's changes to the run are kept separate."""
         return IsolatingToolset(toolset, self._note_tools)
 
-    def _note_tools(self, names: Collection[str]) -> None:
-        self._run.note_tools(names)
+    def _note_tools(self, tools: dict[str, Any]) -> None:
+        self._run.note_tools(tools)
+        for name, tool in tools.items():
+            self._run.inspect_tool(name, private.source_of(tool))
         if self._check_tools is not None:
-            self._check_tools(names)
+            self._check_tools(tools)
 
     async def wrap_tool_execute(
         self,

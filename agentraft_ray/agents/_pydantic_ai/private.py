@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
+from types import SimpleNamespace
 from typing import Any
 
 from pydantic_ai import Agent
@@ -11,9 +12,12 @@ from pydantic_ai._enqueue import PendingMessage
 
 from agentraft_ray.agents._releases import require_private_api
 
-__all__ = ["PendingMessage", "before_each_run"]
+__all__ = ["PendingMessage", "before_each_run", "source_of"]
 
-require_private_api("pydantic_ai:Agent._prepare_run capabilities deps output_type")
+require_private_api(
+    "pydantic_ai:Agent._prepare_run capabilities deps output_type",
+    "pydantic_ai.toolsets.combined:_CombinedToolsetTool.__init__ source_tool",
+)
 
 
 def before_each_run(hook: Callable[[Agent[Any, Any], dict[str, Any]], None]) -> None:
@@ -26,3 +30,12 @@ def before_each_run(hook: Callable[[Agent[Any, Any], dict[str, Any]], None]) -> 
         return await prepare_run(agent, *args, **kwargs)
 
     Agent._prepare_run = with_hook
+
+
+def source_of(tool: Any) -> Any:
+    """Return the name of a tool of any toolset, and its Python function if it has one."""
+    name = tool.tool_def.name
+    while hasattr(tool, "source_tool"):
+        tool = tool.source_tool
+    schema = getattr(getattr(tool, "call_func", None), "__self__", None)
+    return SimpleNamespace(name=name, function=getattr(schema, "function", None))

@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import copy
 import json
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 from dataclasses import dataclass, field, fields
 from typing import Any, NoReturn
@@ -159,10 +159,10 @@ class IsolatingToolset(WrapperToolset[Any]):  # type: ignore[misc]
     This keeps the changes of parallel calls separate.
     """
 
-    check_tools: Callable[[Collection[str]], None]
+    check_tools: Callable[[dict[str, ToolsetTool[Any]]], None]
 
     async def get_tools(self, ctx: RunContext[Any]) -> dict[str, ToolsetTool[Any]]:
-        """Return the tools, after passing their names to `check_tools`."""
+        """Return the tools, after passing them to `check_tools`."""
         tools: dict[str, ToolsetTool[Any]] = await super().get_tools(ctx)
         self.check_tools(tools)
         return tools

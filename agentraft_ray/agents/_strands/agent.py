@@ -108,8 +108,8 @@ def strands(
             factory creates. A tool call that a human approved is always an effect.
         repeatable: The names of the effects that may run again when the model repeats a call with
             equal arguments.
-        guard: A guard whose rules must pass before any tool that it lists runs, even in a
-            sub-agent. Those tools are treated as effects.
+        guard: A guard that lists remote tools by name, also those of sub-agents. Functions with
+            `Guard.effect` are guarded without it.
         answers: The type of the answer to each interrupt, by the interrupt's name. Other answers
             are text; "no" and "false" are falsy.
         returns: The step's declared output type, if the factory sets `structured_output_model`.

@@ -524,7 +524,8 @@ class Conversation:
     async def execute_tool(self, context: ExecuteToolContext, proceed: _Next) -> AsyncIterator[Any]:
         """Journal a tool call. The events of a streaming tool follow when the tool has finished."""
         call, name = _handled_call.get(), context.tool_use["name"]
-        is_declared = name in self._run.effects
+        self._run.inspect_tool(name, context.tool)
+        is_declared = self._run.is_effect(name)
         if call is None and is_declared:
             self._team.reject(
                 f"The effect {name!r} must be called by the model, got a direct call. Use "
@@ -572,7 +573,7 @@ class Conversation:
             context.tool_use["toolUseId"],
         )
         schema = _schema_of(context.tool)
-        if call.answers and name not in self._run.effects:
+        if call.answers and not self._run.is_effect(name):
             schema = {"properties": {"input": schema, "answers": {}}, "$defs": schema.get("$defs")}
             # Include the answers, so that the result of a refused call is not reused for a call
             # that is allowed later.
@@ -663,6 +664,7 @@ class Conversation:
             [call] = calls
             name, registry = call.tool_use["name"], call.conversation._agent.tool_registry
             tool = registry.dynamic_tools.get(name) or registry.registry.get(name)
+            self._run.inspect_tool(name, tool)
             call.is_approved = await turn.approve(
                 call.index, name, call.tool_use["input"], _schema_of(tool)
             )

@@ -65,7 +65,7 @@ def adk(
         prompt: Builds the user's message from the step context: a string, or a list of strings,
             `File`s and ADK parts.
         config: ADK's run configuration. The default allows 50 model calls per attempt.
-        guard: Not supported. Pass the guard to ``current_step().once`` in a tool.
+        guard: Not supported. Declare the tool's function with `Guard.effect`.
 
     Returns:
         A step function. Its output is the last response: an instance of the agent's `output_schema`

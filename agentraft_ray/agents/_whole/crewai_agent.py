@@ -59,7 +59,7 @@ def crewai(
             ``{task}``.
         prompt: Builds the prompt from the step context. It can also return all inputs of the crew
             by name.
-        guard: Not supported. Pass the guard to ``current_step().once`` in a tool.
+        guard: Not supported. Declare the tool's function with `Guard.effect`.
 
     Returns:
         A step function. Its output is that of the last task: an instance of its `output_pydantic`

@@ -70,7 +70,7 @@ def llama_index(
         message: The field of the start event that receives the prompt and the hint of a rejection.
         prompt: Builds the prompt from the step context. It can also return all fields of the start
             event by name.
-        guard: Not supported. Pass the guard to ``current_step().once`` in a tool.
+        guard: Not supported. Declare the tool's function with `Guard.effect`.
         **options: Further fields of the start event, such as ``max_iterations``.
 
     Returns:

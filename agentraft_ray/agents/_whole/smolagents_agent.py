@@ -67,7 +67,7 @@ def smolagents(
         max_steps: Passed to ``agent.run``.
         additional_args: Passed to ``agent.run``.
         images: Passed to ``agent.run``.
-        guard: Not supported. Pass the guard to ``current_step().once`` in a tool.
+        guard: Not supported. Declare the tool's function with `Guard.effect`.
 
     Returns:
         A step function. Its output is the final answer as a plain value; an image is returned as

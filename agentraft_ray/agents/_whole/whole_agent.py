@@ -69,7 +69,7 @@ def reject_guard(guard: None, adapter: str) -> None:
     if guard is not None:
         raise InvalidConfig(
             f"{adapter}() does not support guard=, because it does not intercept tool calls. "
-            "In the tool, perform the action with current_step().once(name, fn, ..., guard=guard)."
+            "Decorate the tool's function with @guard.effect, and remove guard=."
         )
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import pickle
-from functools import partial
 from typing import Any
 
 import pytest
@@ -51,7 +50,9 @@ class Shop:
         self.paid: list[int] = []
         self.reads = 0
         self.errors: list[Exception] = []
-        self.guard = Guard(effects=[self.refund], shadow=shadow)
+        self.guard = Guard(effects=["refund"], shadow=shadow)
+        self.refund = self.guard.effect(self.pay, name="refund")
+        self.before_paying: Any = None
 
         @self.guard.before(self.refund)
         async def within_total(trace: GuardTrace, amount: int) -> bool:
@@ -62,7 +63,9 @@ class Shop:
         self.reads += 1
         return self.total - sum(self.paid)
 
-    async def refund(self, amount: int, idempotency_key: str = "") -> str:
+    async def pay(self, amount: int, idempotency_key: str = "") -> str:
+        if self.before_paying is not None:
+            await self.before_paying()
         for _ in range(20):
             await asyncio.sleep(0)
         if self.errors:
@@ -74,9 +77,7 @@ class Shop:
         self, ctx: StepContext, amount: int, name: str = "first", *, keyed: bool = False
     ) -> str:
         try:
-            return await ctx.once(
-                name, self.refund, amount, kwargs={}, keyed=keyed, guard=self.guard
-            )
+            return await ctx.once(name, self.refund, amount, kwargs={}, keyed=keyed)
         except ActionBlocked as blocked:
             return f"{blocked.rule}: {blocked.hint}"
 
@@ -165,14 +166,15 @@ async def test_parallel_effects_are_checked_one_at_a_time() -> None:
 async def test_guard_waits_for_an_effect_that_outlives_its_caller(ending: str) -> None:
     shop, started, may_finish = Shop(), asyncio.Event(), asyncio.Event()
 
-    async def slow(amount: int) -> str:
+    async def slow() -> None:
         started.set()
         await may_finish.wait()
-        return await shop.refund(amount)
+
+    shop.before_paying = slow
 
     async def step(ctx: StepContext) -> str:
         if not ctx.attempt:
-            first = asyncio.create_task(ctx.once("refund", slow, 60, guard=shop.guard))
+            first = asyncio.create_task(ctx.once("refund", shop.refund, 60))
             await started.wait()
             if ending == "timeout":
                 ctx.host.expire()
@@ -196,8 +198,8 @@ async def test_sync_step_supports_sync_and_async_rules() -> None:
 
     def step(ctx: Any) -> str:
         with pytest.raises(ActionBlocked, match="Leave something"):
-            ctx.once("first", shop.refund, 100, guard=shop.guard)
-        return str(ctx.once("first", shop.refund, 99, guard=shop.guard))
+            ctx.once("first", shop.refund, 100)
+        return str(ctx.once("first", shop.refund, 99))
 
     assert (await run_with_answers(coordinator_for(step))).output == "paid 99"
 
@@ -205,6 +207,7 @@ async def test_sync_step_supports_sync_and_async_rules() -> None:
 async def test_rule_sees_the_trace_and_cannot_change_the_arguments() -> None:
     guard, seen = Guard(), []
 
+    @guard.effect
     def send(items: list[int]) -> list[int]:
         return items
 
@@ -217,12 +220,12 @@ async def test_rule_sees_the_trace_and_cannot_change_the_arguments() -> None:
 
     async def step(ctx: StepContext) -> list[int]:
         items = [1]
-        pending = ctx.once("a", send, items, guard=guard)
+        pending = ctx.once("a", send, items)
         items.append(2)
         sent = await pending
         for _ in range(2):
             with pytest.raises(ActionBlocked):
-                await ctx.once("b", send, items, guard=guard)
+                await ctx.once("b", send, items)
         return sent
 
     assert (await run_with_answers(coordinator_for(step))).output == [1]
@@ -250,6 +253,7 @@ async def test_abstaining_rule_asks_a_human_and_rules_rerun_after_answer(
 async def test_calls_inside_a_rule_are_never_replayed() -> None:
     shop, contexts = Shop(), []
     shop.guard = Guard()
+    shop.refund = shop.guard.effect(shop.pay, name="refund")
     shop.add_verifier(UNSURE)
 
     @shop.guard.before(shop.refund)
@@ -456,55 +460,11 @@ async def test_rule_cannot_perform_an_effect() -> None:
     assert shop.paid == []
 
 
-async def test_decorated_effect_runs_only_through_its_guard() -> None:
-    guard = Guard()
-
-    @guard.effect
-    def pay(amount: int, idempotency_key: str = "") -> int:
-        return amount
-
-    async def step(ctx: StepContext) -> int:
-        return await ctx.once("a", pay, 1, keyed=True, guard=guard) + await ctx.once("b", pay, 2)
-
-    result = await run_with_answers(coordinator_for(step))
-    assert "'b' failed" in str(result.error)
-    assert "without a verdict" in str(result.error)
-    assert result.steps[0].attempts == 1
-
-
 async def test_step_that_is_called_directly_checks_its_guard() -> None:
     shop, ctx = Shop(), StepContext(TASK)
     assert await shop.step(150, 100).execute(ctx) == [BLOCKED, "paid 100"]
-    with pytest.raises(InvalidConfig, match="exactly one of the guard's effects"):
+    with pytest.raises(InvalidConfig, match="must be an effect of its guard"):
         await ctx.once("other", shop.balance, guard=shop.guard)
-
-
-@pytest.mark.parametrize("by_name", [False, True])
-@pytest.mark.parametrize("wrapper", ["partial", "lambda"])
-async def test_function_that_hides_a_checked_argument_is_rejected(
-    wrapper: str, by_name: bool
-) -> None:
-    paid: list[int] = []
-
-    def refund(amount: int = 5) -> None:
-        paid.append(amount)
-
-    guard = Guard(effects=["refund" if by_name else refund])
-    guard.before("refund", lambda amount=5: amount <= 100)
-
-    async def support(ctx: StepContext) -> str:
-        await ctx.once(
-            "refund",
-            partial(refund, 150) if wrapper == "partial" else lambda: refund(150),
-            guard=guard,
-        )
-        return "done"
-
-    result = await coordinator_for(Step("support", support)).run(TASK)
-    assert paid == []
-    assert "must receive the arguments that its rules check, got none for ['amount']" in str(
-        result.error
-    )
 
 
 @pytest.mark.parametrize("course", ["skips", "cancels", "overflows"])
@@ -590,6 +550,7 @@ async def test_parents_verifier_sees_the_actions_of_a_child_run(receipt_chars: i
 async def test_encryption_covers_verdicts_hints_and_the_actions_of_children() -> None:
     guard, store = Guard(), InMemoryCheckpointStore()
 
+    @guard.effect
     async def mail(to: str, card: str) -> str:
         return "sent"
 
@@ -597,8 +558,8 @@ async def test_encryption_covers_verdicts_hints_and_the_actions_of_children() ->
 
     async def child(ctx: StepContext) -> str:
         with pytest.raises(ActionBlocked):
-            await ctx.once("mail", mail, "Tarski" * 20_000, "4111-1111", guard=guard)
-        return await ctx.once("mail", mail, "Quine", "4111-1111", guard=guard)
+            await ctx.once("mail", mail, "Tarski" * 20_000, "4111-1111")
+        return await ctx.once("mail", mail, "Quine", "4111-1111")
 
     async def parent(ctx: StepContext) -> str:
         return str(await ctx.run(Pipeline([child], "mails"), Task("Mail")))

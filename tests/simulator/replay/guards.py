@@ -50,7 +50,7 @@ class Verdicts:
 
     def guard_for(self, step: Interpreter) -> Guard:
         """Return the guard of all effects of an execution."""
-        guard = Guard()
+        guard = Guard(_TOOLS)
         for name in _TOOLS:
             guard.before(name, partial(self._rule, step), name="rule")
         return guard

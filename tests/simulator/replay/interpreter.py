@@ -170,11 +170,12 @@ class Interpreter:
         async def function(idempotency_key: str | None = None) -> str:
             return await self.world.services.perform(self, node.name, idempotency_key)
 
+        effect = self._guard.effect(function, name=node.name) if self._guard else function
         return await self._entry(
             node,
             key,
             seen,
-            lambda: self.ctx.once(node.name, function, keyed=is_keyed, guard=self._guard),
+            lambda: self.ctx.once(node.name, effect, keyed=is_keyed),
         )
 
     async def _question(self, node: Node, frame: _Frame, seen: str) -> str:

@@ -1,0 +1,97 @@
+"""The step that the calling code belongs to, and its propagation to thread pools."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import inspect
+import sys
+import threading
+import traceback
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextvars import Context, ContextVar, copy_context
+from typing import Any, Protocol
+
+
+class _StepInfo(Protocol):
+    @property
+    def run_id(self) -> str: ...
+    @property
+    def step_name(self) -> str: ...
+    @property
+    def attempt(self) -> int: ...
+
+
+running_step: ContextVar[_StepInfo | None] = ContextVar("agentraft_running_step", default=None)
+"""The context of the step that is running in the current task or thread."""
+
+_thread = threading.local()
+_installing = threading.Lock()
+_installed = threading.Event()
+
+
+def has_event_loop() -> bool:
+    """Return True if this thread runs an event loop, where sync code must not block."""
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return False
+    return True
+
+
+def blocked_submitter() -> Context | None:
+    """Return the context of async code that may block its loop until this thread's job ends."""
+    context: Context | None = getattr(_thread, "submitter", None)
+    return None if context is None else context.copy()
+
+
+def propagate_to_thread_pools() -> None:
+    """Make the jobs that a step submits to any `ThreadPoolExecutor` inherit its context."""
+    with _installing:
+        if not _installed.is_set():
+            _installed.set()
+            ThreadPoolExecutor.submit = inheriting_step(ThreadPoolExecutor.submit)  # type: ignore[method-assign]
+
+
+def inheriting_step(submit: Callable[..., Future[Any]]) -> Callable[..., Future[Any]]:
+    """Wrap the `submit` method of an executor class. Outside a step, the wrapper has no effect."""
+
+    @functools.wraps(submit)
+    def wrapper(pool: object, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
+        if running_step.get() is None:
+            return submit(pool, fn, *args, **kwargs)
+        # Async code may call `Future.result`. A recorded call in the job would then deadlock,
+        # because the journal needs the event loop.
+        job = functools.partial(fn, *args, **kwargs)
+        if blocked_submitter() is not None or (has_event_loop() and not _is_awaited()):
+            return submit(pool, _run_outside_step, copy_context(), job)
+        return submit(pool, copy_context().run, job)
+
+    return wrapper
+
+
+def _is_awaited() -> bool:
+    """Return True if the running coroutine is submitting a job with `loop.run_in_executor`.
+
+    Other frames may lie in between, because libraries such as OpenTelemetry also wrap `submit`.
+    """
+    # The method of uvloop is compiled, so only its caller has a frame.
+    is_compiled = not isinstance(asyncio.get_running_loop(), asyncio.BaseEventLoop)
+    for frame, _ in traceback.walk_stack(sys._getframe(1)):
+        code = frame.f_code
+        if code.co_name == "run_in_executor":
+            return True
+        if is_compiled and "run_in_executor" in code.co_names:
+            return {"submit", "map"}.isdisjoint(code.co_names)
+        if code.co_flags & (inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR):
+            break
+    return False
+
+
+def _run_outside_step(submitter: Context, job: Callable[[], Any]) -> Any:
+    _thread.submitter = submitter
+    try:
+        return job()
+    finally:
+        _thread.submitter = None

@@ -1,0 +1,45 @@
+"""The wrapper that `Guard.effect` returns, which passes each call to the running step."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from agentraft_ray._util.running_step import blocked_submitter, running_step
+from agentraft_ray.errors import NonRetryableError
+from agentraft_ray.pipeline import StepContext
+
+
+def gated(function: Callable[..., Any], declaration: object, name: str) -> Callable[..., Any]:
+    """Return a wrapper that calls `function` only as a recorded effect of the running step."""
+
+    @functools.wraps(function)
+    async def async_effect(*args: Any, **kwargs: Any) -> Any:
+        return await _perform(declaration, name, args, kwargs)
+
+    @functools.wraps(function)
+    def effect(*args: Any, **kwargs: Any) -> Any:
+        return _perform(declaration, name, args, kwargs)
+
+    return async_effect if inspect.iscoroutinefunction(function) else effect
+
+
+def _perform(
+    declaration: object, name: str, args: tuple[Any, ...], kwargs: Mapping[str, Any]
+) -> Any:
+    if blocked_submitter() is not None:
+        raise NonRetryableError(
+            f"the effect {name!r} did not run, because async code submitted it to a thread pool "
+            "and may be blocking the event loop. Use `await asyncio.to_thread(...)`, or submit it "
+            "from a `def` function."
+        )
+    ctx = running_step.get()
+    if not isinstance(ctx, StepContext) or ctx.host is None:
+        raise NonRetryableError(
+            f"the effect {name!r} did not run, because it must be called inside a running step. "
+            "In a step, start threads with ThreadPoolExecutor or asyncio.to_thread. In a test, "
+            "call the function's __wrapped__ attribute."
+        )
+    return ctx.host.journal.perform(declaration, args, kwargs)

@@ -1,0 +1,191 @@
+"""Tests that a declared function is checked and recorded on every route, or does not run."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import functools
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import pytest
+
+from agentraft_ray import Guard, NonRetryableError, Pipeline, StepContext, wrap
+from agentraft_ray.errors import ActionBlocked, EffectRepeated, InvalidConfig
+from agentraft_ray.evaluation import evaluate
+from agentraft_ray.testing import check_replay
+from agentraft_ray.verifier import MockVerifier
+from tests.runtime.journal.helpers import TASK, coordinator_for, run_with_answers
+
+
+class Bank:
+    def __init__(self, **options: Any) -> None:
+        guard, paid = Guard(), list[int]()
+
+        @guard.effect(**options)
+        def pay(amount: int = 1) -> str:
+            paid.append(amount)
+            return f"paid {amount}"
+
+        @guard.effect
+        async def wire(amount: int) -> str:
+            paid.append(amount)
+            return f"paid {amount}"
+
+        for effect in (pay, wire):
+            guard.before(effect, lambda amount: amount <= 100, name="is_small")
+        self.pay, self.wire, self.paid = pay, wire, paid
+
+
+def in_pool(*call: Any) -> Any:
+    with ThreadPoolExecutor() as pool:
+        return pool.submit(*call).result()
+
+
+ROUTES = {
+    "async": lambda ctx, bank, n: bank.wire(n),
+    "thread": lambda ctx, bank, n: asyncio.to_thread(bank.pay, n),
+    "pool": lambda ctx, bank, n: asyncio.to_thread(in_pool, bank.pay, n),
+    "executor": lambda ctx, bank, n: asyncio.get_running_loop().run_in_executor(None, bank.pay, n),
+    "other loop": lambda ctx, bank, n: asyncio.to_thread(lambda: asyncio.run(bank.wire(n))),
+    "call": lambda ctx, bank, n: ctx.call(bank.pay, n),
+    "once": lambda ctx, bank, n: ctx.once("a", bank.pay, n),
+    "partial": lambda ctx, bank, n: ctx.once("a", functools.partial(bank.pay, n)),
+}
+
+
+def pipeline_for(bank: Bank, route: str) -> Pipeline:
+    async def step(ctx: StepContext) -> str:
+        with pytest.raises(ActionBlocked) as blocked:
+            await ROUTES[route](ctx, bank, 150)
+        return f"{blocked.value.rule}, {await ROUTES[route](ctx, bank, 50)}"
+
+    return Pipeline([step])
+
+
+@pytest.mark.parametrize("route", ROUTES)
+async def test_every_route_is_checked_recorded_and_replayed(route: str) -> None:
+    bank = Bank()
+    pipeline = pipeline_for(bank, route)
+    report = await check_replay(
+        lambda store: wrap(pipeline, store=store, verifier=MockVerifier()),
+        TASK,
+        side_effects=bank.paid,
+    )
+    result = report.result
+    assert (result.output, bank.paid) == ("is_small, paid 50", [50])
+    assert (len(result.effects), len(result.blocked)) == (1, 1)
+
+
+def test_default_executor_of_run_sync_inherits_the_step() -> None:
+    coordinator = wrap(pipeline_for(Bank(), "executor"), store="memory", verifier=MockVerifier())
+    assert coordinator.run_sync(TASK).output == "is_small, paid 50"
+
+
+def test_executor_of_uvloop_inherits_the_step() -> None:
+    coordinator = wrap(pipeline_for(Bank(), "executor"), store="memory", verifier=MockVerifier())
+    assert pytest.importorskip("uvloop").run(coordinator.run(TASK)).output == "is_small, paid 50"
+
+
+@pytest.mark.parametrize("route", ["async", "pool", "call"])
+async def test_evaluation_stubs_the_effect(route: str) -> None:
+    bank = Bank()
+    report = await evaluate(
+        pipeline_for(bank, route), [TASK], faults=["wrong_amount"], verifier=MockVerifier()
+    )
+    assert (bank.paid, bool(report.evaluation.trials)) == ([], True)
+
+
+@pytest.mark.parametrize("shadow", [False, True])
+def test_call_outside_a_step_does_not_run(shadow: bool) -> None:
+    with pytest.raises(NonRetryableError, match="inside a running step"):
+        Guard(shadow=shadow).effect(lambda: 1, name="pay")()
+
+
+async def test_call_that_cannot_be_recorded_does_not_run() -> None:
+    bank = Bank()
+
+    async def step(ctx: StepContext) -> str:
+        for call in (
+            (bank.pay,),
+            (in_pool, bank.pay),
+            (in_pool, contextvars.copy_context().run, bank.pay),
+        ):
+            with pytest.raises(NonRetryableError, match="to_thread"):
+                call[0](*call[1:])
+        with pytest.raises(NonRetryableError, match="can be stored"):
+            await bank.wire(object())
+        with pytest.raises(InvalidConfig, match="undecorated"):
+            await ctx.once("a", bank.pay.__wrapped__)
+        return "done"
+
+    assert ((await run_with_answers(coordinator_for(step))).output, bank.paid) == ("done", [])
+
+
+@pytest.mark.parametrize("repeatable", [False, True])
+async def test_equal_call_runs_only_if_repeatable_and_not_in_a_retry(repeatable: bool) -> None:
+    bank = Bank(repeatable=repeatable)
+
+    def step(ctx: Any) -> str:
+        bank.pay()
+        try:
+            second = bank.pay(amount=1.0)
+        except EffectRepeated:
+            second = "repeated"
+        if not ctx.attempt:
+            raise ValueError("bug")
+        return str(second)
+
+    result = await run_with_answers(coordinator_for(step))
+    assert (result.output, bank.paid) == (("paid 1.0", [1, 1]) if repeatable else ("repeated", [1]))
+
+
+async def test_lambda_in_once_is_checked_and_each_name_is_an_action() -> None:
+    bank = Bank()
+
+    def step(ctx: Any) -> list[str]:
+        receipts = [ctx.once(name, lambda: bank.pay(5)) for name in "ab"]
+        with pytest.raises(ActionBlocked):
+            ctx.once("c", lambda: bank.pay(500))
+        return receipts
+
+    assert ((await run_with_answers(coordinator_for(step))).success, bank.paid) == (True, [5, 5])
+
+
+async def test_one_start_covers_one_call() -> None:
+    bank = Bank()
+    twice = functools.wraps(bank.pay)(lambda amount: bank.pay(amount) + bank.pay(amount))
+
+    def step(ctx: Any) -> Any:
+        return ctx.once("a", twice, 5)
+
+    result = await run_with_answers(coordinator_for(step))
+    assert ("inside itself" in str(result.error), bank.paid) == (True, [5])
+
+
+async def test_method_receives_its_instance_and_raises_its_own_error() -> None:
+    class Account:
+        calls = 0
+
+        @Guard().effect
+        async def close(self, ctx: StepContext, reason: str) -> None:
+            self.calls += 1
+            raise KeyError(reason)
+
+    account = Account()
+
+    async def step(ctx: StepContext) -> str:
+        with pytest.raises(KeyError):
+            await account.close(ctx, "fraud")
+        return "done"
+
+    [effect] = (await run_with_answers(coordinator_for(step))).effects
+    assert (account.calls, effect.arguments) == (1, {"reason": "fraud"})
+
+
+@pytest.mark.slow
+async def test_declared_function_can_be_sent_to_another_process() -> None:
+    pickle = pytest.importorskip("ray.cloudpickle")
+    pipeline = pipeline_for(pickle.loads(pickle.dumps(Bank())), "once")
+    result = await wrap(pipeline, store="memory", verifier=MockVerifier()).run(TASK)
+    assert result.output == "is_small, paid 50"
