@@ -42,6 +42,7 @@ from agentraft_ray._runtime.journal.step_journal import (
 from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray.agents._arguments import Schema, normalized
+from agentraft_ray.agents._hosted_tools import hosted_tool_problem
 from agentraft_ray.agents._locks import SubAgentLocks, ToolLock
 from agentraft_ray.agents.adapter import describe_rejection, running_step
 from agentraft_ray.agents.transcript import ConversationRecorder, ModelView, by_name, tool_trace
@@ -103,6 +104,7 @@ class _Shared:
     repeatable: frozenset[str]
     guard: Guard | None
     unmatched: set[str]
+    read_only: Collection[str]
     snapshot: bytes | None = None
 
 
@@ -143,6 +145,7 @@ class AgentRun:
         repeatable: The names of the effects that may run again when the model repeats a call with
             equal arguments.
         guard: The guard of the remote tools of this agent and its sub-agents.
+        read_only: The names of the hosted tools that change nothing.
 
     Raises:
         AgentRaftError: The step is not running under a coordinator.
@@ -157,6 +160,7 @@ class AgentRun:
         effects: Collection[str] = (),
         repeatable: Collection[str] = (),
         guard: Guard | None = None,
+        read_only: Collection[str] = (),
     ) -> None:
         self.ctx = ctx
         self.journal: StepJournal = journal_of(ctx)
@@ -165,7 +169,7 @@ class AgentRun:
         guarded = set(() if guard is None else filter(guard.lists, guard.effects))
         unmatched = set(() if guard is None else guard.remote_effects)
         self._shared = _Shared(
-            state, frozenset(effects) | guarded, frozenset(repeatable), guard, unmatched
+            state, frozenset(effects) | guarded, frozenset(repeatable), guard, unmatched, read_only
         )
         self._declared: dict[str, DeclaredEffect | None] = {}  # by the name of the tool
         self._tool_lock = ToolLock()
@@ -223,6 +227,15 @@ class AgentRun:
         except InvalidConfig as error:
             self.reject(str(error))
         return declared
+
+    def check_hosted_tools(self, *settings: object) -> None:
+        """Fail the step if a model request would enable a hosted tool that may write.
+
+        Args:
+            *settings: Mappings of the request's parameters, with tools in the provider's format.
+        """
+        if problem := hosted_tool_problem(self._shared.read_only, *settings):
+            self.reject(problem)
 
     def reject(self, message: str) -> NoReturn:
         """Raise NonRetryableError and end the attempt. Unlike `fail`, this never waits."""

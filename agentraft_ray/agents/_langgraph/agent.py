@@ -25,6 +25,7 @@ from pydantic import BaseModel
 
 from agentraft_ray._protocol.records import CallRecorded
 from agentraft_ray._values.annotations import classes_within, is_typed_dict
+from agentraft_ray.agents._hosted_tools import read_only_names
 from agentraft_ray.agents._langgraph import private
 from agentraft_ray.agents._langgraph.graphs import (
     graphs_within,
@@ -71,6 +72,7 @@ def langgraph(
     effects: Collection[str] = (),
     repeatable: Collection[str] = (),
     guard: Guard | None = None,
+    read_only: Collection[str] = (),
     on_outage: Literal["wait", "raise"] = "wait",
     max_steps: int | None = None,
 ) -> StepFunction:
@@ -103,6 +105,8 @@ def langgraph(
             equal arguments.
         guard: A guard that lists remote tools by name, also those of sub-agents. Functions with
             `Guard.effect` are guarded without it.
+        read_only: The names of the provider's hosted tools that change nothing, such as the label
+            of a hosted MCP server. Any other hosted tool that may write fails the step.
         on_outage: Whether a model call waits for an unavailable provider, or raises so that the
             graph's own fallback can run.
         max_steps: Overrides the graph's `recursion_limit`.
@@ -113,6 +117,7 @@ def langgraph(
     _check_graph(graph)
     _check_options(graph, messages, prompt, output, on_outage)
     known_tools = _checked_tool_names(graph, effects, repeatable, guard)
+    read_only = read_only_names(read_only)
     install_hooks()
     if isinstance(context, dict) and _has_context_class(graph):
         context = graph.context_schema(**context)
@@ -131,6 +136,7 @@ def langgraph(
             effects=effects,
             repeatable=repeatable,
             guard=guard,
+            read_only=read_only,
         )
         agent.note_tools(known_tools)
         earlier = await agent.journal.execution.host.enter(agent.journal.earlier_effects)

@@ -89,6 +89,7 @@ async def _generate(
     *args: Any,
     **options: Any,
 ) -> Any:
+    frame.run.agent.check_hosted_tools(vars(model), options)
     return await generate(
         frame,
         model,
@@ -108,6 +109,7 @@ async def _stream(
     *args: Any,
     **options: Any,
 ) -> Any:
+    frame.run.agent.check_hosted_tools(vars(model), options)
     return await stream(
         frame,
         model,

@@ -22,6 +22,7 @@ from agents import (
 )
 from agents.run import DEFAULT_MAX_TURNS
 
+from agentraft_ray.agents._hosted_tools import read_only_names
 from agentraft_ray.agents._openai import private
 from agentraft_ray.agents._openai.run import (
     SdkRun,
@@ -57,6 +58,7 @@ def openai_agents(
     effects: Collection[str] = (),
     repeatable: Collection[str] = (),
     guard: Guard | None = None,
+    read_only: Collection[str] = (),
     returns: Any = None,
     session: None = None,
     conversation_id: None = None,
@@ -97,6 +99,8 @@ def openai_agents(
             equal arguments.
         guard: A guard that lists remote tools by name, also those of sub-agents. Functions with
             `Guard.effect` are guarded without it.
+        read_only: The names of the provider's hosted tools that change nothing, such as the label
+            of a hosted MCP server. Any other hosted tool that may write fails the step.
         returns: The type of the output. The default is the union of the output types of the agent
             and its handoff targets.
         session: Not supported.
@@ -111,6 +115,7 @@ def openai_agents(
     """
     if not isinstance(agent, Agent):
         raise InvalidConfig(f"agent must be an agents.Agent, got {type(agent).__name__}.")
+    read_only = read_only_names(read_only)
     default_config = RunConfig()
     config = (
         RunConfig(**run_config)
@@ -131,6 +136,7 @@ def openai_agents(
             effects=effects,
             repeatable=repeatable,
             guard=guard,
+            read_only=read_only,
         )
         if guard is not None:
             journal.note_tools(await _known_tools(reachable, guard, state.value))

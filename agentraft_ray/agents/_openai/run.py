@@ -120,9 +120,9 @@ def _check_other_tool(agent: Agent[Any], tool: Any) -> None:
     if isinstance(tool, agents.HostedMCPTool):
         if tool.tool_config.get("require_approval") != "never":
             raise InvalidConfig(
-                f"The HostedMCPTool of agent {agent.name!r} must have require_approval='never', "
-                "because an approved call would run inside a model request, which may be "
-                "repeated. Use mcp_servers= for tools that need approval."
+                f"The HostedMCPTool of agent {agent.name!r} must be read-only and have "
+                "require_approval='never', because an approved call would run inside a model "
+                "request, which may be repeated. Use mcp_servers= for tools that write."
             )
     elif not isinstance(tool, agents.ShellTool) or tool.executor is not None:
         raise InvalidConfig(
@@ -130,6 +130,13 @@ def _check_other_tool(agent: Agent[Any], tool: Any) -> None:
             f"{type(tool).__name__}, whose calls would run again on replay. Wrap its executor in "
             "a function tool."
         )
+
+
+def _hosted_config(tool: Any) -> Any:
+    """Return the provider's description of a tool that has one, or else None."""
+    if isinstance(tool, agents.ShellTool):
+        return {"type": "shell", "environment": tool.environment}
+    return getattr(tool, "tool_config", None)
 
 
 def handoff_target(handoff: Agent[Any] | Handoff[Any, Any]) -> Agent[Any]:
@@ -280,6 +287,10 @@ class SdkRun:
 
     async def respond(self, name: str, options: dict[str, Any], request: Request) -> dict[str, Any]:
         """Return the response to a model call, from the journal or from `request`."""
+        self.journal.check_hosted_tools(
+            vars(options["model_settings"]),
+            {"tools": list(map(_hosted_config, options["tools"])), "prompt": options.get("prompt")},
+        )
         items = (
             [{"role": "user", "content": options["input"]}]
             if isinstance(options["input"], str)

@@ -21,6 +21,7 @@ from pydantic_ai.settings import ModelSettings
 from pydantic_ai.toolsets import AbstractToolset, FunctionToolset, PrefixedToolset, RenamedToolset
 from pydantic_ai.usage import UsageLimits
 
+from agentraft_ray.agents._hosted_tools import read_only_names
 from agentraft_ray.agents._prompts import File, Prompt, prompt_parts
 from agentraft_ray.agents._pydantic_ai.capability import (
     Journaled,
@@ -50,6 +51,7 @@ def pydantic_ai(
     effects: Collection[str] = (),
     repeatable: Collection[str] = (),
     guard: Guard | None = None,
+    read_only: Collection[str] = (),
     sub_agents: Sequence[AbstractAgent[Any, Any]] = (),
     returns: Any = None,
     message_history: _History | None = None,
@@ -91,6 +93,8 @@ def pydantic_ai(
             equal arguments.
         guard: A guard that lists remote tools by name, also those of sub-agents. Functions with
             `Guard.effect` are guarded without it.
+        read_only: The names of the provider's hosted tools that change nothing, such as the label
+            of a hosted MCP server. Any other hosted tool that may write fails the step.
         sub_agents: The other agents whose tools appear in `effects` or `repeatable`. They are used
             only to check those names.
         returns: The type of the step's output. The default is derived from the agent's output type.
@@ -142,12 +146,19 @@ def pydantic_ai(
         except InvalidConfig as error:
             raise NonRetryableError(str(error)) from None
 
+    read_only = read_only_names(read_only)
     install_sub_agent_hook()
 
     async def run(ctx: StepContext) -> Any:
         state = AgentState.create(deps, ctx, "deps")
         journal = AgentRun(
-            ctx, "pydantic_ai", state=state, effects=effects, repeatable=repeatable, guard=guard
+            ctx,
+            "pydantic_ai",
+            state=state,
+            effects=effects,
+            repeatable=repeatable,
+            guard=guard,
+            read_only=read_only,
         )
         journal.note_tools(tools)
         journaled = Journaled(

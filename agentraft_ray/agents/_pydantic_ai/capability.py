@@ -175,7 +175,7 @@ class Journaled(AbstractCapability[Any]):  # type: ignore[misc]
 
         History processors and model hooks are outside the wrapper, so they run again on replay.
         """
-        return JournaledModel(model, self._turn, waits_for_outage=not self._has_fallback)
+        return JournaledModel(model, self._run, self._turn, waits_for_outage=not self._has_fallback)
 
     # --- tool calls ---
 

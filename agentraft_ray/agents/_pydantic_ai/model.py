@@ -29,7 +29,7 @@ from pydantic_ai.usage import RequestUsage
 
 from agentraft_ray._providers.limited_calls import limited, limits_for, model_names
 from agentraft_ray.agents.adapter import AgentUnfinished
-from agentraft_ray.agents.agent_run import Turn
+from agentraft_ray.agents.agent_run import AgentRun, Turn
 from agentraft_ray.agents.costs import ModelUsage, charge
 from agentraft_ray.agents.transcript import Message, ModelView, Response, text_of
 
@@ -56,13 +56,17 @@ class JournaledModel(WrapperModel):  # type: ignore[misc]
 
     Args:
         wrapped: The model that sends the requests.
+        run: The journal of the agent's run.
         turn: The current turn.
         waits_for_outage: Whether to wait for an unavailable provider. If not, the error is raised
             so that the agent can fall back.
     """
 
-    def __init__(self, wrapped: Model, turn: Turn, *, waits_for_outage: bool) -> None:
+    def __init__(
+        self, wrapped: Model, run: AgentRun, turn: Turn, *, waits_for_outage: bool
+    ) -> None:
         super().__init__(wrapped)
+        self._run = run
         self._turn = turn
         self._waits_for_outage = waits_for_outage
 
@@ -73,6 +77,7 @@ class JournaledModel(WrapperModel):  # type: ignore[misc]
         model_request_parameters: ModelRequestParameters,
     ) -> ModelResponse:
         """Return the recorded response, or request and record it."""
+        self._check_hosted_tools(model_settings, model_request_parameters)
         return await self._journaled(
             messages,
             lambda: _with_limits(self.wrapped).request(
@@ -92,6 +97,7 @@ class JournaledModel(WrapperModel):  # type: ignore[misc]
 
         A replayed response has no delta events.
         """
+        self._check_hosted_tools(model_settings, model_request_parameters)
         events: list[ModelResponseStreamEvent] = []
 
         async def read() -> ModelResponse:
@@ -112,6 +118,16 @@ class JournaledModel(WrapperModel):  # type: ignore[misc]
             model_request_parameters=model_request_parameters,
             replay_events=events or True,
         )
+
+    def _check_hosted_tools(
+        self, settings: ModelSettings | None, parameters: ModelRequestParameters
+    ) -> None:
+        tools = [
+            {"type": tool.kind, "server_label": getattr(tool, "id", None)}
+            for tool in parameters.native_tools
+        ]
+        defaults = (model.settings for model in _leaves(self.wrapped))
+        self._run.check_hosted_tools({"tools": tools}, settings, *defaults)
 
     async def _journaled(
         self, messages: list[ModelMessage], send: Callable[[], Awaitable[ModelResponse]]

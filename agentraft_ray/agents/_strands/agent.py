@@ -32,6 +32,7 @@ from strands.types.exceptions import ContextWindowOverflowException, EventLoopEx
 
 from agentraft_ray._util.blocking import user_threads
 from agentraft_ray._values.annotations import is_routine
+from agentraft_ray.agents._hosted_tools import read_only_names
 from agentraft_ray.agents._prompts import File, Prompt, prompt_parts
 from agentraft_ray.agents._state import AgentState, takes_context
 from agentraft_ray.agents._strands.conversation import Conversation, StrandsSettings, Team
@@ -78,6 +79,7 @@ def strands(
     effects: Collection[str] = (),
     repeatable: Collection[str] = (),
     guard: Guard | None = None,
+    read_only: Collection[str] = (),
     answers: Mapping[str, Any] | None = None,
     returns: Any = None,
 ) -> StepFunction:
@@ -110,6 +112,8 @@ def strands(
             equal arguments.
         guard: A guard that lists remote tools by name, also those of sub-agents. Functions with
             `Guard.effect` are guarded without it.
+        read_only: The names of the provider's hosted tools that change nothing, such as the label
+            of a hosted MCP server. Any other hosted tool that may write fails the step.
         answers: The type of the answer to each interrupt, by the interrupt's name. Other answers
             are text; "no" and "false" are falsy.
         returns: The step's declared output type, if the factory sets `structured_output_model`.
@@ -134,6 +138,7 @@ def strands(
         )
     check_tool_names(effects, repeatable, None)
     check_guard(guard, {}, is_complete=False)
+    read_only = read_only_names(read_only)
     factory: Callable[..., Any] = make_agent
     needs_context = takes_context(factory, "make_agent")
     settings = StrandsSettings(
@@ -142,6 +147,7 @@ def strands(
         dict(answers or {}),
         has_limits=bool(limits),
         guard=guard,
+        read_only=read_only,
     )
     with _installing:
         _install()

@@ -69,6 +69,7 @@ class StrandsSettings:
     answers: Mapping[str, Any]
     has_limits: bool
     guard: Guard | None
+    read_only: frozenset[str]
 
 
 @dataclass(eq=False, slots=True)
@@ -269,7 +270,10 @@ class Team:
         """Return a model whose calls are journaled outside any conversation."""
 
         async def record(name: str, request: Request, view: ModelView) -> dict[str, Any]:
-            run = AgentRun(self.ctx, f"auxiliary {_call_label()}")
+            run = AgentRun(
+                self.ctx, f"auxiliary {_call_label()}", read_only=self.settings.read_only
+            )
+            run.check_hosted_tools(model.get_config())
             return await _call_model(run, run.next_turn(), name, request, view, is_nested=True)
 
         return journaled_model(model, record, self.reject, is_auxiliary=True)
@@ -438,6 +442,7 @@ class Conversation:
             effects=settings.effects,
             repeatable=settings.repeatable,
             guard=settings.guard,
+            read_only=settings.read_only,
         )
         self._turn: Turn | None = None
         self._batch: Any = None
@@ -497,6 +502,7 @@ class Conversation:
                 "Strands nests its turns on the call stack, which is nearly full. Split the work, "
                 "or call sys.setrecursionlimit()."
             )
+        self._run.check_hosted_tools(context.model.get_config())
         turn = self._turn = self._run.next_turn()
         self._calls, is_main = [], self is self._team.main
         if is_main and (hint := await turn.hint()) is not None:
