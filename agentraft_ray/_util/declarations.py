@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import functools
-import inspect
+from collections.abc import Mapping
 
 from agentraft_ray.errors import InvalidConfig
 
@@ -18,12 +18,12 @@ def mark(wrapper: object, original: object, declaration: object, name: str) -> N
 
 def declaration_on(function: object) -> object | None:
     """Return the declaration of a function, method or partial, or None."""
-    return inspect.getattr_static(_plain(function), _DECLARATION, None)
+    return _marks_on(function).get(_DECLARATION)
 
 
 def checked_declaration(function: object) -> object | None:
     """Return `declaration_on(function)`, or raise InvalidConfig for an undecorated original."""
-    marks = getattr(_plain(function), "__dict__", {})
+    marks = _marks_on(function)
     if _ORIGINAL in marks and _DECLARATION not in marks:
         raise InvalidConfig(
             f"the effect {marks[_ORIGINAL]!r} must be called through its guard, got the "
@@ -32,7 +32,7 @@ def checked_declaration(function: object) -> object | None:
     return marks.get(_DECLARATION)
 
 
-def _plain(function: object) -> object:
+def _marks_on(function: object) -> Mapping[str, object]:
     while isinstance(function, functools.partial):
         function = function.func
-    return function.__func__ if inspect.ismethod(function) else function
+    return getattr(function, "__dict__", {})  # A method has the attributes of its function.

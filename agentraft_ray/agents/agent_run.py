@@ -218,6 +218,10 @@ class AgentRun:
         Call this before the tool's approval and before its call. The call is then recorded as that
         effect. Otherwise the effect is recorded as a call inside the tool.
 
+        Args:
+            name: The name under which the model calls the tool.
+            tool: The framework's tool, or None if it is unknown.
+
         Raises:
             NonRetryableError: The tool would bypass a guard. The attempt ends even if the framework
                 catches the error.

@@ -314,7 +314,9 @@ class Guard:
     @overload
     def effect(self, function: F, /, *, name: str | None = None, repeatable: bool = False) -> F: ...
     @overload
-    def effect(self, *, name: str | None = None, repeatable: bool = False) -> Callable[[F], F]: ...
+    def effect(
+        self, /, *, name: str | None = None, repeatable: bool = False
+    ) -> Callable[[F], F]: ...
     def effect(
         self, function: Any = ..., /, *, name: str | None = None, repeatable: bool = False
     ) -> Any:
@@ -416,7 +418,12 @@ class Guard:
         return rule
 
     def check_remote(self, name: str, tool: object) -> None:
-        """Raise InvalidConfig if a tool that the guard lists by name is a Python function."""
+        """Raise InvalidConfig if a tool that the guard lists by name is a Python function.
+
+        Args:
+            name: The name under which the model calls the tool.
+            tool: The framework's tool, or None if it is unknown.
+        """
         if self.lists(name) and is_local(tool):
             raise InvalidConfig(
                 f"Guard(effects=[...]) must name remote tools, got {name!r}, which is a Python "

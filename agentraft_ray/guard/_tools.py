@@ -135,12 +135,8 @@ def bind_arguments(
     Raises:
         TypeError: The function does not accept the arguments.
     """
-    while isinstance(function, partial):
-        function, args, kwargs = (
-            function.func,
-            function.args + args,
-            {**function.keywords, **kwargs},
-        )
+    if isinstance(function, partial):
+        return bind_arguments(function.func, function.args + args, {**function.keywords, **kwargs})
     signature = _signature(function)
     if signature is None:
         return {"args": args, **kwargs} if args else dict(kwargs)

@@ -80,7 +80,7 @@ async def long_running(ctx: StepContext) -> str:
 
 
 async def pay(ctx: StepContext) -> str:
-    return await ctx.once("refund", refund, ctx.task.goal, 1)
+    return await ctx.once("refund", guarded_refund(), ctx.task.goal, 1)
 
 
 async def fan_out(ctx: StepContext) -> int:

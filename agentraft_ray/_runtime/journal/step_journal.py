@@ -225,7 +225,11 @@ class StepJournal:
         assert isinstance(declared, DeclaredEffect)
         scope, started = self.scope, self._gate.started
         action = started.get(scope)
-        if action is not None and action.declared is declared and started.pop(scope, None):
+        if (
+            action is not None
+            and action.declared is declared
+            and started.pop(scope, None) is action
+        ):
             self._entered[scope] = declared
             return call_as_checked(declared, action, args, kwargs)
         if self._entered.get(scope) is declared:

@@ -91,7 +91,7 @@ def test_executor_of_uvloop_inherits_the_step() -> None:
 async def test_evaluation_stubs_the_effect(route: str) -> None:
     bank = Bank()
     report = await evaluate(
-        pipeline_for(bank, route), [TASK], faults=["wrong_amount"], verifier=MockVerifier()
+        pipeline_for(bank, route), [TASK], faults=["wrong_argument"], verifier=MockVerifier()
     )
     assert (bank.paid, bool(report.evaluation.trials)) == ([], True)
 
