@@ -59,7 +59,7 @@ test-newest-python: ## Run test-core on Python 3.14
 	@$(MAKE) --no-print-directory test-core PYTHON=python3.14 VENV=.venv-python3.14
 
 test-release: $(DEV) ## Test the wheel: its size, the newest dependencies and a Ray job
-	@$(PYTEST) tests/release -rP $(ARGS)
+	@$(PYTEST) tests/release $(ARGS)
 
 programs: kubernetes-programs ## Install the optional programs of the tests (needs apt and micromamba)
 	@.ci/programs

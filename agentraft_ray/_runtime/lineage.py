@@ -60,7 +60,7 @@ class _Table:
 
     def __init__(self, logs: RunLogs, run_id: str, keys_of: str, admitted_at: float) -> None:
         self.root = keys_of or run_id
-        self._store = logs.store
+        self._store, self._cipher = logs.store, logs.cipher
         self._name = f"lineage-{digest(self.root.encode()).hex()}"
         self._admitted_at = 0.0 if keys_of else admitted_at
         self._version = b""
@@ -72,7 +72,8 @@ class _Table:
     async def read(self) -> _Lineage:
         self._version, [data] = await self._store.read_table(self._name, [_FIELD])
         if data is not None:
-            lineage = msgspec.msgpack.decode(data, type=_Lineage)
+            plain = self._cipher.decrypt_blob(self._name, _FIELD.encode(), data)
+            lineage = msgspec.msgpack.decode(plain, type=_Lineage)
             if not self._admitted_at or lineage.admitted_at in (0.0, self._admitted_at):
                 return lineage
         return _Lineage(self._admitted_at)
@@ -80,7 +81,11 @@ class _Table:
     async def write(self, lineage: _Lineage) -> bool:
         """Replace the content, or return False if it has changed in the meantime."""
         expected, self._version = self._version, uuid.uuid4().bytes
-        values = {_FIELD: msgspec.msgpack.encode(lineage)}
+        values = {
+            _FIELD: self._cipher.encrypt_blob(
+                self._name, _FIELD.encode(), msgspec.msgpack.encode(lineage)
+            )
+        }
         return await self._store.write_table(self._name, expected, self._version, values)
 
     def contention(self) -> StoreError:

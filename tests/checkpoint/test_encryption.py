@@ -173,3 +173,10 @@ async def test_encrypted_run_from_first_release_can_resume() -> None:
     result = await runner.run(task)
     assert (result.success, result.output) == (True, "published")
     assert (await Client(store, EncryptingCipher(KEY)).audit("memo-1")).is_sound
+
+
+async def test_lineage_of_a_fork_is_encrypted() -> None:
+    store = await waiting()
+    await coordinator(store).fork("memo-1", "publish")
+    assert store._tables
+    assert "memo-1" not in repr(store._tables)
