@@ -49,7 +49,7 @@ from agentraft_ray.agents.transcript import ConversationRecorder, ModelView, by_
 from agentraft_ray.errors import CallFailed, InvalidConfig, NonRetryableError, PayloadTooLarge
 from agentraft_ray.guard import Guard
 from agentraft_ray.guard._rules import DeclaredEffect, effect_of
-from agentraft_ray.guard._tools import describe_schema
+from agentraft_ray.guard._tools import describe_schema, functions_of
 from agentraft_ray.pipeline import StepContext
 
 __all__ = [
@@ -172,6 +172,7 @@ class AgentRun:
             state, frozenset(effects) | guarded, frozenset(repeatable), guard, unmatched, read_only
         )
         self._declared: dict[str, DeclaredEffect | None] = {}  # by the name of the tool
+        self._is_gated: dict[str, bool] = {}  # whether all functions of a tool are declared
         self._tool_lock = ToolLock()
         self._nested_locks = SubAgentLocks()
         self._is_main = True
@@ -230,6 +231,9 @@ class AgentRun:
             declared = self._declared[name] = _checked_effect(self._shared.guard, name, tool)
         except InvalidConfig as error:
             self.reject(str(error))
+        self._is_gated[name] = self._is_gated.get(name, True) and all(
+            effect_of(function) is declared for function in functions_of(tool)
+        )
         return declared
 
     def check_hosted_tools(self, *settings: object) -> None:
@@ -389,6 +393,8 @@ class AgentRun:
         guard = self._shared.guard if declared is None else declared.guard
         if guard is not None and (declared is not None or guard.lists(tool)):
             action = _action_of(guard, key.name, declared, schema, received or (lambda: arguments))
+            if declared is not None and self._is_gated.get(tool):
+                action = replace(action, is_gated=True)
         effect = replace(
             self.journal.identify(scope, key),
             is_idempotent=is_sub_agent,

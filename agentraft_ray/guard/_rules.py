@@ -354,10 +354,11 @@ class Guard:
             )
         for rule in self._preconditions.get(info.name, ()):
             _check_parameters(rule, info)
-        self._tools[info.name] = info
         declaration = DeclaredEffect(self, info.name, function, info.defaults, repeatable)
         wrapper = gated(function, declaration, info.name)
         mark(wrapper, function, declaration, info.name)
+        # Only the wrapper is importable. The original would be pickled with a copy of its globals.
+        self._tools[info.name] = replace(info, function=wrapper)
         return wrapper
 
     @overload

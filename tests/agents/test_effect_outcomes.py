@@ -63,3 +63,33 @@ async def test_retried_graph_node_receives_the_receipt() -> None:
     graph = StateGraph(MessagesState).add_node(node, retry_policy=policy).add_edge(START, "node")
     result = await run(agents.langgraph(graph.compile(), effects=["refund"]))
     assert (paid, receipts, result.steps[0].attempts) == ([5], ["paid", "paid"], 1)
+
+
+@each_framework
+async def test_rejected_arguments_leave_no_unknown_effect(framework: str) -> None:
+    guard, paid = Guard(), []
+
+    @guard.effect
+    def refund(amount: int) -> str:
+        """Refund an amount."""
+        paid.append(amount)
+        return "paid"
+
+    result = await run(step_for(framework, Model(refunds("five"), refunds(5)), [refund], guard))
+    assert (result.success, paid) == (True, [5])
+    assert "unknown" not in [effect.status for effect in result.effects]
+
+
+async def test_error_of_an_undeclared_coroutine_is_unknown() -> None:
+    from langchain_core.tools import StructuredTool
+
+    @Guard().effect
+    def refund(amount: int) -> None:
+        """Refund an amount."""
+
+    async def refund_async(amount: int) -> None:
+        raise KeyError("receipt")
+
+    tool = StructuredTool.from_function(refund, refund_async)
+    result = await run(step_for("langgraph", Model(refunds(5)), [tool], None))
+    assert [effect.status for effect in result.effects] == ["unknown"]

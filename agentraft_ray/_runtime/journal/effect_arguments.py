@@ -41,7 +41,7 @@ def action_arguments(
     return {
         name: value
         for at, (name, value) in enumerate(bind_arguments(function, args, kwargs).items())
-        if not (at == 0 and name in ("self", "cls"))
+        if not (at == 0 and (name == "self" or (name == "cls" and isinstance(value, type))))
         and not any(
             kind.__name__ in _CONTEXTS.get(kind.__module__.partition(".")[0], ())
             for kind in type(value).__mro__
@@ -49,10 +49,14 @@ def action_arguments(
     }
 
 
-def snapshot(arguments: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a deep copy of arguments. Values that cannot be copied are shared."""
+def snapshot(
+    arguments: Mapping[str, Any], defaults: Mapping[str, Any] | None = None
+) -> dict[str, Any]:
+    """Return a deep copy of arguments. `defaults` and values that cannot be copied are shared."""
     copies = dict(arguments)
     for name, value in arguments.items():
+        if defaults and defaults.get(name) is value:
+            continue
         with contextlib.suppress(TypeError, copy.Error):
             copies[name] = copy.deepcopy(value)
     return copies

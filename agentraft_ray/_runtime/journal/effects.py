@@ -88,6 +88,7 @@ class GuardedAction:
         declared: The declaration of the function, or None for a remote tool.
         unstable: The arguments that differ in each validation, as those of a default factory do.
             The function receives the values that the rules checked.
+        is_gated: Whether the call can act only through the declared function.
     """
 
     guard: Guard
@@ -96,6 +97,7 @@ class GuardedAction:
     parameters: Collection[str] | None = None
     declared: DeclaredEffect | None = None
     unstable: Collection[str] = ()
+    is_gated: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -355,6 +357,11 @@ class EffectHistory:
                 self.ids.hold(effect.id, effect.path)
         return path in self._within
 
+    def note_covered(self, path: bytes) -> None:
+        """Note that the outcome of the effect at `path` also covers the effects inside it."""
+        for effect in self._within.get(path, ()):
+            self.note_request(effect.id)
+
     def note_request(self, effect_id: bytes) -> bool:
         """Note that the step has requested an effect. Return True if the journal lacks it."""
         self._unrequested.pop(effect_id, None)
@@ -408,12 +415,14 @@ class EffectHistory:
             NonRetryableError: A human chose to fail the step.
         """
         execution = self._execution
+        # Only the function of this call can request the effects inside it.
+        inner = {effect.id for effect in self._within.get(scope.path, ()) if scope.path}
 
         def missing() -> list[KnownEffect]:
             unseen = list(self._unseen.values()) if is_new else []
             # The receipt of an effect covers the effects inside it.
             return [
-                *self._unrequested.values(),
+                *(effect for effect in list(self._unrequested.values()) if effect.id not in inner),
                 *(effect for effect in unseen if effect.outer not in self.succeeded),
             ]
 
@@ -655,6 +664,7 @@ class EffectCall(_RunOnce):
                 record = await self.bridge.on_host(execution.read(result.position))
                 outcome = await self.resolve(record, result)
                 if outcome is not None:
+                    self.bridge.soon(partial(self.history.note_covered, self.scope.path))
                     return outcome
                 restarts = result.position
 

@@ -27,12 +27,14 @@ class Gate:
         asked: The ids of the step's questions that are open or answered.
         refused: The ids of the questions with which a human has refused a call, in any attempt.
         started: The running effects whose declared function has not been called yet.
+        actions: All effects that this execution has started.
     """
 
     def __init__(self, execution: Execution, replay: Replay) -> None:
         self.asked = set(replay.questions)
         self.refused = set(replay.blocks)
         self.started: dict[Scope, GuardedAction] = {}
+        self.actions: dict[Scope, GuardedAction] = {}
         self._execution = execution
         self._blocks = count(len(replay.blocks) + 1)
         self._checks = count()

@@ -123,11 +123,22 @@ class GuardedEffectCall(EffectCall):
 
     async def attempt(self, fn: Callable[[], Any]) -> CallOutcome:
         """Run `fn` once. Its first call of the declared function is this effect."""
-        self._gate.started[self.scope] = self._action
+        self._gate.actions[self.scope] = self._gate.started[self.scope] = self._action
         try:
             return await super().attempt(fn)
         finally:
             self._gate.started.pop(self.scope, None)
+
+    async def _run(self, fn: Callable[[], Any]) -> Any:
+        try:
+            return await super()._run(fn)
+        except Exception:
+            # A framework may reject the arguments before it calls the declared function. Removing
+            # the entry keeps a late thread from calling it.
+            is_unused = self._gate.started.pop(self.scope, None) is not None
+            if is_unused and self._action.is_gated and not self._may_have_written:
+                self._writes = None
+            raise
 
     def _is_repeat(self, record: CallRecorded) -> bool:
         # A tool's result is recorded in the format of its framework, so a direct call cannot

@@ -117,8 +117,6 @@ class StepJournal:
         self._gate = Gate(execution, replay)
         self._finished: dict[Scope, dict[bytes, CallOutcome]] = {}
         self._effect_keys: dict[Scope, EffectKey | None] = {}
-        # The effects whose declared function has been called.
-        self._entered: dict[Scope, DeclaredEffect] = {}
         self._count = 0
 
     # --- the operations of `StepContext` ---
@@ -223,16 +221,10 @@ class StepJournal:
         name or result format. Any other call starts the effect here.
         """
         assert isinstance(declared, DeclaredEffect)
-        scope, started = self.scope, self._gate.started
-        action = started.get(scope)
-        if (
-            action is not None
-            and action.declared is declared
-            and started.pop(scope, None) is action
-        ):
-            self._entered[scope] = declared
-            return call_as_checked(declared, action, args, kwargs)
-        if self._entered.get(scope) is declared:
+        action = self._gate.actions.get(self.scope)
+        if action is not None and action.declared is declared:
+            if self._gate.started.pop(self.scope, None) is action:
+                return call_as_checked(declared, action, args, kwargs)
             raise NonRetryableError(
                 f"the effect {declared.name!r} was requested inside itself. Remove the retry or "
                 "recursion around it."
@@ -252,7 +244,7 @@ class StepJournal:
     ) -> Any:
         name, function = _checked_name(declared.name), declared.function
         # Copy the arguments, so that the caller cannot change them after the rules run.
-        arguments = snapshot(action_arguments(function, args, kwargs))
+        arguments = snapshot(action_arguments(function, args, kwargs), declared.defaults)
         args, kwargs = replaced(function, args, kwargs, arguments)
         key = self._key_of(declared, arguments)
         scope = self.scope.child(b"declared effect", name.encode(), key.arguments)
@@ -292,9 +284,15 @@ class StepJournal:
         if outer is None:
             return key
         # A `ctx.once` name or a repeatable effect makes the calls inside it separate actions. An
-        # approved tool can have the name and arguments of the function that it calls.
+        # approved tool can have the name and arguments of the function that it calls. Ordinals
+        # count within the enclosing effect, because its receipt skips the calls inside it.
         enclosing = keys[outer]
-        if enclosing is None or enclosing.is_repeatable or enclosing.name == name:
+        if (
+            key.is_repeatable
+            or enclosing is None
+            or enclosing.is_repeatable
+            or enclosing.name == name
+        ):
             ids = (item for item, scope in list(self._history.started.items()) if scope is outer)
             return dataclasses.replace(key, arguments=digest_of_parts(identity, *ids))
         return key

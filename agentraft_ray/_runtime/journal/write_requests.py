@@ -17,6 +17,7 @@ from contextvars import ContextVar
 from typing import Any
 
 from agentraft_ray._util.outages import outage_of
+from agentraft_ray._util.running_step import blocked_submitter
 
 _Method = Callable[..., Any]
 
@@ -60,13 +61,18 @@ class WriteRequests:
             _observers.reset(token)
 
 
+def _current_observers() -> tuple[WriteRequests, ...]:
+    submitter = blocked_submitter()
+    return _observers.get() or (() if submitter is None else submitter.get(_observers, ()))
+
+
 def _is_write(method: object) -> bool:
-    return bool(_observers.get()) and str(method).upper() not in _SAFE_METHODS
+    return bool(_current_observers()) and str(method).upper() not in _SAFE_METHODS
 
 
 def _count(change: int) -> None:
     with _lock:
-        for observer in _observers.get():
+        for observer in _current_observers():
             observer.count += change
 
 

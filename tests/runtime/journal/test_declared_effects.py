@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import contextvars
 import functools
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
+import httpx
 import pytest
 
 from agentraft_ray import Guard, NonRetryableError, Pipeline, StepContext, wrap
@@ -15,7 +18,7 @@ from agentraft_ray.errors import ActionBlocked, EffectRepeated, InvalidConfig
 from agentraft_ray.evaluation import evaluate
 from agentraft_ray.testing import check_replay
 from agentraft_ray.verifier import MockVerifier
-from tests.runtime.journal.helpers import TASK, coordinator_for, run_with_answers
+from tests.runtime.journal.helpers import TASK, HttpError, coordinator_for, run_with_answers
 
 
 class Bank:
@@ -189,3 +192,98 @@ async def test_declared_function_can_be_sent_to_another_process() -> None:
     pipeline = pipeline_for(pickle.loads(pickle.dumps(Bank())), "once")
     result = await wrap(pipeline, store="memory", verifier=MockVerifier()).run(TASK)
     assert result.output == "is_small, paid 50"
+
+
+MODULE_GUARD, LOCK = Guard(), threading.Lock()
+
+
+@MODULE_GUARD.effect
+def release() -> None:
+    LOCK.release()
+
+
+@pytest.mark.slow
+def test_guard_is_pickled_without_the_globals_of_an_importable_effect() -> None:
+    pickle = pytest.importorskip("ray.cloudpickle")
+    assert pickle.loads(pickle.dumps(MODULE_GUARD)).effects == {"release"}
+
+
+@pytest.mark.parametrize("history", ["error", "fork"])
+async def test_each_enclosing_effect_has_its_own_repeatable_calls(history: str) -> None:
+    bank, orders = Bank(repeatable=True), [1] if history == "fork" else [1, 2]
+
+    @Guard().effect
+    def ship(order: int) -> None:
+        bank.pay(5)
+        if history == "error":
+            raise KeyError("address")
+
+    def step(ctx: Any) -> str:
+        for order in orders:
+            with contextlib.suppress(KeyError):
+                ship(order)
+        return "done"
+
+    async with coordinator_for(step) as coordinator:
+        result = await coordinator.run(TASK)
+        if history == "fork":
+            orders.append(2)
+            result = await coordinator.resume(await coordinator.fork(TASK.id, "step"))
+    assert (result.output, bank.paid) == ("done", [5, 5])
+
+
+@pytest.mark.parametrize("answer", ["yes", "no"])
+async def test_effect_inside_a_failed_effect_does_not_count_as_skipped(answer: str) -> None:
+    bank, errors = Bank(), [KeyError("address")]
+
+    @Guard().effect
+    def ship() -> None:
+        bank.pay(5)
+        if errors:
+            raise errors.pop()
+
+    def step(ctx: Any) -> Any:
+        ship()
+        return bank.pay(6)
+
+    async with coordinator_for(step) as coordinator:
+        assert (await coordinator.run(TASK)).status == "failed"
+        assert "Has it happened?" in (await coordinator.retry(TASK.id)).waiting_for[0]
+        await coordinator.answer(TASK.id, answer)
+        assert ((await coordinator.resume(TASK.id)).output, bank.paid) == ("paid 6", [5, 6])
+
+
+async def test_write_that_async_code_submits_to_a_pool_is_observed() -> None:
+    @Guard().effect
+    async def pay() -> None:
+        with httpx.Client(transport=httpx.MockTransport(lambda _: httpx.Response(200))) as client:
+            in_pool(client.post, "http://bank.test")
+        raise HttpError(400)
+
+    async def step(ctx: StepContext) -> None:
+        await pay()
+
+    result = await run_with_answers(coordinator_for(step))
+    assert [effect.status for effect in result.effects] == ["unknown"]
+
+
+async def test_default_need_not_be_storable() -> None:
+    missing = object()
+
+    @Guard().effect
+    def pay(note: object = missing) -> bool:
+        return note is missing
+
+    def step(ctx: Any) -> bool:
+        return pay()
+
+    assert (await run_with_answers(coordinator_for(step))).output is True
+
+
+async def test_parameter_named_cls_identifies_a_call_of_a_function() -> None:
+    book = Guard().effect(lambda cls: cls, name="book")
+
+    def step(ctx: Any) -> list[str]:
+        return [book("first"), book("economy")]
+
+    assert (await run_with_answers(coordinator_for(step))).output == ["first", "economy"]
