@@ -10,6 +10,7 @@ from __future__ import annotations
 import dataclasses
 import inspect
 import io
+import sys
 import types
 import uuid
 from collections.abc import Callable
@@ -21,10 +22,12 @@ import msgspec
 
 from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline, RunSettings, compile_pipeline
 from agentraft_ray._runtime.definitions import Definition, step_modules, with_redact_path
+from agentraft_ray._util.declarations import declaration_on
 from agentraft_ray._util.import_paths import import_object, path_of
 from agentraft_ray._values.annotations import with_types
 from agentraft_ray.actors.rpc.messages import decode
 from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.guard._rules import DeclaredEffect
 from agentraft_ray.pipeline import Pipeline
 from agentraft_ray.verifier.base import Verifier
 
@@ -40,8 +43,11 @@ _SET_BY_MSGSPEC = frozenset(
 )
 
 
-def pickled(value: Any) -> bytes:
-    """Pickle a value together with any code that another process cannot import."""
+def pickled(value: Any, modules: set[str] | None = None) -> bytes:
+    """Pickle a value together with any code that another process cannot import.
+
+    The names of the imported modules that the value refers to are added to `modules`.
+    """
     from ray import cloudpickle  # noqa: PLC0415 - Ray is an optional dependency
 
     class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
@@ -59,6 +65,8 @@ def pickled(value: Any) -> bytes:
                 del obj.__msgspec_cache__  # type: ignore[attr-defined]
             reduced = super().reducer_override(obj)
             if not isinstance(reduced, tuple) or len(reduced) < 3:
+                if modules is not None and type(obj) in (types.ModuleType, types.FunctionType):
+                    modules.add(obj.__name__ if inspect.ismodule(obj) else obj.__module__)
                 return reduced  # The object is importable or has no state.
             if isinstance(obj, msgspec.StructMeta):
                 return (
@@ -283,9 +291,37 @@ def _check_kind(found: object, kind: type, name: object) -> None:
         )
 
 
+def _rules_in(module: str) -> dict[str, tuple[str, ...]]:
+    """Return the names of the rules of each declared effect that is a variable of a module."""
+    return {
+        name: declared.guard.rule_names(declared.name)
+        for name, value in list(getattr(sys.modules.get(module), "__dict__", {}).items())
+        if type(value) is types.FunctionType
+        and isinstance(declared := declaration_on(value), DeclaredEffect)
+    }
+
+
+def _check_rules(expected: dict[str, dict[str, tuple[str, ...]]]) -> None:
+    """Raise InvalidConfig if an imported effect lacks a rule that it has in the sending program."""
+    for module, effects in expected.items():
+        for name, rules in _rules_in(module).items():
+            if missing := [rule for rule in effects.get(name, ()) if rule not in rules]:
+                raise InvalidConfig(
+                    f"the effect {module}.{name} lacks the rules {missing} in this process. Add "
+                    "them in the module that declares the effect."
+                )
+
+
 def _pickled(by_value: dict[str, Any], name: str) -> bytes:
     try:
-        return pickled(by_value)
+        modules: set[str] = set()
+        data = pickled(by_value, modules)
+        rules = {
+            module: found
+            for module in sorted(modules - {"__main__"})
+            if (found := _rules_in(module))
+        }
+        return pickled({**by_value, "rules": rules}) if rules else data
     except Exception as error:
         raise InvalidConfig(
             f"Pipeline {name!r} is not a variable of an importable module and cannot be pickled: "
@@ -299,10 +335,11 @@ def _unpickled(value: bytes) -> dict[str, Any]:
 
     try:
         by_value: dict[str, Any] = cloudpickle.loads(value)
-        return by_value
     except Exception as error:
         raise InvalidConfig(
             f"Cannot unpickle the pipeline in this process: {type(error).__name__}: {error}. "
             "Every process must be able to import its modules and must use the same Python "
             "version."
         ) from error
+    _check_rules(by_value.pop("rules", {}))
+    return by_value

@@ -1,0 +1,55 @@
+"""Tests that a pickled pipeline does not lose the rules of an imported effect."""
+
+from __future__ import annotations
+
+import importlib
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from agentraft_ray import Pipeline, Step
+from agentraft_ray.actors.definitions import _pickled, _unpickled
+from agentraft_ray.errors import InvalidConfig
+
+SHOP = """
+from agentraft_ray import Guard
+
+guard = Guard()
+
+@guard.effect
+def refund(amount): ...
+
+guard.before(refund, lambda amount: amount > 0, name="is_positive")
+
+def step(ctx):
+    return refund(500)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("imported", ["function", "module", "step"])
+def test_pipeline_is_rejected_where_a_rule_is_missing(
+    imported: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pytest.importorskip("ray")
+    name = f"guarded_shop_{imported}"
+    (tmp_path / f"{name}.py").write_text(SHOP)
+    monkeypatch.syspath_prepend(tmp_path)
+    shop = importlib.import_module(name)
+    refund = shop.refund
+    steps: dict[str, Any] = {
+        "function": lambda ctx: refund(500),
+        "module": lambda ctx: shop.refund(500),
+        "step": shop.step,
+    }
+    value = {"pipeline": Pipeline([Step("step", steps[imported])])}
+    complete = _pickled(value, "shop")
+    shop.guard.before(refund, lambda amount: amount < 100, name="is_small")
+    extended = _pickled(value, "shop")
+
+    del sys.modules[name]  # Another process imports the module again.
+    assert _unpickled(complete).keys() == {"pipeline"}
+    with pytest.raises(InvalidConfig, match="is_small"):
+        _unpickled(extended)
