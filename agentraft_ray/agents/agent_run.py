@@ -418,7 +418,10 @@ class AgentRun:
         is_repeatable = tool in self._shared.repeatable
         if declared is None:
             return EffectKey(tool, digest, is_repeatable)
-        return EffectKey(declared.name, digest, is_repeatable or declared.is_repeatable)
+        former_name = "" if tool in declared.guard.effects else tool
+        return EffectKey(
+            declared.name, digest, is_repeatable or declared.is_repeatable, former_name
+        )
 
 
 def _action_of(

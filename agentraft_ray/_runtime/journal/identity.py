@@ -6,7 +6,7 @@ Its id is derived from its step, declared name, arguments and ordinal among equa
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import count
 
 from agentraft_ray._protocol.messages import KnownEffect
@@ -22,11 +22,14 @@ class EffectKey:
         name: The declared name of the function or tool.
         arguments: The digest of the normalized arguments.
         is_repeatable: Whether an equal call in the same execution is a further action.
+        former_name: The name of the tool if it differs from `name`, or "". It identifies the calls
+            from before the function was declared.
     """
 
     name: str
     arguments: bytes
     is_repeatable: bool = False
+    former_name: str = ""
 
     def id_in(self, step: str, position: bytes = b"") -> bytes:
         """Return the id of a call in a step. `position` distinguishes equal calls."""
@@ -84,6 +87,10 @@ class EffectIds:
         # Logs without ordinals identify a repeatable call by its path.
         for step in steps:
             if (found := key.id_in(step, path if key.is_repeatable else b"")) in self._known:
+                return found
+        if key.former_name:
+            found = self.find(replace(key, name=key.former_name, former_name=""), path)
+            if found in self._known:
                 return found
         if not key.is_repeatable:
             return key.id_in(self._step)
