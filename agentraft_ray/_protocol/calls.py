@@ -85,6 +85,7 @@ def replay_for(run: Run, attempt: Attempt) -> Replay:
         questions,
         state.blocks.get(attempt.step, ()),
         children,
+        () if journal is None else tuple(journal.clarifications().items()),
     )
 
 

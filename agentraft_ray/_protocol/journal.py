@@ -16,7 +16,10 @@ from agentraft_ray._protocol.messages import ReplayEntry
 from agentraft_ray._protocol.records import CallRecorded
 from agentraft_ray._protocol.trace import TraceEntry
 
-__all__ = ["SEGMENT_BYTES", "WHOLE_STEP", "Journal", "enclosing_paths"]
+__all__ = ["CLARIFICATION", "SEGMENT_BYTES", "WHOLE_STEP", "Journal", "enclosing_paths"]
+
+CLARIFICATION = b"means:"
+"""The prefix of the id of a question that asks whether an earlier answer meant yes or no."""
 
 SEGMENT_BYTES = 12
 WHOLE_STEP = b""
@@ -115,7 +118,11 @@ class Journal:
             if outcome.position > last and not (ends and outcome.is_pinned)
         ]
         self.forget(later, position)
-        self.answers.clear()
+        self.answers = self.clarifications()
+
+    def clarifications(self) -> dict[bytes, str]:
+        """Return the meanings of unclear answers, which hold until the step is committed."""
+        return {key: text for key, text in self.answers.items() if key.startswith(CLARIFICATION)}
 
     def trace_entries(self) -> Iterator[TraceEntry]:
         """Yield the call outcomes that the step's verifier receives, in log order."""

@@ -332,6 +332,7 @@ class Replay(msgspec.Struct, frozen=True, array_like=True, gc=False):
         blocks: One entry for each call that counts toward the step's limit of blocked calls: the
             question id if a human refused the call, otherwise b"".
         children: The child runs of the step, and those of steps that a fork has removed.
+        clarifications: The items of `Journal.clarifications`.
     """
 
     entries: tuple[ReplayEntry, ...] = ()
@@ -341,6 +342,7 @@ class Replay(msgspec.Struct, frozen=True, array_like=True, gc=False):
     questions: tuple[bytes, ...] = ()
     blocks: tuple[bytes, ...] = ()
     children: tuple[KnownChild, ...] = ()
+    clarifications: tuple[tuple[bytes, str], ...] = ()
 
 
 class RunStep(_Event, frozen=True):

@@ -168,12 +168,14 @@ class RunningStep:
             if self.is_async or inspect.isawaitable(output):
                 self._coroutine = output
                 output = await output
+            await self._wait_if_interrupted()
             if self._replay.effects:
                 await self.journal.check_output()
             event = self._returned(output)
         except BaseException as error:
             if is_cancellation_or_exit(error):
                 raise
+            await self._wait_if_interrupted()
             event = self.raised(error)
         finally:
             self._close()
@@ -185,6 +187,11 @@ class RunningStep:
             await self._journal.execution.flush()
             self._release_journal()
         return event
+
+    async def _wait_if_interrupted(self) -> None:
+        """Block until the host stops the step, if `Execution.interrupt` has unwound its code."""
+        if self._journal is not None and self._journal.execution.is_interrupted:
+            await self._loop.create_future()
 
     def _release_journal(self) -> None:
         """Break the journal's reference cycles, which would keep the step's inputs in memory."""

@@ -371,7 +371,9 @@ class StepContext(BaseContext):
             key: Distinguishes equal questions whose order can vary.
 
         Returns:
-            The answer, as an instance of `schema` if that is given.
+            The answer, as an instance of `schema` if that is given. Otherwise it is a `str` that is
+            true for a clear yes and false for a clear no. Testing any other answer for truth asks
+            the human for a yes or a no.
 
         Raises:
             InvalidPipeline: The step votes.

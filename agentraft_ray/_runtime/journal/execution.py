@@ -34,6 +34,7 @@ from agentraft_ray._runtime.journal.scopes import Scope
 from agentraft_ray._runtime.sanitize import described
 from agentraft_ray._runtime.traces import build_trace
 from agentraft_ray._util.outages import Outage
+from agentraft_ray._util.running_step import has_event_loop
 from agentraft_ray.limits import Limits
 from agentraft_ray.pipeline import Pipeline, Task
 from agentraft_ray.result import RunResult
@@ -160,6 +161,7 @@ class Execution:
         arguments: The encoder for the arguments of calls.
         deliveries: A counter that increases whenever a call succeeds.
         pause: The reason why the step was suspended, or None.
+        is_interrupted: Whether `interrupt` has ended the execution.
     """
 
     def __init__(
@@ -182,6 +184,7 @@ class Execution:
         self.is_budget_spent = False
         self.deliveries = 0
         self.pause: Pause | None = None
+        self.is_interrupted = False
         self._owner = owner
         self._entries = {entry.path: entry for entry in replay.entries}
         # The calls inside a cancelled call are requested only if that call runs again, so the
@@ -723,6 +726,24 @@ class Execution:
         if not self.is_closed:
             self.pause = Pause(error)
             self._owner.suspend()
+
+    def interrupt(self, question: InnerCall) -> NoReturn:
+        """Suspend the step for a question from code that cannot wait, on any thread.
+
+        The execution is closed first, so step code that catches the exception records nothing.
+        """
+
+        def ask() -> None:
+            if not self.is_closed:
+                self._enqueue(question).done.add_done_callback(lambda _: self._owner.suspend())
+                self.pause, self.is_interrupted = Pause(), True
+                self.close()
+
+        if has_event_loop() and asyncio.get_running_loop() is self.host.loop:
+            ask()
+        else:
+            self.host.loop.call_soon_threadsafe(ask)
+        raise AttemptOver
 
     async def abort_with(self, error: BaseException) -> NoReturn:
         """End the attempt with `error`, and block the caller until the host has stopped it."""

@@ -12,6 +12,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from agentraft_ray._protocol.journal import CLARIFICATION
 from agentraft_ray._protocol.messages import InnerCall, Replay
 from agentraft_ray._protocol.records import (
     CallDetails,
@@ -21,6 +22,7 @@ from agentraft_ray._protocol.records import (
     Question,
 )
 from agentraft_ray._runtime.child_runs import ChildDefinitions, child_id, fingerprint_of_child
+from agentraft_ray._runtime.journal.answers import HumanAnswer
 from agentraft_ray._runtime.journal.bridges import AttemptOver, Bridge, run_blocking
 from agentraft_ray._runtime.journal.call import CallOutcome, CallSpec, StepCall
 from agentraft_ray._runtime.journal.effect_arguments import (
@@ -118,6 +120,7 @@ class StepJournal:
         self._finished: dict[Scope, dict[bytes, CallOutcome]] = {}
         self._effect_keys: dict[Scope, EffectKey | None] = {}
         self._count = 0
+        self._clarifications = dict(replay.clarifications)
 
     # --- the operations of `StepContext` ---
 
@@ -427,6 +430,19 @@ class StepJournal:
         )
         return self._start(functools.partial(kind, question_id, question, form, known), scope, spec)
 
+    def clarify(self, key: str, text: str) -> bool:
+        """Return True if the unclear answer `key` means yes, or suspend the step to ask `text`."""
+        self._check_unrestricted("test an unclear answer for truth")
+        identity = digest_of_parts(self._ctx.step_name.encode(), plain_text(key).encode())
+        question_id = (CLARIFICATION + identity)[:16]
+        if question_id not in self._clarifications:
+            question = Question(plain_text(text), ("yes", "no"))
+            name = question.text[:MAX_NAME_CHARS]
+            self.execution.interrupt(
+                InnerCall(question_id, "question", "began", name, b"", question=question)
+            )
+        return self._clarifications[question_id] == "yes"
+
     def skip_to(self, path: bytes, within: Scope) -> Any:
         """Deliver the recorded outcome at `path` ahead of the earlier outcomes in `within`.
 
@@ -536,7 +552,9 @@ class _QuestionCall(StepCall):
 
     async def result(self) -> Any:
         answer = await super().result()
-        return answer if self._form is None else self._form.read(answer)
+        if self._form is not None:
+            return self._form.read(answer)
+        return HumanAnswer.to(self._question.text, self._id.hex(), answer)
 
     async def produce(self) -> CallOutcome:
         outcome = CallOutcome(encode_output(self._known or await self._valid_answer()))

@@ -24,6 +24,7 @@ from langgraph.pregel import Pregel
 from pydantic import BaseModel
 
 from agentraft_ray._protocol.records import CallRecorded
+from agentraft_ray._runtime.journal.answers import HumanAnswer
 from agentraft_ray._values.annotations import classes_within, is_typed_dict
 from agentraft_ray.agents._hosted_tools import read_only_names
 from agentraft_ray.agents._langgraph import private
@@ -296,7 +297,7 @@ def _output_type(graph: _Graph, output: str | Callable[[Any], Any] | None) -> An
         for kind in found
         if not is_typed_dict(kind) and kind is not graph.builder.output_schema
     ]
-    return Union[(Any, BaseMessage, TextAccessor, NegativeAnswer, *classes)]
+    return Union[(Any, BaseMessage, TextAccessor, HumanAnswer, NegativeAnswer, *classes)]
 
 
 def _has_context_class(graph: _Graph) -> bool:

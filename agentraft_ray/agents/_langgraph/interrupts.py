@@ -20,6 +20,7 @@ from langchain_core.runnables.config import var_child_runnable_config
 from langgraph.errors import GraphBubbleUp, GraphInterrupt, is_invalid_resume
 from langgraph.types import Interrupt
 
+from agentraft_ray._runtime.journal.answers import HumanAnswer
 from agentraft_ray._runtime.journal.call import CallSpec
 from agentraft_ray._runtime.journal.questions import AnswerForm, checked_question
 from agentraft_ray._runtime.journal.scopes import Scope
@@ -32,15 +33,10 @@ __all__ = ["NegativeAnswer", "ask", "invalid_answers_escaping", "with_interrupts
 T = TypeVar("T")
 
 _BOOLEANS = {"true": True, "yes": True, "y": True, "false": False, "no": False, "n": False}
-_REFUSAL = re.compile(
-    r"\W*(0\W*$|(n|no|nope|nah|not|none|never|negative|false|don['\u2019]?t|do not|reject(ed)?|"
-    r"refused?|deny|denied|declined?|disapproved?|cancel(l?ed)?|abort(ed)?|stop)\b)",
-    re.IGNORECASE,
-)
 
 
 class NegativeAnswer(str):
-    """An answer such as "no" that equals its text but is falsy, so that `if answer:` works."""
+    """A refusal in a log of an earlier release, which refers to this class by name."""
 
     __slots__ = ()
 
@@ -227,16 +223,22 @@ async def _decide(
     return {"type": "reject"}
 
 
-def _untyped(answer: str) -> Any:
+def _untyped(answer: HumanAnswer) -> Any:
     """Parse an answer that has no schema. Numbers stay text, because they may be identifiers."""
     if answer.strip().lower() in ("true", "false"):
         return _BOOLEANS[answer.strip().lower()]
     with contextlib.suppress(ValueError):
         if not isinstance(value := json.loads(answer), (int, float)):
-            return (
-                NegativeAnswer(value) if isinstance(value, str) and _REFUSAL.match(value) else value
-            )
-    return NegativeAnswer(answer) if _REFUSAL.match(answer) else answer
+            return _as_answers(value, answer)
+    return answer
+
+
+def _as_answers(value: Any, answer: HumanAnswer) -> Any:
+    if isinstance(value, dict):
+        return {key: _as_answers(item, answer) for key, item in value.items()}
+    if isinstance(value, list):
+        return [_as_answers(item, answer) for item in value]
+    return answer.part(value) if isinstance(value, str) else value
 
 
 class _SchemaForm(AnswerForm):

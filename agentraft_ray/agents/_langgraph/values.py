@@ -24,6 +24,7 @@ from langgraph.graph.message import add_messages
 from langgraph.types import Command, Overwrite, Send
 from pydantic import BaseModel
 
+from agentraft_ray._runtime.journal.answers import HumanAnswer
 from agentraft_ray._util.identity import digest, digest_of_parts
 from agentraft_ray._values.codec import Codec
 from agentraft_ray.agents._state import LoadedClasses
@@ -154,6 +155,8 @@ class _FingerprintCodec(GraphCodec):
     """A codec that omits generated ids and metadata, so that equal messages encode equally."""
 
     def _special(self, value: Any, kind: type, depth: int) -> Any:
+        if isinstance(value, HumanAnswer):
+            return self._tree(str(value), depth)
         if isinstance(value, BaseMessage):
             return self._tree([value.type, value.content], depth + 1)
         return super()._special(value, kind, depth)

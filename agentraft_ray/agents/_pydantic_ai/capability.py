@@ -369,7 +369,7 @@ class Journaled(AbstractCapability[Any]):  # type: ignore[misc]
         ]
         answers = iter(await asyncio.gather(*approvals, *questions))
         results.approvals.update({call.tool_call_id: next(answers) for call in remaining.approvals})
-        results.calls.update({call.tool_call_id: next(answers) for call in remaining.calls})
+        results.calls.update({call.tool_call_id: str(next(answers)) for call in remaining.calls})
         return results
 
     async def _consult_handlers(

@@ -34,6 +34,7 @@ from strands.tools.decorator import DecoratedFunctionTool
 from strands.tools.mcp import MCPAgentTool
 from strands.vended_interventions.hitl import HumanInTheLoop
 
+from agentraft_ray._runtime.journal.answers import HumanAnswer
 from agentraft_ray._runtime.journal.interception import InjectedError
 from agentraft_ray._runtime.journal.recording import ErrorResult, ToolReport
 from agentraft_ray._runtime.journal.step_journal import journal_of
@@ -55,7 +56,6 @@ __all__ = ["Conversation", "StrandsSettings", "Team"]
 _FIRST, _LAST = HookOrder.SDK_FIRST - 1_000, HookOrder.SDK_LAST + 1_000
 _STACK_RESERVE = 80  # The number of stack frames that a model call and its recording need.
 _PAUSE = "agentraft:pause"
-_REFUSALS = frozenset({"n", "no", "false"})
 
 _Next = Callable[[Any], AsyncIterator[Any]]
 
@@ -142,15 +142,6 @@ class ToolInterrupted(ToolReport):
 
     def text(self) -> None:
         """Return None, because a pause is not an error and does not appear in the trace."""
-
-
-class _Refusal(str):
-    """A human's negative answer, as a falsy string so that `if event.interrupt(...)` fails."""
-
-    __slots__ = ()
-
-    def __bool__(self) -> bool:
-        return False
 
 
 class Team:
@@ -674,14 +665,12 @@ class Conversation:
             call.is_approved = await turn.approve(
                 call.index, name, call.tool_use["input"], _schema_of(tool)
             )
-            response = "yes" if call.is_approved else _Refusal("no")
+            response = "yes" if call.is_approved else HumanAnswer("no")
         else:
             with turn.scope(f"interrupt {[call.index for call in calls]}"):
                 response = await self._team.ctx.ask(_question(interrupt, calls), schema=schema)
             for call in calls:
                 call.answers.append(str(response))
-            if isinstance(response, str) and response.strip().lower() in _REFUSALS:
-                response = _Refusal(response)
         return {"interruptResponse": {"interruptId": interrupt.id, "response": response}}
 
     def _calls_of(self, interrupt: Interrupt) -> list[_ToolCall]:

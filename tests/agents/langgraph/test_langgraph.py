@@ -939,7 +939,8 @@ async def test_interrupt_answers_are_converted_to_types(
         return {"value": interrupt("Delete?", response_schema=schema)}
 
     graph = chain(ask, lambda state: {"value": f"{state['value']!r} {bool(state['value'])}"})
-    assert (await run(step_of(graph, output="value"), answer)).output == expected
+    answers = [answer, "yes"] if answer in ("noodles", "007") else [answer]
+    assert (await run(step_of(graph, output="value"), *answers)).output == expected
 
 
 async def test_refusal_survives_in_messages_and_output() -> None:
