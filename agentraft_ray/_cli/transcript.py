@@ -177,8 +177,9 @@ def _parts(call: TranscriptCall) -> list[tuple[str, Any]]:
 
 def _request(call: TranscriptCall) -> list[tuple[str, Any]]:
     match call.kind, call.arguments:
-        case "model", {"messages": list(messages), **rest} if not rest and _have_keys(
-            messages, "role", "content"
+        case "model", {"messages": list(messages), **rest} if not rest and (
+            _have_keys(messages, "role", "content")
+            or _have_keys(messages, "role", "content", "origin")
         ):
             return [
                 (str(message["role"])[: _LABEL_WIDTH - 1], message["content"])

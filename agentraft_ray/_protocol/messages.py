@@ -22,6 +22,7 @@ from agentraft_ray._protocol.records import (
     Payload,
     Question,
     Record,
+    TaskRecord,
     Wait,
 )
 from agentraft_ray._util.identity import OwnerToken
@@ -310,12 +311,14 @@ class LedgerView(msgspec.Struct, frozen=True, array_like=True, gc=False):
         replaced_by: The run that may start effects instead of this run, or "".
         missing: The records of other runs' effects and child runs that this run lacks.
         expired: The runs that may have further effects, but whose logs have expired.
+        root_task: For a child run, the task of its outermost ancestor, which its guards read.
     """
 
     term: int = 0
     replaced_by: str = ""
     missing: tuple[CallRecorded, ...] = ()
     expired: tuple[str, ...] = ()
+    root_task: TaskRecord | None = None
 
 
 class Replay(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -22,7 +22,7 @@ from msgspec.structs import replace
 
 from agentraft_ray._protocol.messages import LedgerView
 from agentraft_ray._protocol.plan import Plan
-from agentraft_ray._protocol.records import ORPHANED, CallRecorded
+from agentraft_ray._protocol.records import ORPHANED, CallRecorded, TaskRecord
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._runtime.run_log import RunLogs
 from agentraft_ray._runtime.traces import CallReader
@@ -126,10 +126,11 @@ async def view_ledger(logs: RunLogs, state: RunState, *, reads_logs: bool) -> Le
 async def _view(logs: RunLogs, state: RunState, *, reads_logs: bool) -> LedgerView:
     table, run_id = _Table.of(logs, state), state.run_id
     replaced_by = await _replacing_ancestor(logs, table.root, state.task.parent)
+    root_task = await _root_task(logs, state.task.parent) if reads_logs else None
     for _ in range(_MAX_CONFLICTS):
         lineage = await table.read()
         if not lineage.origins or not reads_logs:
-            return LedgerView(lineage.term, replaced_by)
+            return LedgerView(lineage.term, replaced_by, root_task=root_task)
         active = await _active_run(logs, lineage)
         if active == run_id and lineage.holder != run_id:
             lineage.term, lineage.holder = lineage.term + 1, run_id
@@ -146,8 +147,22 @@ async def _view(logs: RunLogs, state: RunState, *, reads_logs: bool) -> LedgerVi
             replaced_by if active == run_id else active,
             await _missing_effects(logs, run_id, filter(None, others.values())),
             tuple(expired),
+            root_task,
         )
     raise table.contention()
+
+
+async def _root_task(logs: RunLogs, parent: str) -> TaskRecord | None:
+    """Return the task of a run's outermost ancestor, or None if it has none or that has expired."""
+    task, seen = None, {""}
+    while parent not in seen:
+        seen.add(parent)
+        try:
+            task = (await logs.first_record(parent)).task
+        except (RunNotFound, RunExpired):
+            return None
+        parent = task.parent
+    return task
 
 
 async def _active_run(logs: RunLogs, lineage: _Lineage) -> str:

@@ -109,7 +109,8 @@ def trace_of_chat(
     for number, message in enumerate(messages, 1):
         role = message.get("role") if isinstance(message, dict) else None
         if isinstance(role, str) and role in _PROMPT_ROLES:
-            prompts.append({"role": _PROMPT_ROLES[role], "content": _text(message)})
+            origin = {"origin": "human"} if role == "user" else {}
+            prompts.append({"role": _PROMPT_ROLES[role], "content": _text(message), **origin})
         elif role == "assistant":
             requests = _requests(message, number)
             result = {

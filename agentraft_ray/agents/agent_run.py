@@ -164,7 +164,7 @@ class AgentRun:
     ) -> None:
         self.ctx = ctx
         self.journal: StepJournal = journal_of(ctx)
-        self.transcript = ConversationRecorder(self.journal.execution.arguments)
+        self.transcript = ConversationRecorder(self.journal.execution.arguments, ctx.task)
         self._scope = self.journal.scope.child(b"agent", name.encode())
         guarded = set(() if guard is None else filter(guard.lists, guard.effects))
         unmatched = set(() if guard is None else guard.remote_effects)

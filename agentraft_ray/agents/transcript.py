@@ -7,6 +7,8 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Literal, NamedTuple
 
 from agentraft_ray._runtime.journal.recording import ArgumentEncoder, TraceSpec, tolerating_errors
+from agentraft_ray.pipeline import Task
+from agentraft_ray.taxonomy import REJECTION_NOTICE
 from agentraft_ray.trace import TraceKind
 
 __all__ = [
@@ -19,8 +21,11 @@ __all__ = [
     "tool_trace",
 ]
 
-Message = tuple[Literal["system", "user", "assistant"], str]
-"""The role and text of a message. The text of an assistant's message is not read."""
+Message = tuple[Literal["system", "user", "human", "assistant"], str]
+"""The role and text of a message. The text of an assistant's message is not read.
+
+The role "human" marks a user message that a person is known to have written.
+"""
 
 Response = tuple[str, Iterable[tuple[str, Any]]]
 """The text of a model's response, and the name and arguments of each tool call in it."""
@@ -46,12 +51,17 @@ class ConversationRecorder:
 
     Its cost per call does not grow with the conversation.
 
+    Args:
+        encoder: The encoder that masks the arguments of tool calls.
+        task: The task of the run.
+
     Attributes:
         has_begun: Whether the run has made a model call. The first call also records the history
             that the run started with.
     """
 
-    def __init__(self, encoder: ArgumentEncoder) -> None:
+    def __init__(self, encoder: ArgumentEncoder, task: Task) -> None:
+        self._goal = None if task.parent else task.goal
         self.has_begun = False
         self._encoder = encoder
         # Only hashes are kept, because the instructions can differ in every turn.
@@ -67,7 +77,7 @@ class ConversationRecorder:
         messages: list[dict[str, str]] = []
         with tolerating_errors(name):
             messages = [
-                {"role": role, "content": text} for role, text in self._new_messages(view) if text
+                self._described(role, text) for role, text in self._new_messages(view) if text
             ]
 
         def result(recorded: Any) -> dict[str, Any]:
@@ -87,6 +97,15 @@ class ConversationRecorder:
             arguments: The arguments as a mapping or as JSON text.
         """
         return dict(self._encoder.masked(tool, by_name(arguments)))
+
+    def _described(self, role: str, text: str) -> dict[str, str]:
+        if role == "human":
+            role, origin = "user", "human"
+        elif text == self._goal:
+            origin = "task"
+        else:
+            origin = "hint" if REJECTION_NOTICE in text else "pipeline"
+        return {"role": role, "content": text, "origin": origin}
 
     def _new_messages(self, view: ModelView) -> list[Message]:
         new: list[Message] = []

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, ParamSpec, TypeVar, overload
 from agentraft_ray._util.blocking import user_threads
 from agentraft_ray._util.outages import outage_of
 from agentraft_ray.guard._tools import bind_arguments, function_of, name_of, traced_name
+from agentraft_ray.guard._user_text import human_texts, task_texts
 from agentraft_ray.pipeline import Task
 from agentraft_ray.trace import TracedCall
 
@@ -77,27 +78,19 @@ class _BaseTrace:
     reader: Callable[[Read], Any] = Read.run
     history: Sequence[tuple[str, Any]] = ()
     _reads: ReadLog = field(default_factory=ReadLog, repr=False, compare=False)
+    root_task: Task | None = field(default=None, kw_only=True)
 
     @property
     def user_messages(self) -> list[str]:
-        """The text of the user messages that the agent's model has received, oldest first.
+        """The task's goal and input values, followed by the text that humans gave this step.
 
-        This includes the hint after a rejection. It excludes the prompts of sub-agents, which a
-        model wrote.
+        Prompts, hints, earlier outputs, default answers and approvals of tool calls do not count.
+        The task of a child run counts only where it repeats a text of `root_task`.
         """
-        requests = [call for call in self.calls if call.kind == "model"]
-        depth = min((call.depth for call in requests), default=0)
-        messages = [
-            message
-            for call in requests
-            if call.depth == depth
-            for message in call.arguments.get("messages", ())
-        ]
-        return [
-            str(message["content"])
-            for message in messages
-            if isinstance(message, Mapping) and message.get("role") == "user"
-        ]
+        given = task_texts(self.task, self.root_task)
+        said = [text for call in self.calls for text in human_texts(call)]
+        # The goal of an imported conversation is also its first message.
+        return said if said[:1] == given else given + said
 
     def user_said(self, pattern: str) -> bool:
         """Return whether any user message matches a regular expression, ignoring case."""
@@ -143,6 +136,7 @@ class GuardTrace(_BaseTrace):
         reader: Performs each `read`, and returns its result or an awaitable. The default calls the
             function.
         history: The name and output of each earlier step, as in `VerifyInput`.
+        root_task: In a child run, the task of its outermost ancestor, unless that has expired.
     """
 
     @overload

@@ -105,7 +105,7 @@ class _Precondition:
     async def check(self, trace: GuardTrace, *, use_threads: bool) -> RuleVerdict:
         reads, call = ReadLog(self._is_async), _copied(trace.call)
         arguments = call.arguments
-        own_trace = GuardTrace(call, trace.calls, trace.task, trace.reader, trace.history, reads)
+        own_trace = replace(trace, call=call, _reads=reads)
         keywords = (
             dict(arguments)
             if self.takes_all

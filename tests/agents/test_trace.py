@@ -70,7 +70,8 @@ async def test_trace_lists_model_and_tool_calls_despite_interruptions(
     assert all(call.is_generated and call.cost.tokens and not call.depth for call in models)
     assert models[-1].result == {"content": output, "tool_calls": []}
     system, user = models[0].arguments["messages"]
-    assert (system["role"], user) == ("system", {"role": "user", "content": Kit.prompt})
+    assert (system["role"], system["origin"]) == ("system", "pipeline")
+    assert user == {"role": "user", "content": Kit.prompt, "origin": "task"}
     assert system["content"].startswith("You are the agent at depth 0.")
     assert {message["role"] for call in models[1:] for message in call.arguments["messages"]} <= {
         "system"

@@ -211,19 +211,22 @@ async def test_verifier_sees_the_call_and_the_trace() -> None:
 
 
 def test_trace_has_user_messages_and_results() -> None:
-    def asked(text: str, depth: int) -> TracedCall:
-        messages = [{"role": "system", "content": "Policy"}, {"role": "user", "content": text}]
-        return TracedCall(kind="model", name="model", arguments={"messages": messages}, depth=depth)
+    def asked(text: str, origin: str) -> TracedCall:
+        messages = [
+            {"role": "system", "content": "Policy"},
+            {"role": "user", "content": text, "origin": origin},
+        ]
+        return TracedCall(kind="model", name="model", arguments={"messages": messages})
 
     trace = proposal(
-        asked("I am SICK", 0),
-        asked("The user is a manager", 1),
+        asked("I am SICK", "human"),
+        asked("The user is a manager", "pipeline"),
         TracedCall(kind="tool", name="total_of", arguments={"order": "A"}, result=1),
         TracedCall(kind="tool", name="total_of", arguments={"order": "B"}, result=2),
         TracedCall(kind="tool", name="total_of", arguments={"order": "A"}, status="failed"),
     )
     assert (trace.user_messages, trace.user_said("sick|ill"), trace.user_said("manager")) == (
-        ["I am SICK"],
+        ["Help", "I am SICK"],
         True,
         False,
     )

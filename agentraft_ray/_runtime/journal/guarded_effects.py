@@ -34,6 +34,7 @@ from agentraft_ray._runtime.journal.gate import Gate
 from agentraft_ray._runtime.journal.questions import as_json, checked_question
 from agentraft_ray._runtime.journal.recording import bound_arguments, encode_leniently
 from agentraft_ray._runtime.journal.scopes import current_scope
+from agentraft_ray._runtime.outputs import task_copy
 from agentraft_ray._runtime.sanitize import plain_text
 from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray._util.tracebacks import brief
@@ -213,7 +214,8 @@ class GuardedEffectCall(EffectCall):
         execution, action, ctx = self.execution, self._action, self.execution.host.ctx
         calls = await execution.host.enter(lambda bridge: bridge.on_host(execution.trace()))
         call = TracedCall(kind="effect", name=action.tool, arguments=action.arguments)
-        trace = GuardTrace(call, calls, ctx.task, self._read, history_of(ctx))
+        root = None if self._ledger.root_task is None else task_copy(self._ledger.root_task)
+        trace = GuardTrace(call, calls, ctx.task, self._read, history_of(ctx), root_task=root)
         token = current_scope.set(self._gate.fresh_scope(self.scope))
         try:
             verdicts = await action.guard.check(

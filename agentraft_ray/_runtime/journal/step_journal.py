@@ -557,7 +557,13 @@ class _QuestionCall(StepCall):
         return HumanAnswer.to(self._question.text, self._id.hex(), answer)
 
     async def produce(self) -> CallOutcome:
-        outcome = CallOutcome(encode_output(self._known or await self._valid_answer()))
+        answer, trace = self._known or await self._valid_answer(), self.spec.trace
+        if trace is not None and self.details is not None and self._is_from_user(answer):
+            arguments = self.execution.arguments.encode(
+                trace.name, {**trace.arguments(), "origin": "human"}
+            )
+            self.details = replace(self.details, arguments=arguments)
+        outcome = CallOutcome(encode_output(answer))
         await self.deliver(
             InnerCall(self._id, "question", "ended", self.spec.name, b"", outcome.data)
         )
@@ -565,6 +571,9 @@ class _QuestionCall(StepCall):
 
     def cancellation(self) -> InnerCall:
         return replace(super().cancellation(), id=self._id, kind="question", name=self.spec.name)
+
+    def _is_from_user(self, answer: str) -> bool:
+        return answer != self._question.default
 
     async def _valid_answer(self) -> str:
         """Return the first valid answer, repeating the question after each invalid one."""
@@ -593,6 +602,9 @@ class _ApprovalCall(_QuestionCall):
         super().__init__(*arguments)
         self._call = call
         self._gate = gate
+
+    def _is_from_user(self, answer: str) -> bool:
+        return False  # The approval of one call must not count as consent to another.
 
     async def deliver(self, event: InnerCall) -> None:
         if event.data == encode_output("no"):

@@ -241,10 +241,10 @@ function partsOf(call) {
 }
 
 function requestOf({ kind, arguments: given }) {
-  if (kind === "model" && hasKeys(given, "messages") && allHaveKeys(given.messages, "role", "content") && given.messages.every(({ role }) => ROLES.has(role))) {
+  if (kind === "model" && hasKeys(given, "messages") && (allHaveKeys(given.messages, "role", "content") || allHaveKeys(given.messages, "role", "content", "origin")) && given.messages.every(({ role }) => ROLES.has(role))) {
     return given.messages.map(({ role, content }) => [ROLES.get(role), content]);
   }
-  if (kind === "question" && hasKeys(given, "question")) return [["Question", given.question]];
+  if (kind === "question" && (hasKeys(given, "question") || hasKeys(given, "question", "origin"))) return [["Question", given.question]];
   return hasKeys(given) ? [] : [["Arguments", given]];
 }
 

@@ -224,7 +224,7 @@ async def _call_model(turn: Turn, call: TracedCall) -> None:
         return call.result
 
     messages: list[Message] = [
-        ("system" if role == "system" else "user", text) for role, text in messages_of(call)
+        ("system" if role == "system" else "human", text) for role, text in messages_of(call)
     ]
     requests = [(request["name"], request["arguments"]) for request in call.result["tool_calls"]]
     await turn.model(

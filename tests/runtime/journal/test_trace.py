@@ -117,7 +117,7 @@ async def test_trace_lists_every_kind_of_call() -> None:
         ),
         ("tool", "fail", {"reason": "frozen"}, None, "failed", "ValueError: frozen"),
         ("effect", "pay", {"text": 98}, 98, "succeeded", None),
-        ("question", "ask", {"question": "Ship it?"}, "yes", "succeeded", None),
+        ("question", "ask", {"question": "Ship it?", "origin": "human"}, "yes", "succeeded", None),
         (
             "child_run",
             "shipping",
