@@ -134,11 +134,10 @@ def called(run: Run, attempt: Attempt, event: StepCalled) -> None:
         )
     elif inner.inherited is not None:
         reply = replace(reply, replay=_replay_with(run, attempt, inner.inherited))
-    elif inner.kind == "call" and inner.stage == "began":
-        reply = replace(
-            reply,
-            trace=run.state.trace_of(attempt.step, attempt.calls[event.call.number]).positions,
-        )
+    elif inner.trace_since is not None:
+        start = run.state.trace_changed_from(attempt.step, inner.trace_since)
+        trace = run.state.trace_of(attempt.step, attempt.calls[event.call.number], start)
+        reply = replace(reply, trace=trace.positions, trace_span=(start, run.state.index))
     if exceeded_limit is None and budget.used_up(run, attempt) is not None:
         reply = replace(reply, is_budget_spent=True)
     attempt.acknowledged[event.call.number] = (event.sequence, reply)

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
+from itertools import takewhile
 from typing import NamedTuple
 
 from agentraft_ray._protocol.messages import ReplayEntry
@@ -124,9 +125,10 @@ class Journal:
         """Return the meanings of unclear answers, which hold until the step is committed."""
         return {key: text for key, text in self.answers.items() if key.startswith(CLARIFICATION)}
 
-    def trace_entries(self) -> Iterator[TraceEntry]:
-        """Yield the call outcomes that the step's verifier receives, in log order."""
-        return (outcome.entry for outcome in self.outcomes.values() if outcome.entry is not None)
+    def trace_entries(self, start: int = 0) -> list[TraceEntry]:
+        """Return the traced call outcomes from the log position `start` on, in log order."""
+        tail = takewhile(lambda item: item.position >= start, reversed(self.outcomes.values()))
+        return [outcome.entry for outcome in tail if outcome.entry is not None][::-1]
 
     def to_replay(self) -> tuple[ReplayEntry, ...]:
         """Return the call outcomes that the step's next execution can replay, in log order."""

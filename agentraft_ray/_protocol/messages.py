@@ -112,6 +112,7 @@ class InnerCall(msgspec.Struct, frozen=True, array_like=True, gc=False):
     of its latest record. With `is_lookup`, the effect does not start, and the reply has its status.
 
     An event with `inherited` adds those effects of other runs to the log, and requests a `Replay`.
+    An event with `trace_since` requests the changes to the trace since the log had that length.
     """
 
     id: bytes
@@ -139,6 +140,7 @@ class InnerCall(msgspec.Struct, frozen=True, array_like=True, gc=False):
     outer: bytes = b""
     inherited: tuple[CallRecorded, ...] | None = None
     is_lookup: bool = False
+    trace_since: int | None = None
 
 
 class StepCalled(_Event, frozen=True):
@@ -410,7 +412,8 @@ class CallAcknowledged(_Event, frozen=True):
         is_abandoned: Whether the step must stop.
         is_budget_spent: Whether the step must report the start of its next call, because the run's
             budget may not allow it.
-        trace: The log positions of the step's trace, in reply to the start of a plain call.
+        trace: The log positions of the step's trace within `trace_span`.
+        trace_span: The range of log positions in which the trace may have changed.
         needs_verdicts: Whether the effect has not begun because its guard must pass it first.
         earlier: The replies to the child runs that the message starts before its last event.
         replay: The history of the step, in reply to inherited effects.
@@ -429,6 +432,7 @@ class CallAcknowledged(_Event, frozen=True):
     needs_verdicts: bool = False
     earlier: tuple[CallAcknowledged, ...] = ()
     replay: Replay | None = None
+    trace_span: tuple[int, int] | None = None
 
 
 class CancelAttempt(_Event, frozen=True):

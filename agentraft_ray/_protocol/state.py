@@ -14,6 +14,7 @@ from __future__ import annotations
 import struct
 from array import array
 from collections.abc import Callable, Iterable, Set
+from itertools import takewhile
 from typing import Any, NamedTuple, TypeVar
 
 from agentraft_ray._protocol.history import StepHistory
@@ -201,6 +202,7 @@ class RunState:
         "task_digest",
         "token",
         "trace",
+        "trace_edits",
         "traced_epochs",
         "waits_since",
         "was_reopened",
@@ -250,6 +252,9 @@ class RunState:
         self.started_children: dict[bytes, StartedChild] = {}
         # For each step, the latest trace entry of each effect that it has started.
         self.step_effects: dict[int, dict[bytes, TraceEntry]] = {}
+        # For each open step, the position of each record that did more than extend its trace, with
+        # the first position that it affected.
+        self.trace_edits: dict[int, list[tuple[int, int]]] = {}
         self.committed_traces: dict[int, Trace] = {}  # only for steps that made calls
         # The positions of all blocked and refused calls, including those of shadow mode.
         self.blocked: tuple[int, ...] = ()
@@ -331,18 +336,28 @@ class RunState:
             | {child.position for child in self.started_children.values()}
         )
 
-    def trace_of(self, step: int, sample: int | None = 0) -> Trace:
-        """Return the trace of a step's commit or open attempt. See `select` for `sample`."""
+    def trace_of(self, step: int, sample: int | None = 0, start: int = 0) -> Trace:
+        """Return the trace of a step's commit or open attempt. See `select` for `sample`.
+
+        The calls of an open attempt before the log position `start` are omitted.
+        """
         if self._status[step]:
             return self.committed_traces.get(step, EMPTY_TRACE)
         journal, effects = self.journals.get(step), self.step_effects.get(step)
         if journal is None and effects is None:
             return EMPTY_TRACE
         return select(
-            () if journal is None else journal.trace_entries(),
-            () if effects is None else effects.values(),
+            () if journal is None else journal.trace_entries(start),
+            ()
+            if effects is None
+            else takewhile(lambda entry: entry.position >= start, reversed(effects.values())),
             sample,
         )
+
+    def trace_changed_from(self, step: int, since: int) -> int:
+        """Return the first position at which a trace may differ from its state at `since`."""
+        edits = takewhile(lambda edit: edit[0] >= since, reversed(self.trace_edits.get(step, ())))
+        return min([since, *(position for _, position in edits)])
 
     def rejected_before(
         self, step: int, output: bytes, sample: int = 0
@@ -508,6 +523,7 @@ class RunState:
         if (trace := self.trace_of(step, certificate.sample)).positions:
             self.committed_traces[step] = trace
         self._forget_attempts(step)
+        self.trace_edits.pop(step, None)
         status[step] = _COMMITTED
         self._positions[step] = self.index
         _DIGEST.pack_into(self._digests, 32 * step, certificate.output)
@@ -631,6 +647,7 @@ class RunState:
         if record.check is not None:
             self._checked(record, record.check)
         entry = entry_of(record, self.index)
+        self._note_replaced_entries(record)
         self.has_generated |= record.is_generated
         if is_effect and record.stage not in ("reused", "waived"):
             self._effect_called(record, entry)
@@ -647,6 +664,21 @@ class RunState:
             self._charge_part(record.step, record.attempt, record.cost)
         if not record.is_inherited:
             self._progress(record.at)
+
+    def _note_replaced_entries(self, record: CallRecorded) -> None:
+        journal = self.journals.get(record.step)
+        is_replaced = (
+            record.is_delivered and journal is not None and record.path in journal.outcomes
+        )
+        # The removal of an outcome can uncover any earlier effect.
+        if is_replaced or record.stage == "waived":
+            self._note_trace_edit(record.step, 0)
+        elif (earlier := self.step_effects.get(record.step, {}).get(record.id)) is not None:
+            self._note_trace_edit(record.step, earlier.position)
+
+    def _note_trace_edit(self, step: int, position: int) -> None:
+        if step in self.ready:
+            self.trace_edits.setdefault(step, []).append((self.index, position))
 
     def _adopt(self, effect_id: bytes, step: int) -> None:
         """Assign the effect of a removed step, and the effects inside it, to `step`."""
@@ -690,9 +722,8 @@ class RunState:
                 self.children.pop(record.name, None)
             elif record.stage == "void" or record.name not in self.children:
                 self.children[record.name] = record.used
-        if record.stage == "void" or entry is None:
-            self.step_effects.get(record.step, {}).pop(record.id, None)
-        else:
+        self.step_effects.get(record.step, {}).pop(record.id, None)  # keeps them in log order
+        if record.stage != "void" and entry is not None:
             self.step_effects.setdefault(record.step, {})[record.id] = entry
         if record.stage == "void":
             self.effects.pop(record.id, None)
@@ -709,6 +740,7 @@ class RunState:
             )
 
     def _forgotten(self, record: CallsForgotten) -> None:
+        self._note_trace_edit(record.step, 0)
         self._journal(record.step).forget(record.paths, self.index)
         if record.rewinds:
             self._rewind_journal(record.step)

@@ -29,6 +29,7 @@ __all__ = [
     "CallReader",
     "TracePosition",
     "build_trace",
+    "calls_of",
     "trace_order",
     "traced_call",
 ]
@@ -50,13 +51,19 @@ class TracePosition(NamedTuple):
 
 def build_trace(records: Sequence[CallRecorded]) -> tuple[TracedCall, ...]:
     """Build a trace from records that are in log order and include their blobs."""
-    calls: list[TracedCall] = []
-    for trace_position in trace_order(records):
-        record = records[trace_position.record]
-        calls.append(traced_call(record, trace_position.depth, is_repeat=trace_position.is_repeat))
-        if record.details is not None and record.details.actions is not None:
-            calls += decode_actions(_data(record.details.actions), trace_position.depth + 1)
-    return tuple(calls)
+    return tuple(
+        call
+        for place in trace_order(records)
+        for call in calls_of(records[place.record], place.depth, is_repeat=place.is_repeat)
+    )
+
+
+def calls_of(record: CallRecorded, depth: int, *, is_repeat: bool) -> list[TracedCall]:
+    """Return the call that a record describes, followed by the actions of its child run."""
+    calls = [traced_call(record, depth, is_repeat=is_repeat)]
+    if record.details is not None and record.details.actions is not None:
+        calls += decode_actions(_data(record.details.actions), depth + 1)
+    return calls
 
 
 def trace_order(records: Sequence[CallRecorded]) -> list[TracePosition]:

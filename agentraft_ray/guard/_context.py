@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, ParamSpec, TypeVar, overload
 
 from agentraft_ray._util.blocking import user_threads
 from agentraft_ray._util.outages import outage_of
+from agentraft_ray.guard._calls import IndexedCalls
 from agentraft_ray.guard._tools import bind_arguments, function_of, name_of, traced_name
 from agentraft_ray.guard._user_text import human_texts, task_texts
 from agentraft_ray.pipeline import Task
@@ -88,7 +89,8 @@ class _BaseTrace:
         The task of a child run counts only where it repeats a text of `root_task`.
         """
         given = task_texts(self.task, self.root_task)
-        said = [text for call in self.calls for text in human_texts(call)]
+        calls = self.calls.with_human_text() if isinstance(self.calls, IndexedCalls) else self.calls
+        said = [text for call in calls for text in human_texts(call)]
         # The goal of an imported conversation is also its first message.
         return said if said[:1] == given else given + said
 

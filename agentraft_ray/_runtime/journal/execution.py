@@ -29,17 +29,17 @@ from agentraft_ray._runtime.journal.cancellation import DeferredCancellation
 from agentraft_ray._runtime.journal.delivery import DeliveryOrder
 from agentraft_ray._runtime.journal.failures import explicit_causes, unavailable_service
 from agentraft_ray._runtime.journal.interception import Interceptor
+from agentraft_ray._runtime.journal.live_trace import LiveTrace, TraceView
 from agentraft_ray._runtime.journal.recording import ArgumentEncoder
 from agentraft_ray._runtime.journal.scopes import Scope
 from agentraft_ray._runtime.sanitize import described
-from agentraft_ray._runtime.traces import build_trace
 from agentraft_ray._util.outages import Outage
 from agentraft_ray._util.running_step import has_event_loop
 from agentraft_ray.limits import Limits
 from agentraft_ray.pipeline import Pipeline, Task
 from agentraft_ray.result import RunResult
 from agentraft_ray.taxonomy import FREE, Cost
-from agentraft_ray.trace import Redact, TracedCall
+from agentraft_ray.trace import Redact
 
 __all__ = ["Backoff", "Execution", "HostedAttempt", "Pause", "Recorder"]
 
@@ -218,6 +218,8 @@ class Execution:
         self._replayed_s = 0.0  # the original duration of the replayed calls
         # The records that `trace` has read, by log position.
         self._traced: dict[int, CallRecorded] = {}
+        self._trace = LiveTrace()
+        self._trace_lock = asyncio.Lock()
         self._suspension: asyncio.TimerHandle | None = None
 
     # --- calls in progress ---
@@ -364,13 +366,19 @@ class Execution:
             await self.stop()
         return record
 
-    async def trace(self) -> tuple[TracedCall, ...]:
+    async def trace(self) -> TraceView:
         """Return the step's finished calls from the log. Runs on the host's event loop."""
-        positions = (await self.request(_READ_TRACE)).trace
-        for position in positions:
-            if position not in self._traced:
-                self._traced[position] = await self.read(position)
-        return build_trace([self._traced[position] for position in positions])
+        async with self._trace_lock:
+            reply = await self.request(replace(_READ_TRACE, trace_since=self._trace.version))
+            assert reply.trace_span is not None
+            for position in reply.trace:
+                if position not in self._traced:
+                    self._traced[position] = await self.read(position)
+            start, end = reply.trace_span
+            if not start:
+                self._trace = LiveTrace()
+            self._trace.update(start, end, {at: self._traced[at] for at in reply.trace})
+            return TraceView(self._trace)
 
     def _warn_skipped(self, entry: ReplayEntry) -> None:
         if not self._has_warned:  # Warn only once, because later differences follow from the first.
@@ -501,7 +509,7 @@ class Execution:
                 try:  # A request for the trace writes no record, so it cannot carry a cost.
                     reply = await recorder.record(
                         events,
-                        FREE if events == (_READ_TRACE,) else self._owner.bill(),
+                        FREE if events[0].trace_since is not None else self._owner.bill(),
                         self._sequence,
                     )
                 except Exception as error:  # noqa: BLE001 - step code must not mistake this for a failure of its call
