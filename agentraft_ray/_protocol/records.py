@@ -347,6 +347,9 @@ class CallDetails(_Value, frozen=True):
         sample: The number of the sample that made the call, if the step votes.
         actions: The effects and blocked calls of a child run that has ended (see `encode_actions`),
             or None if its result lists none.
+        digests: The `comparison_digest` of each validated argument and default before redaction,
+            or None if they are not known.
+        digest_key: The key of those digests.
     """
 
     kind: TraceKind
@@ -357,6 +360,8 @@ class CallDetails(_Value, frozen=True):
     cost: Cost = FREE
     sample: int = 0
     actions: Payload | None = None
+    digests: dict[str, bytes] | None = None
+    digest_key: bytes = b""
 
 
 class GuardVerdict(_Value, frozen=True):

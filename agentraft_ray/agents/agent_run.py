@@ -41,7 +41,8 @@ from agentraft_ray._runtime.journal.step_journal import (
 )
 from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray._values.codec import decode_output
-from agentraft_ray.agents._arguments import Schema, normalized
+from agentraft_ray._values.content import fields_of
+from agentraft_ray.agents._arguments import Schema, normalized, with_declared_types
 from agentraft_ray.agents._hosted_tools import hosted_tool_problem
 from agentraft_ray.agents._locks import SubAgentLocks, ToolLock
 from agentraft_ray.agents.adapter import describe_rejection, running_step
@@ -64,6 +65,7 @@ __all__ = [
     "label",
     "other_tools",
     "unwrap_failure",
+    "validated_arguments",
 ]
 
 T = TypeVar("T")
@@ -438,9 +440,39 @@ def _action_of(
         again = by_name(received())
         unstable = [key for key, value in given.items() if not is_same(again.get(key), value)]
         defaults = {key: declared.defaults.get(key, value) for key, value in defaults.items()}
+    else:
+        given = with_declared_types(given, schema or {})
     named = {**defaults, **given}
     parameters = None if info.parameters is None else info.parameters.union(named)
     return GuardedAction(guard, name, named, parameters, declared, unstable)
+
+
+def validated_arguments(
+    arguments: Any,
+    schema: Schema | None,
+    received: Callable[[], Any] | None,
+    effect: EffectSpec | None,
+) -> dict[str, Any]:
+    """Return the arguments and defaults by which rules find a tool call.
+
+    Args:
+        arguments: The arguments as JSON-compatible data.
+        schema: The JSON Schema of the tool's parameters, or None.
+        received: Returns the arguments after the framework's validation, or None.
+        effect: The description of the call if it is an effect.
+    """
+    info = describe_schema("", schema or {})
+    if effect is not None and (action := effect.action) is not None:
+        named = {**(action.declared.defaults if action.declared else {}), **action.arguments}
+    else:
+        given = by_name(arguments if received is None else received())
+        named = {**info.defaults, **with_declared_types(given, schema or {})}
+    # A framework may present the fields of a tool's only parameter as its parameters.
+    for name in named.keys() - (info.parameters or named.keys()):
+        fields = fields_of(named[name]) or {}
+        if not isinstance(named[name], dict) or not named.keys() & fields.keys():
+            named.update(fields if frozenset(fields) == info.parameters else {})
+    return named
 
 
 class Turn:
@@ -635,6 +667,7 @@ class Turn:
                 arguments,
                 view,
                 is_effect=effect is not None,
+                received=lambda: validated_arguments(arguments, schema, received, effect),
             )
             spec = CallSpec(
                 name=name,

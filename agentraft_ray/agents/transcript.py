@@ -127,7 +127,12 @@ class ConversationRecorder:
 
 
 def tool_trace(
-    tool: str, arguments: Any, result: Callable[[Any], Any] | None, *, is_effect: bool
+    tool: str,
+    arguments: Any,
+    result: Callable[[Any], Any] | None,
+    *,
+    is_effect: bool,
+    received: Callable[[], Mapping[str, Any]] | None = None,
 ) -> TraceSpec:
     """Return the trace description of a tool call.
 
@@ -136,9 +141,10 @@ def tool_trace(
         arguments: The arguments as a mapping or as JSON text.
         result: Converts the recorded result to the value that the model sees, or None.
         is_effect: Whether the call is an effect.
+        received: Returns the validated arguments and defaults.
     """
     kind: TraceKind = "effect" if is_effect else "tool"
-    return TraceSpec(kind, tool, lambda: by_name(arguments), result)
+    return TraceSpec(kind, tool, lambda: by_name(arguments), result, received)
 
 
 def text_of(content: Any) -> str:

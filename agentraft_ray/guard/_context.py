@@ -5,14 +5,20 @@ from __future__ import annotations
 import asyncio
 import inspect
 import re
-from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple, ParamSpec, TypeVar, overload
 
 from agentraft_ray._util.blocking import user_threads
 from agentraft_ray._util.outages import outage_of
-from agentraft_ray.guard._calls import IndexedCalls
-from agentraft_ray.guard._tools import bind_arguments, function_of, name_of, traced_name
+from agentraft_ray.guard._calls import CallQuery, IndexedCalls
+from agentraft_ray.guard._tools import (
+    bind_arguments,
+    describe_tool,
+    function_of,
+    name_of,
+    traced_name,
+)
 from agentraft_ray.guard._user_text import human_texts, task_texts
 from agentraft_ray.pipeline import Task
 from agentraft_ray.trace import TracedCall
@@ -105,26 +111,26 @@ class _BaseTrace:
 
         Args:
             tool: The tool, or its name.
-            **arguments: Values that the arguments of the call must have.
+            **arguments: Values that the validated arguments or defaults of the call must have,
+                before redaction.
+
+        Raises:
+            ValueError: An argument cannot be compared, so an earlier call may or may not match.
         """
-        name = traced_name(tool)
-        calls = (
-            call
-            for call in self.calls
-            if call.name == name and call.status == "succeeded" and not call.is_repeat
-        )
-        return [
-            call.result
-            for call in calls
-            if all(call.arguments.get(key) == value for key, value in arguments.items())
-        ]
+        return [call.result for call in self._matching(tool, arguments)][::-1]
 
     def latest(self, tool: object, /, **arguments: object) -> Any:
         """Return the result of the most recent successful matching call of a tool, or None.
 
         This is the value that the agent saw. Use `read` for the current state.
         """
-        return next(reversed(self.results(tool, **arguments)), None)
+        return next((call.result for call in self._matching(tool, arguments)), None)
+
+    def _matching(self, tool: object, arguments: Mapping[str, Any]) -> Iterator[TracedCall]:
+        query = CallQuery(traced_name(tool), arguments, lambda: describe_tool(tool).defaults)
+        if isinstance(self.calls, IndexedCalls):
+            return self.calls.matching(query)
+        return query.among(reversed(self.calls))
 
 
 @dataclass(slots=True)

@@ -26,6 +26,7 @@ from agentraft_ray._runtime.journal.recording import (
 from agentraft_ray._runtime.journal.scopes import Scope, current_scope
 from agentraft_ray._runtime.outputs import AncestorOutputs, PastType
 from agentraft_ray._runtime.sanitize import described, plain_text, type_mismatch_verdict
+from agentraft_ray._util.identity import digest
 from agentraft_ray._util.outages import Outage
 from agentraft_ray._util.tracebacks import brief
 from agentraft_ray._values.codec import decode_output, encode_output
@@ -401,8 +402,20 @@ class StepCall:
         execution, trace = self.execution, self.spec.trace
         if trace is not None:
             arguments = execution.arguments.encode(trace.name, trace.arguments())
+            key = (
+                digest((self.ctx.keys_of or self.ctx.run_id).encode())[:8]
+                if trace.received
+                else b""
+            )
             self.details, self.scope.cost = (
-                CallDetails(trace.kind, trace.name, arguments, sample=execution.host.ctx.sample),
+                CallDetails(
+                    trace.kind,
+                    trace.name,
+                    arguments,
+                    sample=self.ctx.sample,
+                    digests=trace.digests(key),
+                    digest_key=key,
+                ),
                 FREE,
             )
             if trace.kind == "model":

@@ -378,7 +378,7 @@ class Execution:
             if not start:
                 self._trace = LiveTrace()
             self._trace.update(start, end, {at: self._traced[at] for at in reply.trace})
-            return TraceView(self._trace)
+            return TraceView(self._trace, self.arguments)
 
     def _warn_skipped(self, entry: ReplayEntry) -> None:
         if not self._has_warned:  # Warn only once, because later differences follow from the first.

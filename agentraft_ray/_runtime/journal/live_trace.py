@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import heapq
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -10,8 +11,11 @@ from typing import Any
 
 from agentraft_ray._protocol.journal import enclosing_paths
 from agentraft_ray._protocol.records import CallRecorded
+from agentraft_ray._protocol.trace import status_of
+from agentraft_ray._runtime.journal.recording import ArgumentEncoder
 from agentraft_ray._runtime.traces import calls_of, trace_order
-from agentraft_ray.guard._calls import IndexedCalls
+from agentraft_ray._values.comparison import UNKNOWN, comparison_digest
+from agentraft_ray.guard._calls import CallQuery, IndexedCalls
 from agentraft_ray.trace import TracedCall
 
 
@@ -48,6 +52,10 @@ class LiveTrace:
         self.spoken: list[_Entry] = []
         self.is_flat = True
         self._current: list[_Entry] = []
+        self._keys: frozenset[bytes] = frozenset()
+        # The successful calls by (name,), and by (name, parameter, digest). Calls that lack digests
+        # are under (name, None).
+        self._index: dict[tuple[object, ...], list[_Entry]] = {}
         self._effects: dict[bytes, _Entry] = {}
         self._paths: set[bytes] = set()
         self._enclosing: set[bytes] = set()
@@ -87,12 +95,35 @@ class LiveTrace:
         self.entries.append(entry)
         if details.arguments is not None and b"human" in (details.arguments.data or b""):
             self.spoken.append(entry)
+        terms: set[tuple[object, ...]] = set()
+        if details.digests is None:
+            names = [details.name] if size == 1 else [call.name for call in entry.calls()]
+            terms = {(name, None) for name in names}
+        elif status_of(record) == "succeeded" and not entry.is_repeat:
+            self._keys |= {details.digest_key}
+            terms = {(details.name,), *((details.name, *item) for item in details.digests.items())}
+        for term in terms:
+            self._index.setdefault(term, []).append(entry)
+
+    def candidates(self, query: CallQuery) -> Iterable[_Entry]:
+        """Return the entries that may match a query's most selective argument, latest first."""
+        index, name = self._index, query.name
+        choices = [[index.get((name,), [])]]
+        for parameter, value in query.arguments.items():
+            digests = {comparison_digest(key, value) for key in self._keys}
+            if value is not None and UNKNOWN not in digests:
+                choices.append(
+                    [index.get((name, parameter, item), []) for item in (*digests, UNKNOWN)]
+                )
+        lists = [*min(choices, key=lambda found: sum(map(len, found))), index.get((name, None), [])]
+        return heapq.merge(*(reversed(found) for found in lists), key=lambda entry: -entry.position)
 
 
 class TraceView(IndexedCalls):
     """One version of a `LiveTrace`, with its own copies of the values. Any thread may read it."""
 
-    def __init__(self, trace: LiveTrace) -> None:
+    def __init__(self, trace: LiveTrace, encoder: ArgumentEncoder) -> None:
+        self._encoder = encoder
         self._trace = trace
         self._version, self._size, self._is_flat = trace.version, trace.size, trace.is_flat
         self._decoded: dict[int, list[TracedCall]] = {}
@@ -120,6 +151,28 @@ class TraceView(IndexedCalls):
 
     def __reduce__(self) -> tuple[Any, ...]:
         return tuple, (tuple(self),)
+
+    def matching(self, query: CallQuery) -> Iterator[TracedCall]:
+        """Yield the calls that match a query, latest first."""
+        for entry in self._visible(self._trace.candidates(query)):
+            details = entry.record.details
+            assert details is not None
+            if details.digests is None:
+                for call in reversed(entry.calls()):
+                    if call.name == query.name:
+                        yield from query.among([call], self._hidden(query, call))
+            elif query.matches(details.digest_key, details.digests):
+                yield entry.calls()[0]
+
+    def _hidden(self, query: CallQuery, call: TracedCall) -> list[str]:
+        """Return the arguments of a query that would be masked or omitted in a recorded call."""
+        masked = self._encoder.masked(call.name, {**call.arguments, **query.arguments})
+        return [
+            name
+            for name, value in query.arguments.items()
+            if comparison_digest(b"", masked.get(name)) != comparison_digest(b"", value)
+            or (not call.arguments and name not in query.defaults())
+        ]
 
     def with_human_text(self) -> Iterable[TracedCall]:
         """Return the calls that may contain text with the origin "human", oldest first."""

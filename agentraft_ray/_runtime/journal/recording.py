@@ -16,6 +16,7 @@ from agentraft_ray._protocol.records import Payload
 from agentraft_ray._runtime.sanitize import plain_text
 from agentraft_ray._util.identity import digest
 from agentraft_ray._values.codec import decode_output, encode_output
+from agentraft_ray._values.comparison import comparison_digest
 from agentraft_ray.errors import OutputNotEncodable
 from agentraft_ray.trace import Action, BlockedAction, Redact, TracedCall, TraceKind
 
@@ -70,12 +71,24 @@ class TraceSpec:
             and not in a replay.
         result: Converts the function's return value to the result in the trace. By default they are
             the same. It returns an `ErrorResult` if that value reports a failure.
+        received: Returns the validated arguments and defaults, by which rules find the call.
     """
 
     kind: TraceKind
     name: str
     arguments: Callable[[], Mapping[str, Any]] = dict
     result: Callable[[Any], Any] | None = None
+    received: Callable[[], Mapping[str, Any]] | None = None
+
+    def digests(self, key: bytes) -> dict[str, bytes] | None:
+        """Return the digest of each argument in `received`, or None if they are not known."""
+        if self.received is not None:
+            with tolerating_errors(self.name):
+                return {
+                    plain_text(name): comparison_digest(key, value)
+                    for name, value in self.received().items()
+                }
+        return None
 
 
 @dataclass(frozen=True, slots=True)

@@ -73,6 +73,7 @@ from agentraft_ray.errors import (
     OutputNotEncodable,
 )
 from agentraft_ray.guard._rules import DeclaredEffect
+from agentraft_ray.guard._tools import bind_arguments
 from agentraft_ray.pipeline import CallOptions, Pipeline, StepContext, Task
 from agentraft_ray.pipeline._operations import ChildPipeline
 from agentraft_ray.trace import TraceKind
@@ -257,7 +258,7 @@ class StepJournal:
             fn=functools.partial(function, *args, **kwargs),
             arguments=key.arguments,
             output_type=_type_of(function),
-            trace=TraceSpec("effect", name, lambda: arguments),
+            trace=TraceSpec("effect", name, lambda: arguments, received=lambda: arguments),
         )
         action = GuardedAction(declared.guard, declared.name, arguments)
         effect = dataclasses.replace(self.identify(scope, key), action=action)
@@ -655,8 +656,9 @@ def _with_arguments(
     """
     assert spec.trace is not None
     arguments, action = {**spec.trace.arguments(), **changed.given}, effect.action
+    received = {**(spec.trace.received or dict)(), **changed.given, **changed.received}
     trace, identity = (
-        dataclasses.replace(spec.trace, arguments=lambda: arguments),
+        dataclasses.replace(spec.trace, arguments=lambda: arguments, received=lambda: received),
         digest_of_arguments(dict(changed.given), spec.name),
     )
     action = action and dataclasses.replace(
@@ -683,7 +685,9 @@ def _trace_of(
     args: tuple[Any, ...],
     kwargs: Mapping[str, Any],
 ) -> TraceSpec:
-    return TraceSpec(kind, plain_text(name), functools.partial(bound_arguments, fn, args, kwargs))
+    given = functools.partial(bound_arguments, fn, args, kwargs)
+    received = None if kind == "model" else functools.partial(bind_arguments, fn, args, kwargs)
+    return TraceSpec(kind, plain_text(name), given, received=received)
 
 
 def _no_function() -> None:

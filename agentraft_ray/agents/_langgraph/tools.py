@@ -31,7 +31,7 @@ from agentraft_ray.agents._langgraph.run import (
     setting,
 )
 from agentraft_ray.agents._langgraph.values import fingerprint, has_generated_id, stable_id
-from agentraft_ray.agents.agent_run import LOST_RESULT, label
+from agentraft_ray.agents.agent_run import LOST_RESULT, label, validated_arguments
 from agentraft_ray.agents.transcript import text_of, tool_trace
 from agentraft_ray.errors import ActionBlocked, OutputNotEncodable
 from agentraft_ray.guard._rules import DeclaredEffect
@@ -199,7 +199,11 @@ async def _journal(
         passthrough=(GraphBubbleUp,),
         state=agent.track_state(),
         trace=tool_trace(
-            label(declared.name if declared else tool.name), arguments, view, is_effect=is_effect
+            label(declared.name if declared else tool.name),
+            arguments,
+            view,
+            is_effect=is_effect,
+            received=lambda: validated_arguments(arguments, schema_of(tool), received, effect),
         ),
     )
     return await frame.run.call(scope, spec, effect)

@@ -32,6 +32,8 @@ async def test_work_per_call_does_not_grow() -> None:
 
     @guard.before(refund)
     async def is_allowed(trace: GuardTrace, order: int) -> bool:
+        assert trace.latest(look_up)
+        assert not trace.results(refund, order=order)
         return trace.calls[-1].arguments == {"order": order} and not trace.user_said("never")
 
     async def step(ctx: StepContext) -> str:
