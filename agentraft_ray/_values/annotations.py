@@ -27,6 +27,7 @@ __all__ = [
     "is_routine",
     "is_typed_dict",
     "namespace_of",
+    "own_annotations",
     "parts_of",
     "required_keys",
     "return_type",
@@ -59,7 +60,7 @@ def namespace_of(fn: Any) -> dict[str, Any]:
     return names
 
 
-def _own_annotations(owner: Any) -> dict[str, Any]:
+def own_annotations(owner: Any) -> dict[str, Any]:
     """Return the annotations of a function or class, without those of its base classes."""
     if sys.version_info >= (3, 14):
         # Annotations are evaluated on access. This format tolerates undefined names.
@@ -72,7 +73,7 @@ def return_type(fn: Any) -> tuple[Any, str]:
 
     The type is Any if the annotation is missing or cannot be resolved.
     """
-    raw = _own_annotations(fn).get("return", Any)
+    raw = own_annotations(fn).get("return", Any)
     found, flaw = _resolved(raw, namespace_of(fn), getattr(fn, "__module__", None))
     origin = typing.get_origin(found)
     # An awaitable result is awaited, so use the type that it produces.
@@ -91,7 +92,7 @@ def field_types(kind: Any, namespace: Mapping[str, Any]) -> tuple[dict[str, Any]
     family = family_of(kind)
     found: dict[str, tuple[Any, str]] = {}
     for base in reversed(kind.__mro__):
-        raw = _own_annotations(base)
+        raw = own_annotations(base)
         if raw:
             module = sys.modules.get(base.__module__)
             names = {
@@ -269,7 +270,7 @@ def with_types(owner: Any) -> dict[str, Any]:
     module = sys.modules.get(owner.__module__)
     names = {**(vars(module) if module is not None else {}), **namespace_of(owner)}
     found = {}
-    for name, raw in _own_annotations(owner).items():
+    for name, raw in own_annotations(owner).items():
         read, flaw = (
             _resolved(raw, names, owner.__module__)
             if isinstance(raw, (str, typing.ForwardRef))

@@ -233,6 +233,15 @@ class AgentRun:
             declared = self._declared[name] = _checked_effect(self._shared.guard, name, tool)
         except InvalidConfig as error:
             self.reject(str(error))
+        if (
+            declared
+            and declared.is_method
+            and sum(known is declared for known in self._declared.values()) > 1
+        ):
+            self.reject(
+                f"The method {declared.name!r} must be only one tool, because its instances cannot "
+                f"be told apart. Use guard.effect(instance.{declared.name}, name=...)."
+            )
         self._is_gated[name] = self._is_gated.get(name, True) and all(
             effect_of(function) is declared for function in functions_of(tool)
         )

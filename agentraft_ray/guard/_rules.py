@@ -506,6 +506,11 @@ class DeclaredEffect:
     defaults: Mapping[str, Any]
     is_repeatable: bool
 
+    @property
+    def is_method(self) -> bool:
+        """Whether the function takes an instance, which has no identity that can be recorded."""
+        return next(iter(inspect.signature(self.function).parameters), "") == "self"
+
     async def run_unrecorded(self, call: partial[Any], task: Task) -> Any:
         """Check and perform a call of the wrapper, for a step that a test calls directly.
 

@@ -11,10 +11,19 @@ from pydantic_ai import Agent, ModelRetry, RunContext, Tool
 from pydantic_ai.exceptions import ModelHTTPError
 from pydantic_ai.messages import ModelMessage
 
-from agentraft_ray import ErrorType, Limits, Pipeline, Step, StepContext, VerificationResult, wrap
+from agentraft_ray import (
+    ErrorType,
+    Guard,
+    Limits,
+    Pipeline,
+    Step,
+    StepContext,
+    VerificationResult,
+    wrap,
+)
 from agentraft_ray.agents import current_step, pydantic_ai
 from agentraft_ray.agents.adapter import describe_rejection
-from agentraft_ray.agents.agent_run import LOST_RESULT
+from agentraft_ray.agents.agent_run import LOST_RESULT, AgentRun
 from agentraft_ray.errors import EffectNotPerformed
 from agentraft_ray.pipeline import StepFunction
 from agentraft_ray.testing import check_replay, interrupt_at_call
@@ -415,3 +424,18 @@ async def test_oversized_result_fails_step_without_retry() -> None:
     result = await run_step(pydantic_ai(Agent(scripted([], [("download", {})]), tools=[download])))
     assert "the result of 'download' must be at most" in str(result.error)
     assert downloads == [1]
+
+
+async def test_declared_method_cannot_be_two_tools() -> None:
+    class Account:
+        @Guard().effect
+        def credit(self, amount: int) -> None: ...
+
+    async def step(ctx: StepContext) -> str:
+        run = AgentRun(ctx, "bank")
+        for name in ("credit_ann", "credit_bob"):
+            run.inspect_tool(name, Tool(Account().credit, name=name))
+        return "done"
+
+    result = await wrap(Pipeline([step]), store="memory").run(TASK)
+    assert "instance.credit" in str(result.error)

@@ -15,6 +15,7 @@ from tests.cli.conftest import CommandResult
 
 MODULE = """
 import asyncio
+import contextvars
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from agentraft_ray import Pipeline, Step, wrap
@@ -33,10 +34,11 @@ def reply(ctx):
     return text
 
 def in_thread(ctx):
-    with ThreadPoolExecutor() as pool:
-        return pool.submit(
-            lambda: asyncio.run(wrap(pipeline, store="memory").run_or_raise(ctx.task))
-        ).result()
+    def run():
+        return asyncio.run(wrap(pipeline, store="memory").run_or_raise(ctx.task))
+
+    with ThreadPoolExecutor() as pool:  # An empty context is that of a plain thread.
+        return pool.submit(contextvars.Context().run, run).result()
 
 pipeline = Pipeline([reply], name="evaluated")
 threaded = Pipeline([in_thread])

@@ -39,7 +39,6 @@ FIRST = Pipeline([Step("reply", first_reply, needs_approval=True)], "tickets")
 SECOND = Pipeline([Step("reply", second_reply, version="2")], "tickets")
 
 
-@pytest.mark.smoke
 def test_batch_is_approved_retried_and_exported(cluster: Cluster, tmp_path: Path) -> None:
     rows = [{"id": number, "folder": str(tmp_path)} for number in range(4)]
     coordinator = wrap("tests.ray.test_batch:FIRST", cluster=cluster)

@@ -7,6 +7,7 @@ import copy
 import dataclasses
 import datetime as dt
 import inspect
+import re
 from collections.abc import Callable, Mapping
 from decimal import Decimal
 from enum import Enum
@@ -16,6 +17,7 @@ from uuid import UUID
 import msgspec
 
 from agentraft_ray._runtime.journal.effects import GuardedAction
+from agentraft_ray._values.annotations import own_annotations
 from agentraft_ray.errors import NonRetryableError
 from agentraft_ray.guard._rules import DeclaredEffect
 from agentraft_ray.guard._tools import bind_arguments
@@ -31,6 +33,7 @@ _CONTEXTS = {
     "strands": ("Agent", "ToolContext"),
     "workflows": ("Context",),
 }
+_CONTAINERS = {"Dict", "List", "Mapping", "None", "Optional", "Sequence"}
 _MAX_EXACT_FLOAT = 2**53
 
 
@@ -62,28 +65,45 @@ def snapshot(
     return copies
 
 
-def identifying(arguments: Mapping[str, Any], defaults: Mapping[str, Any]) -> dict[str, Any]:
-    """Return arguments in the form that identifies a model's call: JSON, without defaults."""
+def identifying(
+    arguments: Mapping[str, Any], defaults: Mapping[str, Any], owner: Any
+) -> dict[str, Any]:
+    """Return arguments in the form that identifies a model's call: JSON, without defaults.
+
+    `owner` is their function or class. A record includes the name of its class, unless the owner's
+    annotation names only that class.
+    """
+    annotations = own_annotations(owner)
     return {
-        name: _as_json(value)
+        name: _as_json(value, str(annotations.get(name)))
         for name, value in arguments.items()
         if name not in defaults or not is_same(value, defaults[name])
     }
 
 
-def _as_json(value: Any) -> Any:
+def _record(
+    kind: type, fields: Mapping[str, Any], defaults: Mapping[str, Any], annotation: str
+) -> Any:
+    data = identifying(fields, defaults, kind)
+    names = set(re.findall(r"\b[A-Z]\w*\b(?!\.)", annotation)) - _CONTAINERS
+    return data if names == {kind.__name__} else {kind.__name__: data}
+
+
+def _as_json(value: Any, annotation: str) -> Any:
     if isinstance(value, Enum | UUID | Decimal | dt.date | dt.time):
         value = msgspec.to_builtins(value)
     elif dataclasses.is_dataclass(value):
         defaults = {field.name: field.default for field in dataclasses.fields(value)}
-        return identifying({name: getattr(value, name) for name in defaults}, defaults)
+        return _record(
+            type(value), {name: getattr(value, name) for name in defaults}, defaults, annotation
+        )
     elif hasattr(value, "model_fields_set"):
         defaults = {name: field.default for name, field in type(value).model_fields.items()}
-        return identifying(dict(value), defaults)
+        return _record(type(value), dict(value), defaults, annotation)
     if isinstance(value, dict):
-        return {key: _as_json(item) for key, item in value.items()}
+        return {key: _as_json(item, annotation) for key, item in value.items()}
     if isinstance(value, list | tuple):
-        return [_as_json(item) for item in value]
+        return [_as_json(item, annotation) for item in value]
     is_whole = type(value) is float and value.is_integer() and abs(value) <= _MAX_EXACT_FLOAT
     return int(value) if is_whole else value
 

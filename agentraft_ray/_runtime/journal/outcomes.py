@@ -35,5 +35,18 @@ def was_refused(error: BaseException, outage: Outage | None) -> bool:
         if (response := http_response_of(cause)) is not None:
             return is_refusal(response[0])
     if outage is not None:
-        return outage.is_harmless and outage.kind in _NOT_SENT
+        return outage.is_harmless and outage.kind in _NOT_SENT and not _is_from_handler(error)
     return declares_not_performed(error) or (isinstance(error, ToolReport) and error.text() is None)
+
+
+def _is_from_handler(error: BaseException) -> bool:
+    """Return True if an error reports no outage itself, but was raised while one was handled.
+
+    The handler may have acted by another route.
+    """
+    handled = {id(cause.__context__) for cause in explicit_causes(error) if cause.__cause__ is None}
+    wrapped = {id(getattr(cause, "reason", None)) for cause in explicit_causes(error)}
+    return (
+        unavailable_service(error, ignored=handled - wrapped) is None
+        and unavailable_service(error) is not None
+    )

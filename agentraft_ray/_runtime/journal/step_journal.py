@@ -275,13 +275,20 @@ class StepJournal:
     def _key_of(self, declared: DeclaredEffect, arguments: Mapping[str, Any]) -> EffectKey:
         """Return the key of a direct call, which equals the key of a model's call of the tool."""
         name, keys = declared.name, self._effect_keys
+        if declared.is_method:
+            raise NonRetryableError(
+                f"the effect {name!r} did not run, because equal calls on different instances "
+                f"cannot be told apart. Name the call with ctx.once(NAME, instance.{name}, ...), "
+                "or declare the bound method."
+            )
         try:
-            identity = digest_of_arguments(identifying(arguments, declared.defaults), name)
+            identity = digest_of_arguments(
+                identifying(arguments, declared.defaults, declared.function), name
+            )
         except OutputNotEncodable as error:
             raise NonRetryableError(
                 f"the effect {name!r} did not run, because its arguments must be values that can "
-                f"be stored ({error.field}). Keep clients and other resources in a closure or in "
-                "`self`."
+                f"be stored ({error.field}). Keep clients and other resources in a closure."
             ) from None
         key = EffectKey(name, identity, declared.is_repeatable)
         outer = next((scope for scope in self.scope.lineage() if scope in keys), None)

@@ -11,7 +11,7 @@ from agentraft_ray._util.locations import Location, open_location
 from agentraft_ray.errors import InvalidConfig
 
 
-@pytest.fixture(params=["directory", "s3"])
+@pytest.fixture(params=["directory", pytest.param("s3", marks=pytest.mark.slow)])
 def location(request: pytest.FixtureRequest, tmp_path: Path) -> Location:
     return open_location(
         request.getfixturevalue("s3") if request.param == "s3" else tmp_path / "new"

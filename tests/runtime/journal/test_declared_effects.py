@@ -8,6 +8,7 @@ import contextvars
 import functools
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
 from typing import Any
 
 import httpx
@@ -170,16 +171,16 @@ async def test_method_receives_its_instance_and_raises_its_own_error() -> None:
     class Account:
         calls = 0
 
-        @Guard().effect
         async def close(self, ctx: StepContext, reason: str) -> None:
             self.calls += 1
             raise KeyError(reason)
 
     account = Account()
+    close = Guard().effect(account.close)
 
     async def step(ctx: StepContext) -> str:
         with pytest.raises(KeyError):
-            await account.close(ctx, "fraud")
+            await close(ctx, "fraud")
         return "done"
 
     [effect] = (await run_with_answers(coordinator_for(step))).effects
@@ -287,3 +288,66 @@ async def test_parameter_named_cls_identifies_a_call_of_a_function() -> None:
         return [book("first"), book("economy")]
 
     assert (await run_with_answers(coordinator_for(step))).output == ["first", "economy"]
+
+
+async def test_calls_of_a_declared_method_need_names() -> None:
+    class Account:
+        balance = 0
+
+        @Guard().effect
+        async def credit(self, amount: int) -> None:
+            self.balance += amount
+
+    ann, bob = Account(), Account()
+
+    async def step(ctx: StepContext) -> str:
+        with pytest.raises(NonRetryableError, match="ctx.once"):
+            await ann.credit(5)
+        await ctx.once("ann", ann.credit, 5)
+        await ctx.once("bob", bob.credit, 5)
+        return "done"
+
+    assert (await run_with_answers(coordinator_for(step))).success
+    assert (ann.balance, bob.balance) == (5, 5)
+
+
+@dataclass
+class Credit:
+    amount: int
+
+
+@dataclass
+class Debit:
+    amount: int
+
+
+async def test_records_of_different_classes_are_different_arguments() -> None:
+    @Guard().effect
+    def book(entries: list[Credit | Debit]) -> str:
+        return type(entries[0]).__name__
+
+    def step(ctx: StepContext) -> list[str]:
+        return [book([Credit(5)]), book([Debit(5)])]
+
+    assert (await run_with_answers(coordinator_for(step))).output == ["Credit", "Debit"]
+
+
+async def test_error_of_a_fallback_is_not_a_refused_connection() -> None:
+    paid = []
+
+    @Guard().effect
+    def pay() -> None:
+        try:
+            raise ConnectionRefusedError
+        except OSError:
+            paid.append(5)
+            if len(paid) == 1:
+                raise RuntimeError("no receipt")  # noqa: B904
+
+    def step(ctx: StepContext) -> str:
+        with contextlib.suppress(RuntimeError):
+            pay()
+        return "done"
+
+    result = await run_with_answers(coordinator_for(step))
+    assert (paid, [effect.status for effect in result.effects]) == ([5], ["unknown"])
