@@ -438,6 +438,16 @@ def _undecided_reason(certificate: Certificate) -> str:
 def recheck(run: Run, attempt: Attempt) -> None:
     """Verify a blamed step's committed output again before anything is rolled back."""
     suspect, position = run.state.accusations[attempt.step]
+    # The verifier may have deferred the same request for another step that blames this output.
+    for other in run.attempts.values():
+        if (
+            other.phase in (Phase.FAULTED, Phase.BLOCKED)
+            and (other.due or 0.0) > run.now
+            and run.state.accusations.get(other.step) == (suspect, position)
+        ):
+            attempt.phase, attempt.due = other.phase, other.due
+            attempt.parked, attempt.waits_for = other.parked, other.waits_for
+            return
     timeout_s = run.policies.verifier_timeout_s
     attempt.phase, attempt.due = Phase.RECHECK, run.now + timeout_s
     number, trace = run.state.history(suspect).attempt, run.state.trace_of(suspect).positions
