@@ -352,7 +352,8 @@ class World:
             "arguments": json.dumps({"input": argument}),
         }
         call_id = f"call_{marker}_{index}"
-        if call.tool in ONCE_PER_ARGUMENT:
+        # `reserve` uses a `ctx.once` name, whose repeats receive the first result.
+        if call.tool in ONCE_PER_ARGUMENT and call.tool != "reserve":
             self._effect_calls[call_id] = (call.tool, argument)
         return {"id": call_id, "type": "function", "function": function}
 
