@@ -31,7 +31,7 @@ help: ## List the targets
 	@sed -nE 's/^([a-z-]+):.*## /\1|/p' Makefile | awk -F'|' '{printf "  make %-20s %s\n", $$1, $$2}'
 
 $(VENV)/.ready-to-run: PACKAGES := --editable '.[cluster,grounding,serve]'
-$(VENV)/.ready-for-core: PACKAGES := --editable '.[anthropic,cluster,grounding,openai]' --group core-test
+$(VENV)/.ready-for-core: PACKAGES := --editable '.[anthropic,cluster,grounding,openai,serve]' --group core-test
 $(VENV)/.ready-to-test: PACKAGES := --editable . --group test
 $(DEV): PACKAGES := --editable . --group dev
 $(DEV) $(VENV)/.ready-to-run $(VENV)/.ready-to-test $(VENV)/.ready-for-core: pyproject.toml constraints.txt
