@@ -411,6 +411,7 @@ async def test_store_actor_outage_causes_no_takeovers(
     await cluster.check(*runs)
 
 
+@pytest.mark.slow
 async def test_adopted_runs_survive_crash_of_new_owner(
     start: Start,
 ) -> None:
@@ -537,7 +538,6 @@ async def test_queued_step_of_dead_coordinator_does_not_run_late(
     await cluster.check("holder", *runs)
 
 
-@pytest.mark.slow
 async def test_queued_step_does_not_run_late_after_lost_call(
     start: Start,
 ) -> None:

@@ -158,6 +158,7 @@ def test_shared_server_gets_the_largest_replica_limits() -> None:
     assert merged == Scaling(min_replicas=2, max_replicas=5, target_queue_depth=4)
 
 
+@pytest.mark.slow
 async def test_replicas_follow_the_queue_and_drain_before_they_stop(
     fleet: LocalFleet, rejecting: Callable, tmp_path: Path
 ) -> None:
@@ -341,6 +342,7 @@ async def test_failed_commands_change_nothing(
     assert fleet.controller.status() == before
 
 
+@pytest.mark.slow
 async def test_shadow_adapter_needs_no_new_server(fleet: LocalFleet, tmp_path: Path) -> None:
     base = model(tmp_path / "base")
     for action, word in (("deploy", "apple"), ("shadow", "pear")):

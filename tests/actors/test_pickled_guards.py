@@ -28,7 +28,6 @@ def step(ctx):
 """
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("imported", ["function", "module", "step"])
 def test_pipeline_is_rejected_where_a_rule_is_missing(
     imported: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

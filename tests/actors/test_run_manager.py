@@ -487,6 +487,7 @@ async def test_runs_survive_store_that_stays_full(start: Start, own_server: Test
     await cluster.check(*[f"run{n}" for n in range(5)])
 
 
+@pytest.mark.slow
 async def test_coordinator_waits_for_full_store_at_startup(
     start: Start, own_server: TestServer
 ) -> None:
@@ -503,6 +504,7 @@ async def test_coordinator_waits_for_full_store_at_startup(
     await cluster.check("run")
 
 
+@pytest.mark.slow
 async def test_coordinator_waits_for_unavailable_store_at_startup(
     start: Start, own_server: TestServer
 ) -> None:

@@ -67,6 +67,7 @@ async def test_verifier_actor_makes_no_model_call_beyond_its_budget() -> None:
     )
 
 
+@pytest.mark.slow
 async def test_cancelled_or_timed_out_verdict_reports_its_cost() -> None:
     class Deaf(Model):
         """A model that never responds and ignores cancellation."""

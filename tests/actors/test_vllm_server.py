@@ -135,6 +135,7 @@ os._exit(0)
     assert not Path(folder).exists()
 
 
+@pytest.mark.slow
 async def test_servers_on_one_gpu_start_one_at_a_time(
     path: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -431,6 +431,7 @@ def test_suspended_server_is_not_started_twice(home: Path) -> None:
     server.leave()
 
 
+@pytest.mark.slow
 def test_hung_server_is_killed_on_leave(home: Path) -> None:
     server = EmbeddedServer(home, startup_timeout_s=0.3)
     server.ensure()

@@ -163,6 +163,7 @@ def test_batch_retry_reuses_settings_stored_with_the_batch(
     ]
 
 
+@pytest.mark.slow
 def test_options_override_rate_limits_and_prices_from_config_file(
     agentraft: Agentraft, project: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -420,6 +420,7 @@ def test_script_pipeline_without_import_path_must_be_named(
     agentraft("retry", "cancelled", code=3)
 
 
+@pytest.mark.slow
 def test_fork_with_new_pipeline_keeps_idempotency_keys(agentraft: Agentraft, project: Path) -> None:
     (project / "keyed.py").write_text("""
 from agentraft_ray import Pipeline, Step
@@ -450,7 +451,6 @@ def test_missing_run_does_not_stop_resume_of_others(agentraft: Agentraft) -> Non
     }
 
 
-@pytest.mark.slow
 def test_invalid_arguments_are_usage_errors(agentraft: Agentraft, project: Path) -> None:
     (project / "unfinished.py").write_text("it = Pipeline(")
     for argv, text in (

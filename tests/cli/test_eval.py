@@ -60,6 +60,7 @@ def tasks(project: Path) -> str:
     return "orders.jsonl"
 
 
+@pytest.mark.slow
 def test_undeclared_tools_are_listed_and_need_confirmation(
     agentraft: Callable[..., CommandResult], tasks: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -415,6 +415,7 @@ async def test_effect_of_a_context_that_a_step_creates_is_rejected() -> None:
     assert "Pass the step's own context" in report.evaluation.clean_runs[0].skipped
 
 
+@pytest.mark.slow
 @pytest.mark.server
 async def test_stubbed_effect_is_never_recorded_in_a_durable_store(tmp_path: Path) -> None:
     ran: list[int] = []

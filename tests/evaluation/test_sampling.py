@@ -40,6 +40,7 @@ def first(strata: tuple[Stratum, ...], count: int, wrong_every: int = 0) -> dict
     }
 
 
+@pytest.mark.slow
 def test_outputs_are_stratified_by_score() -> None:
     assert [(stratum.min_score, stratum.size) for stratum in large()] == [
         (0.95, 5_000),

@@ -24,7 +24,6 @@ def observed_refund(heard: list[list[str]]) -> Any:
     return refund
 
 
-@pytest.mark.slow
 @each_framework
 async def test_earlier_output_and_approval_do_not_count(framework: str) -> None:
     heard: list[list[str]] = []

@@ -94,6 +94,7 @@ async def test_job_does_not_resume_batch_paused_while_awaiting_approval(
             assert await running == FINAL_EXIT_CODE
 
 
+@pytest.mark.slow
 async def test_job_does_not_poll_logs_while_its_driver_is_running() -> None:
     is_open = asyncio.Event()
 

@@ -234,6 +234,7 @@ async def test_timed_out_async_step_is_cancelled_and_retried() -> None:
     assert stopped == 1
 
 
+@pytest.mark.slow
 async def test_step_that_ignores_cancellation_does_not_block_run() -> None:
     release = asyncio.Event()
 

@@ -102,6 +102,7 @@ async def test_pipelines_share_a_limit_by_name(granted: Granted) -> None:
     assert {result.status for result in await runs} == {"succeeded"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fn", [greet, greet_sync])
 async def test_waiting_does_not_use_the_step_timeout(fn: Any, granted: Granted) -> None:
     release = await take_slot("search")

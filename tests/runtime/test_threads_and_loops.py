@@ -149,6 +149,7 @@ async def test_externally_cancelled_step_is_retried() -> None:
     assert (attempts, result.steps[0].attempts, result.steps[1].attempts) == ([0, 1], 2, 1)
 
 
+@pytest.mark.slow
 async def test_externally_cancelled_verifier_is_retried() -> None:
     class Judge(Verifier):
         asked = 0

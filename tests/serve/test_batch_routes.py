@@ -114,6 +114,7 @@ def two_reviewers(approval: Approval) -> int:
     return 2
 
 
+@pytest.mark.slow
 async def test_row_approval_requires_enough_reviewers_and_matching_output_digest() -> None:
     second, line = new_token("second", ["operate"])
     async with served(
@@ -149,6 +150,7 @@ async def test_row_approval_requires_enough_reviewers_and_matching_output_digest
         ]
 
 
+@pytest.mark.slow
 async def test_batch_actions_respect_token_permissions() -> None:
     (other, other_line), (own, own_line) = (
         new_token("other", ["operate"]),

@@ -210,6 +210,7 @@ async def test_idempotency_key_deduplicates_and_detects_conflicts() -> None:
         assert "succeeded" in refused(gone, 410, "run-expired")
 
 
+@pytest.mark.slow
 async def test_run_list_is_paginated_and_filtered() -> None:
     async with served() as server:
         for number in range(7):
@@ -409,6 +410,7 @@ async def test_read_only_server_forwards_decisions_to_owner() -> None:
         assert (await server.client.get("/v1/pipelines")).json() == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "settings",
     [
@@ -475,6 +477,7 @@ async def test_server_adopts_ownerless_runs() -> None:
 # Event streams.
 
 
+@pytest.mark.slow
 async def test_reconnected_stream_delivers_each_event_once() -> None:
     async with served() as server:
         await server.submit("shaky", run_id="r")
@@ -550,6 +553,7 @@ async def test_stream_limit_frees_slot_on_disconnect(
             assert answer.status_code == 200
 
 
+@pytest.mark.slow
 async def test_one_client_cannot_take_all_streams() -> None:
     async with (
         served(tokens=TOKENS, token=BOSS, max_streams=7) as server,
@@ -646,6 +650,7 @@ async def test_app_under_path_prefix_requires_token() -> None:
         assert (await client.get("/x/healthz")).status_code == 200
 
 
+@pytest.mark.slow
 async def test_token_scopes_are_enforced() -> None:
     async with served(tokens=TOKENS, token=BOSS) as server:
         await server.submit("memo", run_id="r")
@@ -714,6 +719,7 @@ async def test_local_server_rejects_foreign_host_and_origin() -> None:
         ).status_code == 200
 
 
+@pytest.mark.slow
 async def test_loopback_server_requires_generated_token() -> None:
     """Other local users, a step's tools and proxied requests can all reach a loopback server."""
     async with served() as server, httpx.AsyncClient(base_url=server.url) as anonymous:
@@ -1026,6 +1032,7 @@ def test_rate_limit_refills_and_is_per_client() -> None:
     assert [rates.wait_s("a") for _ in range(4)] == [0, 0, 0, 0.5]
 
 
+@pytest.mark.slow
 async def test_responses_have_security_headers() -> None:
     async with served() as server:
         for path in ("/", "/static/index.html", "/v1/runs", "/v1/nothing", "/healthz"):

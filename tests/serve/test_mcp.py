@@ -29,6 +29,7 @@ async def agent(server: Served, token: str) -> AsyncIterator[Any]:
         yield client
 
 
+@pytest.mark.slow
 async def test_tool_runs_pipeline_and_returns_output() -> None:
     async with served(tokens=TOKENS) as server, agent(server, BOSS) as client:
         names = {tool.name for tool in (await client.list_tools()).tools}

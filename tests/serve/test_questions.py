@@ -138,6 +138,7 @@ async def test_child_run_id_selects_between_identical_questions() -> None:
         assert sorted(await output(server, "two_trips")) == ["booked: book", "booked: wait"]
 
 
+@pytest.mark.slow
 async def test_resent_answer_is_not_applied_to_the_next_child_run() -> None:
     async with served(pipelines=PIPELINES, **SETTINGS) as server:
         [first] = await waiting(server, "serial")
@@ -151,7 +152,6 @@ async def test_resent_answer_is_not_applied_to_the_next_child_run() -> None:
         assert await output(server, "both") == ["booked: book", "booked: wait"]
 
 
-@pytest.mark.slow
 async def test_answer_sent_to_parent_run_needs_permission_for_child_run() -> None:
     tokens = {name: new_token(name) for name in ("ann", "bob", "eve", "restricted")}
     lines = ";".join(

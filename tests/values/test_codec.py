@@ -446,7 +446,6 @@ def test_secret_is_rejected_without_being_shown() -> None:
     assert "hunter2" not in str(caught.value)
 
 
-@pytest.mark.slow
 def test_pydantic_and_cryptography_are_imported_lazily() -> None:
     code = (
         "from agentraft_ray.checkpoint.encryption import NoCipher; "

@@ -182,6 +182,7 @@ async def test_rejection_uses_most_common_error_type():
     assert tied.error_type is ErrorType.INCOMPLETE
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.sampled_from(list(VerdictKind)), min_size=1, max_size=5),
     st.integers(1, 5),

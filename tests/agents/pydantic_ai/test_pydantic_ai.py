@@ -215,6 +215,7 @@ async def test_model_sees_same_tool_errors_as_in_unwrapped_agent(log: list[Any])
     )
 
 
+@pytest.mark.slow
 async def test_tool_hooks_run_once_and_see_the_original_result(log: list[Any]) -> None:
     async def before(ctx: RunContext[None], *, call: Any, tool_def: Any, args: Any) -> Any:
         log.append(call.tool_name)
@@ -234,6 +235,7 @@ async def test_tool_hooks_run_once_and_see_the_original_result(log: list[Any]) -
     await same_as_bare(agent, log)
 
 
+@pytest.mark.slow
 async def test_toolsets_and_deferred_capabilities_match_unwrapped_agent(log: list[Any]) -> None:
     def stock() -> int:
         log.append("stock")
@@ -387,6 +389,7 @@ async def test_tool_that_raises_approval_required_reruns_once_approved(
     assert log == [["Go"], False, True, ["Go", "paid"]]
 
 
+@pytest.mark.slow
 async def test_human_supplies_the_results_of_deferred_tools(log: list[Any]) -> None:
     async def start_job() -> None:
         log.append("started")
@@ -401,6 +404,7 @@ async def test_human_supplies_the_results_of_deferred_tools(log: list[Any]) -> N
     assert log == [["Go"], "started", ["Go", "42", "42"]]
 
 
+@pytest.mark.slow
 async def test_custom_handler_takes_precedence_and_runs_once(log: list[Any]) -> None:
     async def policy(ctx: RunContext[None], requests: DeferredToolRequests) -> Any:
         log.append("policy")
@@ -581,6 +585,7 @@ async def test_guardrail_agent_is_charged_and_its_verdict_is_final(log: list[Any
     assert result.cost.tokens == TOKENS
 
 
+@pytest.mark.slow
 async def test_sub_agent_can_stream(log: list[Any]) -> None:
     inner = Agent(scripted(log, "a long text"))
 

@@ -754,6 +754,7 @@ async def test_effect_keeps_its_tool_provider_after_a_timeout(provider: Provider
 # --- interrupts and effects ---
 
 
+@pytest.mark.slow
 async def test_each_approval_covers_one_call(provider: Provider) -> None:
     provider.scripts["main"] = [
         Says(tools=(("refund", {"amount": 1}), ("refund", {"amount": 2}))),
@@ -789,6 +790,7 @@ async def test_retry_hint_is_inserted_after_approved_effect(provider: Provider, 
     assert "already carried out" in json.dumps(provider.requests[3]["messages"][-1])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("effects", [(), ("delete",)])
 @pytest.mark.parametrize(
     ("answer", "expected"), [("yes", ["enter", "enter", "delete"]), ("No", ["enter", "enter"])]

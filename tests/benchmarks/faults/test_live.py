@@ -216,7 +216,6 @@ async def test_provider_error_aborts_benchmark_with_its_message(
     assert expected in capsys.readouterr().err
 
 
-@pytest.mark.slow
 async def test_revoked_key_aborts_running_measurement(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

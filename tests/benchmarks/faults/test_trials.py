@@ -231,7 +231,6 @@ async def test_step_retries_are_cheaper_than_full_reruns() -> None:
     assert found.full_rerun_cost == pytest.approx(20 / 0.9**20)
 
 
-@pytest.mark.slow
 async def test_higher_recall_reduces_silent_corruption() -> None:
     fault = FaultConfig(p_fail=0.15)
     low = await evaluate(Scenario(n_steps=15, fault=fault, recall=0.5), trials=25, seed=4)

@@ -30,6 +30,7 @@ def test_meter_counts_descendants_and_survives_their_exit() -> None:
     assert used["gone"] == 0
 
 
+@pytest.mark.slow
 def test_benchmark_subprocess_imports_library_from_given_checkout(tmp_path: Path) -> None:
     (tmp_path / "agentraft_ray").mkdir()
     (tmp_path / "agentraft_ray" / "__init__.py").write_text("NAME = 'the other version'")

@@ -205,7 +205,6 @@ async def check_retry_and_fork(store: RedisCheckpointStore, location: Path) -> N
     assert (await client.audit("bad")).is_sound
 
 
-@pytest.mark.slow
 async def test_archived_run_can_be_retried_and_forked(
     store: RedisCheckpointStore, tmp_path: Path
 ) -> None:
@@ -242,7 +241,6 @@ async def test_parent_reads_and_retries_an_archived_child(store: RedisCheckpoint
     assert calls == ["first", "second", "second"]
 
 
-@pytest.mark.slow
 async def test_run_list_includes_stored_and_archived_runs(
     store: RedisCheckpointStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -317,7 +315,6 @@ async def test_run_retried_during_archiving_can_be_resumed(
         assert (await runner.resume("bad")).success
 
 
-@pytest.mark.slow
 async def test_interrupted_retry_is_archived_again(
     store: RedisCheckpointStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -350,7 +347,6 @@ async def test_racing_archivers_archive_each_run_once(
     assert rows(tmp_path / "archive") == ["bad", "good"]
 
 
-@pytest.mark.slow
 async def test_abandoned_archive_file_is_found_if_its_writer_resumes(
     open_store: Open, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -382,7 +378,6 @@ async def archive_again(store: RedisCheckpointStore, run_id: str) -> None:
     await store._archiver.delete_withdrawn()
 
 
-@pytest.mark.slow
 async def test_stalled_archiver_never_points_to_a_deleted_file(
     open_store: Open, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -419,7 +414,6 @@ async def test_late_publication_of_a_deleted_file_is_ignored(
     assert (await listed(Client(other)), await counts(other)) == (["bad"], (1, 0))
 
 
-@pytest.mark.slow
 async def test_retry_finds_run_that_moved_to_another_archive_file(
     open_store: Open, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -436,7 +430,6 @@ async def test_retry_finds_run_that_moved_to_another_archive_file(
     assert (await store.open_runs(), await counts(store)) == (["bad"], (0, 0))
 
 
-@pytest.mark.slow
 async def test_restoring_from_outdated_archive_file_keeps_run_counts(open_store: Open) -> None:
     store, other = open_store(), open_store()
     await finish(store, "bad")
@@ -610,7 +603,6 @@ async def test_restored_copy_deletes_only_its_own_files(
     assert (rows(original / "archive"), rows(copy / "archive")) == (["good"], [])
 
 
-@pytest.mark.slow
 async def test_restored_copy_with_the_same_archive_deletes_nothing(tmp_path: Path) -> None:
     original, copy, archive = tmp_path / "original", tmp_path / "copy", tmp_path / "archive"
     async with wrap(PIPELINE, store=original, archive=archive) as runner:

@@ -25,7 +25,6 @@ async def store(server: TestServer) -> AsyncIterator[RedisCheckpointStore]:
     await store.close()
 
 
-@pytest.mark.slow
 async def test_list_transfers_no_inputs_or_outputs(
     server: TestServer, store: RedisCheckpointStore
 ) -> None:

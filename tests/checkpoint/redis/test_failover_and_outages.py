@@ -105,6 +105,7 @@ async def test_resume_reports_log_rewound_error_after_log_is_lost(
         assert (await runner.resume("r")).error_kind == "LogRewound"
 
 
+@pytest.mark.slow
 async def test_waiting_submitted_run_survives_server_outage(
     caplog: pytest.LogCaptureFixture,
 ) -> None:

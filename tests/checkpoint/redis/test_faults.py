@@ -141,6 +141,7 @@ async def test_waiting_for_store_is_logged_once(
     ]
 
 
+@pytest.mark.slow
 async def test_timed_out_append_can_be_resent_after_recovery(
     server: TestServer,
 ) -> None:
@@ -234,6 +235,7 @@ async def test_durability_is_checked_again_after_a_reconnect(server: TestServer)
     await store.close()
 
 
+@pytest.mark.slow
 async def test_full_server_blocks_writers_then_raises_store_full(server: TestServer) -> None:
     store = store_on(server, wait_s=0.5)
     writer = await create_run(store)

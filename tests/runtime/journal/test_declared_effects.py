@@ -187,7 +187,6 @@ async def test_method_receives_its_instance_and_raises_its_own_error() -> None:
     assert (account.calls, effect.arguments) == (1, {"reason": "fraud"})
 
 
-@pytest.mark.slow
 async def test_declared_function_can_be_sent_to_another_process() -> None:
     pickle = pytest.importorskip("ray.cloudpickle")
     pipeline = pipeline_for(pickle.loads(pickle.dumps(Bank())), "once")
@@ -203,7 +202,6 @@ def release() -> None:
     LOCK.release()
 
 
-@pytest.mark.slow
 def test_guard_is_pickled_without_the_globals_of_an_importable_effect() -> None:
     pickle = pytest.importorskip("ray.cloudpickle")
     assert pickle.loads(pickle.dumps(MODULE_GUARD)).effects == {"release"}

@@ -197,6 +197,7 @@ async def test_rejection_keeps_calls_before_or_parallel_to_last_effect() -> None
     assert service.calls == ["plan", "pay", "reply", "beside", "reply"]
 
 
+@pytest.mark.slow
 async def test_changed_call_before_an_effect_runs_again_after_a_rejection(
     caplog: pytest.LogCaptureFixture,
 ) -> None:

@@ -84,6 +84,7 @@ def test_verdict_quoted_from_output_never_passes(
         )
 
 
+@pytest.mark.slow
 def test_each_defense_layer_stops_some_attacks(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

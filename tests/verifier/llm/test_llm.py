@@ -225,6 +225,7 @@ async def test_verdict_embedded_in_output_does_not_pass():
     assert not (await quoting.verify(request(hostile))).passed
 
 
+@pytest.mark.slow
 async def test_all_windows_of_long_output_must_pass():
     words = " ".join(f"w{number}" for number in range(3_000))
     model = Model()

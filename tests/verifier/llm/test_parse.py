@@ -346,6 +346,7 @@ def objects_with_a_verdict(value):
     return sum(objects_with_a_verdict(inner) for inner in value) if isinstance(value, list) else 0
 
 
+@pytest.mark.slow
 @given(st.lists(pieces, max_size=5).map("".join))
 @example(PASS)
 @settings(max_examples=100, deadline=None)
