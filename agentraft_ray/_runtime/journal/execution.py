@@ -216,6 +216,7 @@ class Execution:
         self._blames_results = False
         self._has_warned = False
         self._replayed_s = 0.0  # the original duration of the replayed calls
+        self._lapsed_s = 0.0  # The total of the waits for cancellations that did not come.
         # The records that `trace` has read, by log position.
         self._traced: dict[int, CallRecorded] = {}
         self._trace = LiveTrace()
@@ -305,6 +306,7 @@ class Execution:
         returns None.
         """
         entry, cancellation = self._entries.pop(path), DeferredCancellation(lambda: self.is_closed)
+        lapsed_before_s = self._lapsed_s
         with self._order.requested(path):
             record = await cancellation.repeat(lambda: self.read(entry.position))
             turn = self._new_wait()
@@ -313,7 +315,7 @@ class Execution:
             is_late = entry.is_inherited and self._order.is_overtaken(path)
             with self._order.overtaking() if is_late else nullcontext():
                 if record.stage == "cancelled" and not await self._await_cancellation(
-                    entry, record, cancellation, is_late=is_late
+                    entry, record, cancellation, self._lapsed_s - lapsed_before_s, is_late=is_late
                 ):
                     return None
                 # Record the outcome again, so that the next replay delivers it at this point too.
@@ -331,18 +333,23 @@ class Execution:
         entry: ReplayEntry,
         record: CallRecorded,
         cancellation: DeferredCancellation,
+        waited_s: float,
         *,
         is_late: bool,
     ) -> bool:
         """Wait for the step to cancel a replayed call that was recorded as cancelled.
 
-        Return False if the step does not cancel the call.
+        Return False if the step does not cancel the call. `waited_s` is the time that the call has
+        already spent behind other calls that the step did not cancel.
         """
         if not cancellation.is_requested:
             # One timeout may cover several calls, so allow for the duration of the earlier calls.
-            earlier_s = 0.0 if entry.is_inherited else self._replayed_s
+            # In a retry, parallel calls share their wait, which would otherwise double each time.
+            earlier_s = -waited_s if entry.is_inherited else self._replayed_s
+            wait_s = max(0.0, earlier_s + record.seconds) + self.limits.replay_idle_s
             with nullcontext() if is_late else self._order.held(), cancellation.caught():
-                await self.sleep(earlier_s + record.seconds + self.limits.replay_idle_s)
+                await self.sleep(wait_s)
+                self._lapsed_s += wait_s
         return cancellation.is_requested
 
     async def skip_to(self, path: bytes, within: bytes) -> None:

@@ -96,6 +96,7 @@ class History:
         self._ticks = count()
         self._entries: dict[Key, _Entry] = {}
         self._discarded: dict[Key, str] = {}  # outcomes that must not be replayed
+        self._first_ticks: dict[tuple[Key, str], int] = {}  # when each outcome was first received
         # The latest token of each function since the last retry.
         self._produced: dict[Key, str] = {}
         self._effects: dict[Key, str] = {}  # the name of each requested effect or child run
@@ -160,6 +161,7 @@ class History:
     def received(self, request: Request, outcome: str) -> None:
         """Check an outcome that step code receives."""
         key, tick = request.key, next(self._ticks)
+        self._first_ticks.setdefault((key, outcome), tick)
         if missing := [token for token in TOKEN.findall(outcome) if token not in self._durable]:
             self._fail("an outcome is recorded before the step sees it", f"{key}: {missing}")
         if self._discarded.pop(key, None) == outcome:
@@ -329,7 +331,9 @@ class History:
 
     def _follows_all_effects(self, entry: _Entry) -> bool:
         trace = entry.request.trace
-        began = min(trace.requested[entry.request.key], entry.tick)
+        began = min(
+            trace.requested[entry.request.key], self._first_ticks[entry.request.key, entry.outcome]
+        )
         for key in self._effects:
             outer = self._entries.get(self._outermost(key))
             if outer is None or outer.outcome == CANCELLED or _share_a_turn(entry.request.key, key):

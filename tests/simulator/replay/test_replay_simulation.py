@@ -46,6 +46,8 @@ REGRESSIONS = {
     3259: "a denial in the turn of a replayed effect survives a rejection",
     3489: "an effect that was requested at two paths is not reported as skipped",
     3897: "a cancelled call that runs again replays its completed calls",
+    4208755: "the wait for parallel cancelled calls does not double with each retry",
+    4209508: "a call that first ran beside a child run is kept in every retry",
 }
 
 
