@@ -433,7 +433,7 @@ class StepCall:
     async def _replayed(self) -> CallOutcome | None:
         execution = self.execution
         record = (
-            await self.bridge.on_host(execution.replay(self.scope.path))
+            await self.bridge.on_host(execution.replay(self.scope))
             if execution.is_recorded(self.scope.path)
             else None
         )

@@ -745,6 +745,7 @@ class EffectCall(_RunOnce):
                 return replace(reply, is_abandoned=True)
             execution.pin_open_calls(scope)
             self.history.started[self.effect.id] = scope
+            self.history.ids.take(self.effect.id, scope.path)
             details = self.details
             try:
                 outcome = await self.attempt(self.spec.fn)

@@ -294,8 +294,8 @@ class Execution:
         """
         return path in self._entries and not self._entries[path].is_cancelled
 
-    async def replay(self, path: bytes) -> CallRecorded | None:
-        """Return the record at `path` once all earlier outcomes have been delivered.
+    async def replay(self, scope: Scope) -> CallRecorded | None:
+        """Return the record of a call once all earlier outcomes have been delivered.
 
         This must run on the host's event loop.
 
@@ -305,6 +305,7 @@ class Execution:
         step to cancel the call again and then raises. If the step does not cancel the call, it
         returns None.
         """
+        path = scope.path
         entry, cancellation = self._entries.pop(path), DeferredCancellation(lambda: self.is_closed)
         lapsed_before_s = self._lapsed_s
         with self._order.requested(path):
@@ -320,7 +321,10 @@ class Execution:
                     return None
                 # Record the outcome again, so that the next replay delivers it at this point too.
                 if is_late:
-                    await self._deliver_despite(cancellation, _as_reused(record))
+                    is_pinned = record.is_pinned or self._shares_turn_with_effect(scope)
+                    await self._deliver_despite(
+                        cancellation, _as_reused(record, is_pinned=is_pinned)
+                    )
         self._replayed_s += record.seconds
         if record.stage == "cancelled":
             self._failures.append(_Failure(path, None))
@@ -347,7 +351,12 @@ class Execution:
             # In a retry, parallel calls share their wait, which would otherwise double each time.
             earlier_s = -waited_s if entry.is_inherited else self._replayed_s
             wait_s = max(0.0, earlier_s + record.seconds) + self.limits.replay_idle_s
-            with nullcontext() if is_late else self._order.held(), cancellation.caught():
+            # The recorded duration may include an outage, which did not count toward the timeout.
+            with (
+                nullcontext() if is_late else self._order.held(),
+                self._owner.clock_stopped(),
+                cancellation.caught(),
+            ):
                 await self.sleep(wait_s)
                 self._lapsed_s += wait_s
         return cancellation.is_requested
@@ -408,13 +417,14 @@ class Execution:
 
     def outcome(self, scope: Scope, event: InnerCall) -> InnerCall:
         """Return a copy of `event` that is marked as the outcome of the call `scope`."""
-        turns = (outer for outer in scope.lineage() if outer.is_turn)
-        is_pinned = scope.is_pinned or any(
-            turn.is_pinned or turn.path in self._around_effects for turn in turns
-        )
+        is_pinned = scope.is_pinned or self._shares_turn_with_effect(scope)
         return replace(
             event, path=scope.path, is_delivered=not scope.is_in_guard, is_pinned=is_pinned
         )
+
+    def _shares_turn_with_effect(self, scope: Scope) -> bool:
+        turns = (outer for outer in scope.lineage() if outer.is_turn)
+        return any(turn.is_pinned or turn.path in self._around_effects for turn in turns)
 
     async def write(self, event: InnerCall) -> CallAcknowledged | None:
         """Record an event and return the reply, or None if the attempt is over.
@@ -824,7 +834,7 @@ class Execution:
         self._owner.suspend()
 
 
-def _as_reused(record: CallRecorded) -> InnerCall:
+def _as_reused(record: CallRecorded, *, is_pinned: bool) -> InnerCall:
     """Return an event that records a call's outcome again, at the end of the journal."""
     is_effect = record.kind in ("effect", "run") and record.stage in ("ended", "reused")
     return InnerCall(
@@ -837,7 +847,8 @@ def _as_reused(record: CallRecorded) -> InnerCall:
         record.error,
         path=record.path,
         is_delivered=True,
-        is_pinned=record.is_pinned,
+        is_pinned=is_pinned,
+        seconds=record.seconds,
         state=record.state,
         details=record.details,
         is_generated=record.is_generated,

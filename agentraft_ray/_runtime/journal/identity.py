@@ -111,6 +111,10 @@ class EffectIds:
         """Assign an id to the call at `path`. Return False if another call holds it."""
         return self._holders.setdefault(effect_id, path) == path
 
+    def take(self, effect_id: bytes, path: bytes) -> None:
+        """Assign an id to the call that runs the effect, even if an equal call was made first."""
+        self._holders[effect_id] = path
+
     def release(self, path: bytes) -> None:
         """Release the ids of the call at `path` and of the calls inside it."""
         for effect_id, holder in list(self._holders.items()):

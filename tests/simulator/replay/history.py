@@ -15,6 +15,7 @@ from itertools import count
 from agentraft_ray._protocol.records import (
     AttemptFailed,
     AttemptRejected,
+    CallRecorded,
     Record,
     RolledBack,
     RunReopened,
@@ -101,6 +102,7 @@ class History:
         self._produced: dict[Key, str] = {}
         self._effects: dict[Key, str] = {}  # the name of each requested effect or child run
         self._performed: set[str] = set()
+        self._raised: set[str] = set()  # Effects that ended with an error are only listed.
         # Effects from before a rollback or fresh retry, until they are requested again.
         self._earlier_effects: set[str] = set()
         self._hint = ""
@@ -157,6 +159,7 @@ class History:
     def performed(self, name: str) -> None:
         """Record that an effect has happened."""
         self._performed.add(name)
+        self._raised.discard(name)
 
     def received(self, request: Request, outcome: str) -> None:
         """Check an outcome that step code receives."""
@@ -232,6 +235,12 @@ class History:
     def take(self, record: Record) -> None:
         """Apply the rule for the way in which an attempt has ended."""
         match record:
+            case CallRecorded(kind="effect", stage="ended") if record.error is not None:
+                self._raised.add(record.name.split()[0])
+            case CallRecorded(stage="waived"):
+                for key, name in self._effects.items():
+                    if name == record.name.split()[0]:
+                        self._entries.pop(key, None)
             case AttemptFailed(cause=FailureCause.TIMED_OUT.value):
                 self._last_error = None
                 if not self.trace.may_time_out:
@@ -366,7 +375,7 @@ class History:
         }
         skipped = [
             name
-            for name in sorted(self._performed - covered - self.trace.effects)
+            for name in sorted(self._performed - self._raised - covered - self.trace.effects)
             if name not in self.waived
         ]
         if skipped:

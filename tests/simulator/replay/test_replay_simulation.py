@@ -48,6 +48,12 @@ REGRESSIONS = {
     3897: "a cancelled call that runs again replays its completed calls",
     4208755: "the wait for parallel cancelled calls does not double with each retry",
     4209508: "a call that first ran beside a child run is kept in every retry",
+    5301015: "the wait for a recorded cancellation does not count toward the timeout",
+    5301353: "a call that is replayed after the effect of its turn is kept",
+    5302266: "of two equal calls, the call that runs the effect receives its result",
+    5305860: "a waived effect is no longer replayed",
+    5309752: "a cancellation that is recorded again keeps its duration",
+    5309836: "a step may return without an effect that raised an error",
 }
 
 
