@@ -117,7 +117,7 @@ def _earlier_export(folder: Location, name: str, batch: str) -> list[str]:
 
 
 def _is_export(folder: Location, name: str, batch: str) -> bool:
-    """Return True if a file has the columns of an export, and is no part of another batch."""
+    """Return True if a file has the columns of an export and, for a part, the uid `batch`."""
     try:
         if name.lower().endswith(".parquet"):
             from pyarrow import parquet  # noqa: PLC0415
