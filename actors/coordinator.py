@@ -15,8 +15,9 @@ from typing import Any
 
 import msgspec
 
-from agentraft_ray._protocol.messages import Announce, CallAcknowledged, StepCalled
+from agentraft_ray._protocol.messages import Announce, Call, CallAcknowledged, StepCalled
 from agentraft_ray._protocol.state import RunState
+from agentraft_ray._runtime.entities.messages import LeaseRequest
 from agentraft_ray._runtime.lease import Owner
 from agentraft_ray._runtime.lineage import view_ledger
 from agentraft_ray._runtime.managed_run import ManagedRun, RunReport, RunRequest
@@ -332,6 +333,12 @@ class CoordinatorActor(ControlledActor):
         await self._ready()
         live = self.scheduler.runs.get(run_id)
         return encode(None if live is None else await live.outputs.fetch_call(position))
+
+    async def lease(self, run_id: str, message: bytes) -> bytes:
+        """Perform a step's operation on entity leases, and return the encoded `LeaseReply`."""
+        await self._ready()
+        call, request = decode(message, tuple[Call, LeaseRequest])
+        return encode(await self.manager.leases.handle(run_id, call, request))
 
     async def ledger(self, run_id: str, reads_logs: bool) -> bytes:
         """Return a run's encoded `LedgerView`, or an encoded None if it is no longer active."""

@@ -29,6 +29,7 @@ from agentraft_ray._protocol.plan import BudgetSpec
 from agentraft_ray._protocol.records import CallRecorded, TaskRecord
 from agentraft_ray._runtime.child_runs import ChildDefinitions, ChildMode, ChildRuns
 from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline
+from agentraft_ray._runtime.entities.messages import LeaseReply, LeaseRequest
 from agentraft_ray._runtime.lending import lenders
 from agentraft_ray._runtime.sanitize import described, traceback_of
 from agentraft_ray._runtime.step_runner import RunningStep, StepRunner, TaskPool
@@ -160,6 +161,13 @@ class CoordinatorRecorder:
             await self._request("ledger", reads_logs), LedgerView | None
         )
         return view
+
+    async def lease(self, request: LeaseRequest) -> LeaseReply:
+        """Perform an operation on the entity leases of a call."""
+        reply: LeaseReply = decode(
+            await self._request("lease", encode((self._call, request))), LeaseReply
+        )
+        return reply
 
     async def child_result(self, pipeline: Pipeline, run_id: str) -> RunResult:
         """Return the result of an existing child run."""

@@ -78,7 +78,7 @@ class Shop:
 def guarded_refund(shop: Orders, guard: Guard) -> Callable[[str, int], str]:
     """Declare the shop's refund as an effect of a guard, and return the guarded function."""
 
-    @guard.effect
+    @guard.effect(entity="order_id")
     def refund(order_id: str, amount: int) -> str:
         """Refund an amount in EUR."""
         return shop.refund(order_id, amount)

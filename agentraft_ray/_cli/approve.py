@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from agentraft_ray.client import Client
     from agentraft_ray.cluster._settings import ClusterSettings
 
-__all__ = ["answer", "approve", "cancel", "deny", "fork"]
+__all__ = ["answer", "approve", "cancel", "deny", "fork", "release"]
 
 
 @click.command()
@@ -125,11 +125,41 @@ def answer(
             await client.answer(run_id, answer, question=question, by=by)
             return await _to_resume(client, run_id)
 
-    unattended = asyncio.run(decide())
+    _report(printer, run_id, "answered", {"answer": answer}, asyncio.run(decide()))
+
+
+@click.command()
+@click.argument("run_id")
+@by_option
+@json_option
+@store_options
+def release(run_id: str, by: str, printer: Printer, deployment: ClusterSettings) -> None:
+    """Release the entity that a run is waiting for because of another run's unknown effect.
+
+    First check that the outside service shows the effect's final state. All runs that wait for the
+    entity then check their rules and continue.
+
+    \b
+    Examples:
+      agentraft show ticket-2
+      agentraft release ticket-2
+    """  # noqa: D301
+
+    async def decide() -> str | None:
+        async with client_of(deployment) as client:
+            await client.release(run_id, by=by)
+            return await _to_resume(client, run_id)
+
+    _report(printer, run_id, "released", {"is_released": True}, asyncio.run(decide()))
+
+
+def _report(
+    printer: Printer, run_id: str, text: str, fields: dict[str, object], unattended: str | None
+) -> None:
     if printer.as_json:
-        printer.document({"run_id": run_id, "answer": answer})
+        printer.document({"run_id": run_id, **fields})
         return
-    printer.line(f"{run_id}: answered")
+    printer.line(f"{run_id}: {text}")
     if unattended is not None:
         printer.note(
             "If no server or cluster serves this pipeline, continue with: agentraft resume "

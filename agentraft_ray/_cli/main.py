@@ -55,6 +55,9 @@ _COMMANDS: dict[str, dict[str, _Command]] = {
         ),
         "deny": _Command("approve", "deny", "Deny an output or step that is waiting for review."),
         "answer": _Command("approve", "answer", "Answer a question from a run."),
+        "release": _Command(
+            "approve", "release", "Release an entity that an unknown effect holds."
+        ),
         "cancel": _Command("approve", "cancel", "Cancel a run."),
         "fork": _Command(
             "approve", "fork", "Create a copy of a run that restarts at a given step."

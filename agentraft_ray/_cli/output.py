@@ -72,7 +72,7 @@ def exit_of(result: RunResult) -> int:
     if result.status != "waiting":
         return STOPPED if result.error_kind in _STOPPED_BY else FAILED
     kinds = {wait.kind for wait in result.waits}
-    if kinds & {"approval", "answer"}:
+    if kinds & {"approval", "answer", "entity"}:
         return APPROVAL
     return STOPPED if "breaker" in kinds else SUSPENDED
 

@@ -497,6 +497,11 @@ def _print_result(printer: Printer, result: RunResult) -> None:
                 f"to resume: agentraft show {name} --outputs; agentraft approve {name}; agentraft "
                 f"resume {name}"
             )
+        elif kind == "entity":
+            printer.note(
+                "to resume: answer the other run's question, or check its effect and use agentraft "
+                f"release {name}; agentraft resume {name}"
+            )
         elif kind == "answer":
             printer.note(
                 f"to resume: agentraft show {name}; agentraft answer {name} ANSWER; agentraft "

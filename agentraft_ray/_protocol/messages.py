@@ -162,7 +162,7 @@ class StepAsked(_Event, frozen=True):
     """The event for a step that was suspended to wait for answers or child runs.
 
     Attributes:
-        children: The reasons why its child runs are waiting.
+        children: The waits of its child runs, and its own waits for the entities of other runs.
         children_due: The Unix time at which one of the child runs continues automatically.
     """
 

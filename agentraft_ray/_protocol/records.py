@@ -580,13 +580,21 @@ class CommandTaken(_Record, frozen=True, tag="command.1"):
 
 
 WaitKind = Literal[
-    "approval", "answer", "breaker", "outage", "verifier", "poisoned", "rewound", "drained"
+    "approval",
+    "answer",
+    "entity",
+    "breaker",
+    "outage",
+    "verifier",
+    "poisoned",
+    "rewound",
+    "drained",
 ]
 """The reason why a run is waiting.
 
-A run can wait for a human's approval or answer, an open breaker, an unavailable service or
-verifier, or a new owner ("drained"). It waits for an operator if it changed owners too often
-without progress ("poisoned") or its log has lost records ("rewound").
+A run can wait for a human's approval or answer, an entity that another run's effect holds, an open
+breaker, an unavailable service or verifier, or a new owner ("drained"). It waits for an operator if
+it changed owners too often without progress ("poisoned") or its log has lost records ("rewound").
 """
 
 
@@ -617,7 +625,7 @@ class Wait(msgspec.Struct, frozen=True, order=True, array_like=True, gc=False):
         # Keep only the step and the kind of fault, because the message can quote a model's reply.
         if self.kind == "verifier":
             return ": ".join(str(self).split(": ")[:2])
-        if self.kind not in ("approval", "answer", "outage"):
+        if self.kind not in ("approval", "answer", "entity", "outage"):
             return str(self)
         return f"{self.kind}:{self.detail.partition(': ')[0].partition(' (')[0]}"
 
@@ -660,8 +668,8 @@ def needs_operator(waits: Iterable[Wait]) -> bool:
 
 
 def waits_only_for_humans(waits: Iterable[Wait]) -> bool:
-    """Return True if the run is waiting only for approvals and answers."""
-    return all(wait.kind in ("approval", "answer") for wait in waits)
+    """Return True if the run is waiting only for approvals, answers and unknown effects."""
+    return all(wait.kind in ("approval", "answer", "entity") for wait in waits)
 
 
 def needs_human(waits: Iterable[Wait], resume_at: float | None) -> bool:

@@ -145,9 +145,10 @@ async def added_parents(logs: RunLogs, run_id: str) -> list[str]:
     )
 
 
-def wake_command() -> Command:
-    """Return a command that resumes the steps of a run that are waiting for its child runs."""
-    return Command(f"wake-{uuid.uuid4().hex}", msgspec.msgpack.encode(_Body("wake")))
+def wake_command(by: str = "") -> Command:
+    """Return a command that resumes the steps of a run that are waiting for other runs."""
+    body = _Body("wake", by=plain_text(by, _MAX_TEXT_CHARS))
+    return Command(f"wake-{uuid.uuid4().hex}", msgspec.msgpack.encode(body))
 
 
 def _blob_name(command: Command) -> bytes:

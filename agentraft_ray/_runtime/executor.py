@@ -28,6 +28,7 @@ from agentraft_ray._protocol.records import (
 )
 from agentraft_ray._runtime.child_runs import ChildMode, ChildRuns
 from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline, HostedPipeline
+from agentraft_ray._runtime.entities.messages import LeaseReply, LeaseRequest
 from agentraft_ray._runtime.journal.interception import current_interceptor
 from agentraft_ray._runtime.judging import RunningVerdict, judge
 from agentraft_ray._runtime.lineage import view_ledger
@@ -142,6 +143,10 @@ class LocalRecorder:
     async def ledger(self, *, reads_logs: bool) -> LedgerView | None:
         """Return the result of `view_ledger` for the run, or None if the attempt is over."""
         return await view_ledger(self._manager.logs, self._run.state, reads_logs=reads_logs)
+
+    async def lease(self, request: LeaseRequest) -> LeaseReply:
+        """Perform an operation on the entity leases of a call."""
+        return await self._manager.leases.handle(self._run.run_id, self._call, request)
 
     async def child_result(self, pipeline: Pipeline, run_id: str) -> RunResult:
         """Return the current result of an earlier child run."""

@@ -12,7 +12,6 @@ A run that was never forked has no table.
 
 from __future__ import annotations
 
-import uuid
 from collections.abc import Iterable
 from functools import partial
 from typing import NamedTuple
@@ -25,16 +24,13 @@ from agentraft_ray._protocol.plan import Plan
 from agentraft_ray._protocol.records import ORPHANED, CallRecorded, TaskRecord
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._runtime.run_log import RunLogs
+from agentraft_ray._runtime.stored_value import StoredValue, despite_outage
 from agentraft_ray._runtime.traces import CallReader
 from agentraft_ray._util.identity import digest
-from agentraft_ray._util.retries import retry
-from agentraft_ray.errors import RunExpired, RunNotFound, StoreError, StoreUnavailable
+from agentraft_ray.errors import RunExpired, RunNotFound, StoreError
 from agentraft_ray.taxonomy import FREE
 
-_FIELD = "lineage"
 _MAX_CONFLICTS = 100
-_RETRY_DELAYS_S = (0.1, 0.5, 2.0)
-_STORE_TIMEOUT_S = 60.0
 
 
 class _Lineage(msgspec.Struct):
@@ -60,33 +56,23 @@ class _Table:
 
     def __init__(self, logs: RunLogs, run_id: str, keys_of: str, admitted_at: float) -> None:
         self.root = keys_of or run_id
-        self._store, self._cipher = logs.store, logs.cipher
-        self._name = f"lineage-{digest(self.root.encode()).hex()}"
+        name = f"lineage-{digest(self.root.encode()).hex()}"
+        self._value = StoredValue(logs, name, "lineage", _Lineage)
         self._admitted_at = 0.0 if keys_of else admitted_at
-        self._version = b""
 
     @classmethod
     def of(cls, logs: RunLogs, state: RunState) -> _Table:
         return cls(logs, state.run_id, state.keys_of, state.admitted_at)
 
     async def read(self) -> _Lineage:
-        self._version, [data] = await self._store.read_table(self._name, [_FIELD])
-        if data is not None:
-            plain = self._cipher.decrypt_blob(self._name, _FIELD.encode(), data)
-            lineage = msgspec.msgpack.decode(plain, type=_Lineage)
-            if not self._admitted_at or lineage.admitted_at in (0.0, self._admitted_at):
-                return lineage
+        lineage = await self._value.read()
+        if lineage and (not self._admitted_at or lineage.admitted_at in (0.0, self._admitted_at)):
+            return lineage
         return _Lineage(self._admitted_at)
 
     async def write(self, lineage: _Lineage) -> bool:
         """Replace the content, or return False if it has changed in the meantime."""
-        expected, self._version = self._version, uuid.uuid4().bytes
-        values = {
-            _FIELD: self._cipher.encrypt_blob(
-                self._name, _FIELD.encode(), msgspec.msgpack.encode(lineage)
-            )
-        }
-        return await self._store.write_table(self._name, expected, self._version, values)
+        return await self._value.write(lineage)
 
     def contention(self) -> StoreError:
         return StoreError(f"run {self.root!r} is being forked by too many processes. Try again.")
@@ -114,13 +100,7 @@ async def add_fork(logs: RunLogs, origin: RunState, fork_id: str) -> None:
 
 async def view_ledger(logs: RunLogs, state: RunState, *, reads_logs: bool) -> LedgerView:
     """Return whether a run may start effects and, if `reads_logs` is set, the effects it lacks."""
-    view = partial(_view, logs, state, reads_logs=reads_logs)
-    try:
-        return await view()
-    except StoreUnavailable:
-        return await retry(
-            view, retry_on=StoreUnavailable, delays_s=_RETRY_DELAYS_S, timeout_s=_STORE_TIMEOUT_S
-        )
+    return await despite_outage(partial(_view, logs, state, reads_logs=reads_logs))
 
 
 async def _view(logs: RunLogs, state: RunState, *, reads_logs: bool) -> LedgerView:

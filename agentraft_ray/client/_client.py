@@ -32,6 +32,7 @@ from agentraft_ray._runtime.commands import (
     wake_parent,
 )
 from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline
+from agentraft_ray._runtime.entities.table import release_unknown
 from agentraft_ray._runtime.forking import fork
 from agentraft_ray._runtime.lease import Owner
 from agentraft_ray._runtime.log_watcher import LogWatcher
@@ -675,6 +676,22 @@ class Client:
         state = (await self._current(run_id)).state
         if not command_id or command_id not in state.commands:
             await push(self.logs, run_id, _with_id(command(state), command_id))
+
+    async def release(self, run_id: str, *, by: str = "") -> None:
+        """Release the entities that a run is waiting for. See `Coordinator.release`.
+
+        Args:
+            run_id: The id of the waiting run.
+            by: The name to record in the logs of the runs that continue.
+        """
+        await require_run(self.logs, check_run_id(run_id))
+        waits = (await self._current(run_id)).state.parked or ()
+        if not await release_unknown(self.logs, waits, by):
+            raise AgentRaftError(
+                f"run {run_id} is not waiting for the unknown effect of another run. Pass the id "
+                "of a run that waits for an entity.",
+                run_id=run_id,
+            )
 
     async def cancel(
         self,

@@ -456,6 +456,23 @@ class Coordinator:
         await self.connection.call(self.client.answer(run_id, answer, question=question, by=by))
         await self.connection.changed(run_id)
 
+    async def release(self, run_id: str, *, by: str = "") -> None:
+        """Release the entities that a run is waiting for because of another run's unknown effect.
+
+        Call this once the outside service shows the effect's final state. All runs that wait for
+        these entities then check their rules and continue. If the other run asks whether its
+        effect has happened, the answer releases the entities too.
+
+        Args:
+            run_id: The id of the waiting run.
+            by: The name to record in the logs of the runs that continue.
+
+        Raises:
+            AgentRaftError: The run is not waiting for an unknown effect.
+        """
+        await self.connection.call(self.client.release(run_id, by=by))
+        await self.connection.changed(run_id)
+
     async def cancel(self, run_id: str, *, by: str = "", by_parent: bool = False) -> None:
         """Cancel a run of any pipeline. A finished run is left unchanged.
 

@@ -12,12 +12,14 @@ from typing import Any, Literal, TypeVar, cast, overload
 
 from agentraft_ray._util.blocking import in_thread, is_async
 from agentraft_ray._util.declarations import checked_declaration, declaration_on, mark
+from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray._util.outages import Outage, outage_of
 from agentraft_ray._util.tracebacks import brief, without_secrets
 from agentraft_ray._values.annotations import is_routine
 from agentraft_ray.errors import ActionBlocked, InvalidConfig
 from agentraft_ray.guard._context import GuardTrace, ReadLog
 from agentraft_ray.guard._effects import gated
+from agentraft_ray.guard._entities import EntityNames, checked_entity, entity_keys
 from agentraft_ray.guard._tools import (
     ToolInfo,
     bind_arguments,
@@ -99,6 +101,7 @@ class _Precondition:
         self._is_async = is_async(function)
         self.takes_all = len(named) < len(parameters)
         self._trace_parameters = [tool.name for tool in named if tool.name in _TRACE_PARAMETERS]
+        self.takes_trace = bool(self._trace_parameters)
         self._hint = " ".join((function.__doc__ or "").split()) if is_routine(function) else ""
         self._passed = RuleVerdict(name, "pass")
 
@@ -231,6 +234,7 @@ class Guard:
     Args:
         effects: The names of the remote tools that change something, such as tools of an MCP
             server. Pass the guard to the agent's adapter as ``guard=`` to enforce their rules.
+        entities: The `entity` of remote tools, by tool name. See `effect`.
         unguarded: The tools that need no rules. This is required only while a name in `effects`
             matches none of an agent's tools, as with a dynamic toolset. That name could be
             misspelled, so a call of a tool in neither list fails the step.
@@ -255,6 +259,7 @@ class Guard:
         self,
         effects: Iterable[str] = (),
         *,
+        entities: Mapping[str, EntityNames] | None = None,
         unguarded: Iterable[object] = (),
         shadow: bool = False,
     ) -> None:
@@ -275,6 +280,14 @@ class Guard:
                 )
             self._tools[name] = describe_tool(name)
         self._listed = frozenset(self._tools)
+        self._entities: dict[str, tuple[str, ...]] = {}
+        for name, entity in (entities or {}).items():
+            if name not in self._listed:
+                raise InvalidConfig(
+                    f"entities must name tools in effects, got {name!r:.100}. For a Python "
+                    "function, use guard.effect(entity=...)."
+                )
+            self._entities[name] = checked_entity(entity, self._tools[name])
         self._preconditions: dict[str, list[_Precondition]] = {}
         self._verifiers: dict[str, list[_VerifierRule]] = {}
 
@@ -312,13 +325,27 @@ class Guard:
         )
 
     @overload
-    def effect(self, function: F, /, *, name: str | None = None, repeatable: bool = False) -> F: ...
+    def effect(
+        self,
+        function: F,
+        /,
+        *,
+        name: str | None = None,
+        entity: EntityNames = (),
+        repeatable: bool = False,
+    ) -> F: ...
     @overload
     def effect(
-        self, /, *, name: str | None = None, repeatable: bool = False
+        self, /, *, name: str | None = None, entity: EntityNames = (), repeatable: bool = False
     ) -> Callable[[F], F]: ...
     def effect(
-        self, function: Any = ..., /, *, name: str | None = None, repeatable: bool = False
+        self,
+        function: Any = ...,
+        /,
+        *,
+        name: str | None = None,
+        entity: EntityNames = (),
+        repeatable: bool = False,
     ) -> Any:
         """Declare a function as an effect. Without `function`, return a decorator.
 
@@ -331,6 +358,11 @@ class Guard:
             function: A sync or async function or method.
             name: The name that identifies the effect in logs and results. The default is the name
                 of the function.
+            entity: The parameters that identify the things that the function changes, such as
+                ``"order_id"``, ``["source", "target"]`` or ``"order.id"``. Effects with an equal
+                value run one at a time across all runs of the store, together with their rules.
+                An effect with an unknown outcome holds its entities until it is resolved. Without
+                `entity`, the effects whose rules take `trace` share one lease per guard.
             repeatable: Whether a further call with equal arguments is a further action. If not, it
                 raises `EffectRepeated`.
 
@@ -339,10 +371,10 @@ class Guard:
 
         Raises:
             InvalidConfig: `function` is not a plain function or method, or is already declared, or
-                another function of this guard has the same name.
+                another function of this guard has the same name, or `entity` names no parameter.
         """
         if function is ...:
-            return partial(self.effect, name=name, repeatable=repeatable)
+            return partial(self.effect, name=name, entity=entity, repeatable=repeatable)
         _check_declarable(function)
         info = describe_tool(function, name)
         earlier = self._tools.get(info.name, info).function or function
@@ -354,6 +386,8 @@ class Guard:
             )
         for rule in self._preconditions.get(info.name, ()):
             _check_parameters(rule, info)
+        if names := checked_entity(entity, info):
+            self._entities[info.name] = names
         declaration = DeclaredEffect(self, info.name, function, info.defaults, repeatable)
         wrapper = gated(function, declaration, info.name)
         mark(wrapper, function, declaration, info.name)
@@ -436,15 +470,33 @@ class Guard:
         defaults, rules = self._tools[name].defaults, self._preconditions.get(name, ())
         return {key: defaults[key] for rule in rules for key in rule.parameters if key in defaults}
 
+    def lease_keys(self, name: str, arguments: Mapping[str, Any]) -> tuple[tuple[bytes, ...], bool]:
+        """Return the keys of the leases that a call needs, and whether they are named entities.
+
+        Raises:
+            InvalidConfig: The effect's `entity` does not fit the arguments.
+        """
+        entity = self._entities.get(name, ())
+        if keys := entity_keys(name, entity, {**self._tools[name].defaults, **arguments}):
+            return tuple(sorted(keys)), True
+        if not entity and not any(rule.takes_trace for rule in self._preconditions.get(name, ())):
+            return (), False
+        # The first of its effects' names stands for the guard in every process. The effect's own
+        # name still matches after the guard was edited.
+        names = sorted({min(self._tools), name})
+        return tuple(digest_of_parts(b"guard", ascii(key).encode()) for key in names), False
+
     def check_parameters(self, tools: Mapping[str, Iterable[str] | None]) -> None:
-        """Raise InvalidConfig if a rule has a parameter that its tool lacks.
+        """Raise InvalidConfig if a rule or an `entity` names a parameter that its tool lacks.
 
         `tools` maps each tool's name to its parameter names, or to None if they are unknown.
         """
-        for name, rules in self._preconditions.items():
-            if (parameters := tools.get(name)) is not None:
-                for rule in rules:
-                    _check_parameters(rule, ToolInfo(name, frozenset(parameters)))
+        for name, parameters in tools.items():
+            if parameters is not None:
+                info = ToolInfo(name, frozenset(parameters))
+                checked_entity(self._entities.get(name, ()), info)
+                for rule in self._preconditions.get(name, ()):
+                    _check_parameters(rule, info)
 
     async def check(
         self,

@@ -10,13 +10,15 @@ import asyncio
 import concurrent.futures
 import inspect
 import time
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import partial
 from typing import Any, NamedTuple, Protocol, TypeVar
 
 from agentraft_ray._protocol.run import EFFECT_GRACE_S
 from agentraft_ray._runtime.journal.cancellation import DeferredCancellation
+from agentraft_ray._runtime.lending import lenders, waits_for_run
 from agentraft_ray._runtime.sanitize import described
 from agentraft_ray._util.blocking import is_async
 from agentraft_ray.pipeline import StepContext
@@ -37,6 +39,10 @@ class Threads(Protocol):
     """The thread pool that runs blocking functions. `StepThreads` implements it."""
 
     async def acquire_slot(self) -> None: ...
+
+    def release_slot(self) -> None: ...
+
+    def reclaim_slot(self) -> None: ...
 
     async def call(self, fn: Callable[[StepContext], Any], ctx: StepContext) -> Any: ...
 
@@ -106,6 +112,20 @@ class HostLoop:
         self._detached.add(task)
         task.add_done_callback(self._forget)
         return task
+
+    @contextmanager
+    def slots_lent(self) -> Iterator[None]:
+        """Free the caller's slots while it waits for another run, which may need them to finish."""
+        # On a worker, `waits_for_run` also frees the thread slot of a sync step.
+        has_slot = _slot_holder.get() is self or (self.has_thread and not lenders)
+        if has_slot:
+            self.threads.release_slot()
+        try:
+            with waits_for_run():
+                yield
+        finally:
+            if has_slot:
+                self.threads.reclaim_slot()
 
     def close(self, *, has_effects: bool) -> None:
         """Cancel all remaining work, after a grace period if effects are still running."""

@@ -34,6 +34,7 @@ from agentraft_ray._protocol.records import (
     abbreviated,
 )
 from agentraft_ray._runtime.child_runs import ChildMode
+from agentraft_ray._runtime.entities.messages import LeaseOperation
 from agentraft_ray._runtime.journal.call import CallOutcome, StepCall
 from agentraft_ray._runtime.journal.delivery import IDLE_TICK_S
 from agentraft_ray._runtime.journal.execution import Backoff, Execution, Pause
@@ -534,7 +535,7 @@ class _RunOnce(StepCall):
 
 
 class _TermEnded(Exception):
-    """Raised if the run was forked, or another run took over, while an effect was starting."""
+    """Raised if the run was forked, or lost its term or a lease, while an effect was starting."""
 
 
 class EffectCall(_RunOnce):
@@ -607,16 +608,19 @@ class EffectCall(_RunOnce):
             effect_id = await self.bridge.on_host(history.assign(scope, key))
             self.effect = dataclasses.replace(self.effect, id=effect_id)
             await self.check_divergence()
-            if not self.effect.is_idempotent:
-                await self.bridge.on_host(
-                    history.check_lost(scope, effect_id, self.spec.public_name)
-                )
+            await self._check_lost()
             outcome = await self.perform()
         finally:
             if outcome is None or outcome.error is not None:
                 self.bridge.soon(partial(history.ids.release, scope.path))
         history.ids.hold(effect_id, scope.path)
         return outcome
+
+    async def _check_lost(self) -> None:
+        if not self.effect.is_idempotent:
+            await self.bridge.on_host(
+                self.history.check_lost(self.scope, self.effect.id, self.spec.public_name)
+            )
 
     def _is_repeat(self, record: CallRecorded) -> bool:
         """Return True if another call of this execution has received the recorded result."""
@@ -701,12 +705,11 @@ class EffectCall(_RunOnce):
             ("yes", "no"),
         )
         question_id = digest_of_parts(effect.id, b"%d" % reply.position)[:16]
-        if (
-            await self.bridge.on_host(
-                request_answer(self.execution, self.scope, question_id, question)
-            )
-            == "no"
-        ):
+        answer = await self.bridge.on_host(
+            request_answer(self.execution, self.scope, question_id, question)
+        )
+        await self._end_lease("resolve")
+        if answer == "no":
             self._is_disproved = True
             return None
         self.bridge.soon(partial(self.history.note_end, self.event("ended")))
@@ -733,8 +736,9 @@ class EffectCall(_RunOnce):
             if reply.position >= 0 or reply.is_running:
                 return reply
             assert not reply.needs_verdicts
-            may_start = await bridge.on_host(self.history.fence.confirm(self._ledger))
+            may_start = await self._confirm_start()
             if self.is_cancelled or execution.is_closed or not may_start:
+                await self._end_lease("leave" if self._is_resumed else "withdraw")
                 await bridge.on_host(
                     execution.write(self.event("interrupted" if self._is_resumed else "void"))
                 )
@@ -753,6 +757,8 @@ class EffectCall(_RunOnce):
                 is_void = isinstance(error, self.spec.passthrough) and not self._may_have_written
                 stage: CallStage = "void" if is_void else "interrupted"
                 if not isinstance(error, GeneratorExit):
+                    if is_void:
+                        await self._end_lease("withdraw")
                     event = self.event(stage)
                     bridge.soon(lambda: execution.write_later(event))
                 raise
@@ -761,6 +767,13 @@ class EffectCall(_RunOnce):
                 self.details = self.details or details
             await self._record_end(stage, outcome)
             return outcome
+
+    async def _confirm_start(self) -> bool:
+        """Return True if the effect may still run, now that its start is recorded."""
+        return await self.bridge.on_host(self.history.fence.confirm(self._ledger))
+
+    async def _end_lease(self, operation: LeaseOperation) -> None:
+        """Release or keep the effect's entities. Only a guarded effect has any."""
 
     async def _run(self, fn: Callable[[], Any]) -> Any:
         self._writes = WriteRequests()

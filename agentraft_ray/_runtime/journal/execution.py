@@ -24,6 +24,7 @@ from agentraft_ray._protocol.messages import (
 from agentraft_ray._protocol.plan import BudgetSpec
 from agentraft_ray._protocol.records import EFFECT_END_STAGES, CallRecorded, Wait
 from agentraft_ray._runtime.child_runs import ChildMode
+from agentraft_ray._runtime.entities.messages import LeaseReply, LeaseRequest
 from agentraft_ray._runtime.journal.bridges import AttemptOver, Bridge, HostLoop
 from agentraft_ray._runtime.journal.cancellation import DeferredCancellation
 from agentraft_ray._runtime.journal.delivery import DeliveryOrder
@@ -69,6 +70,9 @@ class Recorder(Protocol):
     async def ledger(self, *, reads_logs: bool) -> LedgerView | None:
         """Return the result of `view_ledger` for the run, or None if the attempt is over."""
 
+    async def lease(self, request: LeaseRequest) -> LeaseReply:
+        """Perform an operation on the entity leases of a call; see `EntityLeases`."""
+
     async def run(
         self,
         pipeline: Pipeline,
@@ -99,8 +103,8 @@ class HostedAttempt(Protocol):
 class Pause(NamedTuple):
     """The reason why a step must be suspended.
 
-    The reason is either `error` or the waiting child runs in `children`. If neither is set, the
-    step is waiting for the answer to a question.
+    The reason is either `error` or the waits for child runs and entities in `children`. If
+    neither is set, the step is waiting for the answer to a question.
     """
 
     error: BaseException | None = None
@@ -185,6 +189,7 @@ class Execution:
         self.deliveries = 0
         self.pause: Pause | None = None
         self.is_interrupted = False
+        self.clock_stopped = owner.clock_stopped
         self._owner = owner
         self._entries = {entry.path: entry for entry in replay.entries}
         # The calls inside a cancelled call are requested only if that call runs again, so the

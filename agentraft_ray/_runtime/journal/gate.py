@@ -28,6 +28,7 @@ class Gate:
         refused: The ids of the questions with which a human has refused a call, in any attempt.
         started: The running effects whose declared function has not been called yet.
         actions: All effects that this execution has started.
+        lease_numbers: The source of `LeaseRequest.number`.
     """
 
     def __init__(self, execution: Execution, replay: Replay) -> None:
@@ -35,6 +36,7 @@ class Gate:
         self.refused = set(replay.blocks)
         self.started: dict[Scope, GuardedAction] = {}
         self.actions: dict[Scope, GuardedAction] = {}
+        self.lease_numbers = count()
         self._execution = execution
         self._blocks = count(len(replay.blocks) + 1)
         self._checks = count()

@@ -1,8 +1,9 @@
 """Effects that must pass the rules of a guard before they start.
 
 A guarded effect first asks the run's owner for permission to start. If the effect has already
-happened, no rule runs. Otherwise the rules run, and their verdicts are stored in the record of the
-effect's start. If the effect has to wait for a human or a service, this sequence starts over.
+happened, no rule runs. Otherwise its entities are leased, the rules run, and their verdicts are
+stored in the record of the effect's start. If the effect has to wait for a human or a service, it
+releases the entities, and this sequence starts over.
 """
 
 from __future__ import annotations
@@ -25,9 +26,16 @@ from agentraft_ray._protocol.records import (
     GuardCheck,
     GuardVerdict,
 )
+from agentraft_ray._runtime.entities.messages import LeaseOperation, LeaseRequest
 from agentraft_ray._runtime.journal.bridges import Bridge
 from agentraft_ray._runtime.journal.call import CallOutcome, history_of
-from agentraft_ray._runtime.journal.effects import EffectCall, GuardedAction, request_answer
+from agentraft_ray._runtime.journal.effects import (
+    EffectCall,
+    EffectResultLost,
+    GuardedAction,
+    request_answer,
+)
+from agentraft_ray._runtime.journal.entity_lease import EntityLease
 from agentraft_ray._runtime.journal.execution import Backoff
 from agentraft_ray._runtime.journal.failures import encode_failure, unavailable_service
 from agentraft_ray._runtime.journal.gate import Gate
@@ -75,6 +83,10 @@ class GuardedEffectCall(EffectCall):
         # The verdicts of an idempotent effect that has started but not ended.
         self._resumed_check: GuardCheck | None = None
         self._backoff = Backoff()
+        self._keys: tuple[bytes, ...] = ()
+        self._is_named = False
+        self._lease: EntityLease | None = None
+        self._is_starting = False
 
     def event(
         self, stage: CallStage, outcome: CallOutcome | None = None, **fields: Any
@@ -86,29 +98,66 @@ class GuardedEffectCall(EffectCall):
         check = {"began": self._check, "interrupted": replace(self._check, is_copy=True)}.get(stage)
         return super().event(stage, outcome, check=check, **fields)
 
+    async def produce(self) -> CallOutcome:
+        """Check the effect's declaration against its arguments, then perform the effect."""
+        action, execution = self._action, self.execution
+        try:
+            if not self._unchecked.is_shadow:
+                action.guard.check_parameters({action.tool: action.parameters})
+                # The effects of an evaluation are not real.
+                if execution.interceptor is None:
+                    self._keys, self._is_named = action.guard.lease_keys(
+                        action.tool, action.arguments
+                    )
+        except InvalidConfig as error:
+            await self.bridge.on_host(execution.abort_with(NonRetryableError(str(error))))
+        return await super().produce()
+
     async def perform(self) -> CallOutcome:
         """Wait for the step's earlier guarded effects to finish, then perform this effect."""
-        await self._check_parameters()
+        self._lease = self._new_lease() if self._keys else None
         self.bridge.soon(partial(self._gate.join, self.scope))
         try:
             await self.bridge.on_host(self._gate.wait(self.scope))
             return await super().perform()
         finally:
+            if not self._is_starting:  # Otherwise the effect continues without its caller.
+                self._abandon_lease()
             self.bridge.soon(partial(self._gate.leave, self.scope))
 
     async def start(self, restarts: int) -> CallOutcome | CallAcknowledged:
-        """Run the guard's rules if necessary, then start the effect unless they block it."""
-        self._check = (restarts >= 0 and self._resumed_check) or self._unchecked
+        """Lease the entities, run the rules, and start the effect unless they block it."""
+        resumed = self._resumed_check if restarts >= 0 else None
+        self._check = resumed or self._unchecked
+        if self._lease is not None and self._check.allows(self.spec.arguments):
+            reply = await self._look_up(restarts)
+            if reply.position >= 0:
+                return reply
+            # Earlier verdicts are outdated once another effect has changed the entity.
+            if not await self._acquire_lease(restarts):
+                self._check = self._unchecked
         while not self._check.allows(self.spec.arguments):
             reply = await self.bridge.on_host(
                 self.execution.request(self.event("began", restarts=restarts))
             )
             if not reply.needs_verdicts:
+                await self._end_lease("leave")
                 return reply
             self._check = replace(self._unchecked, verdicts=await self._verdicts(restarts))
             if self._check.is_blocked:
-                return await self._block(is_restart=restarts >= 0)
+                await self._end_lease("leave")
+                if resumed is None:
+                    return await self._block(is_restart=restarts >= 0)
+                # The rules may have seen this effect's own changes, so a human must decide.
+                self.effect = dataclasses.replace(self.effect, is_idempotent=False)
+                return await self._look_up(-1)
+        self._is_starting = True
         return await super().start(restarts)
+
+    async def _look_up(self, restarts: int) -> CallAcknowledged:
+        return await self.bridge.on_host(
+            self.execution.request(self.event("began", restarts=restarts, is_lookup=True))
+        )
 
     async def resolve(self, record: CallRecorded, reply: CallAcknowledged) -> CallOutcome | None:
         """Return the outcome of an effect that started earlier, or None if it may run again.
@@ -151,14 +200,68 @@ class GuardedEffectCall(EffectCall):
             and (record.arguments == key.arguments) != (self.spec.arguments == key.arguments)
         )
 
-    # --- verdicts ---
+    # --- entity leases ---
 
-    async def _check_parameters(self) -> None:
+    def _new_lease(self) -> EntityLease:
+        ctx = self.execution.host.ctx
+        request = LeaseRequest(
+            "acquire",
+            next(self._gate.lease_numbers),
+            self._keys,
+            self._is_named,
+            self.effect.id,
+            ctx.keys_of or ctx.run_id,
+            self.scope.path,
+            self._unchecked.tool,
+        )
+        return EntityLease(self.execution, self.scope, request)
+
+    async def _acquire_lease(self, restarts: int) -> bool:
+        """Wait for the entities. Return False if another effect has started on them last."""
+        if self._lease is None:
+            return True
+        is_retry = restarts >= 0 and self.effect.is_idempotent
+        return await self.bridge.on_host(self._lease.acquire(is_retry=is_retry))
+
+    async def _check_lost(self) -> None:
+        if not self._is_named:  # Otherwise the unknown effect still holds its entity.
+            await super()._check_lost()
+
+    async def _confirm_start(self) -> bool:
+        return await super()._confirm_start() and (
+            self._lease is None or await self.bridge.on_host(self._lease.start())
+        )
+
+    async def _begin_and_run(self, restarts: int) -> CallOutcome | CallAcknowledged:
+        result = None
         try:
-            if not self._unchecked.is_shadow:
-                self._action.guard.check_parameters({self._action.tool: self._action.parameters})
-        except InvalidConfig as error:
-            await self.bridge.on_host(self.execution.abort_with(NonRetryableError(str(error))))
+            result = await super()._begin_and_run(restarts)
+        finally:
+            self._is_starting = False
+            # An effect that is about to be retried with its idempotency key remains the holder.
+            if not (isinstance(result, CallOutcome) and result.outage) or self.is_cancelled:
+                self._abandon_lease()
+        return result
+
+    async def _record_end(self, stage: CallStage, outcome: CallOutcome) -> None:
+        # The release precedes the record, because a replay would not make up for a missed release.
+        if stage == "void":
+            await self._end_lease("withdraw")
+        elif outcome.outage is None:
+            has_failed = outcome.error or (self.details and self.details.error)
+            is_unknown = has_failed and not isinstance(outcome.cause, EffectResultLost)
+            await self._end_lease("leave" if is_unknown else "resolve")
+        await super()._record_end(stage, outcome)
+
+    async def _end_lease(self, operation: LeaseOperation) -> None:
+        if self._lease is not None:
+            await self.bridge.on_host(self._lease.end(operation))
+
+    def _abandon_lease(self) -> None:
+        if self._lease is not None:
+            self.bridge.soon(partial(self._lease.end_soon, "leave"))
+
+    # --- verdicts ---
 
     async def _verdicts(self, restarts: int) -> tuple[GuardVerdict, ...]:
         """Run the guard's rules and return their verdicts.
@@ -183,6 +286,7 @@ class GuardedEffectCall(EffectCall):
         approved = {
             rule: question for rule, question in questions.items() if question in gate.asked
         }
+        await self._acquire_lease(restarts)
         run_rules, interceptor = (
             partial(self.bridge.call, self._run_rules, None),
             self.execution.interceptor,
@@ -196,6 +300,7 @@ class GuardedEffectCall(EffectCall):
             if unavailable := next(
                 (verdict for verdict in verdicts if verdict.outcome == "unavailable"), None
             ):
+                await self._end_lease("leave")
                 await self._wait_for_service(unavailable)
                 return ()
             if undecided := next(
@@ -206,6 +311,7 @@ class GuardedEffectCall(EffectCall):
                 ),
                 None,
             ):
+                await self._end_lease("leave")
                 await self._ask(questions[undecided.rule], undecided.rule, undecided.hint)
                 return ()
         return tuple(self._recorded(verdict, approved.get(verdict.rule)) for verdict in verdicts)

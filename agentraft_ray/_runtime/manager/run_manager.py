@@ -12,6 +12,7 @@ from typing import Generic
 from agentraft_ray._protocol.messages import Announce
 from agentraft_ray._runtime.append_queue import AppendQueue
 from agentraft_ray._runtime.command_queue import QueueReader
+from agentraft_ray._runtime.entities.leases import EntityLeases
 from agentraft_ray._runtime.lease import Owner
 from agentraft_ray._runtime.log_watcher import LogWatcher
 from agentraft_ray._runtime.managed_run import ManagedRun, P, PipelineFinder
@@ -98,6 +99,9 @@ class RunManager(Generic[P]):
             self._clock, logs.cipher, make_executor(self), self, drain_s
         )
         self.runs = self.scheduler.runs
+        self.leases = EntityLeases(
+            logs, lambda run_id: run.machine if (run := self.runs.get(run_id)) else None
+        )
         self.appends = AppendQueue(
             self.scheduler,
             logs,

@@ -1,0 +1,58 @@
+"""A small value in the store that several processes change by compare-and-swap."""
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import Awaitable, Callable
+from typing import Generic, TypeVar
+
+import msgspec
+
+from agentraft_ray._runtime.run_log import RunLogs
+from agentraft_ray._util.retries import retry
+from agentraft_ray.errors import StoreUnavailable
+
+T = TypeVar("T")
+
+_RETRY_DELAYS_S = (0.1, 0.5, 2.0)
+_STORE_TIMEOUT_S = 60.0
+
+
+class StoredValue(Generic[T]):
+    """One field of a table, encrypted like the logs."""
+
+    def __init__(self, logs: RunLogs, table: str, field: str, kind: type[T]) -> None:
+        self._store, self._cipher = logs.store, logs.cipher
+        self._table, self._field, self._kind = table, field, kind
+        self._version = b""
+
+    async def read(self) -> T | None:
+        """Return the value, or None if there is none."""
+        self._version, [data] = await self._store.read_table(self._table, [self._field])
+        if data is None:
+            return None
+        plain = self._cipher.decrypt_blob(self._table, self._field.encode(), data)
+        return msgspec.msgpack.decode(plain, type=self._kind)
+
+    async def write(self, value: T, ttl_s: int = 0) -> bool:
+        """Replace the value, or return False if it has changed since the last read or write."""
+        expected, self._version = self._version, uuid.uuid4().bytes
+        data = self._cipher.encrypt_blob(
+            self._table, self._field.encode(), msgspec.msgpack.encode(value)
+        )
+        return await self._store.write_table(
+            self._table, expected, self._version, {self._field: data}, ttl_s
+        )
+
+
+async def despite_outage(operation: Callable[[], Awaitable[T]]) -> T:
+    """Run an idempotent operation, and retry it for a minute while the store is unavailable."""
+    try:
+        return await operation()
+    except StoreUnavailable:
+        return await retry(
+            operation,
+            retry_on=StoreUnavailable,
+            delays_s=_RETRY_DELAYS_S,
+            timeout_s=_STORE_TIMEOUT_S,
+        )
