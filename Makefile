@@ -121,8 +121,8 @@ conformance-newest: ## Test the adapters on the newest framework releases, beyon
 chaos: $(DEV) ## Kill, stop and stall a live cluster (1 hour; 3 minutes with ARGS=--quick)
 	@$(RUN) benchmarks chaos $(ARGS)
 
-chaos-quick: $(DEV) ## Run both chaos plans briefly
-	@$(RUN) benchmarks chaos --quick && $(RUN) benchmarks chaos --quick --plan cascade
+chaos-quick: $(DEV) ## Run the chaos plans for clusters briefly
+	@for plan in cluster cascade refunds; do $(RUN) benchmarks chaos --quick --plan $$plan || exit; done
 
 failovers: $(DEV) ## Run 20 planned Sentinel failovers under load (10 minutes)
 	@$(RUN) tests.checkpoint.redis.failovers $(ARGS)

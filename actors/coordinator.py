@@ -334,11 +334,11 @@ class CoordinatorActor(ControlledActor):
         live = self.scheduler.runs.get(run_id)
         return encode(None if live is None else await live.outputs.fetch_call(position))
 
-    async def lease(self, run_id: str, message: bytes) -> bytes:
+    async def lease_entities(self, run_id: str, message: bytes) -> bytes:
         """Perform a step's operation on entity leases, and return the encoded `LeaseReply`."""
         await self._ready()
-        call, request = decode(message, tuple[Call, LeaseRequest])
-        return encode(await self.manager.leases.handle(run_id, call, request))
+        request: tuple[Call, LeaseRequest] = decode(message, tuple[Call, LeaseRequest])
+        return encode(await self.manager.leases.handle(run_id, *request))
 
     async def ledger(self, run_id: str, reads_logs: bool) -> bytes:
         """Return a run's encoded `LedgerView`, or an encoded None if it is no longer active."""

@@ -165,7 +165,7 @@ class CoordinatorRecorder:
     async def lease(self, request: LeaseRequest) -> LeaseReply:
         """Perform an operation on the entity leases of a call."""
         reply: LeaseReply = decode(
-            await self._request("lease", encode((self._call, request))), LeaseReply
+            await self._request("lease_entities", encode((self._call, request))), LeaseReply
         )
         return reply
 

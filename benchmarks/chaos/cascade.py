@@ -329,7 +329,8 @@ def _late(played: CascadeResult) -> list[Execution]:
     ]
 
 
-def _peak_concurrency(found: Sequence[Execution]) -> int:
+def peak_concurrency(found: Sequence[Execution]) -> int:
+    """Return the largest number of executions that overlap."""
     edges = sorted([(began, 1) for began, _, _ in found] + [(ended, -1) for _, ended, _ in found])
     count = most = 0
     for _, change in edges:
@@ -368,8 +369,8 @@ def shortfalls(played: CascadeResult) -> list[str]:
             f"{len(again)} runs executed the middle step more or less often than logged, for "
             f"instance {again[0]}"
         )
-    if _peak_concurrency(probes) > 1:
-        found.append(f"{_peak_concurrency(probes)} probes ran concurrently")
+    if peak_concurrency(probes) > 1:
+        found.append(f"{peak_concurrency(probes)} probes ran concurrently")
     if len(probes) > _max_probes(played):
         found.append(f"{len(probes)} probes ran, above the limit of {_max_probes(played)}")
     if any(attempts != 1 or not is_right for _, _, attempts, is_right in played.steady):
@@ -401,7 +402,7 @@ def lines(played: CascadeResult) -> Iterator[str]:
         ),
         ("open for, s", played.healed_at - played.opened_at),
         (f"probes (limit {_max_probes(played)})", len(probes)),
-        ("peak concurrent probes", _peak_concurrency(probes)),
+        ("peak concurrent probes", peak_concurrency(probes)),
         (
             "restart time of the killed breaker actor, s",
             played.back_at - played.killed_at,

@@ -8,18 +8,21 @@ from pathlib import Path
 import click
 import msgspec
 
-from benchmarks.chaos import campaign, cascade, kill9
+from benchmarks.chaos import campaign, cascade, kill9, refunds
 from benchmarks.harness import options
 from benchmarks.harness.benchmark import benchmark, is_quick
 from benchmarks.harness.results import Results, keep_data_on_failure
 
 _FAULTS, _RUNS, _KILLS, _CASCADE_RUNS = 1_000, 2_000, 100, 1_000
 _QUICK_FAULTS, _QUICK_RUNS, _QUICK_KILLS, _QUICK_CASCADE_RUNS = 30, 150, 9, 100
+_REFUNDS, _QUICK_REFUNDS = (500, 6), (75, 2)  # Tickets and killed workers.
 _BROKEN_S, _QUICK_BROKEN_S = 12.0, 5.0
 
 
 @benchmark(quick={})
-@click.option("--plan", type=click.Choice(["cluster", "kill9", "cascade"]), default="cluster")
+@click.option(
+    "--plan", type=click.Choice(["cluster", "kill9", "cascade", "refunds"]), default="cluster"
+)
 @click.option(
     "--faults",
     type=options.COUNT,
@@ -48,12 +51,18 @@ def main(
     The plan cluster kills every kind of process, wakes a coordinator after it was replaced, stalls
     the store, and has steps that die, hang, return 10 MB or raise unpicklable errors. The plan
     kill9 kills one process and its embedded server. The plan cascade breaks one step in many runs.
+    The plan refunds kills workers 6 times while 500 tickets refund 20 orders.
 
     A quick run takes 3 minutes for cluster, and 30 seconds for the other plans.
     """
     quick, log = is_quick(), click.echo
 
     def run(data: Path) -> Results:
+        if plan == "refunds":
+            tickets, deaths = _QUICK_REFUNDS if quick else _REFUNDS
+            return refunds.play(
+                data, runs=runs or tickets, kills=faults or deaths, seed=seed, log=log
+            )
         if plan == "cascade":
             played = cascade.play(
                 data,
