@@ -297,6 +297,7 @@ def _record(run: Run, step: int, lineage: int, number: int, inner: InnerCall, co
             inner.is_repeat,
             inner.former_step,
             inner.outer,
+            elapsed_s=inner.elapsed_s,
         )
     )
 

@@ -144,10 +144,13 @@ class Journal:
         """Return True if a call that encloses `path` has a recorded outcome.
 
         A replay returns the outer outcome and never makes the inner call. The exception is a
-        cancelled outer call, which may run again and then needs its completed inner calls.
+        cancelled outer call, which may run again and then needs its completed inner calls. If it
+        has run again in the current retry, it also needs the cancellations from that retry.
         """
-        outcomes = self.outcomes
+        inner = self.outcomes[path]
+        outers = (self.outcomes[outer] for outer in enclosing_paths(path) if outer in self.outcomes)
         return any(
-            outer in outcomes and (outcomes[path].is_cancelled or not outcomes[outer].is_cancelled)
-            for outer in enclosing_paths(path)
+            not outer.is_cancelled
+            or (inner.is_cancelled and not outer.position < self.retried_at <= inner.position)
+            for outer in outers
         )

@@ -141,6 +141,7 @@ class InnerCall(msgspec.Struct, frozen=True, array_like=True, gc=False):
     inherited: tuple[CallRecorded, ...] | None = None
     is_lookup: bool = False
     trace_since: int | None = None
+    elapsed_s: float | None = None
 
 
 class StepCalled(_Event, frozen=True):

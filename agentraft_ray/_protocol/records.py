@@ -460,6 +460,7 @@ class CallRecorded(_Record, frozen=True, tag="called.2"):
         former_step: The name of the removed step that first requested the effect, or "".
         outer: The id of the effect whose function requested this effect, or b"".
         is_inherited: Whether a running step has copied this record from another run of the lineage.
+        elapsed_s: For a cancellation, how long this execution of the step had been running.
     """
 
     step: int
@@ -490,6 +491,7 @@ class CallRecorded(_Record, frozen=True, tag="called.2"):
     former_step: str = ""
     outer: bytes = b""
     is_inherited: bool = False
+    elapsed_s: float | None = None
 
     @property
     def is_performed(self) -> bool:

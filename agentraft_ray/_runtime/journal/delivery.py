@@ -72,6 +72,11 @@ class DeliveryOrder:
             self._pending.pop(path, None)
             self._advance()
 
+    @property
+    def is_replaying(self) -> bool:
+        """Whether the step has requested a recorded outcome that it has not received yet."""
+        return bool(self._requested)
+
     @contextmanager
     def held(self) -> Iterator[None]:
         """Pause the delivery of other outcomes while the context is active."""

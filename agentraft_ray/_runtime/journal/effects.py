@@ -149,7 +149,8 @@ async def _wait_while_active(execution: Execution, is_needed: Callable[[], bool]
     while is_needed() and idle_s < execution.idle_limit_s():
         deliveries = execution.deliveries
         await execution.sleep(IDLE_TICK_S)
-        idle_s = idle_s + IDLE_TICK_S if deliveries == execution.deliveries else 0.0
+        is_active = execution.is_replaying or deliveries != execution.deliveries
+        idle_s = 0.0 if is_active else idle_s + IDLE_TICK_S
 
 
 class _ChildHistory:

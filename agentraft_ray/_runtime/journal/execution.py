@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
+import time
 from collections import deque
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
@@ -148,6 +149,24 @@ def _may_extend(batch: list[_Write], event: InnerCall) -> bool:
     )
 
 
+def _plan_replay(entries: tuple[ReplayEntry, ...]) -> tuple[dict[bytes, ReplayEntry], set[bytes]]:
+    """Return the entries to replay by path, and the paths that the delivery order leaves out.
+
+    The calls inside a cancelled call are requested only if that call runs again, so the order does
+    not wait for them. If one has an outcome from the current retry, the cancelled call has already
+    run again. Its cancellation is then obsolete, and that outcome has its place in the order.
+    """
+    by_path = {entry.path: entry for entry in entries}
+    obsolete, unordered = set(), set()
+    for entry in entries:
+        for outer in by_path.keys() & enclosing_paths(entry.path):
+            if by_path[outer].is_inherited and not entry.is_inherited:
+                obsolete.add(outer)
+            else:
+                unordered.add(entry.path)
+    return {path: entry for path, entry in by_path.items() if path not in obsolete}, unordered
+
+
 class Execution:
     """The state that all calls of one execution of a step share.
 
@@ -163,7 +182,7 @@ class Execution:
 
     Attributes:
         arguments: The encoder for the arguments of calls.
-        deliveries: A counter that increases whenever a call succeeds.
+        deliveries: A counter that increases whenever a call succeeds or is replayed.
         pause: The reason why the step was suspended, or None.
         is_interrupted: Whether `interrupt` has ended the execution.
     """
@@ -191,14 +210,9 @@ class Execution:
         self.is_interrupted = False
         self.clock_stopped = owner.clock_stopped
         self._owner = owner
-        self._entries = {entry.path: entry for entry in replay.entries}
-        # The calls inside a cancelled call are requested only if that call runs again, so the
-        # delivery order does not wait for them.
-        expected = [
-            entry
-            for entry in replay.entries
-            if self._entries.keys().isdisjoint(enclosing_paths(entry.path))
-        ]
+        self._began = time.perf_counter()
+        self._entries, self._unordered = _plan_replay(replay.entries)
+        expected = [entry for path, entry in self._entries.items() if path not in self._unordered]
         self._order = DeliveryOrder(expected, self.idle_limit_s, self._warn_skipped)
         self._around_effects = {
             outer for effect in replay.effects for outer in enclosing_paths(effect.path)
@@ -288,6 +302,11 @@ class Execution:
 
     # --- replay ---
 
+    @property
+    def is_replaying(self) -> bool:
+        """Whether a call is waiting for its recorded outcome."""
+        return self._order.is_replaying
+
     def is_recorded(self, path: bytes) -> bool:
         """Return True if the outcome at `path` is still to be replayed."""
         return path in self._entries
@@ -318,7 +337,9 @@ class Execution:
             turn = self._new_wait()
             self._order.replay(path, turn)
             await cancellation.wait(turn)
-            is_late = entry.is_inherited and self._order.is_overtaken(path)
+            is_late = entry.is_inherited and (
+                path in self._unordered or self._order.is_overtaken(path)
+            )
             with self._order.overtaking() if is_late else nullcontext():
                 if record.stage == "cancelled" and not await self._await_cancellation(
                     entry, record, cancellation, self._lapsed_s - lapsed_before_s, is_late=is_late
@@ -331,6 +352,7 @@ class Execution:
                         cancellation, _as_reused(record, is_pinned=is_pinned)
                     )
         self._replayed_s += record.seconds
+        self.deliveries += 1
         if record.stage == "cancelled":
             self._failures.append(_Failure(path, None))
             cancellation.raise_now()
@@ -352,10 +374,14 @@ class Execution:
         already spent behind other calls that the step did not cancel.
         """
         if not cancellation.is_requested:
-            # One timeout may cover several calls, so allow for the duration of the earlier calls.
-            # In a retry, parallel calls share their wait, which would otherwise double each time.
-            earlier_s = -waited_s if entry.is_inherited else self._replayed_s
-            wait_s = max(0.0, earlier_s + record.seconds) + self.limits.replay_idle_s
+            if entry.is_inherited:
+                # Parallel calls share their wait, which would otherwise double with each retry.
+                wait_s = max(0.0, record.seconds - waited_s)
+            else:
+                # The timeout may have started at any point of the recorded execution. Older logs
+                # have only the durations of the calls.
+                wait_s = record.elapsed_s or self._replayed_s + record.seconds
+            wait_s += self.limits.replay_idle_s
             # The recorded duration may include an outage, which did not count toward the timeout.
             with (
                 nullcontext() if is_late else self._order.held(),
@@ -503,6 +529,8 @@ class Execution:
             await asyncio.wait([self._writer])
 
     def _enqueue(self, event: InnerCall) -> _Write:
+        if event.stage == "cancelled":
+            event = replace(event, elapsed_s=time.perf_counter() - self._began)
         write = _Write(
             replace(event, is_delivered=False) if self.is_closed else event,
             self.host.loop.create_future(),

@@ -54,6 +54,9 @@ REGRESSIONS = {
     5305860: "a waived effect is no longer replayed",
     5309752: "a cancellation that is recorded again keeps its duration",
     5309836: "a step may return without an effect that raised an error",
+    6402246: "a step that waits for a recorded cancellation is not idle",
+    6403269: "the calls in a cancelled call that runs again keep their order",
+    6406742: "a timeout that was spent waiting for a delivery is replayed",
 }
 
 
