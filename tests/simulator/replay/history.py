@@ -239,7 +239,8 @@ class History:
                 self._raised.add(record.name.split()[0])
             case CallRecorded(stage="waived"):
                 for key, name in self._effects.items():
-                    if name == record.name.split()[0]:
+                    # An outcome that this execution has received must still be replayed.
+                    if name == record.name.split()[0] and key not in self.trace.received:
                         self._entries.pop(key, None)
             case AttemptFailed(cause=FailureCause.TIMED_OUT.value):
                 self._last_error = None
