@@ -24,6 +24,7 @@ from agentraft_ray import (
     Step,
     StepContext,
     Task,
+    wrap,
 )
 from agentraft_ray.cluster import Cluster
 from agentraft_ray.errors import ActionBlocked
@@ -78,7 +79,7 @@ PIPELINE = Pipeline([Step("support", _support)], name="refunds")
 def play(
     directory: Path, *, runs: int, kills: int, seed: int, log: Callable[[str], None]
 ) -> Results:
-    """Run the tickets on a cluster with two coordinators and two workers, and check the payments."""
+    """Run the tickets with two coordinators and two workers, and check the payments."""
     directory.mkdir(parents=True, exist_ok=True)
     orders = [str(directory / f"order-{n}") for n in range(max(2, runs // _TICKETS_PER_ORDER))]
     rng = random.Random(seed)
@@ -97,9 +98,7 @@ def play(
         num_cpus=4,
         log_to_driver=False,
     ) as cluster:
-        coordinator = cluster.wrap(
-            f"{__name__}:PIPELINE", verifier=RulesVerifier(), max_retries=kills
-        )
+        coordinator = wrap(PIPELINE, cluster=cluster, verifier=RulesVerifier(), max_retries=kills)
         outputs, answers = asyncio.run(_run_tickets(coordinator, tickets, kills))
     by_order = [_payments(order) for order in orders]
     payments = [payment for order in by_order for payment in order]
