@@ -258,7 +258,7 @@ class OutputType:
         if name not in self._kinds:
             self._learn_subclasses()
             outer = name.partition("/")[0]
-            found = _class_at(namespace_of(self._fn), outer)
+            found = class_at(namespace_of(self._fn), outer)
             if name not in self._kinds and found is not None:
                 self._learn(found, outer)
         return self._kinds.get(name)
@@ -304,8 +304,11 @@ class OutputType:
         # The qualified name differs if the class is nested in another class.
         within = dict.fromkeys([kind.__name__, kind.__qualname__])
         for name in (*names, *(f"{beside}.{member}" for member in within for beside in namespace)):
-            if self._kinds.get(name, kind) is kind and _class_at(namespace, name) is kind:
+            if self._kinds.get(name, kind) is kind and class_at(namespace, name) is kind:
                 return name
+        return self._name_outside_code(kind)
+
+    def _name_outside_code(self, kind: type) -> str | None:
         lost = f"{kind.__module__}.{kind.__qualname__}"
         problem = (
             "the class is not in the step's annotation or in a module that it uses, so later "
@@ -363,7 +366,7 @@ def _subclasses(kind: type) -> Iterator[type]:
         yield from _subclasses(below)
 
 
-def _class_at(namespace: Mapping[str, Any], path: str) -> type | None:
+def class_at(namespace: Mapping[str, Any], path: str) -> type | None:
     """Find a data class by name in a namespace, without importing anything.
 
     In a dotted name, the first part is a module, or a function or object whose module is searched.

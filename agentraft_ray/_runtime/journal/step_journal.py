@@ -64,6 +64,7 @@ from agentraft_ray._util.running_step import has_event_loop, running_step
 from agentraft_ray._values.annotations import is_routine
 from agentraft_ray._values.codec import Codec, encode_output
 from agentraft_ray._values.output_type import OutputType
+from agentraft_ray._values.result_type import ReceiptType, ResultType
 from agentraft_ray.errors import (
     ActionBlocked,
     AgentRaftError,
@@ -161,7 +162,7 @@ class StepJournal:
             name=name,
             fn=functools.partial(fn, *args, **kwargs),
             arguments=digest_of_arguments((args, dict(kwargs)), name),
-            output_type=_type_of(fn),
+            output_type=_type_of(fn, ResultType),
             verify=verify,
             timeout_s=options.get("timeout_s"),
             rate_limit=rate_limit,
@@ -210,7 +211,7 @@ class StepJournal:
             name=name,
             fn=functools.partial(fn, *args, **kwargs, **key),
             arguments=arguments,
-            output_type=_type_of(fn),
+            output_type=_type_of(fn, ReceiptType),
             trace=_trace_of("effect", name if action is None else action.tool, fn, args, kwargs),
         )
         effect = EffectSpec(
@@ -257,7 +258,7 @@ class StepJournal:
             name=plain_text(f"{name} {shown}", MAX_NAME_CHARS),
             fn=functools.partial(function, *args, **kwargs),
             arguments=key.arguments,
-            output_type=_type_of(function),
+            output_type=_type_of(function, ReceiptType),
             trace=TraceSpec("effect", name, lambda: arguments, received=lambda: arguments),
         )
         action = GuardedAction(declared.guard, declared.name, arguments)
@@ -736,14 +737,16 @@ def _checked_name(name: str) -> str:
     return plain_text(name)
 
 
-_cached_type = functools.lru_cache(maxsize=1_024)(OutputType)
+@functools.lru_cache(maxsize=1_024)
+def _cached_type(fn: Callable[..., Any], kind: type[OutputType]) -> OutputType:
+    return kind(fn)
 
 
-def _type_of(fn: Callable[..., Any]) -> OutputType:
+def _type_of(fn: Callable[..., Any], kind: type[OutputType]) -> OutputType:
     """Return the declared result type of a function.
 
     Nested functions are not cached, because they can be numerous and large.
     """
     if inspect.isclass(fn):
-        return OutputType.of_annotation(fn)
-    return _cached_type(fn) if is_lasting(fn) else OutputType(fn)
+        return kind.of_annotation(fn)
+    return _cached_type(fn, kind) if is_lasting(fn) else kind(fn)
