@@ -306,20 +306,13 @@ class LoggedOutputs:
         """Read the task of the run from the store."""
         return self._runs.task(self._run_id)
 
-    def data_to_verify(self, payload: Payload, position: int) -> tuple[bytes, str]:
-        """Return the bytes of an output to verify, and the name of its earlier verifier.
-
-        If `position` is negative, the output is new: the bytes come from `payload`, and the name is
-        "". Otherwise the bytes and the name come from the commit record at that log position.
-        """
+    def stored_output(self, payload: Payload, position: int) -> tuple[bytes, str]:
+        """Return an encoded output and its verifier; see `RunOutputs.stored_output`."""
         # This lookup does not need the run's state.
         outputs = RunOutputs(
             RunState(self._run_id), self._types, self._runs.store, self._runs.cipher, 0
         )
-        if position < 0:
-            return outputs.payload_data(payload, position), ""
-        record = outputs.record_at(position)
-        return outputs.payload_data(record.output, position), record.certificate.verifier
+        return outputs.stored_output(payload, position)
 
     def _read(self) -> RunOutputs:
         if self._current is None:

@@ -139,7 +139,7 @@ class VerifierActor(RequestActor):
             task, parent_outputs = await self._fetched(request, outputs)  # type: ignore[assignment]
             if data is None:
                 data, passed_by = await self._read(
-                    partial(outputs.data_to_verify, output, command.position)
+                    partial(outputs.stored_output, output, command.position)
                 )
                 # When a committed output is rechecked, only its commit record names the verifier
                 # that passed it.

@@ -37,6 +37,7 @@ __all__ = [
     "NonRetryableError",
     "OutputMismatch",
     "OutputNotEncodable",
+    "OutputRejected",
     "OutputUndecided",
     "OwnershipLost",
     "PayloadTooLarge",
@@ -189,6 +190,29 @@ class NonRetryableError(AgentRaftError):
 
     Raise it in a step when another attempt cannot succeed.
     """
+
+
+class OutputRejected(AgentRaftError):
+    """A model's reply is unusable. Raise it in a step to reject the attempt, as a verifier would.
+
+    The retry receives the hint, and repeats the model calls after the step's last effect.
+
+    Args:
+        message: The reason for the rejection.
+        hint: The feedback for the model. Defaults to `message`.
+        output: The rejected reply, for `StepContext.rejection`.
+        error_type: The class of the error.
+    """
+
+    def __init__(
+        self,
+        message: str = "",
+        *,
+        hint: str = "",
+        output: object = None,
+        error_type: ErrorType = ErrorType.FORMAT,
+    ) -> None:
+        super().__init__(message, hint=hint or message, output=output, error_type=error_type)
 
 
 class CallFailed(AgentRaftError):

@@ -86,6 +86,7 @@ def replay_for(run: Run, attempt: Attempt) -> Replay:
         state.blocks.get(attempt.step, ()),
         children,
         () if journal is None else tuple(journal.clarifications().items()),
+        state.history(attempt.step).last_rejection if run.policies.keep_rejected else None,
     )
 
 

@@ -354,6 +354,12 @@ def raised(run: Run, attempt: Attempt, event: StepRaised) -> None:
         attempt.last_sample_error = (event.message, event.traceback)
         _count_votes(run, attempt)  # A sample that raised is discarded, and casts no vote.
         return
+    if event.rejected is not None:
+        if attempt.outage_since:
+            outage.ended(run, attempt)
+        attempt.payload = run.state.payload_of(event.rejected[0])
+        verification.reject(run, attempt, event.rejected[1])
+        return
     if event.outage is not None:
         outage.open_breaker(
             run, attempt, event.outage, outage.pause_s(run, attempt, event.outage.retry_after_s)

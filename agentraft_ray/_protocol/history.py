@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from agentraft_ray._protocol.messages import LastRejection
 from agentraft_ray._protocol.records import (
     HUMAN,
     AttemptRejected,
@@ -10,7 +11,10 @@ from agentraft_ray._protocol.records import (
 from agentraft_ray._protocol.trace import Trace
 from agentraft_ray._util.outages import Outage
 
-__all__ = ["StepHistory"]
+__all__ = ["STEP_VERIFIER", "StepHistory"]
+
+STEP_VERIFIER = "step"
+"""The verifier name for a model's reply that the step itself could not use."""
 
 
 class StepHistory:
@@ -46,6 +50,7 @@ class StepHistory:
         "final",
         "free_since",
         "hint",
+        "last_rejection",
         "lineage",
         "message",
         "outage",
@@ -66,6 +71,7 @@ class StepHistory:
         self.feedback: tuple[int, str] | None = None
         self.cause = ""
         self.rejected_by = ""
+        self.last_rejection: LastRejection | None = None
         self.message = ""
         self.evidence: tuple[str, ...] = ()
         self.traceback = ""
@@ -80,6 +86,8 @@ class StepHistory:
     def start_lineage(self, hint: str | None) -> None:
         """Reset the retry counters after a rollback, and increment the rollback count `lineage`."""
         self.feedback, self.cause = (self.attempt, hint) if hint else None, ""
+        if hint is None:  # The step was rolled back only because its inputs were.
+            self.last_rejection = None
         self.lineage += 1
         self.attempt += 1
         self.rejections = self.errors = 0
@@ -94,6 +102,16 @@ class StepHistory:
         same too. A human's rejection applies regardless of the calls.
         """
         certificate = record.certificate
+        self.last_rejection = LastRejection(
+            certificate.output,
+            dict(record.removed)[record.suspect] if isinstance(record, RolledBack) else -1,
+            certificate.error_type,
+            record.hint,
+            certificate.verifier,
+            1 if self.last_rejection is None else self.last_rejection.count + 1,
+        )
+        if certificate.verifier == STEP_VERIFIER:  # The step did not return this reply.
+            return
         key = (
             certificate.inputs,
             certificate.output,

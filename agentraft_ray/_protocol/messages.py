@@ -91,6 +91,7 @@ class StepRaised(_Event, frozen=True):
         outage: The unavailable service, if that caused the failure.
         causes: The journal paths of the failed calls that caused the exception.
         waited_s: How long the step has already waited for the unavailable service.
+        rejected: The encoded reply of a model and its verdict, if the step could not use the reply.
     """
 
     call: Call
@@ -102,6 +103,7 @@ class StepRaised(_Event, frozen=True):
     outage: Outage | None = None
     causes: tuple[bytes, ...] = ()
     waited_s: float = 0.0
+    rejected: tuple[bytes, VerificationResult] | None = None
 
 
 class InnerCall(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -324,6 +326,20 @@ class LedgerView(msgspec.Struct, frozen=True, array_like=True, gc=False):
     root_task: TaskRecord | None = None
 
 
+class LastRejection(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A step's latest rejection. See `agentraft_ray.pipeline.Rejection`.
+
+    `output` is the output's digest. `position` is that of its commit if it was rolled back, or -1.
+    """
+
+    output: bytes
+    position: int
+    error_type: str
+    hint: str
+    verifier: str
+    count: int
+
+
 class Replay(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The recorded calls, effects and feedback that a step receives when it is executed.
 
@@ -339,6 +355,7 @@ class Replay(msgspec.Struct, frozen=True, array_like=True, gc=False):
             question id if a human refused the call, otherwise b"".
         children: The child runs of the step, and those of steps that a fork has removed.
         clarifications: The items of `Journal.clarifications`.
+        rejection: The step's latest rejection, if the run keeps rejected outputs.
     """
 
     entries: tuple[ReplayEntry, ...] = ()
@@ -349,6 +366,7 @@ class Replay(msgspec.Struct, frozen=True, array_like=True, gc=False):
     blocks: tuple[bytes, ...] = ()
     children: tuple[KnownChild, ...] = ()
     clarifications: tuple[tuple[bytes, str], ...] = ()
+    rejection: LastRejection | None = None
 
 
 class RunStep(_Event, frozen=True):

@@ -143,6 +143,9 @@ class CommittedOutputs(Protocol):
     def decode(self, step: int, data: bytes) -> Any:
         """Decode an output of a step with the step's declared type."""
 
+    def stored_output(self, payload: Payload, position: int) -> tuple[bytes, str]:
+        """Return an encoded output and its verifier; see `RunOutputs.stored_output`."""
+
 
 class RunOutputs:
     """The committed outputs of one run, by step.
@@ -187,6 +190,17 @@ class RunOutputs:
     def value(self, step: int) -> Any:
         """Return a private copy of a step's committed output."""
         return self.decode(step, self.data(step))
+
+    def stored_output(self, payload: Payload, position: int) -> tuple[bytes, str]:
+        """Return the bytes of an output, and the name of the verifier that passed it.
+
+        If `position` is negative, the output was not committed: the bytes come from `payload`, and
+        the name is "". Otherwise both come from the commit record at that log position.
+        """
+        if position < 0:
+            return self.payload_data(payload, position), ""
+        record = self.record_at(position)
+        return self.payload_data(record.output, position), record.certificate.verifier
 
     def type_of(self, step: int) -> Any:
         """Return the declared output type of a step."""

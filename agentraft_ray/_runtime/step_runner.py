@@ -23,7 +23,7 @@ from typing import Any, Protocol, Self, TypeVar
 import msgspec
 
 from agentraft_ray._protocol.messages import Replay, RunStep, StepAsked, StepRaised, StepReturned
-from agentraft_ray._protocol.records import TaskRecord
+from agentraft_ray._protocol.records import Payload, TaskRecord
 from agentraft_ray._providers.limited_calls import count_tokens, current_limits
 from agentraft_ray._providers.permits import Permits
 from agentraft_ray._runtime.child_runs import ChildDefinitions
@@ -34,17 +34,18 @@ from agentraft_ray._runtime.journal.failures import is_final, unavailable_servic
 from agentraft_ray._runtime.journal.interception import Interceptor, current_interceptor
 from agentraft_ray._runtime.journal.scopes import Scope
 from agentraft_ray._runtime.journal.step_journal import StepJournal
-from agentraft_ray._runtime.outputs import AncestorOutputs, CommittedOutputs, task_copy
+from agentraft_ray._runtime.outputs import AncestorOutputs, CommittedOutputs, PastType, task_copy
 from agentraft_ray._runtime.priority import enqueue
 from agentraft_ray._runtime.rate_limits import process_permits
+from agentraft_ray._runtime.rejections import rejection_in
 from agentraft_ray._runtime.sanitize import described, plain_text, summary_if_quoting, traceback_of
 from agentraft_ray._runtime.step_threads import StepThreads
 from agentraft_ray._util.in_evaluation import in_evaluation
 from agentraft_ray._util.loop_watchdog import WatchedLoop
 from agentraft_ray._util.running_step import propagate_to_thread_pools, running_step
 from agentraft_ray._util.tracebacks import at_work
-from agentraft_ray.errors import AgentRaftError, OutputNotEncodable
-from agentraft_ray.pipeline import StepContext
+from agentraft_ray.errors import AgentRaftError, ErrorType, NonRetryableError, OutputNotEncodable
+from agentraft_ray.pipeline import Rejection, StepContext
 from agentraft_ray.taxonomy import FREE, Cost, FailureCause
 
 __all__ = ["Job", "RunningStep", "StepHost", "StepRunner", "TaskPool", "is_cancellation_or_exit"]
@@ -84,6 +85,7 @@ class RunningStep:
         "_interceptor",
         "_journal",
         "_loop",
+        "_outputs",
         "_replay",
         "_runner",
         "_stopped_s",
@@ -105,6 +107,7 @@ class RunningStep:
         timeout_s: float | None,
         host: StepHost,
         replay: Replay,
+        outputs: CommittedOutputs,
     ) -> None:
         function: StepFunction = compiled.functions[step % compiled.plan.width]
         self.call = call
@@ -116,6 +119,7 @@ class RunningStep:
         self._host = host
         self._compiled = compiled
         self._replay = replay
+        self._outputs = outputs
         # The number of calls that have paused the step's clock, and the time at which it was
         # paused.
         self._stops: tuple[int, float] = (0, 0.0)
@@ -249,6 +253,19 @@ class RunningStep:
         )
         restriction = "votes" if function.votes else ""
         return StepJournal(execution, root, replay, self._runner.children, restriction)
+
+    def rejection(self) -> Rejection | None:
+        """Return the step's latest rejection. This implements `StepContext.rejection`."""
+        if not self._compiled.plan.policies.keep_rejected:
+            raise NonRetryableError(
+                "ctx.rejection needs the rejected outputs, which are not stored by default. Pass "
+                "keep_rejected=True to wrap(), or use ctx.hint."
+            )
+        if (last := self._replay.rejection) is None:
+            return None
+        data, _ = self._outputs.stored_output(Payload(last.output, 0, None), last.position)
+        output = PastType(self._function.output_type).decode(data)
+        return Rejection(output, ErrorType(last.error_type), last.hint, last.verifier, last.count)
 
     def note_cost(self, cost: Cost) -> None:
         """Attribute usage that the step has charged to the running call, if there is one."""
@@ -408,6 +425,17 @@ class RunningStep:
             if execution is None
             else execution.outage_in(error)
         )
+        if error is not None and cause is FailureCause.RAISED and outage is None:
+            # A step without recorded calls may have called a model directly.
+            is_direct = ctx.cost.tokens > 0 and not (execution and execution.deliveries)
+            has_generated = is_direct or bool(execution and execution.has_generated)
+            rejected = rejection_in(
+                error, execution.reply if execution else None, has_generated=has_generated
+            )
+            if rejected is not None and len(rejected[0]) <= self._runner.max_bytes:
+                return StepRaised(
+                    self.call, cause, message, self.bill(), traceback=traceback, rejected=rejected
+                )
         about = {"run_id": ctx.run_id, "step": ctx.step_name, "attempt": ctx.attempt}
         logged = None if error is None else summary_if_quoting(error)
         if outage is None:
@@ -443,6 +471,9 @@ class _NoHost:
 
     def note_cost(self, cost: Cost) -> None:
         """Do nothing, because no call is running."""
+
+    def rejection(self) -> Rejection | None:
+        raise AgentRaftError("ctx.rejection must be read in the running step itself.")
 
 
 class _RemoteHost(_NoHost):
@@ -523,7 +554,7 @@ class StepRunner:
             prices=dict(compiled.prices),
         )
         return RunningStep(
-            self, asked.call, compiled, step, context, asked.timeout_s, host, asked.replay
+            self, asked.call, compiled, step, context, asked.timeout_s, host, asked.replay, outputs
         )
 
 

@@ -6,6 +6,7 @@ This package defines and validates them. The `_runtime` package executes them.
 from agentraft_ray.pipeline._context import StepContext
 from agentraft_ray.pipeline._operations import CallOptions
 from agentraft_ray.pipeline._pipeline import Pipeline
+from agentraft_ray.pipeline._rejection import Rejection
 from agentraft_ray.pipeline._step import (
     Criticality,
     Step,
@@ -22,6 +23,7 @@ __all__ = [
     "CallOptions",
     "Criticality",
     "Pipeline",
+    "Rejection",
     "Step",
     "StepContext",
     "StepFn",

@@ -26,6 +26,7 @@ from agentraft_ray.pipeline._operations import (
     EffectGuard,
     KeyedEffect,
 )
+from agentraft_ray.pipeline._rejection import Rejection
 from agentraft_ray.pipeline._task import Task
 from agentraft_ray.taxonomy import FREE, Cost
 
@@ -57,6 +58,15 @@ class BaseContext:
     def is_retry(self) -> bool:
         """Whether an earlier attempt of this step failed."""
         return self.attempt > 0
+
+    @property
+    def rejection(self) -> Rejection | None:
+        """The step's latest rejected output and its error, or None.
+
+        Errors, timeouts and crashes do not change it, so code may branch on it. It needs
+        `wrap(keep_rejected=True)`, and otherwise raises `NonRetryableError` in any attempt.
+        """
+        return None if self.host is None else self.host.rejection()
 
     @property
     def idempotency_key(self) -> str:

@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, Literal, Protocol, TypedDict, TypeVar, TypeVarTuple
 
+from agentraft_ray.pipeline._rejection import Rejection
 from agentraft_ray.pipeline._task import Task
 from agentraft_ray.taxonomy import Cost
 
@@ -135,6 +136,9 @@ class AttemptHost(Protocol):
     @property
     def journal(self) -> JournalOperations:
         """The journal, which records and replays the attempt's calls."""
+
+    def rejection(self) -> Rejection | None:
+        """Return the step's latest rejection, or None."""
 
     def note_cost(self, cost: Cost) -> None:
         """Add `cost` to the usage of the call that is currently running."""

@@ -16,7 +16,7 @@ import msgspec
 
 from agentraft_ray._util.extras import importing_extra, install_command
 from agentraft_ray._values.annotations import classes_within, field_types, is_typed_dict, parts_of
-from agentraft_ray._values.content import data_of, leaves, plain
+from agentraft_ray._values.content import leaves, plain, strict_json
 from agentraft_ray._values.instances import IS_MISSING, TypeMismatch, is_data_class
 from agentraft_ray._values.quoting import escaped, evidence_line, quoted, quoted_leaves
 from agentraft_ray._values.validation import TypeValidator, is_multiple
@@ -70,8 +70,8 @@ class SchemaVerifier(Verifier):
     It names the path and value, as in ``minutes: expected int, got str: "15"``.
 
     Values are not coerced: ``"15"`` is not a number, although 15.0 is an integer. A text output
-    passes as is if the schema allows that string. Otherwise it is parsed as JSON, tolerating only a
-    surrounding code fence and raw line breaks in strings. Empty lists and objects pass if the
+    passes as is if the schema allows that string. Otherwise it is parsed as strict JSON, without a
+    code fence, because later steps receive the same text. Empty lists and objects pass if the
     schema allows them. JSON Schema formats are checked according to draft 2020-12, so a
     ``date-time`` needs a UTC offset.
 
@@ -153,7 +153,7 @@ class SchemaVerifier(Verifier):
             return []
         try:
             data = (
-                data_of(output)
+                _parsed(output)
                 if isinstance(output, str)
                 else plain(msgspec.to_builtins(output, enc_hook=_under_aliases))
             )
@@ -179,6 +179,13 @@ class SchemaVerifier(Verifier):
             evidence=tuple(described),
             is_fact=True,
         )
+
+
+def _parsed(text: str) -> Any:
+    try:
+        return strict_json(text)
+    except json.JSONDecodeError as error:
+        raise ValueError(f"{error}. Return only JSON, without a code fence or other text") from None
 
 
 def _unwrapped(schema: Any) -> Any:

@@ -203,10 +203,13 @@ class TestSchema:
             '```json\n{"day": "Monday", "minutes": 15}\n```',
             '```\n{"day": "Monday", "minutes": 15}\n```\n',
             '{"day": "Monday", "minutes": 15, "tags": ["two\nlines"]}',
-            '{"day": "Monday", "minutes": 15.0}',
         ],
     )
-    async def test_code_fence_and_harmless_json_variants_pass(self, text):
+    async def test_text_that_the_next_step_cannot_parse_is_rejected(self, text):
+        assert "Return only JSON" in (await verify_output(SchemaVerifier(SCHEMA), text)).hint
+
+    async def test_whole_float_is_an_integer(self):
+        text = '{"day": "Monday", "minutes": 15.0}'
         assert (await verify_output(SchemaVerifier(SCHEMA), text)).passed
         assert (
             await verify_output(

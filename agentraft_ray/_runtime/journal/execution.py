@@ -183,6 +183,8 @@ class Execution:
     Attributes:
         arguments: The encoder for the arguments of calls.
         deliveries: A counter that increases whenever a call succeeds or is replayed.
+        has_generated: Whether the latest outcome that step code received came from a model.
+        reply: That outcome, encoded, if it is a result.
         pause: The reason why the step was suspended, or None.
         is_interrupted: Whether `interrupt` has ended the execution.
     """
@@ -206,6 +208,8 @@ class Execution:
         self.is_closed = False
         self.is_budget_spent = False
         self.deliveries = 0
+        self.has_generated = False
+        self.reply: bytes | None = None
         self.pause: Pause | None = None
         self.is_interrupted = False
         self.clock_stopped = owner.clock_stopped
