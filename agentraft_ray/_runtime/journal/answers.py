@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import re
 import sys
+from collections.abc import Callable
 from pathlib import Path
 from types import FrameType
-from typing import Protocol, runtime_checkable
+from typing import Any, Protocol, runtime_checkable
 
 from agentraft_ray._protocol.records import abbreviated
 from agentraft_ray._util.running_step import running_step
@@ -54,6 +55,16 @@ class _Clarifier(Protocol):
     def clarify(self, key: str, text: str) -> bool: ...
 
 
+def _normalizing(method: Callable[..., str]) -> Callable[..., str]:
+    """Wrap a method of `str`, so that application code receives an answer instead of plain text."""
+
+    def wrapper(self: HumanAnswer, /, *args: Any, **kwargs: Any) -> str:
+        text = method(self, *args, **kwargs)
+        return text if _handles_text(sys._getframe(1)) else self.part(text)
+
+    return wrapper
+
+
 class HumanAnswer(str):  # noqa: SLOT000 - a subclass of str cannot store slots
     """A human's answer, which is true for a clear yes and false for a clear no.
 
@@ -63,6 +74,21 @@ class HumanAnswer(str):  # noqa: SLOT000 - a subclass of str cannot store slots
 
     _question = ""
     _key = ""
+
+    capitalize = _normalizing(str.capitalize)
+    casefold = _normalizing(str.casefold)
+    expandtabs = _normalizing(str.expandtabs)
+    lower = _normalizing(str.lower)
+    lstrip = _normalizing(str.lstrip)
+    removeprefix = _normalizing(str.removeprefix)
+    removesuffix = _normalizing(str.removesuffix)
+    replace = _normalizing(str.replace)
+    rstrip = _normalizing(str.rstrip)
+    strip = _normalizing(str.strip)
+    swapcase = _normalizing(str.swapcase)
+    title = _normalizing(str.title)
+    translate = _normalizing(str.translate)
+    upper = _normalizing(str.upper)
 
     @classmethod
     def to(cls, question: str, key: str, text: str) -> HumanAnswer:

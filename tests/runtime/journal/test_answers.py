@@ -71,3 +71,13 @@ async def test_free_text_needs_no_clarification() -> None:
 
     output = (await run_with_answers(coordinator_for(step), "Oslo")).output
     assert (output, type(output)) == ("Oslo", str)
+
+
+@pytest.mark.parametrize("answers", [["No. "], ["absolutely not", "no"]])
+async def test_normalized_answer_is_still_an_answer(answers: list[str]) -> None:
+    async def step(ctx: StepContext) -> Any:
+        answer = (await ctx.ask("Delete?")).strip().lower().replace(".", "")
+        return "deleted" if answer else {answer: [word for word in answer.split() if word]}
+
+    text = answers[0].lower().strip(". ")
+    assert (await run_with_answers(coordinator_for(step), *answers)).output == {text: text.split()}
