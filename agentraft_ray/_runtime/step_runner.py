@@ -40,6 +40,7 @@ from agentraft_ray._runtime.rate_limits import process_permits
 from agentraft_ray._runtime.rejections import rejection_in
 from agentraft_ray._runtime.sanitize import described, plain_text, summary_if_quoting, traceback_of
 from agentraft_ray._runtime.step_threads import StepThreads
+from agentraft_ray._util.blocking import default_executor
 from agentraft_ray._util.in_evaluation import in_evaluation
 from agentraft_ray._util.loop_watchdog import WatchedLoop
 from agentraft_ray._util.running_step import propagate_to_thread_pools, running_step
@@ -522,7 +523,7 @@ class StepRunner:
         children: ChildDefinitions | None = None,
         permits: Permits = process_permits,
     ) -> None:
-        propagate_to_thread_pools()
+        propagate_to_thread_pools(default_executor)
         self.threads = threads
         self.permits = permits
         self.max_bytes = max_bytes

@@ -46,12 +46,35 @@ def blocked_submitter() -> Context | None:
     return None if context is None else context.copy()
 
 
-def propagate_to_thread_pools() -> None:
-    """Make the jobs that a step submits to any `ThreadPoolExecutor` inherit its context."""
+def propagate_to_thread_pools(make_executor: Callable[[], ThreadPoolExecutor]) -> None:
+    """Make the jobs that a step submits to any `ThreadPoolExecutor` inherit its context.
+
+    A step's jobs for a loop's default executor run in the result of `make_executor`. Otherwise,
+    effects that wait for their turn could occupy all threads while a rule needs a thread.
+    """
     with _installing:
-        if not _installed.is_set():
-            _installed.set()
-            ThreadPoolExecutor.submit = inheriting_step(ThreadPoolExecutor.submit)  # type: ignore[method-assign]
+        if _installed.is_set():
+            return
+        _installed.set()
+        submit, executor = inheriting_step(ThreadPoolExecutor.submit), make_executor()
+
+        @functools.wraps(submit)
+        def wrapper(pool: object, /, *args: Any, **kwargs: Any) -> Future[Any]:
+            if running_step.get() is not None and has_event_loop() and _is_default(pool):
+                return executor.submit(*args, **kwargs)
+            return submit(pool, *args, **kwargs)
+
+        ThreadPoolExecutor.submit = wrapper  # type: ignore[method-assign]
+
+
+def _is_default(pool: object) -> bool:
+    """Return True if a job is being submitted to the default executor of the running loop."""
+    loop = asyncio.get_running_loop()
+    if hasattr(loop, "_default_executor"):
+        return pool is loop._default_executor
+    # uvloop hides its executor.
+    frames = traceback.walk_stack(sys._getframe())
+    return any(frame.f_code is asyncio.to_thread.__code__ for frame, _ in frames)
 
 
 def inheriting_step(submit: Callable[..., Future[Any]]) -> Callable[..., Future[Any]]:
