@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
-import copy
 import inspect
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -20,6 +18,7 @@ from agentraft_ray.errors import ActionBlocked, InvalidConfig
 from agentraft_ray.guard._context import GuardTrace, ReadLog
 from agentraft_ray.guard._effects import gated
 from agentraft_ray.guard._entities import EntityNames, checked_entity, entity_keys
+from agentraft_ray.guard._imports import check_imported_together, importing_module
 from agentraft_ray.guard._tools import (
     ToolInfo,
     bind_arguments,
@@ -27,6 +26,7 @@ from agentraft_ray.guard._tools import (
     functions_of,
     is_local,
     name_of,
+    snapshot,
 )
 from agentraft_ray.limits import Limits
 from agentraft_ray.pipeline import Criticality, Step, Task
@@ -188,16 +188,8 @@ class _VerifierRule:
 
 
 def _copied(call: TracedCall) -> TracedCall:
-    """Return a copy of a call that one rule may modify.
-
-    Arguments that cannot be copied, as a validator can produce, are shared.
-    """
-    copies = dict(call.arguments)
-    for name, value in call.arguments.items():
-        if type(value) not in (str, int, float, bool):
-            with contextlib.suppress(TypeError, copy.Error):
-                copies[name] = copy.deepcopy(value)
-    return replace(call, arguments=copies)
+    """Return a copy of a call that one rule may modify."""
+    return replace(call, arguments=snapshot(call.arguments))
 
 
 def _proposed_call(_: object) -> Any:
@@ -288,6 +280,7 @@ class Guard:
                     "function, use guard.effect(entity=...)."
                 )
             self._entities[name] = checked_entity(entity, self._tools[name])
+        self._modules = dict.fromkeys(self._listed, importing_module())
         self._preconditions: dict[str, list[_Precondition]] = {}
         self._verifiers: dict[str, list[_VerifierRule]] = {}
 
@@ -393,6 +386,7 @@ class Guard:
         mark(wrapper, function, declaration, info.name)
         # Only the wrapper is importable. The original would be pickled with a copy of its globals.
         self._tools[info.name] = replace(info, function=wrapper)
+        self._modules[info.name] = importing_module()
         return wrapper
 
     @overload
@@ -424,8 +418,8 @@ class Guard:
             The rule, or the decorator.
 
         Raises:
-            InvalidConfig: `tool` is not an effect of this guard, or the rule has a parameter
-                that the tool lacks.
+            InvalidConfig: `tool` is not an effect of this guard, the rule has a parameter that the
+                tool lacks, or another process could import the effect without the rule.
         """
         info, declared = self._tools.get(describe_tool(tool).name), effect_of(tool)
         if info is None or not (isinstance(tool, str) or (declared and declared.guard is self)):
@@ -436,6 +430,7 @@ class Guard:
             )
         if rule is ...:
             return lambda function: self.before(tool, function, name=name)
+        check_imported_together(info.name, self._modules[info.name])
         if isinstance(rule, Verifier):
             self._verifiers.setdefault(info.name, []).append(
                 _VerifierRule(rule, self._unique(info.name, name or rule.name))

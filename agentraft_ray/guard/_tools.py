@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import copy
 import inspect
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
@@ -21,6 +23,7 @@ __all__ = [
     "functions_of",
     "is_local",
     "name_of",
+    "snapshot",
     "traced_name",
 ]
 
@@ -150,6 +153,19 @@ def bind_arguments(
             else {name: value}
         )
     return arguments
+
+
+def snapshot(
+    arguments: Mapping[str, Any], defaults: Mapping[str, Any] | None = None
+) -> dict[str, Any]:
+    """Return a deep copy of arguments. `defaults` and values that cannot be copied are shared."""
+    copies = dict(arguments)
+    for name, value in arguments.items():
+        if type(value) in (str, int, float, bool) or (defaults and defaults.get(name) is value):
+            continue
+        with contextlib.suppress(TypeError, copy.Error):
+            copies[name] = copy.deepcopy(value)
+    return copies
 
 
 def is_local(tool: object) -> bool:

@@ -45,10 +45,9 @@ def test_pipeline_is_rejected_where_a_rule_is_missing(
     }
     value = {"pipeline": Pipeline([Step("step", steps[imported])])}
     complete = _pickled(value, "shop")
-    shop.guard.before(refund, lambda amount: amount < 100, name="is_small")
-    extended = _pickled(value, "shop")
-
-    del sys.modules[name]  # Another process imports the module again.
     assert _unpickled(complete).keys() == {"pipeline"}
-    with pytest.raises(InvalidConfig, match="is_small"):
-        _unpickled(extended)
+
+    del sys.modules[name]  # Another process imports an older version of the module.
+    (tmp_path / f"{name}.py").write_text(SHOP.replace("guard.before", "# guard.before"))
+    with pytest.raises(InvalidConfig, match="is_positive"):
+        _unpickled(complete)
