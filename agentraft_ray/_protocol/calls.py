@@ -73,7 +73,7 @@ def replay_for(run: Run, attempt: Attempt) -> Replay:
     )
     feedback = state.history(attempt.step).feedback
     children = tuple(
-        KnownChild(name, child.position, child.path)
+        KnownChild(name, child.position, child.path, child.former_step)
         for name, child in state.started_children.items()
         if child.step in (attempt.step, None)
     )

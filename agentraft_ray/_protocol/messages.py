@@ -300,12 +300,13 @@ class KnownChild(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A child run that a step has started.
 
     `position` is the log position of its latest record. `path` identifies the call that started it
-    within the step, if known.
+    within the step, if known. See `CallRecorded` for `former_step`.
     """
 
     id: bytes
     position: int
     path: bytes
+    former_step: str = ""
 
 
 class LedgerView(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -137,11 +137,13 @@ class StartedChild(NamedTuple):
         position: The log position of the child's latest record in the parent's log.
         path: The journal path of the call that started the child.
         step: The step that started the child, or None if a fork removed that step.
+        former_step: The removed step that the child's id is derived from, or "".
     """
 
     position: int
     path: bytes
     step: int | None
+    former_step: str = ""
 
 
 class RunState:
@@ -685,6 +687,8 @@ class RunState:
         effect = self.effects.get(effect_id)
         if effect is not None and effect.step is None:
             self.effects[effect_id] = effect._replace(step=step)
+            if (child := self.started_children.get(effect_id)) is not None:
+                self.started_children[effect_id] = child._replace(step=step)
             for inner in [name for name, other in self.effects.items() if other.outer == effect_id]:
                 self._adopt(inner, step)
 
@@ -714,7 +718,10 @@ class RunState:
             self.not_performed += (self.index,)
         if record.kind == "run":
             self.started_children[record.id] = StartedChild(
-                self.index, record.path, None if record.lineage == ORPHANED else record.step
+                self.index,
+                record.path,
+                None if record.lineage == ORPHANED else record.step,
+                record.former_step,
             )
         # A fork did not start the child runs in its copied records.
         if record.kind == "run" and not is_copied:

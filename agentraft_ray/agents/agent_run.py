@@ -26,7 +26,7 @@ from typing import Any, NoReturn, Protocol, TypeVar
 
 from agentraft_ray._protocol.records import CallRecorded
 from agentraft_ray._runtime.journal.call import CallSpec, TrackedState
-from agentraft_ray._runtime.journal.effect_arguments import is_same, snapshot
+from agentraft_ray._runtime.journal.effect_arguments import is_same
 from agentraft_ray._runtime.journal.effects import EffectSpec, GuardedAction
 from agentraft_ray._runtime.journal.failures import explicit_causes
 from agentraft_ray._runtime.journal.identity import EffectKey
@@ -50,7 +50,7 @@ from agentraft_ray.agents.transcript import ConversationRecorder, ModelView, by_
 from agentraft_ray.errors import CallFailed, InvalidConfig, NonRetryableError, PayloadTooLarge
 from agentraft_ray.guard import Guard
 from agentraft_ray.guard._rules import DeclaredEffect, effect_of
-from agentraft_ray.guard._tools import describe_schema, functions_of
+from agentraft_ray.guard._tools import describe_schema, functions_of, snapshot
 from agentraft_ray.pipeline import StepContext
 
 __all__ = [

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
-import copy
 import dataclasses
 import datetime as dt
 import inspect
@@ -50,19 +48,6 @@ def action_arguments(
             for kind in type(value).__mro__
         )
     }
-
-
-def snapshot(
-    arguments: Mapping[str, Any], defaults: Mapping[str, Any] | None = None
-) -> dict[str, Any]:
-    """Return a deep copy of arguments. `defaults` and values that cannot be copied are shared."""
-    copies = dict(arguments)
-    for name, value in arguments.items():
-        if defaults and defaults.get(name) is value:
-            continue
-        with contextlib.suppress(TypeError, copy.Error):
-            copies[name] = copy.deepcopy(value)
-    return copies
 
 
 def identifying(

@@ -34,6 +34,7 @@ from agentraft_ray._protocol.records import (
     abbreviated,
 )
 from agentraft_ray._runtime.child_runs import ChildMode
+from agentraft_ray._runtime.child_runs import child_id as child_run_id
 from agentraft_ray._runtime.entities.messages import LeaseOperation
 from agentraft_ray._runtime.journal.call import CallOutcome, StepCall
 from agentraft_ray._runtime.journal.delivery import IDLE_TICK_S
@@ -41,7 +42,11 @@ from agentraft_ray._runtime.journal.execution import Backoff, Execution, Pause
 from agentraft_ray._runtime.journal.fence import LineageFence
 from agentraft_ray._runtime.journal.identity import EffectIds, EffectKey
 from agentraft_ray._runtime.journal.interception import current_interceptor
-from agentraft_ray._runtime.journal.outcomes import declares_not_performed, was_refused
+from agentraft_ray._runtime.journal.outcomes import (
+    declares_not_performed,
+    is_only_call_blocked,
+    was_refused,
+)
 from agentraft_ray._runtime.journal.recording import encode_actions
 from agentraft_ray._runtime.journal.scopes import Scope, agent_step
 from agentraft_ray._runtime.journal.write_requests import WriteRequests
@@ -70,6 +75,7 @@ __all__ = [
     "EffectHistory",
     "EffectSpec",
     "GuardedAction",
+    "child_record_id",
     "request_answer",
 ]
 
@@ -153,6 +159,11 @@ async def _wait_while_active(execution: Execution, is_needed: Callable[[], bool]
         idle_s = 0.0 if is_active else idle_s + IDLE_TICK_S
 
 
+def child_record_id(run_id: str) -> bytes:
+    """Return the id of a child run's records in the log of its parent."""
+    return digest_of_parts(b"run", run_id.encode())[:16]
+
+
 class _ChildHistory:
     """A tracker of whether a re-executed step requests the same child runs as before.
 
@@ -162,7 +173,8 @@ class _ChildHistory:
 
     def __init__(self, execution: Execution, known: Sequence[KnownChild]) -> None:
         self._execution = execution
-        self._known = {child.id for child in known}
+        self._known = {child.id: child.former_step for child in known}
+        self._former_steps = dict.fromkeys(filter(None, self._known.values()))
         self._unrequested = {child.id: child for child in known}
         self._requested: set[bytes] = set()
         self._effects: dict[bytes, str] = {}
@@ -171,10 +183,23 @@ class _ChildHistory:
             for path in enclosing_paths(child.path):
                 self._within[path].append(child.id)
 
+    def run_id_at(self, path: bytes) -> str:
+        """Return the id of the child run at `path`, which a removed step may have started."""
+        ctx = self._execution.host.ctx
+        ids = [
+            child_run_id(ctx.keys_of or ctx.run_id, step.encode(), path)
+            for step in (ctx.step_name, *self._former_steps)
+        ]
+        return next((run_id for run_id in ids if child_record_id(run_id) in self._known), ids[0])
+
+    def former_step(self, child_id: bytes) -> str:
+        """Return the name of the removed step that an id is derived from, or ""."""
+        return self._known.get(child_id, "")
+
     def inherit(self, child: KnownChild) -> None:
         """Add a child run that another run of the lineage has started."""
         if child.id not in self._known:
-            self._known.add(child.id)
+            self._known[child.id] = child.former_step
             if child.id not in self._requested:
                 self._unrequested[child.id] = child
 
@@ -476,7 +501,7 @@ class _RunOnce(StepCall):
         self, stage: CallStage, outcome: CallOutcome | None = None, **fields: Any
     ) -> InnerCall:
         """Return a journal event about this call."""
-        spec = self.spec
+        spec, known = self.spec, self.history.ids if self.is_effect else self.history.children
         event = InnerCall(
             self.effect.id,
             self.kind,
@@ -485,7 +510,7 @@ class _RunOnce(StepCall):
             spec.arguments,
             seconds=self.seconds,
             path=self.scope.path,
-            former_step=self.history.ids.former_step(self.effect.id),
+            former_step=known.former_step(self.effect.id),
             outer=self.history.enclosing_effect(self.scope),
             **fields,
         )
@@ -791,10 +816,14 @@ class EffectCall(_RunOnce):
             error, self.scope.path
         )
 
+    def _has_inner_effects(self) -> bool:
+        return any(call.parent is self.scope for call in list(self.history.started.values()))
+
     def _is_not_performed(self, error: Exception) -> bool:
         return not isinstance(error, EffectResultLost) and (
             self._writes is None
             or self._is_declined(error)
+            or (not self._has_inner_effects() and is_only_call_blocked(self.spec.fn, error))
             or (not self._may_have_written and was_refused(error, super().outage_in(error)))
         )
 

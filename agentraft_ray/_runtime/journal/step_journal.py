@@ -21,7 +21,7 @@ from agentraft_ray._protocol.records import (
     GuardVerdict,
     Question,
 )
-from agentraft_ray._runtime.child_runs import ChildDefinitions, child_id, fingerprint_of_child
+from agentraft_ray._runtime.child_runs import ChildDefinitions, fingerprint_of_child
 from agentraft_ray._runtime.journal.answers import HumanAnswer
 from agentraft_ray._runtime.journal.bridges import AttemptOver, Bridge, run_blocking
 from agentraft_ray._runtime.journal.call import CallOutcome, CallSpec, StepCall
@@ -30,7 +30,6 @@ from agentraft_ray._runtime.journal.effect_arguments import (
     call_as_checked,
     identifying,
     replaced,
-    snapshot,
 )
 from agentraft_ray._runtime.journal.effects import (
     ChildCall,
@@ -38,6 +37,7 @@ from agentraft_ray._runtime.journal.effects import (
     EffectHistory,
     EffectSpec,
     GuardedAction,
+    child_record_id,
     request_answer,
 )
 from agentraft_ray._runtime.journal.execution import Execution
@@ -74,7 +74,7 @@ from agentraft_ray.errors import (
     OutputNotEncodable,
 )
 from agentraft_ray.guard._rules import DeclaredEffect
-from agentraft_ray.guard._tools import bind_arguments
+from agentraft_ray.guard._tools import bind_arguments, snapshot
 from agentraft_ray.pipeline import CallOptions, Pipeline, StepContext, Task
 from agentraft_ray.pipeline._operations import ChildPipeline
 from agentraft_ray.trace import TraceKind
@@ -317,9 +317,9 @@ class StepJournal:
                 f"{type(task).__name__}"
             )
         self._check_unrestricted(f"run pipeline {pipeline.name!r}")
-        ctx, arguments = self._ctx, digest_of_arguments((task.goal, task.inputs), pipeline.name)
+        arguments = digest_of_arguments((task.goal, task.inputs), pipeline.name)
         scope = self.scope.child(b"run", fingerprint_of_child(pipeline), arguments)
-        run_id = child_id(ctx.keys_of or ctx.run_id, ctx.step_name.encode(), scope.path)
+        run_id = self._history.children.run_id_at(scope.path)
         self._children.check(run_id, pipeline)
         trace = TraceSpec(
             "child_run", pipeline.name, lambda: {"goal": task.goal, "inputs": task.inputs}
@@ -331,7 +331,7 @@ class StepJournal:
             output_type=output_types(pipeline)[-1],
             trace=trace,
         )
-        effect = EffectSpec(id=digest_of_parts(b"run", run_id.encode())[:16])
+        effect = EffectSpec(id=child_record_id(run_id))
         expected = None if returns is Any else OutputType.of_annotation(returns)
         if expected is not None and expected.unkept:
             raise TypeError(

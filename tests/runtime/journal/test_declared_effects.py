@@ -349,3 +349,61 @@ async def test_error_of_a_fallback_is_not_a_refused_connection() -> None:
 
     result = await run_with_answers(coordinator_for(step))
     assert (paid, [effect.status for effect in result.effects]) == ([5], ["unknown"])
+
+
+@pytest.mark.parametrize(
+    ("library", "route"), [("asyncio", "thread"), ("asyncio", "executor"), ("uvloop", "thread")]
+)
+def test_waiting_effects_leave_a_thread_for_an_async_rule(library: str, route: str) -> None:
+    bank, guard = Bank(), Guard()
+    bank.pay = guard.effect(lambda amount: amount, name="pay")
+
+    @guard.before(bank.pay)
+    async def is_open() -> bool:
+        return await asyncio.to_thread(lambda: True)
+
+    async def step(ctx: StepContext) -> list[int]:
+        return await asyncio.gather(*(ROUTES[route](ctx, bank, n) for n in range(50)))
+
+    result = pytest.importorskip(library).run(run_with_answers(coordinator_for(step)))
+    assert result.output == list(range(50))
+
+
+@pytest.mark.parametrize("name", ["pay", "wire"])
+async def test_blocked_lambda_in_once_is_not_performed(name: str) -> None:
+    bank = Bank()
+    wire = bank.wire
+
+    def paying(amount: int) -> Any:
+        return (lambda: bank.pay(amount)) if name == "pay" else lambda: wire(amount=amount)
+
+    async def step(ctx: StepContext) -> Any:
+        with pytest.raises(ActionBlocked):
+            await ctx.once("a", paying(500))
+        return await ctx.once("a", paying(5))
+
+    assert ((await run_with_answers(coordinator_for(step))).output, bank.paid) == ("paid 5", [5])
+
+
+@pytest.mark.parametrize("shape", ["call", "helper", "effect"])
+async def test_function_that_may_act_before_a_block_is_unknown(shape: str) -> None:
+    bank, amounts = Bank(), [500]
+
+    def helper(amount: int) -> Any:
+        amounts[0] = 0
+        return bank.pay(amount)
+
+    ship = Guard().effect(lambda: helper(500), name="ship")
+    functions = {
+        "call": lambda: bank.pay(amounts.pop()),
+        "helper": lambda: helper(500),
+        "effect": lambda: ship(),  # noqa: PLW0108
+    }
+
+    async def step(ctx: StepContext) -> str:
+        with pytest.raises(ActionBlocked):
+            await ctx.once("a", functions[shape])
+        return "done"
+
+    result = await run_with_answers(coordinator_for(step))
+    assert {effect.status for effect in result.effects} == {"unknown"}

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import contextlib
+from dataclasses import replace
 from functools import partial
 
 import pytest
 
-from agentraft_ray import InMemoryCheckpointStore, RunResult, Step, StepContext
+from agentraft_ray import InMemoryCheckpointStore, Pipeline, RunResult, Step, StepContext, Task
 from agentraft_ray._runtime.journal.identity import EffectIds
 from agentraft_ray.agents.agent_run import AgentRun
-from agentraft_ray.errors import CallFailed, EffectRepeated
+from agentraft_ray.errors import CallFailed, EffectRepeated, NonRetryableError
 from tests.runtime.journal.helpers import TASK, Service, coordinator_for, run_with_answers
 
 
@@ -150,3 +151,26 @@ async def test_effect_that_one_step_waives_still_matches_in_the_next() -> None:
         await coordinator.resume(fork)
         await coordinator.answer(fork, "continue")
         assert (await coordinator.resume(fork)).output == ["on 1"]
+
+
+def delegating(name: str, *steps: Step) -> Step:
+    async def step(ctx: StepContext) -> object:
+        return await ctx.run(Pipeline(steps, "child"), Task("Act"))
+
+    return Step(name, step)
+
+
+@pytest.mark.parametrize("failures", [0, 1, 2])
+async def test_child_run_survives_renames(failures: int) -> None:
+    service = Service(check=[NonRetryableError("bug") for _ in range(failures)])
+    child = acting("act", service, "on"), Step("check", lambda ctx: service("check"))
+    first, *later = (replace(delegating(name, *child), max_retries=0) for name in "abc")
+    result = await run_and_fork(first, *([step] for step in later))
+    assert (result.status, service.calls.count("on")) == ("succeeded", 1)
+
+
+async def test_child_run_of_a_removed_step_matches_in_one_step() -> None:
+    service = Service()
+    first, *later = (delegating(name, acting("act", service, "on")) for name in "abc")
+    result = await run_and_fork(first, later, later)
+    assert (result.output, service.calls) == (["on 2"], ["on", "on"])
