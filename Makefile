@@ -77,7 +77,7 @@ test-vllm: export OMP_NUM_THREADS ?= 1
 test-vllm: vllm-env ## Test fine-tuning, and verifiers on a real vLLM engine
 	@.venv-vllm/bin/python -m pytest tests/vllm tests/training/with_torch $(ARGS)
 
-test-servers: $(DEV) ## Test LLMVerifier on real Ollama and llama.cpp servers (needs micromamba)
+test-servers: $(DEV) ## Test LLMVerifier and llm() on real Ollama and llama.cpp servers (needs micromamba)
 	@test -d build/model-servers/ollama || $(CONDA) $(CURDIR)/build/model-servers/ollama 'ollama=0.24.0=cpu*'
 	@test -d build/model-servers/llama.cpp || $(CONDA) $(CURDIR)/build/model-servers/llama.cpp 'llama.cpp=9222=cpu*'
 	@MODEL_SERVERS=$(CURDIR)/build/model-servers $(RUN) pytest tests/model_servers $(ARGS)

@@ -254,8 +254,8 @@ def definition_of(
     return Definition(pipeline_path, verifier_path, encodable)
 
 
-def load_compiled(data: bytes) -> CompiledPipeline:
-    """Load and compile an encoded definition in this process.
+def load_compiled(data: bytes, pipeline: Pipeline | None = None) -> CompiledPipeline:
+    """Load and compile an encoded definition in this process, optionally with a given pipeline.
 
     This may unpickle `data`. For a stored definition, encode the result of `definition_in`.
 
@@ -266,7 +266,7 @@ def load_compiled(data: bytes) -> CompiledPipeline:
     """
     definition: PickledDefinition = decode(data, PickledDefinition)
     by_value = _unpickled(definition.value) if definition.value else {}
-    pipeline = by_value.get("pipeline") or import_object(definition.pipeline)
+    pipeline = pipeline or by_value.get("pipeline") or import_object(definition.pipeline)
     verifier = by_value.get("verifier")
     if verifier is None and definition.verifier:
         verifier = import_object(definition.verifier)

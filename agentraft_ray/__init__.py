@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 from agentraft_ray._util.exports import exports
 
 if TYPE_CHECKING:
+    from agentraft_ray.agents._llm.step import llm
     from agentraft_ray.breaker import BreakerState, CircuitBreaker
     from agentraft_ray.checkpoint.base import Checkpoint, CheckpointStore
     from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
@@ -57,6 +58,7 @@ else:
         __name__,
         {
             "coordinator._wrap": "wrap",
+            "agents._llm.step": "llm",
             "breaker": "BreakerState CircuitBreaker",
             "checkpoint.base": "Checkpoint CheckpointStore",
             "checkpoint.memory": "InMemoryCheckpointStore",
@@ -128,6 +130,7 @@ __all__ = [
     "VerifyInput",
     "Vote",
     "__version__",
+    "llm",
     "step",
     "wrap",
 ]

@@ -20,6 +20,7 @@ from agentraft_ray.checkpoint.base import RunStore
 from agentraft_ray.checkpoint.encryption import Cipher
 from agentraft_ray.errors import FingerprintMismatch, InvalidConfig
 from agentraft_ray.limits import Budget
+from agentraft_ray.pipeline import Pipeline
 from agentraft_ray.taxonomy import Cost
 
 __all__ = [
@@ -50,15 +51,19 @@ class PipelineReference:
 
 
 def load_reference(
-    path: str, verifier: str = "", settings: RunSettings | None = None
+    path: Pipeline | str, verifier: str = "", settings: RunSettings | None = None
 ) -> PipelineReference:
     """Import and compile a pipeline, and optionally a verifier, by import path.
+
+    The reference to a pipeline object has no path, so it must not be passed to `keep`.
 
     Raises:
         InvalidConfig: A path cannot be imported.
         InvalidPipeline: The pipeline does not compile.
         VerifierUnavailable: The verifier cannot be used in this process.
     """
+    if isinstance(path, Pipeline):
+        return _loaded(Definition("", verifier, settings or RunSettings()), path)
     return _loaded(definition_of(path, verifier or None, settings or RunSettings()))
 
 
@@ -156,6 +161,8 @@ def _recorded(run_id: str, definition: Definition | None) -> PipelineReference:
     return _loaded(definition)
 
 
-def _loaded(definition: Definition) -> PipelineReference:
+def _loaded(definition: Definition, pipeline: Pipeline | None = None) -> PipelineReference:
     data = encode(definition)
-    return PipelineReference(definition.pipeline, definition.verifier, data, load_compiled(data))
+    return PipelineReference(
+        definition.pipeline, definition.verifier, data, load_compiled(data, pipeline)
+    )

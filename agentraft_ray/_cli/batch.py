@@ -40,6 +40,7 @@ from agentraft_ray._cli.output import (
     file_errors,
     only_results_on_stdout,
 )
+from agentraft_ray._cli.prompt_options import PromptJob, prompt_options
 from agentraft_ray._cli.run import cluster_of, resolve_invocation
 from agentraft_ray._protocol.records import abbreviated
 from agentraft_ray._util.display import cost_text
@@ -48,6 +49,7 @@ from agentraft_ray.batch import ROW_STATUSES, AsyncBatch, BatchStatus, RowFilter
 from agentraft_ray.batch._display import progress_text
 from agentraft_ray.batch._table import BatchTable
 from agentraft_ray.errors import BatchNotFound, InvalidConfig
+from agentraft_ray.pipeline import Pipeline
 
 if TYPE_CHECKING:
     from agentraft_ray._runtime.compiled_pipeline import RunSettings
@@ -181,6 +183,7 @@ def _execution_options(command: Command) -> Command:
         ),
         click.option("--quiet", is_flag=True, help="Do not show progress."),
     )
+    command = prompt_options(command)
     command = run_options(json_option(store_options(command)), budget_flag="--row-budget")
     for option in reversed(options):
         command = option(command)
@@ -188,16 +191,16 @@ def _execution_options(command: Command) -> Command:
 
 
 @batch.command(epilog=_EXIT_CODES)
-@click.argument("pipeline")
+@click.argument("pipeline", required=False)
 @click.argument("rows", metavar="[INPUT]", required=False)
-@click.option("--name", required=True, help="The name under which the batch is stored.")
+@click.option("--name", help="The name under which the batch is stored. Optional with --prompt.")
 @click.option("--id-column", help="The column that identifies a row (default: the whole row).")
 @click.option("--goal", help='The goal of every row (default: the column "goal").')
 @_execution_options
 def run(
-    pipeline: str,
+    pipeline: str | None,
     rows: str | None,
-    name: str,
+    name: str | None,
     id_column: str | None,
     goal: str | None,
     **options: Any,
@@ -206,7 +209,7 @@ def run(
 
     PIPELINE is module:variable, or a name under [serve.pipelines] in agentraft.toml. INPUT is a
     Parquet, JSONL, CSV or TSV file, or a directory of them, on disk or at an s3:// URL. Without
-    INPUT, only the rows that have started continue.
+    INPUT, only the rows that have started continue. With --prompt, omit PIPELINE.
 
     \b
     Examples:
@@ -214,10 +217,18 @@ def run(
           --goal "Answer the ticket" -o out.jsonl
       agentraft batch run triage:pipeline s3://tickets/in/ --name november \\
           --id-column ticket_id --budget usd=20 --canary 20 --cluster
+      agentraft batch run --prompt address.txt --schema address.json \\
+          --model openai:gpt-6-luna in.csv -o out.parquet
     """  # noqa: D301
+    prompt: PromptJob | None = options["prompt"]
+    if prompt is not None and rows is None:
+        pipeline, rows, goal = None, pipeline, goal or prompt.goal
+        name = name or (rows and prompt.batch_name(rows))
+    if not (pipeline or prompt) or not name:
+        raise click.UsageError("Pass PIPELINE and --name, or --prompt, --model and INPUT.")
     job = _Job(name, **options)
     return job.execute(
-        pipeline,
+        pipeline or "",
         lambda opened, progress: opened.run(progress=progress),
         rows=rows,
         id_column=id_column,
@@ -282,6 +293,7 @@ class _Job:
         self,
         name: str,
         *,
+        prompt: PromptJob | None,
         output: str | None,
         total: tuple[str, ...],
         verifier: str,
@@ -294,7 +306,7 @@ class _Job:
     ) -> None:
         from agentraft_ray.cluster._pipeline_references import budget_of  # noqa: PLC0415 - slow import
 
-        self._verifier, self._settings = verifier, settings
+        self._verifier, self._settings, self._prompt = verifier, settings, prompt
         self._name, self._output, self._printer, self._deployment = (
             name,
             output,
@@ -412,20 +424,23 @@ class _Job:
             owns_store=True,
             lease_ttl_s=deployment.lease_ttl_s,
         )
-        coordinator.connection.block_on(
-            coordinator.connection.call(keep(store, found)), may_block_loop=False
-        )
+        if found.path:
+            coordinator.connection.block_on(
+                coordinator.connection.call(keep(store, found)), may_block_loop=False
+            )
         yield coordinator
 
-    def _definition(self, pipeline: str) -> tuple[str, str, RunSettings]:
+    def _definition(self, pipeline: str) -> tuple[Pipeline | str, str, RunSettings]:
         """Return the pipeline, verifier and settings, by default those that the batch last used."""
+        if pipeline and self._prompt:
+            raise click.UsageError("Pass either a pipeline or --prompt.")
         try:
             last = _with_client(self._deployment, self._last_definition, follows=True)
         except BatchNotFound:
-            if not pipeline:
+            if not pipeline and not self._prompt:
                 raise
             last = None
-        if pipeline:
+        if pipeline or self._prompt:
             work = resolve_invocation(
                 pipeline,
                 self._verifier,
@@ -434,11 +449,12 @@ class _Job:
                 None,
                 last.settings if last else None,
             )
-            return work.pipeline, work.verifier or (last.verifier if last else ""), work.settings
+            found = self._prompt.pipeline if self._prompt else work.pipeline
+            return found, work.verifier or (last.verifier if last else ""), work.settings
         if last is None or not last.pipeline:
             raise InvalidConfig(
                 f"The store has no import path for the pipeline of batch {self._name!r}. Pass "
-                "--pipeline MODULE:PIPELINE."
+                "--pipeline MODULE:PIPELINE, or --prompt with its options."
             )
         return last.pipeline, self._verifier or last.verifier, self._settings.over(last.settings)
 

@@ -17,12 +17,18 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, TypeVar
 
-from agentraft_ray._providers.base import Completion, ProviderConfig, StopReason
-from agentraft_ray._providers.connections import ProviderConnections, current_verdict_scope
-from agentraft_ray._providers.context_window import filled_context
+from agentraft_ray._providers.base import VERDICT, Completion, ProviderConfig, StopReason
+from agentraft_ray._providers.connections import (
+    ProviderConnections,
+    current_verdict_scope,
+    loop_connections,
+)
+from agentraft_ray._providers.context_window import Probe, filled_context, truncation_of
 from agentraft_ray._providers.models import (
     DEFAULT_MODELS,
+    Mechanism,
     ModelTraits,
+    Thinking,
     accepts_temperature,
     adapted,
     traits_of,
@@ -41,7 +47,7 @@ from agentraft_ray._providers.registry import (
 )
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.tracebacks import brief
-from agentraft_ray.errors import InvalidConfig, VerifierUnavailable
+from agentraft_ray.errors import AgentRaftError, InvalidConfig, VerifierUnavailable
 from agentraft_ray.limits import ProviderLimits
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 
@@ -63,6 +69,7 @@ __all__ = [
     "choose",
     "complete",
     "find",
+    "generate",
     "output_limit",
     "secrets_of",
     "without_secrets",
@@ -87,11 +94,49 @@ async def complete(
     """
 
     async def send(client: Any, timeout_s: float) -> Completion | VerifierFault:
-        return await _send(
-            client, current_verdict_scope().connections, config, system, user, timeout_s
-        )
+        connections = current_verdict_scope().connections
+        try:
+            return await _send(client, connections, config, system, user, timeout_s)
+        except Exception as error:  # noqa: BLE001 - any SDK error becomes a fault
+            fault: VerifierFault = client.fault_of(error, config.endpoint)
+            return fault
 
     return await call(config, send, left_s, max_tokens)
+
+
+async def generate(config: ProviderConfig, system: str, user: str) -> Completion:
+    """Send a step's request to a model, and return the reply.
+
+    Unlike a verifier's request, this is an ordinary SDK call of the step: it is metered like one,
+    and the SDK's errors propagate.
+
+    Raises:
+        AgentRaftError: The response is unreadable.
+    """
+    connections = loop_connections()
+    client = await connections.client(
+        config.client_key, partial(_open, PROVIDERS[config.provider], config)
+    )
+    send = partial(_send, client, connections, timeout_s=config.limits.call_timeout_s)
+    reply = await send(config, system, user)
+    if isinstance(reply, Completion) and reply.stop is not StopReason.TOO_LONG:
+        probe = partial(_probe, client, partial(send, replace(config, is_probe=True)))
+        reply = await truncation_of(config, system, user, reply, probe) or reply
+    if isinstance(reply, Completion):
+        return reply
+    if reply.kind is FaultKind.TOO_LONG:
+        return Completion("", stop=StopReason.TOO_LONG, detail=reply.message)
+    raise AgentRaftError(f"{config.endpoint}: {reply.message}")
+
+
+async def _probe(client: Any, send: Probe, system: str, user: str) -> Completion | VerifierFault:
+    try:
+        return await send(system, user)
+    except Exception as error:
+        fault: VerifierFault = client.fault_of(error, "")
+        if fault.kind is not FaultKind.TOO_LONG:
+            raise
+        return fault
 
 
 async def call(
@@ -154,15 +199,18 @@ async def _send(
     timeout_s: float,
 ) -> Completion | VerifierFault:
     answer: Completion | VerifierFault
-    for _ in range(MAX_ADAPTATIONS + 1):
+    for adaptations in range(MAX_ADAPTATIONS + 1):
         traits = _traits(connections, config)
-        answer = await client.send(config, traits, system, user, timeout_s)
-        if not isinstance(answer, VerifierFault) or answer.kind is not FaultKind.BAD_REQUEST:
+        prompts = (system, user) if traits.system or not system else ("", f"{system}\n\n{user}")
+        try:
+            answer = await client.send(config, traits, *prompts, timeout_s)
             break
-        other = adapted(config.provider, traits, answer.message)
-        if other is None:
-            break
-        connections.traits[config.endpoint] = other
+        except Exception as error:
+            fault = client.fault_of(error, config.endpoint)
+            may_adapt = fault.kind is FaultKind.BAD_REQUEST and adaptations < MAX_ADAPTATIONS
+            if not may_adapt or (other := adapted(config.provider, traits, fault.message)) is None:
+                raise
+            connections.traits[config.traits_key] = other
     if (
         isinstance(answer, VerifierFault)
         or answer.stop is not StopReason.TRUNCATED
@@ -177,24 +225,26 @@ async def _send(
         return replace(answer, stop=StopReason.TOO_LONG, detail=detail)
     # Some gateways remove the reasoning from the reply.
     is_hidden = config.is_third_party and not answer.text and answer.verdict is None
-    if (
+    if config.reply == VERDICT and (
         answer.has_thinking
         or answer.tokens_reasoning
         or is_hidden
         or _THINKING_TAG.match(answer.text)
     ):
-        connections.traits[config.endpoint] = _traits(connections, config)._replace(
+        connections.traits[config.traits_key] = _traits(connections, config)._replace(
             ran_out_thinking=True
         )
     return answer
 
 
 def _traits(connections: ProviderConnections, config: ProviderConfig) -> ModelTraits:
-    found = connections.traits.get(config.endpoint)
+    found = connections.traits.get(config.traits_key)
     if found is None:
-        found = connections.traits[config.endpoint] = traits_of(
-            config.provider, config.model, compatible=config.is_third_party
-        )
+        found = traits_of(config.provider, config.model, compatible=config.is_third_party)
+        if config.reply != VERDICT:  # Only verdicts are too short for reasoning.
+            mechanism = found.mechanism if config.reply.schema_json else Mechanism.PROMPT
+            found = found._replace(mechanism=mechanism, thinking=Thinking.AS_IS)
+        connections.traits[config.traits_key] = found
     return found
 
 

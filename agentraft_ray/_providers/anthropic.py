@@ -7,9 +7,6 @@ import os
 from typing import Any
 
 from agentraft_ray._providers.base import (
-    VERDICT_NAME,
-    VERDICT_PURPOSE,
-    VERDICT_SCHEMA,
     Completion,
     ProviderConfig,
     SdkClient,
@@ -31,9 +28,6 @@ _STOPS = {
     "model_context_window_exceeded": StopReason.TOO_LONG,
     "refusal": StopReason.REFUSED,
 }
-_FORMAT = {"type": "json_schema", "schema": VERDICT_SCHEMA}
-_TOOL = {"name": VERDICT_NAME, "description": VERDICT_PURPOSE, "input_schema": VERDICT_SCHEMA}
-_TOOL_CHOICE = {"type": "tool", "name": VERDICT_NAME, "disable_parallel_tool_use": True}
 
 
 async def open_client(config: ProviderConfig) -> AnthropicClient:
@@ -56,37 +50,38 @@ class AnthropicClient(SdkClient):
     async def send(
         self, config: ProviderConfig, traits: ModelTraits, system: str, user: str, timeout_s: float
     ) -> Completion | VerifierFault:
-        """Send one Messages request, and return the reply or a fault."""
+        """Send one Messages request. The SDK's errors propagate."""
+        message = await self._sdk.messages.create(
+            model=config.model,
+            messages=[{"role": "user", "content": user}],
+            **({"system": system} if system else {}),
+            max_tokens=config.output_token_limit(traits),
+            timeout=self._timeout(timeout_s, config.limits),
+            **_options(config, traits),
+        )
+        return read(_completion, message, config.endpoint)
+
+    def fault_of(self, error: Exception, endpoint: str) -> VerifierFault:
+        """Convert an exception of `send` to a fault."""
         import anthropic  # noqa: PLC0415
 
-        try:
-            message = await self._sdk.messages.create(
-                model=config.model,
-                messages=[{"role": "user", "content": user}],
-                system=system,
-                max_tokens=config.output_token_limit(traits),
-                timeout=self._timeout(timeout_s, config.limits),
-                **_options(config, traits),
-            )
-        except anthropic.APIStatusError as error:
+        if isinstance(error, anthropic.APIStatusError):
             error_message, code = _error_details(error.body)
             return fault_of_status(
                 error.status_code,
                 error_message or error.message,
-                config.endpoint,
+                endpoint,
                 error.response.headers,
                 code=code,
             )
-        except Exception as error:  # noqa: BLE001 - any SDK error becomes a fault
-            fault = fault_of_raise(error, config.endpoint)
-            # The SDK reports missing credentials only when a request is made.
-            lacks_credentials = isinstance(error, TypeError) and "authentication" in str(error)
-            return (
-                VerifierFault(FaultKind.UNAVAILABLE, fault.message, config.endpoint)
-                if lacks_credentials
-                else fault
-            )
-        return read(_completion, message, config.endpoint)
+        fault = fault_of_raise(error, endpoint)
+        # The SDK reports missing credentials only when a request is made.
+        lacks_credentials = isinstance(error, TypeError) and "authentication" in str(error)
+        return (
+            VerifierFault(FaultKind.UNAVAILABLE, fault.message, endpoint)
+            if lacks_credentials
+            else fault
+        )
 
 
 def _error_details(body: Any) -> tuple[str, str]:
@@ -105,13 +100,19 @@ def _error_details(body: Any) -> tuple[str, str]:
 def _options(config: ProviderConfig, traits: ModelTraits) -> dict[str, Any]:
     options: dict[str, Any] = {}
     output: dict[str, Any] = {}
+    reply = config.reply
     if traits.mechanism is Mechanism.SCHEMA:
-        output["format"] = _FORMAT
+        output["format"] = {"type": "json_schema", "schema": reply.schema}
     elif traits.mechanism in (Mechanism.STRICT_TOOL, Mechanism.TOOL):
+        tool = {"name": reply.name, "description": reply.purpose, "input_schema": reply.schema}
         options["tools"] = [
-            {**_TOOL, "strict": True} if traits.mechanism is Mechanism.STRICT_TOOL else _TOOL
+            {**tool, "strict": True} if traits.mechanism is Mechanism.STRICT_TOOL else tool
         ]
-        options["tool_choice"] = _TOOL_CHOICE
+        options["tool_choice"] = {
+            "type": "tool",
+            "name": reply.name,
+            "disable_parallel_tool_use": True,
+        }
     if traits.thinking is Thinking.OFF:
         options["thinking"] = {"type": "disabled"}
     elif traits.thinking is Thinking.LEAST:

@@ -25,12 +25,11 @@ from agentraft_ray.taxonomy import FaultKind, VerifierFault
 __all__ = [
     "MAY_BE_BILLED",
     "OFFICIAL_HOSTS",
-    "VERDICT_NAME",
-    "VERDICT_PURPOSE",
+    "VERDICT",
     "VERDICT_SCHEMA",
-    "VERDICT_SCHEMA_JSON",
     "Completion",
     "ProviderConfig",
+    "ReplyFormat",
     "SdkClient",
     "StopReason",
     "fault_of_raise",
@@ -43,6 +42,20 @@ T = TypeVar("T")
 
 OFFICIAL_HOSTS = {"openai": "api.openai.com", "anthropic": "api.anthropic.com"}
 _PROBE_TOKENS = 16  # the lowest output limit that every gateway accepts
+
+
+@dataclass(frozen=True)
+class ReplyFormat:
+    """The structure of a reply: a strict JSON Schema as text, or "" for any text."""
+
+    name: str
+    purpose: str
+    schema_json: str
+
+    @cached_property
+    def schema(self) -> dict[str, Any]:
+        """The parsed schema."""
+        return dict(json.loads(self.schema_json))
 
 
 @dataclass(frozen=True)
@@ -61,6 +74,7 @@ class ProviderConfig:
     max_tokens: int = 400
     limits: ProviderLimits = field(default_factory=ProviderLimits)
     is_probe: bool = False  # True if the request is sent only to learn the prompt's token count.
+    reply: ReplyFormat = field(default_factory=lambda: VERDICT)
 
     @cached_property
     def is_third_party(self) -> bool:
@@ -74,6 +88,11 @@ class ProviderConfig:
         """The name ``provider:model[@address]``, used to look up connections and breakers."""
         where = urlsplit(self.base_url).netloc.rpartition("@")[2] if self.base_url else self.region
         return f"{self.provider}:{self.model}@{where}" if where else f"{self.provider}:{self.model}"
+
+    @cached_property
+    def traits_key(self) -> str:
+        """The key of the learned request options. A server may reject only some schemas."""
+        return self.endpoint + ("" if self.reply == VERDICT else f" {self.reply.schema_json}")
 
     @cached_property
     def limit_names(self) -> tuple[str, ...]:
@@ -183,9 +202,6 @@ class SdkClient:
 #
 # `parse_reply` validates every reply again.
 
-VERDICT_NAME = "verdict"
-VERDICT_PURPOSE = "Give your verdict about the output."
-
 VERDICT_SCHEMA: dict[str, Any] = {
     "type": "object",
     "properties": {
@@ -201,7 +217,7 @@ VERDICT_SCHEMA: dict[str, Any] = {
     "required": ["verdict", "confidence", "hint", "reasoning", "blame"],
     "additionalProperties": False,
 }
-VERDICT_SCHEMA_JSON = json.dumps(VERDICT_SCHEMA)
+VERDICT = ReplyFormat("verdict", "Give your verdict about the output.", json.dumps(VERDICT_SCHEMA))
 
 
 # Provider errors map to a `VerifierFault` through one table of HTTP statuses, refined by error

@@ -6,14 +6,10 @@ boto3 is synchronous, so calls run in a bounded thread pool.
 from __future__ import annotations
 
 import json
-from functools import cache
+from functools import cache, partial
 from typing import Any
 
 from agentraft_ray._providers.base import (
-    VERDICT_NAME,
-    VERDICT_PURPOSE,
-    VERDICT_SCHEMA,
-    VERDICT_SCHEMA_JSON,
     Completion,
     ProviderConfig,
     StopReason,
@@ -40,17 +36,6 @@ _STOPS = {
     "malformed_model_output": StopReason.MALFORMED,
     "malformed_tool_use": StopReason.MALFORMED,
     "refusal": StopReason.REFUSED,
-}
-_OUTPUT = {
-    "textFormat": {
-        "type": "json_schema",
-        "structure": {"jsonSchema": {"schema": VERDICT_SCHEMA_JSON, "name": VERDICT_NAME}},
-    }
-}
-_TOOL = {
-    "name": VERDICT_NAME,
-    "description": VERDICT_PURPOSE,
-    "inputSchema": {"json": VERDICT_SCHEMA},
 }
 _KINDS = {
     "CredentialRetrievalError": FaultKind.UNAVAILABLE,
@@ -145,7 +130,7 @@ class BedrockClient:
         self, config: ProviderConfig, traits: ModelTraits, system: str, user: str, timeout_s: float
     ) -> Completion | VerifierFault:
         """Send one Converse request. The endpoint enforces `timeout_s`."""
-        response = await self.invoke(
+        response = await self._call(
             "converse", _request(config, traits, system, user), "stopReason", config.endpoint
         )
         return (
@@ -162,13 +147,27 @@ class BedrockClient:
         After a cancellation, the thread keeps running until the call returns. A response without
         `required_key` counts as truncated.
         """
+        try:
+            return await self._call(operation, parameters, required_key, endpoint)
+        except Exception as error:  # noqa: BLE001 - any SDK error becomes a fault
+            return self.fault_of(error, endpoint)
+
+    async def _call(
+        self, operation: str, parameters: dict[str, Any], required_key: str, endpoint: str
+    ) -> dict[str, Any] | VerifierFault:
+        call = partial(getattr(self._sdk, operation), **parameters)
+        response: dict[str, Any] = await self._threads.run(call)
+        return (
+            response
+            if required_key in response
+            else VerifierFault(FaultKind.CONNECTION, "the response was truncated", endpoint)
+        )
+
+    def fault_of(self, error: Exception, endpoint: str) -> VerifierFault:
+        """Convert an exception of `send` to a fault."""
         from botocore.exceptions import ClientError  # noqa: PLC0415
 
-        try:
-            response: dict[str, Any] = await self._threads.run(
-                lambda: getattr(self._sdk, operation)(**parameters)
-            )
-        except ClientError as error:
+        if isinstance(error, ClientError):
             details, metadata = (
                 error.response.get("Error", {}),
                 error.response.get("ResponseMetadata", {}),
@@ -177,15 +176,9 @@ class BedrockClient:
             return fault_of_status(
                 status, details.get("Message", ""), endpoint, headers, code=details.get("Code", "")
             )
-        except Exception as error:  # noqa: BLE001 - any SDK error becomes a fault
-            fault = fault_of_raise(error, endpoint)
-            kind = _KINDS.get(type(error).__name__)
-            return fault if kind is None else VerifierFault(kind, fault.message, endpoint)
-        return (
-            response
-            if required_key in response
-            else VerifierFault(FaultKind.CONNECTION, "the response was truncated", endpoint)
-        )
+        fault = fault_of_raise(error, endpoint)
+        kind = _KINDS.get(type(error).__name__)
+        return fault if kind is None else VerifierFault(kind, fault.message, endpoint)
 
     async def close(self) -> None:
         """Close the client. Calls in flight run to completion."""
@@ -200,17 +193,23 @@ def _request(config: ProviderConfig, traits: ModelTraits, system: str, user: str
     if traits.temperature and config.temperature is not None:
         inference["temperature"] = config.temperature
     request: dict[str, Any] = {"modelId": config.model, "inferenceConfig": inference}
-    if traits.system:
+    if system:
         request["system"] = [{"text": system}]
-    text = user if traits.system else f"{system}\n\n{user}"
-    request["messages"] = [{"role": "user", "content": [{"text": text}]}]
+    request["messages"] = [{"role": "user", "content": [{"text": user}]}]
+    reply = config.reply
     if traits.mechanism is Mechanism.SCHEMA:
-        request["outputConfig"] = dict(_OUTPUT)
+        structure = {"jsonSchema": {"schema": reply.schema_json, "name": reply.name}}
+        request["outputConfig"] = {"textFormat": {"type": "json_schema", "structure": structure}}
     elif traits.mechanism in (Mechanism.STRICT_TOOL, Mechanism.TOOL):
-        tool = {**_TOOL, "strict": True} if traits.mechanism is Mechanism.STRICT_TOOL else _TOOL
+        tool: dict[str, Any] = {
+            "name": reply.name,
+            "description": reply.purpose,
+            "inputSchema": {"json": reply.schema},
+        }
+        tool = {**tool, "strict": True} if traits.mechanism is Mechanism.STRICT_TOOL else tool
         request["toolConfig"] = {
             "tools": [{"toolSpec": tool}],
-            "toolChoice": _tool_choice(config.model),
+            "toolChoice": _tool_choice(config.model, reply.name),
         }
     if traits.thinking is Thinking.OFF:
         request["additionalModelRequestFields"] = {"thinking": {"type": "disabled"}}
@@ -219,9 +218,9 @@ def _request(config: ProviderConfig, traits: ModelTraits, system: str, user: str
     return request
 
 
-def _tool_choice(model: str) -> dict[str, Any]:
+def _tool_choice(model: str, tool: str) -> dict[str, Any]:
     """Return the setting that forces a tool call. Only Claude and Nova accept a tool name."""
-    return {"tool": {"name": VERDICT_NAME}} if "claude" in model or "nova" in model else {"any": {}}
+    return {"tool": {"name": tool}} if "claude" in model or "nova" in model else {"any": {}}
 
 
 def _completion(response: dict[str, Any]) -> Completion:

@@ -65,8 +65,8 @@ async def truncation_of(
         return None if failure.fault.kind is FaultKind.TOO_LONG else failure.fault
     message = (
         f"the server truncated the prompt to fit its context (it reported {reply.tokens_in} "
-        "prompt tokens). Increase the context (OLLAMA_CONTEXT_LENGTH for Ollama), or lower "
-        "context_chars and window_chars."
+        "prompt tokens). Increase the context (OLLAMA_CONTEXT_LENGTH for Ollama), or shorten the "
+        "prompt (for a verifier: context_chars and window_chars)."
     )
     return VerifierFault(FaultKind.TOO_LONG, message, config.endpoint)
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Any
 
 from agentraft_ray._providers.base import (
-    VERDICT_SCHEMA,
     Completion,
     ProviderConfig,
     StopReason,
@@ -66,17 +65,18 @@ class GeminiClient:
         self, config: ProviderConfig, traits: ModelTraits, system: str, user: str, timeout_s: float
     ) -> Completion | VerifierFault:
         """Send one request. The caller enforces `timeout_s`."""
+        response = await self._sdk.aio.models.generate_content(
+            model=config.model, contents=user, config=self._settings(config, traits, system)
+        )
+        return read(_completion, response, config.endpoint)
+
+    def fault_of(self, error: Exception, endpoint: str) -> VerifierFault:
+        """Convert an exception of `send` to a fault."""
         from google.genai import errors  # noqa: PLC0415
 
-        try:
-            response = await self._sdk.aio.models.generate_content(
-                model=config.model, contents=user, config=self._settings(config, traits, system)
-            )
-        except errors.APIError as error:
-            return _fault(error, config.endpoint)
-        except Exception as error:  # noqa: BLE001 - any SDK error becomes a fault
-            return fault_of_raise(error, config.endpoint)
-        return read(_completion, response, config.endpoint)
+        if isinstance(error, errors.APIError):
+            return _fault(error, endpoint)
+        return fault_of_raise(error, endpoint)
 
     async def close(self) -> None:
         """Close the SDK's connections."""
@@ -85,17 +85,17 @@ class GeminiClient:
 
     def _settings(self, config: ProviderConfig, traits: ModelTraits, system: str) -> Any:
         """Return cached SDK settings, because validating them is slower than a request."""
-        key = (traits, system, config.temperature, config.output_token_limit(traits))
+        key = (traits, config.reply, system, config.temperature, config.output_token_limit(traits))
         found = self._configs.get(key)
         if found is None:
             found = self._configs[key] = self._types.GenerateContentConfig(
-                system_instruction=system,
+                system_instruction=system or None,
                 max_output_tokens=config.output_token_limit(traits),
                 temperature=config.temperature if traits.temperature else None,
                 response_mime_type=None
                 if traits.mechanism is Mechanism.PROMPT
                 else "application/json",
-                response_json_schema=VERDICT_SCHEMA
+                response_json_schema=config.reply.schema
                 if traits.mechanism is Mechanism.SCHEMA
                 else None,
                 thinking_config=self._thinking(traits),

@@ -10,8 +10,6 @@ import os
 from typing import Any
 
 from agentraft_ray._providers.base import (
-    VERDICT_NAME,
-    VERDICT_SCHEMA,
     Completion,
     ProviderConfig,
     SdkClient,
@@ -29,13 +27,6 @@ _STOPS = {
     "stop": StopReason.COMPLETE,
     "length": StopReason.TRUNCATED,
     "content_filter": StopReason.FILTERED,
-}
-_FORMATS: dict[Mechanism, dict[str, Any]] = {
-    Mechanism.SCHEMA: {
-        "type": "json_schema",
-        "json_schema": {"name": VERDICT_NAME, "schema": VERDICT_SCHEMA, "strict": True},
-    },
-    Mechanism.JSON: {"type": "json_object"},
 }
 _EFFORTS = {Thinking.OFF: "none", Thinking.LEAST: "minimal"}
 
@@ -57,16 +48,17 @@ class OpenAIClient(SdkClient):
     async def send(
         self, config: ProviderConfig, traits: ModelTraits, system: str, user: str, timeout_s: float
     ) -> Completion | VerifierFault:
-        """Send one Chat Completions request, and return the reply or a fault."""
-        import openai  # noqa: PLC0415
-
+        """Send one Chat Completions request. The SDK's errors propagate."""
         options: dict[str, Any] = {
             "max_completion_tokens"
             if traits.new_limit
             else "max_tokens": config.output_token_limit(traits)
         }
-        if traits.mechanism in _FORMATS:
-            options["response_format"] = _FORMATS[traits.mechanism]
+        if traits.mechanism is Mechanism.SCHEMA:
+            schema = {"name": config.reply.name, "schema": config.reply.schema, "strict": True}
+            options["response_format"] = {"type": "json_schema", "json_schema": schema}
+        elif traits.mechanism is Mechanism.JSON:
+            options["response_format"] = {"type": "json_object"}
         if traits.thinking in _EFFORTS:
             options["reasoning_effort"] = _EFFORTS[traits.thinking]
         # llama.cpp ignores reasoning_effort.
@@ -74,17 +66,21 @@ class OpenAIClient(SdkClient):
             options["extra_body"] = {"chat_template_kwargs": {"enable_thinking": False}}
         if traits.temperature and config.temperature is not None:
             options["temperature"] = config.temperature
-        messages = [{"role": "system", "content": system}, {"role": "user", "content": user}]
-        if not traits.system:
-            messages = [{"role": "user", "content": f"{system}\n\n{user}"}]
-        try:
-            response = await self._sdk.chat.completions.create(
-                model=config.model,
-                messages=messages,
-                timeout=self._timeout(timeout_s, config.limits),
-                **options,
-            )
-        except openai.APIStatusError as error:
+        messages = [{"role": "system", "content": system}] if system else []
+        messages.append({"role": "user", "content": user})
+        response = await self._sdk.chat.completions.create(
+            model=config.model,
+            messages=messages,
+            timeout=self._timeout(timeout_s, config.limits),
+            **options,
+        )
+        return read(_completion, response, config.endpoint)
+
+    def fault_of(self, error: Exception, endpoint: str) -> VerifierFault:
+        """Convert an exception of `send` to a fault."""
+        import openai  # noqa: PLC0415
+
+        if isinstance(error, openai.APIStatusError):
             # Some servers repeat the HTTP status as the error code.
             code = next(
                 (value for value in (error.code, error.type) if value and not str(value).isdigit()),
@@ -93,13 +89,11 @@ class OpenAIClient(SdkClient):
             return fault_of_status(
                 error.status_code,
                 error.message,
-                config.endpoint,
+                endpoint,
                 error.response.headers,
                 code=str(code),
             )
-        except Exception as error:  # noqa: BLE001 - any SDK error becomes a fault
-            return fault_of_raise(error, config.endpoint)
-        return read(_completion, response, config.endpoint)
+        return fault_of_raise(error, endpoint)
 
 
 def _completion(response: Any) -> Completion:

@@ -111,6 +111,11 @@ class SchemaVerifier(Verifier):
         """A string that identifies this verifier by its name and settings."""
         return self._identity
 
+    @property
+    def schema(self) -> Any:
+        """The schema or type, without a provider's wrapper."""
+        return self._schema
+
     def uses_model(self, criticality: Criticality) -> bool:
         """Return False, because this verifier uses only fixed rules."""
         return False
@@ -122,16 +127,20 @@ class SchemaVerifier(Verifier):
     @nonblocking
     async def verify(self, request: VerifyInput) -> VerificationResult:
         """Validate the output against the schema."""
-        output = request.output
+        rejection = self.rejection_of(request.output)
+        if rejection is not None:
+            return rejection
+        return VerificationResult.ok(reasoning="the output matches the schema", verifier=self.name)
+
+    def rejection_of(self, output: Any) -> VerificationResult | None:
+        """Return the verdict on an output that does not match the schema, or None."""
         if is_empty(output) and not isinstance(output, (dict, list, tuple)):
             return self._reject([_Flaw("", "the output is empty", True)])
         try:
             flaws = self._flaws_of(output)
         except RecursionError:
             flaws = [_Flaw("", "the output is nested too deeply", False)]
-        if flaws:
-            return self._reject(flaws)
-        return VerificationResult.ok(reasoning="the output matches the schema", verifier=self.name)
+        return self._reject(flaws) if flaws else None
 
     def _flaws_of(self, output: Any) -> list[_Flaw]:
         as_text: list[_Flaw] = []

@@ -125,9 +125,10 @@ async def test_rate_limit_error_with_numeric_code_is_recognized() -> None:
 
     sdk = SimpleNamespace(chat=SimpleNamespace(completions=SimpleNamespace(create=create)))
     config = ProviderConfig("openai", "m")
-    fault = await OpenAIClient(lambda **_: sdk, openai.Timeout, config, "key").send(
-        config, FULL, "system", "user", 5.0
-    )
+    client = OpenAIClient(lambda **_: sdk, openai.Timeout, config, "key")
+    with pytest.raises(openai.RateLimitError) as raised:
+        await client.send(config, FULL, "system", "user", 5.0)
+    fault = client.fault_of(raised.value, config.endpoint)
     assert isinstance(fault, VerifierFault)
     assert (fault.kind, fault.retry_after_s) == (FaultKind.RATE_LIMITED, 7.0)
 

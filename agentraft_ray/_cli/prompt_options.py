@@ -1,0 +1,71 @@
+"""The options with which a batch command runs a prompt instead of a pipeline."""
+
+from __future__ import annotations
+
+import functools
+import json
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import click
+
+from agentraft_ray._cli.options import Command
+from agentraft_ray._util.identity import digest
+from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.pipeline import Pipeline, Step
+
+_FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
+# The goal is a source for verifiers, so it must not be the prompt with its examples.
+_GOAL = "Answer the prompt for this row."
+
+
+class PromptJob(NamedTuple):
+    """A pipeline of one `llm` step, the default goal of its rows, and its settings as text."""
+
+    pipeline: Pipeline
+    goal: str | None
+    settings: str
+
+    def batch_name(self, rows: str) -> str:
+        """Return the default name of the batch, which changes with the prompt and the input."""
+        source = rows if "://" in rows else str(Path(rows).resolve())
+        return f"prompt-{digest(ascii((self.settings, source)).encode()).hex()[:12]}"
+
+
+def prompt_options(command: Command) -> Command:
+    """Add the options of a prompt, and pass a `PromptJob` or None to the command as `prompt`."""
+
+    @click.option(
+        "--prompt",
+        type=_FILE,
+        help="A prompt to run instead of a pipeline. {name} stands for a column of the row.",
+    )
+    @click.option("--schema", type=_FILE, help="The JSON Schema of the reply (default: text).")
+    @click.option("--model", metavar="PROVIDER:NAME", help="The model for --prompt.")
+    @click.option("--base-url", help="The URL of a compatible server for --model.")
+    @click.option("--max-tokens", type=click.IntRange(1), help="The limit on a reply's tokens.")
+    @functools.wraps(command)
+    def with_prompt(*args: Any, prompt: Path | None, schema: Path | None, **kwargs: Any) -> Any:
+        given = {name: kwargs.pop(name) for name in ("model", "base_url", "max_tokens")}
+        options = {name: value for name, value in given.items() if value is not None}
+        if (prompt or schema or options) and not (prompt and "model" in options):
+            raise click.UsageError("A prompt needs both --prompt and --model.")
+        return command(*args, prompt=prompt and _job(prompt, schema, options), **kwargs)
+
+    return with_prompt
+
+
+def _job(prompt: Path, schema: Path | None, options: dict[str, Any]) -> PromptJob:
+    from agentraft_ray.agents._llm.step import llm  # noqa: PLC0415 - slow import
+    from agentraft_ray.agents._llm.template import names_in  # noqa: PLC0415
+
+    try:
+        template = prompt.read_text("utf-8-sig")
+        output = str if schema is None else {**json.loads(schema.read_bytes())}
+    except (ValueError, TypeError) as error:
+        raise InvalidConfig(
+            f"--prompt must be UTF-8 text, and --schema must be a JSON object: {error}"
+        ) from None
+    pipeline = Pipeline([Step("answer", llm(template, output=output, **options))], name="prompt")
+    goal = None if "goal" in names_in(template) else _GOAL
+    return PromptJob(pipeline, goal, ascii((template, output, options["model"])))

@@ -1,0 +1,1 @@
+"""`llm`, a step that sends one prompt to a model."""

@@ -1,0 +1,146 @@
+"""The `llm` step."""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from typing import Any
+
+from agentraft_ray._providers import (
+    PROVIDERS,
+    ProviderConfig,
+    ProviderLimits,
+    StopReason,
+    base_url_in,
+    generate,
+)
+from agentraft_ray._util.blocking import in_thread
+from agentraft_ray.agents._llm.output import OutputFormat
+from agentraft_ray.agents._llm.template import check_template, render
+from agentraft_ray.agents.adapter import correction
+from agentraft_ray.errors import ErrorType, InvalidConfig, NonRetryableError, OutputRejected
+from agentraft_ray.pipeline import StepContext
+
+Prompt = str | Callable[[StepContext], str | Awaitable[str]]
+
+_MAX_CONNECTIONS = 1_000  # The batch's concurrency and the rate limits are the real limits.
+
+
+def llm(
+    prompt: Prompt,
+    *,
+    model: str,
+    output: object = str,
+    system: str = "",
+    max_tokens: int = 4096,
+    temperature: float | None = None,
+    base_url: str | None = None,
+    api_key: str | None = None,
+    region: str | None = None,
+    timeout_s: float = 600.0,
+) -> Callable[[StepContext], Awaitable[Any]]:
+    """Return a step function that sends one prompt to a model and returns the typed reply.
+
+    The call is recorded, metered and rate limited. A reply that is cut off or does not match
+    `output` is rejected, and the retry's prompt includes the reason. Verifiers use the task and
+    earlier outputs as sources, but not the prompt, so an answer copied from an example is not
+    grounded.
+
+    Args:
+        prompt: A template, or a sync or async function of the step's context. In a template,
+            ``{name}`` is an input of the task, the output of an earlier step, or the task's
+            ``goal``, and ``{name.field}`` is a field. Values other than text are written as JSON.
+        model: ``provider:name``, where the provider is bedrock, openai, anthropic or gemini.
+        output: `str`, a type such as a dataclass, a pydantic model or ``list[int]``, or a JSON
+            Schema. The provider's structured output is used if it can express the type.
+        system: The system prompt. It is not a template.
+        max_tokens: The limit on the reply's tokens, including reasoning.
+        temperature: The sampling temperature, for models that accept one.
+        base_url: The URL of a compatible server. Defaults to the SDK's environment variable.
+        api_key: The provider's key. Defaults to the SDK's credentials.
+        region: The AWS region, for Bedrock.
+        timeout_s: The time limit of one request.
+
+    Raises:
+        InvalidConfig: An argument is invalid, or the template has no placeholder.
+
+    >>> from agentraft_ray import Step
+    >>> step = Step("cities", llm("Cities in: {text}", output=list[str], model="openai:gpt-6-luna"))
+    """
+    provider, _, name = str(model).partition(":")
+    if provider not in PROVIDERS or not name:
+        raise InvalidConfig(
+            f"model must be 'provider:name' with one of {', '.join(PROVIDERS)}, got {model!r}. "
+            "For a compatible server, use 'openai:name' with base_url."
+        )
+    if type(max_tokens) is not int or max_tokens < 1:
+        raise InvalidConfig(f"max_tokens must be a positive integer, got {max_tokens!r}.")
+    if isinstance(prompt, str):
+        check_template(prompt)
+    elif not callable(prompt):
+        raise InvalidConfig(f"prompt must be a string or a function, got {type(prompt).__name__}.")
+    form = OutputFormat(output)
+    limits = ProviderLimits(call_timeout_s=timeout_s, max_connections=_MAX_CONNECTIONS)
+    config = ProviderConfig(
+        provider,
+        name,
+        api_key,
+        region,
+        base_url,
+        temperature,
+        max_tokens,
+        limits,
+        reply=form.request,
+    )
+    instructions = _paragraphs(system, form.instructions)
+
+    async def ask(system: str, prompt: str) -> str:
+        return await _reply(config, system, prompt)
+
+    async def step(ctx: StepContext) -> Any:
+        text = _paragraphs(await _text_of(prompt, ctx), correction(ctx))
+        return form.parse(await ctx.call(ask, instructions, text, name=model, kind="model"))
+
+    step.__annotations__["return"] = form.annotation
+    # A cluster looks for the pipeline in the modules of its steps.
+    step.__module__ = sys._getframe(1).f_globals.get("__name__", __name__)
+    return step
+
+
+def _paragraphs(*texts: str | None) -> str:
+    return "\n\n".join(filter(None, texts))
+
+
+async def _text_of(prompt: Prompt, ctx: StepContext) -> str:
+    text = render(prompt, ctx) if isinstance(prompt, str) else await in_thread(prompt, ctx)
+    if not isinstance(text, str) or not text.strip():
+        raise NonRetryableError(f"the prompt must be text that is not empty, got {text!r:.100}.")
+    return text
+
+
+async def _reply(config: ProviderConfig, system: str, prompt: str) -> str:
+    """Return the text of a complete reply, or raise OutputRejected."""
+    config = replace(config, base_url=config.base_url or base_url_in(config.provider, os.environ))
+    has_key = config.api_key is not None or config.base_url is not None
+    if problem := PROVIDERS[config.provider].missing(os.environ, has_key=has_key):
+        raise NonRetryableError(f"the model {config.provider}:{config.model} {problem}")
+    reply = await generate(config, system, prompt)
+    text = reply.text if reply.verdict is None else json.dumps(reply.verdict)
+    if reply.stop is StopReason.COMPLETE:
+        return text
+    if reply.stop is StopReason.TOO_LONG:
+        raise NonRetryableError(
+            f"the prompt and reply must fit the model's context: {reply.detail}"
+        )
+    if reply.stop is StopReason.TRUNCATED:
+        raise OutputRejected(
+            f"the reply was cut off at max_tokens={config.max_tokens}",
+            hint=f"The reply was cut off after {config.max_tokens} tokens. Give a shorter answer.",
+            output=text,
+            error_type=ErrorType.INCOMPLETE,
+        )
+    message = f"The reply is incomplete ({reply.detail or reply.stop.value})."
+    raise OutputRejected(message, output=text, error_type=ErrorType.INCOMPLETE)

@@ -1,0 +1,65 @@
+"""Prompt templates, whose placeholders name a task's inputs and the outputs of earlier steps."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Mapping
+from typing import Any
+
+from agentraft_ray._values.codec import decode_output, encode_output
+from agentraft_ray._values.content import fields_of
+from agentraft_ray._values.instances import json_value
+from agentraft_ray.errors import InvalidConfig, NonRetryableError
+from agentraft_ray.pipeline import StepContext
+
+# Braces around quotes or line breaks are text, so examples in JSON need no escapes.
+_PLACEHOLDER = re.compile(r"""(\\)?\{(\{)? *(\w[^{}"\n]*?) *\}(?(2)\})""")
+
+
+def check_template(template: str) -> None:
+    """Raise InvalidConfig if a template would be the same for every task."""
+    if not names_in(template):
+        raise InvalidConfig(
+            f"prompt must contain a placeholder such as {{text}}, got {template!r:.100}. "
+            "For a fixed prompt, pass a function."
+        )
+
+
+def names_in(template: str) -> set[str]:
+    """Return the contents of a template's placeholders."""
+    return {found[3] for found in _PLACEHOLDER.finditer(template) if not found[1]}
+
+
+def render(template: str, ctx: StepContext) -> str:
+    """Fill in a template, or raise NonRetryableError for an unknown or ambiguous name."""
+
+    def fill(found: re.Match[str]) -> str:
+        if found[1]:
+            return found[0][1:]
+        value = json_value(decode_output(encode_output(_value_of(found[3], ctx))))
+        return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
+
+    return _PLACEHOLDER.sub(fill, template)
+
+
+def _value_of(placeholder: str, ctx: StepContext) -> Any:
+    inputs = {"goal": ctx.task.goal, **ctx.task.inputs}
+    is_whole = placeholder in inputs or placeholder in ctx.outputs
+    path = [placeholder] if is_whole else placeholder.split(".")
+    if path[0] in inputs and path[0] in ctx.outputs:
+        raise NonRetryableError(
+            f"the prompt's placeholder {{{placeholder}}} names both an input and a step. Rename "
+            "the step."
+        )
+    value: Any = ctx.outputs if path[0] in ctx.outputs else inputs
+    for name in path:
+        fields = value if isinstance(value, Mapping) else fields_of(value) or {}
+        if name not in fields:
+            known = [*inputs, *ctx.outputs] if value is inputs else list(fields)
+            raise NonRetryableError(
+                f"the prompt's placeholder must name one of {known}, got {{{placeholder}}}. For "
+                "literal braces, put a backslash before the first."
+            )
+        value = fields[name]
+    return value

@@ -1,0 +1,58 @@
+"""Tests of `agentraft batch run --prompt`."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pyarrow.parquet as pq
+import pytest
+
+from agentraft_ray._util.event_loop import EventLoopThread
+from agentraft_ray.testing.model_server import ModelServer, Reply
+from tests.cli.conftest import CommandResult
+
+pytestmark = pytest.mark.server
+
+Agentraft = Callable[..., CommandResult]
+SCHEMA = {"type": "object", "properties": {"total": {"type": "integer"}}, "required": ["total"]}
+PROMPT = ("--prompt", "prompt.txt", "--schema", "schema.json", "--model", "openai:small")
+
+
+@pytest.fixture
+def model(project: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ModelServer]:
+    """A model that returns the last word of its prompt as a number."""
+    (project / "in.csv").write_text("net,gross\n10,12\n20,24\n")
+    (project / "schema.json").write_text(json.dumps(SCHEMA))
+    loop = EventLoopThread("model")
+    server = ModelServer(lambda request: Reply(verdict={"total": int(request.user.split()[-1])}))
+    loop.run(server.__aenter__())
+    monkeypatch.setenv("OPENAI_BASE_URL", server.base_url("openai"))
+    yield server
+    loop.run(server.__aexit__(None, None, None))
+    loop.stop()
+
+
+@pytest.mark.smoke
+def test_edited_prompt_is_a_new_batch(
+    agentraft: Agentraft, project: Path, model: ModelServer
+) -> None:
+    for column, totals in (("net", [10, 20]), ("net", [10, 20]), ("gross", [12, 24])):
+        (project / "prompt.txt").write_text(f"Repeat {{{column}}}")
+        agentraft("batch", "run", *PROMPT, "in.csv", "-o", "out.parquet", code=0)
+        assert pq.read_table(project / "out.parquet")["output_total"].to_pylist() == totals
+    assert len(model.requests) == 4
+
+
+def test_retry_with_a_corrected_prompt(
+    agentraft: Agentraft, project: Path, model: ModelServer
+) -> None:
+    (project / "prompt.txt").write_text("Repeat {nett}")
+    agentraft("batch", "run", *PROMPT, "in.csv", "--name", "totals", code=1)
+    assert "--prompt" in agentraft("batch", "retry", "totals", code=2).err
+    (project / "prompt.txt").write_text("Repeat {net}")
+    agentraft("batch", "retry", "totals", *PROMPT, code=0)
+    assert len(model.requests) == 2
+    for wrong in ((*PROMPT[:2], "in.csv"), (*PROMPT, "a:b", "in.csv", "--name", "x"), PROMPT):
+        agentraft("batch", "run", *wrong, code=2)

@@ -1,0 +1,40 @@
+"""Tests of `llm` on real servers."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pyarrow.parquet as pq
+
+from agentraft_ray import Pipeline, RulesVerifier, Step, Task, llm, wrap
+
+GUIDE = Path(__file__).parents[2] / "docs" / "how-to" / "prompts.md"
+
+
+def test_guide_extracts_csv_to_parquet(llama_cpp: str, tmp_path: Path) -> None:
+    program = GUIDE.read_text().split("```python\n")[1].split("```")[0]
+    (tmp_path / "addresses.csv").write_text("text\n28195 Bremen\n75001 Paris\n")
+    environment = {"OPENAI_BASE_URL": llama_cpp, "AGENTRAFT_VERIFIER_PROVIDER": "none"}
+    subprocess.run(
+        [sys.executable, "-c", program], cwd=tmp_path, env=os.environ | environment, check=True
+    )
+    rows = pq.read_table(tmp_path / "addresses.parquet").to_pylist()
+    # The model is too small to be right reliably, but the server enforces the form.
+    assert [(row["status"], type(row["output_city"])) for row in rows] == [("succeeded", str)] * 2
+    assert all(row["tokens"] > 0 for row in rows)
+
+
+async def test_prompt_that_ollama_truncates_is_not_answered(ollama: str) -> None:
+    step = llm(
+        "{text} Is it raining?", output=bool, model="openai:tiny", base_url=ollama, temperature=0
+    )
+    async with wrap(
+        Pipeline([Step("ask", step)]), verifier=RulesVerifier(), store="memory"
+    ) as runs:
+        short = await runs.run(Task("Answer", {"text": "It is raining."}))
+        long = await runs.run(Task("Answer", {"text": "It is raining. " * 500}))
+    assert short.success, short.error
+    assert "context" in str(long.error)
