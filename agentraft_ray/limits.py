@@ -363,6 +363,8 @@ class Price:
             `input`.
         cache_write: The price of input tokens written to the provider's prompt cache. Defaults to
             `input`.
+        search: The price of 1,000 web or file searches that the provider runs. Without it, the
+            cost of a call that searches is unknown.
 
     >>> Price(input=1.0, output=5.0).of(1_000_000, 100_000)
     1.5
@@ -372,19 +374,21 @@ class Price:
     output: float
     cached_input: float | None = None
     cache_write: float | None = None
+    search: float | None = None
 
     def __post_init__(self) -> None:
-        for name in ("input", "output", "cached_input", "cache_write"):
+        for name in ("input", "output", "cached_input", "cache_write", "search"):
             value = getattr(self, name)
-            if value is None and name.startswith("cache"):
+            if value is None and name not in ("input", "output"):
                 continue
             if (
                 isinstance(value, bool)
                 or not isinstance(value, (int, float))
                 or not 0 <= value < float("inf")
             ):
+                unit = "1,000 searches" if name == "search" else "million tokens"
                 raise InvalidConfig(
-                    f"Price.{name} must be a non-negative number (US dollars per million tokens), "
+                    f"Price.{name} must be a non-negative number (US dollars per {unit}), "
                     f"got {value!r}."
                 )
             object.__setattr__(self, name, float(value))

@@ -9,13 +9,13 @@ import json
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from enum import Enum
 from functools import cached_property
 from typing import Any, TypeVar
 from urllib.parse import urlsplit
 
 from agentraft_ray._providers.limited_calls import model_names
 from agentraft_ray._providers.models import ModelTraits
+from agentraft_ray._providers.responses import StopReason
 from agentraft_ray._util.outages import outage_of, retry_after_s
 from agentraft_ray._util.tracebacks import brief
 from agentraft_ray.errors import ErrorType, VerifierUnavailable
@@ -98,26 +98,6 @@ class ProviderConfig:
         return self.max_tokens + (
             self.limits.thinking_tokens if traits.needs_thinking_tokens else 0
         )
-
-
-class StopReason(str, Enum):
-    """The reason why a model stopped generating.
-
-    Each provider's module maps its own stop reasons to these values.
-    """
-
-    COMPLETE = "complete"
-    TRUNCATED = "truncated"  # the reply reached max_tokens
-    TOO_LONG = "too_long"  # the prompt and reply exceed the model's context window
-    REFUSED = "refused"
-    FILTERED = "filtered"
-    MALFORMED = "malformed"  # an invalid tool call, or output that the provider could not parse
-    OTHER = "other"  # an unrecognized stop reason, which never yields a verdict
-
-    @property
-    def fault(self) -> FaultKind | None:
-        """The corresponding kind of fault, or None for a complete reply."""
-        return None if self is StopReason.COMPLETE else FaultKind(self.value)
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,13 +9,14 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Mapping
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import replace
 from functools import cache
 from types import MappingProxyType
 from typing import Any
 
 from agentraft_ray._providers.base import MAY_BE_BILLED, Completion
 from agentraft_ray._providers.models import BEDROCK_ID, model_keys
+from agentraft_ray._providers.responses import ModelUsage
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.extras import missing_modules
 from agentraft_ray.errors import InvalidConfig
@@ -47,37 +48,6 @@ pipeline_prices: ContextVar[PriceTable] = ContextVar(
 """The table of ``wrap(prices=)`` while a verifier of that pipeline runs."""
 
 
-@dataclass(frozen=True, slots=True)
-class ModelUsage:
-    """The token usage of one model call.
-
-    Attributes:
-        provider: The provider's name, such as "openai" or "bedrock". If empty, the provider is
-            inferred from `model`.
-        model: The model's name, preferably as the response reports it.
-        input_tokens: All input tokens, including cache reads and cache writes.
-        output_tokens: All output tokens, including reasoning tokens.
-        cache_read_tokens: The input tokens that were read from the provider's prompt cache.
-        cache_write_tokens: The input tokens that were written to the provider's prompt cache.
-        service_tier: The tier that served the call, such as "priority" or "flex".
-        base_url: The URL that the client sends requests to. If it is set, it decides which list
-            price applies instead of `provider`. Gateways and self-hosted servers have no list
-            price.
-        requested_model: The model's name in the request, if it may differ from `model`, as the
-            alias of a gateway does.
-    """
-
-    provider: str
-    model: str
-    input_tokens: int
-    output_tokens: int
-    cache_read_tokens: int = 0
-    cache_write_tokens: int = 0
-    service_tier: str | None = None
-    base_url: str | None = None
-    requested_model: str | None = None
-
-
 def checked_prices(prices: PriceTable | None) -> dict[str, Price]:
     """Return a copy of a user's price table. Raises InvalidConfig if the table is invalid."""
     example = "Write prices={'my-model': Price(input=0.15, output=0.60)}."
@@ -104,6 +74,9 @@ def usd_of(usage: ModelUsage, *tables: PriceTable) -> float | None:
     The price comes from the first of `tables` that lists the model, whatever the service tier. If
     no table lists the model, the provider's list price is used.
     """
+    if usage.parts:
+        shares = [usd_of(_part_of(usage, part), *tables) for part in usage.parts]
+        return None if None in shares else sum(filter(None, shares))
     models = [name for name in dict.fromkeys((usage.model, usage.requested_model)) if name]
     own = next(
         (
@@ -118,7 +91,10 @@ def usd_of(usage: ModelUsage, *tables: PriceTable) -> float | None:
     if not usage.input_tokens + usage.output_tokens:  # the response did not report its usage
         return 0.0 if own is not None and not own.input + own.output else None
     if own is not None:
-        return own.of(
+        searches = usage.web_searches + usage.file_searches
+        if searches and own.search is None:
+            return None
+        return searches * (own.search or 0) / 1000 + own.of(
             usage.input_tokens,
             usage.output_tokens,
             usage.cache_read_tokens,
@@ -127,24 +103,54 @@ def usd_of(usage: ModelUsage, *tables: PriceTable) -> float | None:
     return next((usd for model in models if (usd := _list_price(usage, model)) is not None), None)
 
 
+def _part_of(whole: ModelUsage, part: ModelUsage) -> ModelUsage:
+    """Return a part of a call's usage with the details of the request."""
+    is_same_model = part.model in ("", whole.model)
+    return replace(
+        part,
+        provider=whole.provider,
+        model=part.model or whole.model,
+        base_url=whole.base_url,
+        requested_model=whole.requested_model if is_same_model else None,
+    )
+
+
 def _list_price(usage: ModelUsage, model: str) -> float | None:
     catalogue = _catalogue()
-    if catalogue is None:
+    if catalogue is None or usage.cache_write_12h_tokens:  # The catalogue has no such unit.
         return None
-    tier = (usage.service_tier or "").lower()
-    context = None if tier in _STANDARD_TIERS else {"service_tier": tier}
+    context = {
+        name: value.lower()
+        for name, value in (("service_tier", usage.service_tier), ("speed", usage.speed))
+        if value and value.lower() not in _STANDARD_TIERS
+    }
+    extras = [
+        (unit, price, count)
+        for unit, price, count in (
+            ("cache_write_1h_tokens", "cache_write_1h_mtok", usage.cache_write_1h_tokens),
+            ("web_searches", "web_searches_kcount", usage.web_searches),
+            ("storage_searches", "storage_searches_kcount", usage.file_searches),
+        )
+        if count
+    ]
     model = model.removeprefix("models/")
     try:
-        tokens = catalogue.Usage(
+        used = catalogue.Usage(
             input_tokens=usage.input_tokens,
             output_tokens=usage.output_tokens,
             cache_read_tokens=usage.cache_read_tokens,
             cache_write_tokens=usage.cache_write_tokens,
+            **{unit: count for unit, _, count in extras},
         )
-        found = catalogue.calc_price(tokens, model, price_context=context, **_seller(usage, model))
+        found = catalogue.calc_price(
+            used, model, price_context=context or None, **_seller(usage, model)
+        )
     except (LookupError, ValueError):
         return None
-    if context and not _has_tier(found, tier):
+    if context and not _has_variant(found, context):
+        return None
+    # The catalogue ignores the units for which a model has no price.
+    if any(getattr(found.model_price, price, None) is None for _, price, _ in extras):
         return None
     return float(found.total_price) or None  # The catalogue returns 0 for a model without a price.
 
@@ -161,16 +167,14 @@ def _seller(usage: ModelUsage, model: str) -> dict[str, str]:
     return {"provider_id": "litellm"} if "/" in model else {}
 
 
-def _has_tier(found: Any, tier: str) -> bool:
-    """Return whether the catalogue has a price for this service tier.
+def _has_variant(found: Any, context: Mapping[str, str]) -> bool:
+    """Return whether the catalogue has a price for this service tier and speed.
 
     For other tiers, the catalogue silently returns the standard price.
     """
     # A reseller's fallback ignores the tier.
     is_own = any(found.model is model for model in found.provider.models)
-    return is_own and any(
-        variant.when == {"service_tier": tier} for variant in found.model.price_variants or ()
-    )
+    return is_own and any(variant.when == context for variant in found.model.price_variants or ())
 
 
 async def load_catalogue() -> None:

@@ -150,7 +150,25 @@ _GRPC = {
 _REFUSED = {429: FaultKind.RATE_LIMITED, 503: FaultKind.OVERLOADED}
 # Other services use these statuses differently. For example, 402 is a declined card.
 _REFUSED_BY_MODELS = {**_REFUSED, 402: FaultKind.QUOTA, 529: FaultKind.OVERLOADED}
+# The codes, in lower case, of the outages that model providers report after HTTP status 200.
+_STREAM_CODES = {
+    code: kind
+    for kind, codes in {
+        FaultKind.RATE_LIMITED: "429 rate_limit_error rate_limit_exceeded throttlingexception",
+        FaultKind.QUOTA: "402 billing_error insufficient_quota",
+        FaultKind.OVERLOADED: (
+            "503 529 overloaded_error server_is_overloaded service_unavailable_error "
+            "serviceunavailableexception"
+        ),
+        FaultKind.TIMEOUT: "408 504 timeout_error vector_store_timeout modeltimeoutexception",
+        FaultKind.SERVER_ERROR: (
+            "500 502 api_error server_error internalserverexception modelstreamerrorexception"
+        ),
+    }.items()
+    for code in codes.split()
+}
 _MODEL_CLIENTS = (
+    "agentraft_ray._providers.responses",
     "anthropic",
     "cohere",
     "google.genai",
@@ -278,7 +296,18 @@ def causes_of(error: BaseException, ignored: Collection[int] = ()) -> Iterator[B
         current = cause
 
 
+def _stream_fault(error: BaseException) -> FaultKind | None:
+    """Return the kind of outage that a model provider reported inside a response, or None."""
+    response = _read(error, "response")
+    codes = [_read(error, "code"), _read(error, "type")]
+    if isinstance(response, Mapping):  # botocore
+        codes.append((response.get("Error") or {}).get("Code"))
+    return next(filter(None, (_STREAM_CODES.get(str(code).lower()) for code in codes)), None)
+
+
 def _classify(error: BaseException) -> _Classification | None:
+    if is_model_error(error) and (fault := _stream_fault(error)):
+        return fault, True
     if isinstance(error, OSError) and error.errno in _UNSENT_ERRNOS:
         return _UNSENT
     name = _grpc_status(error)
@@ -292,6 +321,9 @@ def _classify(error: BaseException) -> _Classification | None:
                 if classification[1] is not None
                 else _classify_by_message(error, classification)
             )
+        # Other packages use this name for errors that are not outages.
+        if (kind.__module__, kind.__name__) == ("urllib3.exceptions", "ProtocolError"):
+            return _CONNECTION
         if kind.__name__ in _DRIVERS:
             return _classify_by_message(error, None)
     return None

@@ -134,7 +134,8 @@ async def test_incomplete_reply_never_passes(stop):
         complete_fn=Model(Completion(verdict_json(), 1, 1, stop, detail="why"))
     ).verify(request())
     assert not verdict.passed
-    assert (verdict.failure.kind.value, verdict.failure.message) == (stop.value, "why")
+    kind = "other" if stop is StopReason.PAUSED else stop.value
+    assert (verdict.failure.kind.value, verdict.failure.message) == (kind, "why")
     another = verdict.failure.kind.advice is Advice.ASK_ANOTHER
     assert verdict.kind is (VerdictKind.ABSTAIN if another else VerdictKind.FAULT)
     assert verdict.cost.tokens == 2

@@ -1,0 +1,140 @@
+"""Anthropic's Messages format."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from dataclasses import replace
+from typing import Any
+
+from agentraft_ray._providers.responses.values import (
+    Json,
+    ModelResponse,
+    ModelUsage,
+    ProviderTool,
+    ToolCall,
+    error_in,
+)
+
+__all__ = ["Stream", "provider_tools", "read", "usage_of"]
+
+
+def read(body: Json) -> ModelResponse:
+    """Interpret a message."""
+    blocks, usage = body.get("content") or (), body.get("usage")
+    return ModelResponse(
+        body.get("stop_reason"),
+        "".join([block["text"] for block in blocks if block["type"] == "text"]),
+        tuple(
+            ToolCall(block["name"], block.get("input"))
+            for block in blocks
+            if block["type"] == "tool_use"
+        ),
+        provider_tools(blocks),
+        usage_of(usage, body.get("model") or "") if usage else None,
+        error=error_in(body),
+        detail=(body.get("stop_details") or {}).get("explanation") or "",
+        has_thinking=any(block["type"] in ("thinking", "redacted_thinking") for block in blocks),
+    )
+
+
+def provider_tools(blocks: Iterable[Json]) -> tuple[ProviderTool, ...]:
+    """Return the calls among a message's content blocks that ran at the provider."""
+    tools: dict[str | None, ProviderTool] = {}
+    for block in blocks:
+        kind = block.get("type", "")
+        if kind in ("server_tool_use", "mcp_tool_use"):
+            tools[block.get("id")] = ProviderTool(block["name"], block.get("input"), None)
+        elif kind.endswith("_tool_result") and (key := block.get("tool_use_id")):
+            # After a pause, the call is in an earlier message.
+            call = tools.get(key) or ProviderTool(kind.removesuffix("_tool_result"), None, None)
+            tools[key] = call._replace(result=block.get("content"))
+    return tuple(tools.values())
+
+
+def usage_of(usage: Json, model: str) -> ModelUsage:
+    """Convert a message's usage, including the iterations that its totals omit."""
+    reads = usage.get("cache_read_input_tokens") or 0
+    writes = usage.get("cache_creation_input_tokens") or 0
+    lifetimes = usage.get("cache_creation") or {}
+    main = ModelUsage(
+        "anthropic",
+        model,
+        (usage.get("input_tokens") or 0) + reads + writes,
+        int(usage.get("output_tokens") or 0),
+        reads,
+        writes,
+        usage.get("service_tier"),
+        reasoning_tokens=(usage.get("output_tokens_details") or {}).get("thinking_tokens") or 0,
+        cache_write_1h_tokens=lifetimes.get("ephemeral_1h_input_tokens") or 0,
+        web_searches=(usage.get("server_tool_use") or {}).get("web_search_requests") or 0,
+        speed=usage.get("speed"),
+    )
+    parts = (main, *_omitted(usage.get("iterations") or [], main))
+    if len(parts) == 1:
+        return main
+    return replace(
+        main,
+        input_tokens=sum(part.input_tokens for part in parts),
+        output_tokens=sum(part.output_tokens for part in parts),
+        cache_read_tokens=sum(part.cache_read_tokens for part in parts),
+        cache_write_tokens=sum(part.cache_write_tokens for part in parts),
+        cache_write_1h_tokens=sum(part.cache_write_1h_tokens for part in parts),
+        parts=parts,
+    )
+
+
+def _omitted(iterations: list[Json], main: ModelUsage) -> Iterator[ModelUsage]:
+    """Yield the usage of compactions, advisors and models that declined before a fallback."""
+    fallbacks = [entry.get("model") for entry in iterations if entry["type"] == "fallback_message"]
+    for entry in iterations:
+        has_declined = bool(fallbacks) and entry.get("model") != fallbacks[-1]
+        if entry["type"] in ("message", "fallback_message") and not has_declined:
+            continue
+        part = usage_of(entry, entry.get("model") or main.model)
+        if part.input_tokens + part.output_tokens:
+            speed = main.speed if part.model == main.model else None
+            yield replace(part, service_tier=main.service_tier, speed=speed)
+
+
+class Stream:
+    """The events of a message."""
+
+    def __init__(self) -> None:
+        self._body: dict[str, Any] = {}
+        self._usage: dict[str, Any] = {}
+        self._blocks: dict[int, Json] = {}
+        self._pieces: defaultdict[int, list[str]] = defaultdict(list)
+
+    def feed(self, event: Json) -> None:
+        """Read the next event."""
+        match event.get("type"):
+            case "content_block_delta":
+                if piece := event["delta"].get("text") or event["delta"].get("partial_json"):
+                    self._pieces[event["index"]].append(piece)
+            case "content_block_start":
+                self._blocks[event["index"]] = dict(event["content_block"])
+            case "message_start":
+                self._body = dict(event["message"])
+                self._usage = dict(self._body.get("usage") or {})
+                self._blocks = dict(enumerate(self._body.get("content") or ()))
+            case "message_delta":
+                self._body.update(_present(event["delta"]))
+                self._usage.update(_present(event.get("usage") or {}))
+            case "error":
+                self._body["error"] = event["error"]
+
+    def response(self) -> ModelResponse:
+        """Return the meaning of the events so far."""
+        blocks = dict(self._blocks)
+        for index, pieces in self._pieces.items():
+            block = blocks[index]
+            key = "text" if block["type"] == "text" else "input"
+            blocks[index] = {**block, key: (block.get("text") or "") + "".join(pieces)}
+        # The output is counted only in the event that has the stop reason.
+        usage = self._usage if self._body.get("stop_reason") else None
+        return read({**self._body, "content": list(blocks.values()), "usage": usage})
+
+
+def _present(fields: Json) -> Json:
+    return {key: value for key, value in fields.items() if value is not None}
