@@ -19,7 +19,8 @@ PYTEST := $(RUN) pytest --disable-plugin-autoload -p asyncio -p hypothesispytest
 SEPARATE := agents/apart cli/test_cluster_commands.py kubernetes/live model_servers release \
 	training/with_torch vllm
 TIER := $(PYTEST) $(addprefix --ignore=tests/,$(SEPARATE)) -n $(JOBS) --dist loadgroup --no-loadscope-reorder
-FRAMEWORKS := langchain langchain-openai langgraph openai-agents pydantic-ai-slim 'strands-agents[openai]'
+FRAMEWORKS := langchain langchain-anthropic langchain-aws langchain-openai langgraph \
+	openai-agents pydantic-ai-slim 'strands-agents[openai]'
 CORE_TESTS := $(addprefix tests/,breaker client coordinator guard protocol runtime util values)
 
 # Container images often set this. Every process of a cluster would then recompile the package.

@@ -9,11 +9,13 @@ import json
 import math
 import re
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 from urllib.parse import unquote
 
-__all__ = ["FORMATS", "ProviderRequest", "Reply", "WireFormat"]
+from agentraft_ray.testing import _wire_streams as streams
+
+__all__ = ["ProviderRequest", "Reply", "WireFormat", "parse_request"]
 
 
 @dataclass(frozen=True)
@@ -29,6 +31,7 @@ class ProviderRequest:
             `json` or `prompt`. Bedrock guardrail requests have `guardrail`.
         body: The decoded JSON body.
         headers: The HTTP headers, with lowercase names.
+        is_streamed: Whether the client requested a stream.
     """
 
     provider: str
@@ -38,6 +41,7 @@ class ProviderRequest:
     mechanism: str
     body: dict[str, Any]
     headers: dict[str, str]
+    is_streamed: bool = False
 
 
 @dataclass(frozen=True)
@@ -51,14 +55,21 @@ class Reply:
         status: The HTTP status. Any status but 200 sends an error with `code` and `message`.
         body: A raw body that replaces the generated one.
         cut_after: The number of body bytes after which the server closes the connection.
+        tools: The name and arguments of each tool to call. Arguments that are a string are sent
+            unchanged, so they can be invalid JSON.
+        call_ids: The ids of the tool calls. By default they are unique within a conversation.
+        blocks: Content blocks or output items in the provider's format, sent before the text. Chat
+            Completions has none.
+        fields: Fields that are merged into the generated response, such as a guardrail's trace.
+        events: The number of events after which a stream ends. A negative number counts from the
+            end. If `code` is set, an error event follows.
     """
 
     verdict: dict[str, Any] | None = None
     text: str = ""
     stop: str = ""
     calls: tuple[Any, ...] = ()  # The arguments of additional tool calls.
-    # The names and arguments of the tools that an agent should call (OpenAI format only).
-    tools: tuple[tuple[str, dict[str, Any]], ...] = ()
+    tools: tuple[tuple[str, dict[str, Any] | str], ...] = ()
     refusal: str = ""
     tokens: tuple[int, int] = (120, 30)
     tokens_cached: int = 0
@@ -74,6 +85,10 @@ class Reply:
     cut_after: int | None = None
     # The scores for Bedrock's ApplyGuardrail. Each threshold is 0.7.
     scores: dict[str, float] = field(default_factory=lambda: {"GROUNDING": 0.9})
+    call_ids: tuple[str, ...] = ()
+    blocks: tuple[dict[str, Any], ...] = ()
+    fields: dict[str, Any] = field(default_factory=dict)
+    events: int | None = None
 
 
 class WireFormat(NamedTuple):
@@ -84,32 +99,78 @@ class WireFormat(NamedTuple):
         parse: Parses a request from the path match, the headers and the body.
         success: Builds the body of a successful response.
         failure: Builds the extra headers and the body of an error response.
+        stream: The format of streamed responses, if the endpoint has any.
     """
 
     path: str
     parse: Callable[[re.Match[str], dict[str, str], dict[str, Any]], ProviderRequest]
     success: Callable[[Reply, ProviderRequest], dict[str, Any]]
     failure: Callable[[Reply], tuple[dict[str, str], dict[str, Any]]]
+    stream: streams.StreamFormat | None = None
 
     def respond(self, reply: Reply, request: ProviderRequest) -> tuple[int, dict[str, str], bytes]:
         """Return the status, headers and body of the HTTP response."""
+        headers = {"content-type": "application/json"}
         if reply.body is not None:
-            return reply.status, reply.headers, reply.body
-        if reply.status == 200:
-            return 200, reply.headers, json.dumps(self.success(reply, request)).encode()
-        headers, body = self.failure(reply)
-        return reply.status, {**headers, **reply.headers}, json.dumps(body).encode()
+            data = reply.body
+        elif reply.status != 200:
+            more, body = self.failure(reply)
+            headers, data = headers | more, json.dumps(body).encode()
+        else:
+            body = _merged(self.success(reply, request), reply.fields)
+            if request.is_streamed and self.stream:
+                headers["content-type"] = self.stream.content_type
+                data = _streamed(self.stream, reply, body)
+            else:
+                data = json.dumps(body).encode()
+        return reply.status, headers | reply.headers, data
 
 
-def _texts(reply: Reply, request: ProviderRequest) -> tuple[str, list[Any]]:
-    """Return the text of a response and the arguments of its tool calls."""
+def parse_request(
+    path: str, headers: dict[str, str], data: bytes
+) -> tuple[WireFormat, ProviderRequest] | None:
+    """Return the format and content of an HTTP request, or None if its path is unknown."""
+    for wire in _FORMATS:
+        if found := re.fullmatch(wire.path, path):
+            body = json.loads(data)
+            is_streamed = body.get("stream") or path.endswith(("-stream", "streamGenerateContent"))
+            return wire, replace(wire.parse(found, headers, body), is_streamed=bool(is_streamed))
+    return None
+
+
+def _merged(old: Any, new: Any) -> Any:
+    if not (isinstance(old, dict) and isinstance(new, dict)):
+        return new
+    return old | {key: _merged(old.get(key), value) for key, value in new.items()}
+
+
+def _streamed(stream: streams.StreamFormat, reply: Reply, body: dict[str, Any]) -> bytes:
+    data = b"".join(map(stream.encode, list(stream.events(body))[: reply.events]))
+    if reply.code:
+        return data + stream.encode(stream.error(reply.code, reply.message))
+    return data + stream.end if reply.events is None else data
+
+
+def _content(reply: Reply, request: ProviderRequest) -> tuple[str, list[tuple[str, str, Any]]]:
+    """Return the text of a response, and the id, name and arguments of each tool call."""
     is_tool = request.mechanism in ("tool", "strict_tool")
-    calls = ([reply.verdict] if is_tool and reply.verdict is not None else []) + list(reply.calls)
+    verdicts = [reply.verdict] if is_tool and reply.verdict is not None else []
     text = reply.text + ("" if is_tool or reply.verdict is None else json.dumps(reply.verdict))
-    return text, calls
+    calls = [*(("verdict", given) for given in (*verdicts, *reply.calls)), *reply.tools]
+    position = sum(len(request.body.get(key, ())) for key in ("messages", "input", "contents"))
+    ids = reply.call_ids or [f"call_{position}_{n}" for n in range(len(calls))]
+    return text, [(call_id, *call) for call_id, call in zip(ids, calls, strict=True)]
+
+
+def _text(content: str | list[dict[str, Any]]) -> str:
+    return (
+        content if isinstance(content, str) else "".join(part.get("text", "") for part in content)
+    )
 
 
 # --- OpenAI ---
+
+_OPENAI_MECHANISMS = {"json_schema": "schema", "json_object": "json"}
 
 
 def _parse_openai(
@@ -117,7 +178,7 @@ def _parse_openai(
 ) -> ProviderRequest:
     by_role = {message["role"]: message.get("content") for message in body["messages"]}
     form = body.get("response_format", {}).get("type", "")
-    mechanism = {"json_schema": "schema", "json_object": "json"}.get(form, "prompt")
+    mechanism = _OPENAI_MECHANISMS.get(form, "prompt")
     return ProviderRequest(
         "openai",
         body["model"],
@@ -130,39 +191,92 @@ def _parse_openai(
 
 
 def _openai_success(reply: Reply, request: ProviderRequest) -> dict[str, Any]:
-    text, _ = _texts(reply, request)
-    tokens_in, tokens_out = reply.tokens
+    text, calls = _content(reply, request)
     message: dict[str, Any] = {
         "role": "assistant",
         "content": None if reply.refusal else text,
         "refusal": reply.refusal or None,
     }
-    if reply.tools:
-        position = len(request.body["messages"])  # Call ids must be unique within a conversation.
-        functions = [
-            {"name": name, "arguments": json.dumps(arguments)} for name, arguments in reply.tools
-        ]
+    if calls:
         message["tool_calls"] = [
-            {"id": f"call_{position}_{n}", "type": "function", "function": function}
-            for n, function in enumerate(functions)
+            {
+                "id": key,
+                "type": "function",
+                "function": {"name": name, "arguments": streams.json_text(given)},
+            }
+            for key, name, given in calls
         ]
-    stop = reply.stop or ("tool_calls" if reply.tools else "stop")
+    stop = reply.stop or ("tool_calls" if calls else "stop")
+    has_usage = not request.is_streamed or (request.body.get("stream_options") or {}).get(
+        "include_usage"
+    )
     return {
         "id": "chatcmpl-1",
         "object": "chat.completion",
         "created": 1_760_000_000,
         "model": request.model,
         "choices": [{"index": 0, "message": message, "finish_reason": stop, "logprobs": None}],
-        "usage": {
-            "prompt_tokens": tokens_in,
-            "completion_tokens": tokens_out,
-            "total_tokens": tokens_in + tokens_out,
-            "prompt_tokens_details": {
-                "cached_tokens": reply.tokens_cached,
-                "cache_write_tokens": reply.tokens_cache_write,
-            },
-            "completion_tokens_details": {"reasoning_tokens": reply.tokens_reasoning},
+        "usage": _openai_usage(reply, "prompt_tokens", "completion_tokens") if has_usage else None,
+    }
+
+
+def _openai_usage(reply: Reply, input_key: str, output_key: str) -> dict[str, Any]:
+    return {
+        input_key: reply.tokens[0],
+        output_key: reply.tokens[1],
+        "total_tokens": sum(reply.tokens),
+        f"{input_key}_details": {
+            "cached_tokens": reply.tokens_cached,
+            "cache_write_tokens": reply.tokens_cache_write,
         },
+        f"{output_key}_details": {"reasoning_tokens": reply.tokens_reasoning},
+    }
+
+
+def _parse_responses(
+    _: re.Match[str], headers: dict[str, str], body: dict[str, Any]
+) -> ProviderRequest:
+    user = body.get("input", "")
+    if not isinstance(user, str):
+        user = next((item["content"] for item in reversed(user) if item.get("role") == "user"), "")
+    form = (body.get("text") or {}).get("format", {}).get("type", "")
+    mechanism = _OPENAI_MECHANISMS.get(form, "prompt")
+    system = body.get("instructions") or ""
+    return ProviderRequest("openai", body["model"], system, _text(user), mechanism, body, headers)
+
+
+def _responses_success(reply: Reply, request: ProviderRequest) -> dict[str, Any]:
+    text, calls = _content(reply, request)
+    items, position = list(reply.blocks), len(request.body.get("input", ()))
+    if text or not calls:
+        part: dict[str, Any] = {"type": "output_text", "text": text, "annotations": []}
+        if reply.refusal:
+            part = {"type": "refusal", "refusal": reply.refusal}
+        items.append(
+            {"type": "message", "id": f"msg_{position}", "role": "assistant", "content": [part]}
+        )
+    items += [
+        {
+            "type": "function_call",
+            "id": f"fc_{key}",
+            "call_id": key,
+            "name": name,
+            "arguments": streams.json_text(given),
+        }
+        for key, name, given in calls
+    ]
+    return {
+        "id": f"resp_{position}",
+        "object": "response",
+        "created_at": 1_760_000_000,
+        "model": request.model,
+        "status": "incomplete" if reply.stop else "completed",
+        "incomplete_details": {"reason": reply.stop} if reply.stop else None,
+        "output": [{"status": "completed", **item} for item in items],
+        "parallel_tool_calls": True,
+        "tool_choice": "auto",
+        "tools": [],
+        "usage": _openai_usage(reply, "input_tokens", "output_tokens"),
     }
 
 
@@ -191,8 +305,8 @@ def _parse_anthropic(
     return ProviderRequest(
         "anthropic",
         body["model"],
-        body.get("system", ""),
-        body["messages"][0]["content"],
+        _text(body.get("system") or ""),
+        _text(body["messages"][0]["content"]),
         mechanism,
         body,
         headers,
@@ -200,13 +314,12 @@ def _parse_anthropic(
 
 
 def _anthropic_success(reply: Reply, request: ProviderRequest) -> dict[str, Any]:
-    text, calls = _texts(reply, request)
+    text, calls = _content(reply, request)
     content: list[dict[str, Any]] = (
         [{"type": "text", "text": text, "citations": None}] if text else []
     )
     content += [
-        {"type": "tool_use", "id": f"toolu_{n}", "name": "verdict", "input": call}
-        for n, call in enumerate(calls)
+        {"type": "tool_use", "id": key, "name": name, "input": given} for key, name, given in calls
     ]
     stop = reply.stop or ("refusal" if reply.refusal else "tool_use" if calls else "end_turn")
     return {
@@ -214,7 +327,7 @@ def _anthropic_success(reply: Reply, request: ProviderRequest) -> dict[str, Any]
         "type": "message",
         "role": "assistant",
         "model": request.model,
-        "content": content,
+        "content": [*reply.blocks, *content],
         "stop_reason": stop,
         "stop_sequence": None,
         "stop_details": {"type": "refusal", "category": None, "explanation": reply.refusal}
@@ -260,9 +373,11 @@ def _parse_bedrock(
         mechanism = "schema"
     elif body.get("toolConfig"):
         mechanism = (
-            "strict_tool" if body["toolConfig"]["tools"][0]["toolSpec"].get("strict") else "tool"
+            "strict_tool"
+            if body["toolConfig"]["tools"][0].get("toolSpec", {}).get("strict")
+            else "tool"
         )
-    system = "".join(block["text"] for block in body.get("system", ()))
+    system = _text(body.get("system", ""))
     return ProviderRequest(
         "bedrock",
         unquote(found[1]),
@@ -275,15 +390,14 @@ def _parse_bedrock(
 
 
 def _bedrock_success(reply: Reply, request: ProviderRequest) -> dict[str, Any]:
-    text, calls = _texts(reply, request)
+    text, calls = _content(reply, request)
     content: list[dict[str, Any]] = [{"text": text}] if text else []
     content += [
-        {"toolUse": {"toolUseId": f"tooluse_{n}", "name": "verdict", "input": call}}
-        for n, call in enumerate(calls)
+        {"toolUse": {"toolUseId": key, "name": name, "input": given}} for key, name, given in calls
     ]
     tokens_in, tokens_out = reply.tokens
     return {
-        "output": {"message": {"role": "assistant", "content": content}},
+        "output": {"message": {"role": "assistant", "content": [*reply.blocks, *content]}},
         "stopReason": reply.stop or ("tool_use" if calls else "end_turn"),
         "usage": {
             "inputTokens": tokens_in - reply.tokens_cached - reply.tokens_cache_write,
@@ -396,7 +510,7 @@ def _parse_gemini(
 
 
 def _gemini_success(reply: Reply, request: ProviderRequest) -> dict[str, Any]:
-    text, _ = _texts(reply, request)
+    text, calls = _content(reply, request)
     tokens_in, tokens_out = reply.tokens
     usage = {
         "promptTokenCount": tokens_in,
@@ -411,8 +525,12 @@ def _gemini_success(reply: Reply, request: ProviderRequest) -> dict[str, Any]:
             "usageMetadata": usage,
             "modelVersion": request.model,
         }
+    parts = [*reply.blocks, *([{"text": text}] if text or not calls else [])]
+    parts += [
+        {"functionCall": {"id": key, "name": name, "args": given}} for key, name, given in calls
+    ]
     candidate = {
-        "content": {"role": "model", "parts": [{"text": text}]},
+        "content": {"role": "model", "parts": parts},
         "finishReason": reply.stop or "STOP",
         "index": 0,
     }
@@ -442,11 +560,22 @@ def _gemini_failure(reply: Reply) -> tuple[dict[str, str], dict[str, Any]]:
     return {}, {"error": error}
 
 
-FORMATS = (
-    WireFormat(r"/v1/chat/completions", _parse_openai, _openai_success, _openai_failure),
-    WireFormat(r"/v1/messages", _parse_anthropic, _anthropic_success, _anthropic_failure),
+_FORMATS = (
     WireFormat(
-        r"/model/([^/]+)/converse(?:-stream)?", _parse_bedrock, _bedrock_success, _bedrock_failure
+        r"/v1/chat/completions", _parse_openai, _openai_success, _openai_failure, streams.CHAT
+    ),
+    WireFormat(
+        r"/v1/responses", _parse_responses, _responses_success, _openai_failure, streams.RESPONSES
+    ),
+    WireFormat(
+        r"/v1/messages", _parse_anthropic, _anthropic_success, _anthropic_failure, streams.ANTHROPIC
+    ),
+    WireFormat(
+        r"/model/([^/]+)/converse(?:-stream)?",
+        _parse_bedrock,
+        _bedrock_success,
+        _bedrock_failure,
+        streams.CONVERSE,
     ),
     WireFormat(
         r"/guardrail/([^/]+)/version/([^/]+)/apply",
@@ -455,9 +584,10 @@ FORMATS = (
         _bedrock_failure,
     ),
     WireFormat(
-        r"/v1(?:beta)?/models/([^/:]+):generateContent",
+        r"/v1(?:beta)?/models/([^/:]+):(?:generate|streamGenerate)Content",
         _parse_gemini,
         _gemini_success,
         _gemini_failure,
+        streams.GEMINI,
     ),
 )

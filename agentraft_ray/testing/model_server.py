@@ -13,8 +13,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import json
-import re
 import ssl
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
@@ -23,7 +21,7 @@ from typing import Self
 
 import click
 
-from agentraft_ray.testing._wire_formats import FORMATS, ProviderRequest, Reply
+from agentraft_ray.testing._wire_formats import ProviderRequest, Reply, parse_request
 
 __all__ = ["PASS", "ModelServer", "ProviderRequest", "Reply"]
 
@@ -113,14 +111,12 @@ class ModelServer:
         }
         body = await reader.readexactly(int(headers.get("content-length", "0")))
         path = first.split(" ")[1].partition("?")[0]
-        for wire in FORMATS:
-            found = re.fullmatch(wire.path, path)
-            if found is not None:
-                request = wire.parse(found, headers, json.loads(body))
-                break
-        else:
-            await _send(writer, 404, {}, b'{"error": {"message": "no such path"}}')
+        parsed = parse_request(path, headers, body)
+        if parsed is None:
+            error = b'{"error": {"message": "no such path"}}'
+            await _send(writer, 404, {"content-type": "application/json"}, error)
             return True
+        wire, request = parsed
         if self.record_requests:
             self.requests.append(request)
         answer = self.script(request)
@@ -128,7 +124,7 @@ class ModelServer:
         if reply.delay_s:
             await asyncio.sleep(reply.delay_s)
         status, more, data = wire.respond(reply, request)
-        await _send(writer, status, more, data, reply.cut_after)
+        await _send(writer, status, more, data, reply.cut_after, is_chunked=request.is_streamed)
         return reply.cut_after is None
 
 
@@ -138,15 +134,20 @@ async def _send(
     headers: dict[str, str],
     body: bytes,
     cut_after: int | None = None,
+    *,
+    is_chunked: bool = False,
 ) -> None:
     phrase = HTTPStatus(status).phrase if status in HTTPStatus._value2member_map_ else "Overloaded"
     lines = [
         f"HTTP/1.1 {status} {phrase}",
-        "content-type: application/json",
-        f"content-length: {len(body)}",
+        "transfer-encoding: chunked" if is_chunked else f"content-length: {len(body)}",
     ]
     lines += [f"{name}: {value}" for name, value in headers.items()]
-    writer.write(("\r\n".join(lines) + "\r\n\r\n").encode("latin-1") + body[:cut_after])
+    sent = body[:cut_after]
+    if is_chunked:
+        sent = b"%x\r\n%b\r\n" % (len(sent), sent) if sent else b""
+        sent += b"0\r\n\r\n" if cut_after is None else b""
+    writer.write(("\r\n".join(lines) + "\r\n\r\n").encode("latin-1") + sent)
     await writer.drain()
 
 
