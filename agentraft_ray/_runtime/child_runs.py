@@ -27,7 +27,14 @@ from agentraft_ray.pipeline import Pipeline, Task
 from agentraft_ray.result import RunResult
 from agentraft_ray.taxonomy import FREE, Cost
 
-__all__ = ["ChildDefinitions", "ChildMode", "ChildRuns", "child_id", "fingerprint_of_child"]
+__all__ = [
+    "ChildDefinitions",
+    "ChildMode",
+    "ChildRuns",
+    "child_id",
+    "child_record_id",
+    "fingerprint_of_child",
+]
 
 T = TypeVar("T")
 
@@ -331,6 +338,11 @@ def _code_of(fn: Any) -> tuple[Any, ...]:
         getattr(fn, "defined_at", None),
         *(value for value in bound if isinstance(value, str)),
     )
+
+
+def child_record_id(run_id: str) -> bytes:
+    """Return the id of a child run's records in the log of its parent."""
+    return digest_of_parts(b"run", run_id.encode())[:16]
 
 
 def child_id(parent: str, *parts: bytes) -> str:

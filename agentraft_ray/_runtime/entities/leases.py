@@ -13,11 +13,12 @@ import msgspec
 
 from agentraft_ray._protocol.machine import RunMachine
 from agentraft_ray._protocol.messages import Call
+from agentraft_ray._runtime.child_runs import child_record_id
 from agentraft_ray._runtime.entities.messages import LeaseReply, LeaseRequest
 from agentraft_ray._runtime.entities.table import Entity, EntityTable, Hold, tables_of
 from agentraft_ray._runtime.run_log import RunLogs
 from agentraft_ray._runtime.stored_value import despite_outage
-from agentraft_ray._util.identity import digest, digest_of_parts
+from agentraft_ray._util.identity import digest
 from agentraft_ray._util.throttled_log import ThrottledWarning
 from agentraft_ray.errors import RunExpired, RunNotFound
 
@@ -142,7 +143,7 @@ class EntityLeases:
                 lineage = first.keys_of or parent
                 if lineage == outer.request.lineage:
                     children = (await self._logs.fold(outer.run_id)).started_children
-                    started = children.get(digest_of_parts(b"run", child.encode())[:16])
+                    started = children.get(child_record_id(child))
                     return started is not None and started.path.startswith(path)
                 child, parent = lineage, first.task.parent
         return False

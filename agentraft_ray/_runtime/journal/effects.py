@@ -33,7 +33,7 @@ from agentraft_ray._protocol.records import (
     Wait,
     abbreviated,
 )
-from agentraft_ray._runtime.child_runs import ChildMode
+from agentraft_ray._runtime.child_runs import ChildMode, child_record_id
 from agentraft_ray._runtime.child_runs import child_id as child_run_id
 from agentraft_ray._runtime.entities.messages import LeaseOperation
 from agentraft_ray._runtime.journal.call import CallOutcome, StepCall
@@ -44,7 +44,6 @@ from agentraft_ray._runtime.journal.identity import EffectIds, EffectKey
 from agentraft_ray._runtime.journal.interception import current_interceptor
 from agentraft_ray._runtime.journal.outcomes import (
     declares_not_performed,
-    is_only_call_blocked,
     was_refused,
 )
 from agentraft_ray._runtime.journal.recording import encode_actions
@@ -75,7 +74,6 @@ __all__ = [
     "EffectHistory",
     "EffectSpec",
     "GuardedAction",
-    "child_record_id",
     "request_answer",
 ]
 
@@ -157,11 +155,6 @@ async def _wait_while_active(execution: Execution, is_needed: Callable[[], bool]
         await execution.sleep(IDLE_TICK_S)
         is_active = execution.is_replaying or deliveries != execution.deliveries
         idle_s = 0.0 if is_active else idle_s + IDLE_TICK_S
-
-
-def child_record_id(run_id: str) -> bytes:
-    """Return the id of a child run's records in the log of its parent."""
-    return digest_of_parts(b"run", run_id.encode())[:16]
 
 
 class _ChildHistory:
@@ -816,14 +809,10 @@ class EffectCall(_RunOnce):
             error, self.scope.path
         )
 
-    def _has_inner_effects(self) -> bool:
-        return any(call.parent is self.scope for call in list(self.history.started.values()))
-
     def _is_not_performed(self, error: Exception) -> bool:
         return not isinstance(error, EffectResultLost) and (
             self._writes is None
             or self._is_declined(error)
-            or (not self._has_inner_effects() and is_only_call_blocked(self.spec.fn, error))
             or (not self._may_have_written and was_refused(error, super().outage_in(error)))
         )
 

@@ -21,7 +21,11 @@ from agentraft_ray._protocol.records import (
     GuardVerdict,
     Question,
 )
-from agentraft_ray._runtime.child_runs import ChildDefinitions, fingerprint_of_child
+from agentraft_ray._runtime.child_runs import (
+    ChildDefinitions,
+    child_record_id,
+    fingerprint_of_child,
+)
 from agentraft_ray._runtime.journal.answers import HumanAnswer
 from agentraft_ray._runtime.journal.bridges import AttemptOver, Bridge, run_blocking
 from agentraft_ray._runtime.journal.call import CallOutcome, CallSpec, StepCall
@@ -37,7 +41,6 @@ from agentraft_ray._runtime.journal.effects import (
     EffectHistory,
     EffectSpec,
     GuardedAction,
-    child_record_id,
     request_answer,
 )
 from agentraft_ray._runtime.journal.execution import Execution

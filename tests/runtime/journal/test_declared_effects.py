@@ -369,22 +369,6 @@ def test_waiting_effects_leave_a_thread_for_an_async_rule(library: str, route: s
     assert result.output == list(range(50))
 
 
-@pytest.mark.parametrize("name", ["pay", "wire"])
-async def test_blocked_lambda_in_once_is_not_performed(name: str) -> None:
-    bank = Bank()
-    wire = bank.wire
-
-    def paying(amount: int) -> Any:
-        return (lambda: bank.pay(amount)) if name == "pay" else lambda: wire(amount=amount)
-
-    async def step(ctx: StepContext) -> Any:
-        with pytest.raises(ActionBlocked):
-            await ctx.once("a", paying(500))
-        return await ctx.once("a", paying(5))
-
-    assert ((await run_with_answers(coordinator_for(step))).output, bank.paid) == ("paid 5", [5])
-
-
 @pytest.mark.parametrize("shape", ["call", "helper", "effect"])
 async def test_function_that_may_act_before_a_block_is_unknown(shape: str) -> None:
     bank, amounts = Bank(), [500]
