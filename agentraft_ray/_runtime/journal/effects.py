@@ -639,7 +639,8 @@ class EffectCall(_RunOnce):
         finally:
             if outcome is None or outcome.error is not None:
                 self.bridge.soon(partial(history.ids.release, scope.path))
-        history.ids.hold(effect_id, scope.path)
+        if outcome.error is None:
+            history.ids.hold(effect_id, scope.path)
         return outcome
 
     async def _check_lost(self) -> None:

@@ -9,6 +9,7 @@ from functools import partial
 import pytest
 
 from agentraft_ray import InMemoryCheckpointStore, Pipeline, RunResult, Step, StepContext, Task
+from agentraft_ray import Guard, InMemoryCheckpointStore, RunResult, Step, StepContext
 from agentraft_ray._runtime.journal.identity import EffectIds
 from agentraft_ray.agents.agent_run import AgentRun
 from agentraft_ray.errors import CallFailed, EffectRepeated, NonRetryableError
@@ -174,3 +175,18 @@ async def test_child_run_of_a_removed_step_matches_in_one_step() -> None:
     first, *later = (delegating(name, acting("act", service, "on")) for name in "abc")
     result = await run_and_fork(first, later, later)
     assert (result.output, service.calls) == (["on 2"], ["on", "on"])
+async def test_repeat_of_a_failed_call_is_the_same_action() -> None:
+    service = Service(pay=[KeyError("receipt")])
+
+    @Guard().effect(repeatable=True)
+    async def pay() -> str:
+        return await service("pay")
+
+    async def step(ctx: StepContext) -> str:
+        with contextlib.suppress(KeyError):
+            return await pay()
+        return await pay()
+
+    result = await run_with_answers(coordinator_for(Step("step", step)))
+    assert service.calls == ["pay"]
+    assert "Has it happened?" in result.waiting_for[0]
