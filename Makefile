@@ -5,6 +5,7 @@ JOBS ?= 3
 SEEDS ?= 10000
 FROM ?= 0
 AGENTS ?= 300
+SEQUENCES ?= 1000
 SEED ?= 0
 
 RUN := $(VENV)/bin/python -m
@@ -109,6 +110,9 @@ docs: $(DEV) ## Build the documentation into build/site
 
 sim: $(DEV) ## Run SEEDS seeds of the deterministic simulations, starting at FROM
 	@$(RUN) tests.simulator --seeds $(SEEDS) --from $(FROM) $(ARGS)
+
+operations: $(DEV) ## Check SEQUENCES generated sequences of retries, forks and faults, from SEED
+	@$(RUN) tests.operations.campaign --sequences $(SEQUENCES) --seed $(SEED) --jobs $(JOBS) $(ARGS)
 
 conformance: $(DEV) ## Replay AGENTS generated agents for each framework
 	@$(RUN) tests.agents.campaign --agents $(AGENTS) --seed $(SEED) $(ARGS)

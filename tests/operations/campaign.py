@@ -1,0 +1,128 @@
+"""The campaign of generated sequences. Run it with `make operations`."""
+
+from __future__ import annotations
+
+import gc
+import time
+from collections.abc import Iterator
+from concurrent.futures import ProcessPoolExecutor
+from contextlib import contextmanager, nullcontext
+from dataclasses import dataclass, field
+from functools import partial
+from importlib import import_module
+from itertools import groupby
+from traceback import format_exception
+
+import click
+import hypothesis
+from hypothesis import HealthCheck, Phase
+from hypothesis.stateful import run_state_machine_as_test
+from tests.operations.mutants import BUGS
+
+from tests.checkpoint.servers import binaries, running
+from tests.operations.machine import Operations
+from tests.operations.routes import WAYS
+from tests.operations.world import Counts
+
+STORES = ("memory", "valkey")
+_SEQUENCES_PER_SEED = 50
+_MAX_OPERATIONS = 8
+
+
+@dataclass
+class Report:
+    """The events and sequences of one seed, and the description of its failure or ""."""
+
+    counts: Counts = field(default_factory=Counts)
+    sequences: list[list[str]] = field(default_factory=list)
+    failure: str = ""
+    cpu_s: float = 0.0
+
+
+@contextmanager
+def _store_url(store: str) -> Iterator[str | None]:
+    if store == "memory":
+        yield None
+    else:
+        with running(binaries()["bundled"], appendfsync="no") as server:
+            yield server.url
+
+
+def search(
+    seed: int, sequences: int, store: str, bug: str | None = None, shrink: bool = False
+) -> Report:
+    """Run the sequences of one seed, up to the first failure."""
+    report, started = Report(), time.process_time()
+    settings = hypothesis.settings(
+        max_examples=sequences,
+        stateful_step_count=_MAX_OPERATIONS,
+        phases=[Phase.generate, Phase.shrink] if shrink else [Phase.generate],
+        database=None,
+        deadline=None,
+        print_blob=False,
+        report_multiple_bugs=False,
+        suppress_health_check=list(HealthCheck),
+    )
+
+    @hypothesis.seed(seed)
+    def machine() -> Operations:
+        state = Operations(url, report.counts)
+        report.sequences.append(state.history)
+        return state
+
+    with _store_url(store) as url, BUGS[bug].planted() if bug else nullcontext():
+        try:
+            run_state_machine_as_test(machine, settings=settings)
+        except Exception as error:
+            options = f"--store {store} --shrink" + (f" --bug {bug}" if bug else "")
+            report.failure = (
+                f"{''.join(format_exception(error, limit=-3))}\nTo repeat and shorten it: "
+                f'make operations SEQUENCES={sequences} SEED={seed} ARGS="{options}"'
+            )
+    report.cpu_s = time.process_time() - started
+    return report
+
+
+@click.command()
+@click.option("--sequences", default=1_000)
+@click.option(
+    "--seed", default=0, help=f"The first seed. Each gives {_SEQUENCES_PER_SEED} sequences."
+)
+@click.option(
+    "--store", type=click.Choice(STORES), help="By default, every fifth seed uses Valkey."
+)
+@click.option("--bug", type=click.Choice(list(BUGS)), help="Plant this bug.")
+@click.option("--shrink", is_flag=True, help="Shorten a failing sequence, which can take minutes.")
+@click.option("--jobs", default=1, help="The number of processes.")
+@click.help_option("-h", "--help")
+def main(
+    *, sequences: int, seed: int, store: str | None, bug: str | None, shrink: bool, jobs: int
+) -> None:
+    """Check generated sequences of operations against the tally of an outside service."""
+    for framework in WAYS:
+        import_module(f"tests.operations.routes.{framework}")
+    gc.freeze()  # Otherwise every full collection walks through the frameworks' modules.
+    gc.set_threshold(10_000)
+    sizes = [min(left, _SEQUENCES_PER_SEED) for left in range(sequences, 0, -_SEQUENCES_PER_SEED)]
+    seeds = range(seed, seed + len(sizes))
+    stores = [store or STORES[number % 5 == 4] for number in seeds]
+    reports: list[Report] = []
+    with ProcessPoolExecutor(jobs) as pool:
+        results = pool.map(partial(search, bug=bug, shrink=shrink), seeds, sizes, stores)
+        for number, name, report in zip(seeds, stores, results, strict=True):
+            print(f"seed {number} ({name}): {report.failure or 'passed'}", flush=True)
+            reports.append(report)
+    counts = sum((report.counts for report in reports), Counts())
+    for group, keys in groupby(sorted(counts), lambda key: key[0]):
+        print(f"\n{group}", *(f"{counts[key]:8,}  {key[1]}" for key in keys), sep="\n")
+    ran = [tuple(sequence) for report in reports for sequence in report.sequences if sequence]
+    failures = sum(bool(report.failure) for report in reports)
+    print(
+        f"\n{len(ran):,} sequences ({len(set(ran)):,} distinct) in "
+        f"{sum(report.cpu_s for report in reports):.0f} s of CPU; {failures} seeds failed"
+    )
+    raise SystemExit(bool(failures))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,216 @@
+"""Planted bugs, each with a sequence that exposes it and the rule of the oracle that it breaks."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+from agentraft_ray._runtime.entities import table
+from agentraft_ray._runtime.journal.entity_lease import EntityLease
+
+from agentraft_ray._runtime import forking, lineage, traces
+from agentraft_ray._runtime.journal import guarded_effects
+from agentraft_ray._runtime.journal.effects import EffectCall, EffectHistory
+from agentraft_ray._runtime.journal.fence import LineageFence
+from agentraft_ray._runtime.journal.guarded_effects import GuardedEffectCall
+from agentraft_ray._runtime.journal.identity import EffectIds
+from agentraft_ray._runtime.journal.step_journal import StepJournal
+from agentraft_ray._runtime.journal.write_requests import WriteRequests
+from agentraft_ray.guard import Guard
+from agentraft_ray.guard._calls import CallQuery
+from tests.operations.agent import Agent
+from tests.operations.bank import LARGE_AMOUNT, Refund
+from tests.operations.machine import Operations
+from tests.operations.tickets import Code
+from tests.operations.world import Trouble
+from tests.simulator.mutants import Bug, always, planted, returns_later
+
+Sequence = Callable[[Operations], object]
+
+
+class Mutant(NamedTuple):
+    rule: str
+    planted: Bug
+    sequence: Sequence
+
+
+def paying(*amounts: int, route: str = "plain/direct", **options: Any) -> Code:
+    return Code(route, Agent(tuple(Refund(17, amount) for amount in amounts)), **options)
+
+
+def start(code: Code, *faults: str, **trouble: Any) -> Sequence:
+    return lambda state: state.start(code, Trouble(faults, **trouble))
+
+
+def chain(*parts: Sequence) -> Sequence:
+    return lambda state: [part(state) for part in parts]
+
+
+def race(state: Operations) -> None:
+    state.concurrent_runs(paying(20), paying(20), Trouble(point="before paying"))
+
+
+def wait(state: Operations) -> None:
+    state.wait_for_unknown_effect("plain/direct", "plain/direct", "timeout after")
+
+
+def calls_the_function(_: Any) -> Any:
+    return lambda self, declared, args, kwargs: declared.function(*args, **kwargs)
+
+
+def uses_the_first_id(_: Any) -> Any:
+    return lambda self, key, path: key.id_in(self._step)
+
+
+def keeps_verdicts(verdicts: Any) -> Any:
+    known: dict[object, Any] = {}
+
+    async def cached(self: GuardedEffectCall, restarts: int) -> Any:
+        if known.get(self):
+            await self._acquire_lease(restarts)
+        else:
+            known[self] = await verdicts(self, restarts)
+        return known[self]
+
+    return cached
+
+
+def returns_the_first_run(_: Any) -> Any:
+    async def first(logs: Any, forks: Any) -> str:
+        return next(iter(forks.origins.values()))
+
+    return first
+
+
+def omits_failures(actions: Any) -> Any:
+    async def filtered(*args: Any) -> Any:
+        return [action for action in await actions(*args) if action.status != "failed"]
+
+    return filtered
+
+
+def ends_leases_with(wrong: str, instead_of: str) -> Any:
+    return lambda end: (
+        lambda self, operation: end(self, wrong if operation == instead_of else operation)
+    )
+
+
+def treats_as_keyed(resolve: Any) -> Any:
+    async def restart(self: EffectCall, record: Any, reply: Any) -> Any:
+        if record.is_performed:
+            return await resolve(self, record, reply)
+        return await self._end_lease("resolve")
+
+    return restart
+
+
+CRASH_BEFORE_THE_START = start(paying(20), event="crash", point="after the rules")
+
+BUGS = {
+    "writes_unobserved": Mutant(
+        "twice",
+        planted((WriteRequests, "may_have_succeeded", lambda _: False)),
+        start(paying(20), "429 after"),
+    ),
+    "error_means_not_performed": Mutant(
+        "twice",
+        planted((EffectCall, "_is_not_performed", always(True))),
+        start(paying(20), "bug after"),
+    ),
+    "lost_effect_restarted": Mutant(
+        "twice",
+        planted((EffectCall, "resolve", treats_as_keyed)),
+        start(paying(20), event="crash"),
+    ),
+    "fork_without_ledger": Mutant(
+        "twice",
+        planted(
+            (forking, "_later_effects", always([])),
+            (lineage, "_missing_effects", returns_later(())),
+        ),
+        chain(start(paying(20)), Operations.fork),
+    ),
+    "sibling_fork_unread": Mutant(
+        "twice",
+        planted((lineage, "_missing_effects", returns_later(()))),
+        chain(CRASH_BEFORE_THE_START, Operations.fork, lambda state: state.fork(pick=1)),
+    ),
+    "live_fork_unnoticed": Mutant(
+        "twice",
+        planted((LineageFence, "confirm", returns_later(True))),
+        start(paying(20), event="live fork", point="after the rules"),
+    ),
+    "renamed_step_forgets": Mutant(
+        "question",
+        planted((EffectIds, "find", uses_the_first_id)),
+        chain(start(paying(20)), Operations.rename),
+    ),
+    "direct_call_unguarded": Mutant(
+        "verdict",
+        planted((StepJournal, "perform", calls_the_function)),
+        start(paying(20, route="plain/thread pool")),
+    ),
+    "verdict_outlives_a_wait": Mutant(
+        "verdict",
+        planted((GuardedEffectCall, "_verdicts", keeps_verdicts)),
+        start(paying(20), "429 before"),
+    ),
+    "no_entity_lease": Mutant("rules", planted((Guard, "lease_keys", always(((), False)))), race),
+    "earlier_calls_unmatched": Mutant(
+        "rules",
+        planted((CallQuery, "matches", always(False))),
+        start(paying(20, 30, policy="once per order")),
+    ),
+    "abstention_approves_itself": Mutant(
+        "approval",
+        planted((guarded_effects, "request_answer", returns_later("yes"))),
+        start(paying(LARGE_AMOUNT)),
+    ),
+    "unclear_answer_is_yes": Mutant(
+        "approval",
+        planted((StepJournal, "clarify", always(True))),
+        chain(start(paying(20, route="plain/consent")), lambda state: state.answer("unclear")),
+    ),
+    "unknown_listed_as_performed": Mutant(
+        "ledger",
+        planted((traces, "_outcome", always("succeeded"))),
+        start(paying(20), "timeout before"),
+    ),
+    "unknown_listed_as_failed": Mutant(
+        "ledger",
+        planted((traces, "_outcome", always("failed"))),
+        start(paying(20), "timeout after"),
+    ),
+    "refusal_listed_as_unknown": Mutant(
+        "ledger",
+        planted((EffectCall, "_is_not_performed", always(False))),
+        start(paying(20), "402 before"),
+    ),
+    "declined_execution_omitted": Mutant(
+        "ledger",
+        planted((traces.CallReader, "actions", omits_failures)),
+        start(paying(20), "declined before"),
+    ),
+    "origin_stays_active": Mutant(
+        "replaced",
+        planted((lineage, "_active_run", returns_the_first_run)),
+        chain(CRASH_BEFORE_THE_START, Operations.fork, Operations.another_process),
+    ),
+    "replayed_effect_counts_as_skipped": Mutant(
+        "question",
+        planted((EffectHistory, "note_replay", always(True))),
+        start(paying(20), rejections=1),
+    ),
+    "unknown_effect_frees_its_entity": Mutant(
+        "lease", planted((EntityLease, "end_soon", ends_leases_with("resolve", "leave"))), wait
+    ),
+    "performed_effect_keeps_its_entity": Mutant(
+        "lease", planted((EntityLease, "end_soon", ends_leases_with("leave", "resolve"))), race
+    ),
+    "waiting_run_not_woken": Mutant("hang", planted((table, "push", returns_later(None))), wait),
+    "repeatable_effect_runs_once": Mutant(
+        "progress",
+        planted((EffectIds, "find", uses_the_first_id)),
+        start(paying(20, 20, policy="repeatable")),
+    ),
+}

@@ -1,0 +1,162 @@
+"""The rules of every sequence. They compare AgentRaft with the test's own account."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from agentraft_ray.client import WaitView
+from tests.operations.agent import refunds_in
+from tests.operations.bank import LARGE_AMOUNT, Bank, Refund
+from tests.operations.tickets import Run, Ticket
+
+RULES = {
+    "twice": "No action is paid more often than the agent intends.",
+    "verdict": "Each execution follows a passing verdict of its own.",
+    "rules": "The payments break none of the guard's rules, across all runs.",
+    "approval": "Each payment that needs a human's yes has one.",
+    "ledger": "The results list each execution, with an outcome that matches the bank.",
+    "replaced": "A run that a fork has replaced starts no effect.",
+    "question": "A question needs an approval, an abstention, an unknown effect or a divergence.",
+    "lease": "A run waits for an entity exactly while another run's unknown effect holds it.",
+    "hang": "Every operation returns.",
+    "progress": "Once faults stop, each ticket succeeds and all its permitted actions happen.",
+}
+
+_QUESTIONS = {
+    "Has it happened?": "unknown effect",
+    "is unknown, and the step calls": "after an unknown effect",
+    "execution skips it": "divergence",
+    "could not decide": "abstention",
+    "May the agent call": "consent",
+    "Do you consent": "consent",
+}
+
+
+class Violation(AssertionError):
+    """A broken rule. The arguments are a key of `RULES` and the evidence."""
+
+
+def require(condition: object, rule: str, evidence: str) -> None:
+    assert rule in RULES
+    if not condition:
+        raise Violation(rule, evidence)
+
+
+def listed(run: Run, *statuses: str) -> Counter[Refund]:
+    """Return the executions that a run's result lists with one of these statuses."""
+    return Counter(
+        Refund(int(effect.arguments["order_id"]), int(effect.arguments["amount"]))
+        for effect in (run.result.effects if run.result else ())
+        if effect.name == "refund" and effect.status in statuses
+    )
+
+
+def check_payments(ticket: Ticket, bank: Bank) -> None:
+    paid, code = bank.paid(ticket.id), ticket.active.code
+    require(not ticket.unchecked, "verdict", f"{ticket.id} executed {ticket.unchecked}")
+    for refund, count in paid.items():
+        evidence = f"{ticket.id} paid {refund} {count} times"
+        require(count <= max(run.code.intended[refund] for run in ticket.runs), "twice", evidence)
+        if refund.amount >= LARGE_AMOUNT:
+            require(count <= ticket.approvals["abstention", refund], "approval", evidence)
+        if code.needs_consent:
+            require(count <= ticket.approvals["consent", refund], "approval", evidence)
+    for order in {refund.order_id for refund in paid}:
+        require(bank.remaining(order) >= 0, "rules", f"order {order} is overdrawn")
+        # The rule reads results, which an unknown effect does not have.
+        certain = [item for item in (paid - ticket.in_doubt).elements() if item.order_id == order]
+        if code.policy == "once per order":
+            require(len(certain) <= 1, "rules", f"{ticket.id} paid {certain}")
+
+
+def check_ledger(ticket: Ticket, bank: Bank) -> None:
+    paid, possible, unpaid = bank.paid(ticket.id), Counter[Refund](), Counter[Refund]()
+    for run in ticket.runs:
+        performed, unknown = listed(run, "succeeded"), listed(run, "unknown")
+        evidence = f"{run.id} lists {performed} and unknown {unknown}, and the bank {paid}"
+        require(performed <= paid and unknown <= ticket.in_doubt, "ledger", evidence)
+        if run is ticket.runs[-1] and run.status == "succeeded":
+            require(paid <= performed + unknown, "ledger", evidence)
+        possible |= performed + unknown
+        unpaid += listed(run, "failed", "unknown")
+    require(paid <= possible, "ledger", f"no run of {ticket.id} lists {paid - possible}")
+    declined = Counter(
+        refund for refund, fault in ticket.executions if fault in ("declined before", "402 before")
+    )
+    for refund in declined - unpaid:
+        # The repeats of an unknown execution with the same key share its entry.
+        require(ticket.in_doubt[refund], "ledger", f"{ticket.id} omits a declined {refund}")
+
+
+def kind_of(wait: WaitView) -> str:
+    if wait.about != "question":
+        return "approval"
+    return next((kind for text, kind in _QUESTIONS.items() if text in wait.question), "other")
+
+
+def check_question(run: Run, wait: WaitView, bank: Bank, before: Bank) -> None:
+    """Check a new question. `before` is the bank as it was before the operation."""
+    ticket, code, named = run.ticket, run.code, refunds_in(wait.question)
+    match kind_of(wait):
+        case "approval":
+            is_needed = code.needs_approval
+        case "consent":
+            is_needed = code.needs_consent
+        case "abstention":
+            is_needed = LARGE_AMOUNT <= named[0].amount <= before.remaining(named[0].order_id)
+        case "unknown effect":
+            is_needed = ticket.in_doubt[named[0]] and not code.is_keyed
+        case "after an unknown effect":
+            is_needed = any(
+                other.order_id == unknown.order_id
+                for unknown in +ticket.in_doubt
+                for other in code.intended - Counter([unknown])
+            )
+        case "divergence":
+            is_needed = any(_may_skip(run, refund, bank, before) for refund in named)
+        case _:
+            is_needed = False
+    require(is_needed, "question", f"{run.id} asks: {wait.question or wait.about}")
+
+
+def _may_skip(run: Run, earlier: Refund, bank: Bank, before: Bank) -> bool:
+    """Return True if the agent may start a new effect without requesting `earlier` first."""
+    ticket, code, refunds = run.ticket, run.code, run.code.agent.refunds
+    is_dropped = any(other.code.intended[earlier] > code.intended[earlier] for other in ticket.runs)
+    if is_dropped or earlier in ticket.refused:
+        return True
+    unpaid = code.intended - bank.paid(ticket.id)
+    return any(
+        refund in unpaid
+        # An effect around the guarded function starts even if a rule then blocks the call.
+        and (refund.amount <= before.remaining(refund.order_id) or code.way == "ctx.once around")
+        for position, refund in enumerate(refunds)
+        if earlier in refunds[position + 1 :]
+    )
+
+
+def holders(run: Run, tickets: list[Ticket]) -> list[Ticket]:
+    """Return the other tickets that a run names as the holders of an entity."""
+    details = [wait.detail for wait in run.result.waits if wait.kind == "entity"]
+    return [ticket for ticket in tickets if ticket is not run.ticket and ticket.id in str(details)]
+
+
+def check_entity_waits(run: Run, tickets: list[Ticket]) -> None:
+    held = {refund.order_id for ticket in holders(run, tickets) for refund in +ticket.in_doubt}
+    if any(wait.kind == "entity" for wait in run.result.waits):
+        is_needed = any(refund.order_id in held for refund in run.code.intended)
+        require(is_needed, "lease", f"{run.id} waits for {run.result.waiting_for}")
+
+
+def check_completion(ticket: Ticket, bank: Bank) -> None:
+    run, paid = ticket.active, bank.paid(ticket.id)
+    require(run.status == "succeeded", "progress", f"{run.id} is {run.status}: {run.result.error}")
+    for refund in run.code.intended - paid:
+        is_second = any(other.order_id == refund.order_id for other in paid)
+        require(
+            refund.amount > bank.remaining(refund.order_id)
+            or refund in ticket.refused
+            or (is_second and run.code.policy == "once per order"),
+            "progress",
+            f"{run.id} has succeeded without {refund}",
+        )

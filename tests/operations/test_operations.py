@@ -1,0 +1,58 @@
+"""A sample of the campaign, and tests that its oracle catches every planted bug."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.operations.campaign import STORES, search
+from tests.operations.machine import Operations
+from tests.operations.mutants import BUGS, Sequence, chain, paying, start
+from tests.operations.oracle import RULES, Violation
+from tests.operations.routes import ROUTES
+
+
+def play(sequence: Sequence) -> Operations:
+    state = Operations()
+    try:
+        sequence(state)
+    finally:
+        state.teardown()
+    return state
+
+
+@pytest.mark.smoke
+@pytest.mark.parametrize("store", STORES)
+def test_generated_sequences(store: str) -> None:
+    report = search(STORES.index(store), 10, store)
+    assert not report.failure, report.failure
+    assert report.counts["outcome", "payment"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("route", ROUTES)
+def test_route_pays_once(route: str) -> None:
+    state = play(chain(start(paying(20, 500, route=route), "429 after"), Operations.rename))
+    assert state.world.counts["outcome", "payment"] == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", BUGS)
+def test_planted_bug_is_caught(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    bug = BUGS[name]
+    play(bug.sequence)
+    if bug.rule == "hang":
+        monkeypatch.setattr("tests.operations.machine._HUNG_S", 1)
+    with bug.planted(), pytest.raises(Violation) as caught:
+        play(bug.sequence)
+    assert caught.value.args[0] == bug.rule, caught.value
+
+
+@pytest.mark.slow
+def test_campaign_reports_how_to_repeat_a_failure() -> None:
+    failure = search(0, 50, "memory", "direct_call_unguarded").failure
+    assert "state.start(" in failure
+    assert "make operations SEQUENCES=50 SEED=0" in failure
+
+
+def test_each_rule_has_a_planted_bug() -> None:
+    assert {bug.rule for bug in BUGS.values()} == set(RULES)

@@ -1,0 +1,122 @@
+"""The test's own account of each lineage: its code, its runs and the events outside AgentRaft."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import dataclass, field
+from typing import Literal
+
+from agentraft_ray import RunResult, Task
+from tests.operations.agent import Agent
+from tests.operations.bank import FAULTS, Refund
+
+
+@dataclass(frozen=True)
+class Code:
+    """One version of the application.
+
+    Attributes:
+        policy: "repeatable" declares the effect so, and "once per order" adds that rule.
+        is_sync: Whether the effect is a `def` function on a route that allows both kinds.
+        needs_approval: Whether a human reviews the output of the step.
+        tool: The name of the function and its tool. The declared name is always "refund".
+    """
+
+    route: str
+    agent: Agent
+    policy: Literal["default", "repeatable", "once per order"] = "default"
+    is_sync: bool = False
+    needs_approval: bool = False
+    step: str = "support"
+    tool: str = "refund"
+    version: int = 1
+
+    @property
+    def way(self) -> str:
+        return self.route.partition("/")[2]
+
+    @property
+    def is_keyed(self) -> bool:
+        return self.way == "ctx.once with key"
+
+    @property
+    def needs_consent(self) -> bool:
+        return self.way in ("approved tool", "consent")
+
+    @property
+    def intended(self) -> Counter[Refund]:
+        """The payments that the agent intends. Equal calls are one action by default."""
+        are_separate = self.policy == "repeatable" or self.way.startswith("ctx.once")
+        return Counter(self.agent.refunds if are_separate else dict.fromkeys(self.agent.refunds, 1))
+
+
+@dataclass(eq=False)
+class Run:
+    """A run, with its result as of the latest operation."""
+
+    id: str
+    ticket: Ticket
+    code: Code
+    origin: Run | None = None
+    result: RunResult | None = None
+
+    @property
+    def status(self) -> str:
+        return "new" if self.result is None else self.result.status
+
+
+@dataclass(eq=False)
+class Ticket:
+    """A task, with its run and all forks.
+
+    Attributes:
+        faults: The faults of the next executions of the tool.
+        rejections: The number of further outputs that the verifier rejects.
+        verdicts: The unused passing verdicts of the current operation.
+        executions: The refund and fault of each execution of the tool.
+        unchecked: The refunds that were executed without a verdict.
+        latest: The refund that a running step has checked or executed last.
+        in_doubt: The number of ambiguous or interrupted executions of each refund.
+        approvals: How often a human has said yes, by the kind of question and the refund.
+        refused: The refunds to which a human has said no.
+    """
+
+    id: str
+    runs: list[Run] = field(default_factory=list)
+    faults: list[str] = field(default_factory=list)
+    rejections: int = 0
+    verdicts: Counter[Refund] = field(default_factory=Counter)
+    executions: list[tuple[Refund, str]] = field(default_factory=list)
+    unchecked: list[Refund] = field(default_factory=list)
+    latest: Refund | None = None
+    in_doubt: Counter[Refund] = field(default_factory=Counter)
+    approvals: Counter[tuple[str, Refund]] = field(default_factory=Counter)
+    refused: set[Refund] = field(default_factory=set)
+
+    @property
+    def task(self) -> Task:
+        return Task("Refund my order", id=self.id)
+
+    @property
+    def active(self) -> Run:
+        """The only run that may start effects."""
+        run = self.runs[-1]
+        while run.origin is not None and run.status == "cancelled":
+            run = run.origin
+        return run
+
+    def note_interruption(self) -> None:
+        if self.latest is not None:
+            self.in_doubt[self.latest] += 1
+
+    def note_execution(self, refund: Refund, *, is_keyed: bool) -> str:
+        """Record a request to the bank, and return the name of its fault."""
+        if self.verdicts[refund]:
+            self.verdicts[refund] -= 1
+        elif not (is_keyed and self.in_doubt[refund]):  # A repeat with a key keeps its verdicts.
+            self.unchecked.append(refund)
+        fault = self.faults.pop(0) if self.faults else "none"
+        self.latest = refund
+        self.executions.append((refund, fault))
+        self.in_doubt[refund] += FAULTS[fault].is_ambiguous
+        return fault

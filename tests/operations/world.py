@@ -1,0 +1,258 @@
+"""The bank, the store, the processes and the human of one sequence."""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from contextlib import aclosing
+from dataclasses import dataclass
+from functools import partial
+from typing import Literal
+
+from agentraft_ray import Coordinator
+from agentraft_ray.checkpoint import RunStore
+from agentraft_ray.client import Client, WaitView
+from tests.operations import oracle
+from tests.operations.agent import refunds_in
+from tests.operations.application import Application
+from tests.operations.bank import Bank
+from tests.operations.process import Process
+from tests.operations.tickets import Code, Run, Ticket
+
+Counts = Counter[tuple[str, str]]
+"""How often each event has occurred, by its group and name."""
+
+Reply = Literal["yes", "no", "unclear"]
+
+_MAX_ROUNDS = 30
+
+
+@dataclass(frozen=True)
+class Trouble:
+    """The mishaps of a run during one operation.
+
+    Attributes:
+        faults: The keys of `FAULTS` for the next executions of the tool.
+        rejections: The number of outputs that the verifier rejects.
+        event: "crash" kills the process. With "live fork", it stalls while a fork runs elsewhere.
+        point: The member of `POINTS` at which the event occurs.
+        skips: How often the process passes that point first.
+    """
+
+    faults: tuple[str, ...] = ()
+    rejections: int = 0
+    event: Literal["crash", "live fork"] | None = None
+    point: str = "after paying"
+    skips: int = 0
+
+
+class World:
+    """The state of one sequence. No run executes between two operations."""
+
+    def __init__(self, store: RunStore, counts: Counts) -> None:
+        self.store, self.counts = store, counts
+        self.bank = Bank()
+        self.tickets: list[Ticket] = []
+        self.process = Process(store)
+        self.client = Client(store)
+        self.waits: dict[Run, tuple[WaitView, ...]] = {}
+        self._earlier_bank = Bank()
+
+    @property
+    def runs(self) -> list[Run]:
+        return [run for ticket in self.tickets for run in ticket.runs]
+
+    def coordinator(self, run: Run, process: Process | None = None) -> Coordinator:
+        process, key = process or self.process, (run.ticket, run.code)
+        if key not in process.coordinators:
+            application = Application(run.code, run.ticket, self.bank, process)
+            process.coordinators[key] = application.coordinator()
+        return process.coordinators[key]
+
+    def new_run(self, code: Code) -> Run:
+        ticket = Ticket(f"ticket-{len(self.tickets)}")
+        ticket.runs.append(Run(ticket.id, ticket, code))
+        self.tickets.append(ticket)
+        return ticket.runs[0]
+
+    async def fork(self, origin: Run, code: Code, step: str, process: Process | None = None) -> Run:
+        ticket = origin.ticket
+        run = Run(f"{ticket.id}-fork-{len(ticket.runs)}", ticket, code, origin)
+        await self.coordinator(run, process).fork(origin.id, step, new_id=run.id)
+        ticket.runs.append(run)
+        return run
+
+    async def replace_process(self) -> None:
+        await self.process.aclose()
+        self.process = Process(self.store)
+
+    async def advance(self, run: Run, trouble: Trouble, rival: Run | None = None) -> None:
+        """Execute a run until it ends, waits or crashes.
+
+        A `rival` executes in another process, while this process stalls at the trouble's point.
+        """
+        ticket, process = run.ticket, self.process
+        ticket.faults, ticket.rejections = list(trouble.faults), trouble.rejections
+        executions, is_replaced = len(ticket.executions), run is not ticket.active
+        stalled, released, skips = asyncio.Event(), asyncio.Event(), trouble.skips
+
+        async def stall(point: str) -> None:
+            nonlocal skips
+            skips -= point == trouble.point
+            if skips < 0:
+                stalled.set()
+                await released.wait()
+
+        process.on_point = stall if trouble.event or rival else None
+        work = asyncio.create_task(self._execute(run, process))
+        await _until(work, stalled)
+        others: list[asyncio.Task[None]] = []
+        event = trouble.event if stalled.is_set() else None
+        if rival is not None:
+            self.counts["concurrent run", trouble.point if stalled.is_set() else "afterwards"] += 1
+            others.append(await self._start_elsewhere(partial(self._execute, rival)))
+        if event is not None:
+            self.counts[event, trouble.point] += 1
+            ticket.note_interruption()
+        if event == "live fork":
+            others.append(await self._start_elsewhere(partial(self._execute_fork, run)))
+        process.is_alive, process.on_point = event != "crash", None
+        released.set()
+        if event == "crash":
+            work.cancel()
+            await asyncio.gather(work, return_exceptions=True)
+            await self.replace_process()
+        else:
+            await work
+        await asyncio.gather(*others)
+        self.counts["outcome", "output rejected"] += trouble.rejections - ticket.rejections
+        # A child run belongs to the newest fork too.
+        if is_replaced and event != "live fork" and run.code.way != "child run":
+            started = ticket.executions[executions:]
+            oracle.require(not started, "replaced", f"{run.id} executed {started}")
+
+    async def _execute(self, run: Run, process: Process) -> None:
+        result = await self.coordinator(run, process).run(run.ticket.task, run_id=run.id)
+        self.counts["route", run.code.route] += 1
+        reason = f" ({result.waits[0].kind})" if result.waits else ""
+        self.counts["outcome", f"run {result.status}{reason}"] += 1
+
+    async def _execute_fork(self, origin: Run, process: Process) -> None:
+        await self._execute(
+            await self.fork(origin, origin.code, origin.code.step, process), process
+        )
+
+    async def _start_elsewhere(
+        self, work: Callable[[Process], Awaitable[None]]
+    ) -> asyncio.Task[None]:
+        """Start work in a new process, and return once it ends or waits for another process."""
+        process = Process(self.store)
+
+        async def main() -> None:
+            async with aclosing(process):
+                await work(process)
+
+        task = asyncio.create_task(main())
+        await _until(task, process.is_polling)
+        return task
+
+    async def answer(self, run: Run, wait: WaitView, reply: Reply) -> None:
+        """Decide as a human who gives `reply` to a request, and looks facts up at the bank."""
+        ticket, coordinator, kind = run.ticket, self.coordinator(run), oracle.kind_of(wait)
+        if kind == "approval":
+            answer = "no" if reply == "no" else "yes"
+            await (coordinator.deny if reply == "no" else coordinator.approve)(run.id, wait.step)
+        else:
+            refund = next(iter(refunds_in(wait.question)), None)
+            if kind == "unknown effect":
+                unlisted = self.bank.paid(ticket.id) - oracle.listed(run, "succeeded")
+                answer = "yes" if unlisted[refund] else "no"
+            elif "continue" in wait.options:
+                answer = "continue"
+            elif reply == "unclear" and not wait.options:
+                answer = "Let me check"
+            elif reply == "no":
+                answer = "no"
+                ticket.refused.add(refund)
+            else:
+                answer = "yes"
+                ticket.approvals[kind, refund] += 1
+            await coordinator.answer(run.id, answer, question=wait.digest)
+        self.counts["answer", f"{kind}: {answer}"] += 1
+
+    async def check(self, *tickets: Ticket) -> None:
+        """Read the runs of some tickets, or else of all, and apply the oracle."""
+        tickets = tickets or tuple(self.tickets)
+        runs = [run for ticket in tickets for run in ticket.runs]
+        known = {wait.digest for waits in self.waits.values() for wait in waits}
+        for run in runs:
+            run.result, self.waits[run] = await self.client.result(run.id), ()
+            if run.status == "waiting":
+                view = await self.client.view(run.id)
+                self.waits[run] = (*view.waits, *view.child_waits)
+        for ticket in tickets:
+            oracle.check_payments(ticket, self.bank)
+            oracle.check_ledger(ticket, self.bank)
+            ticket.verdicts.clear()
+            ticket.latest = None
+        for run in runs:
+            for wait in self.waits[run]:
+                if wait.digest not in known:
+                    oracle.check_question(run, wait, self.bank, self._earlier_bank)
+            oracle.check_entity_waits(run, self.tickets)
+        self._earlier_bank = copy.deepcopy(self.bank)
+
+    async def complete(self, *tickets: Ticket) -> None:
+        """Answer and retry without faults, until each ticket has succeeded or is blocked."""
+        for _ in range(_MAX_ROUNDS):
+            runs = [ticket.active for ticket in tickets if ticket.active.status != "succeeded"]
+            were_blocked = all(map(self._is_blocked, runs))
+            before = [run.result.waiting_for for run in runs]
+            for run in runs:
+                if run.status in ("failed", "cancelled"):
+                    await self.coordinator(run).reopen(run.id)
+                elif self.waits[run]:
+                    await self.answer(run, self.waits[run][0], "yes")
+                await self.advance(run, Trouble())
+                await self.check(run.ticket)
+            if were_blocked and before == [run.result.waiting_for for run in runs]:
+                return
+
+    def _is_blocked(self, run: Run) -> bool:
+        return bool(oracle.holders(run, self.tickets)) and not self.waits[run]
+
+    async def settle(self) -> None:
+        """End the sequence, and check that every ticket can be completed."""
+        for _ in range(_MAX_ROUNDS):
+            await self.complete(*self.tickets)
+            run = next(filter(self._is_blocked, (ticket.active for ticket in self.tickets)), None)
+            if run is None:
+                break
+            # Only an operator can resolve an unknown effect that no run requests again.
+            runs = [other for holder in oracle.holders(run, self.tickets) for other in holder.runs]
+            is_open = any(oracle.listed(other, "unknown") for other in runs)
+            oracle.require(is_open, "lease", f"{run.id} still waits: {run.result.waiting_for}")
+            await self.coordinator(run).release(run.id)
+            self.counts["answer", "release of an entity"] += 1
+        for ticket in self.tickets:
+            oracle.check_completion(ticket, self.bank)
+            self.counts.update(("tool fault", fault) for _, fault in ticket.executions)
+            self.counts["outcome", "payment"] += self.bank.paid(ticket.id).total()
+        for run in self.runs:
+            problems = (await self.client.audit(run.id)).problems
+            oracle.require(not problems, "ledger", f"{run.id} fails its audit: {problems}")
+            actions = (*run.result.effects, *run.result.blocked)
+            self.counts.update(("outcome", f"effect {action.status}") for action in actions)
+
+    async def close(self) -> None:
+        await self.process.aclose()
+        await self.client.close()
+        await self.store.close()
+
+
+async def _until(task: asyncio.Task[None], event: asyncio.Event) -> None:
+    waiter = asyncio.create_task(event.wait())
+    await asyncio.wait([task, waiter], return_when=asyncio.FIRST_COMPLETED)
+    waiter.cancel()
