@@ -17,10 +17,10 @@ import click
 import hypothesis
 from hypothesis import HealthCheck, Phase
 from hypothesis.stateful import run_state_machine_as_test
-from tests.operations.mutants import BUGS
 
 from tests.checkpoint.servers import binaries, running
 from tests.operations.machine import Operations
+from tests.operations.mutants import BUGS
 from tests.operations.routes import WAYS
 from tests.operations.world import Counts
 

@@ -5,12 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from agentraft_ray._runtime.entities import table
-from agentraft_ray._runtime.journal.entity_lease import EntityLease
-
 from agentraft_ray._runtime import forking, lineage, traces
+from agentraft_ray._runtime.entities import table
 from agentraft_ray._runtime.journal import guarded_effects
 from agentraft_ray._runtime.journal.effects import EffectCall, EffectHistory
+from agentraft_ray._runtime.journal.entity_lease import EntityLease
 from agentraft_ray._runtime.journal.fence import LineageFence
 from agentraft_ray._runtime.journal.guarded_effects import GuardedEffectCall
 from agentraft_ray._runtime.journal.identity import EffectIds

@@ -425,3 +425,24 @@ def test_invalid_entity_is_rejected() -> None:
     for value in (Order(1), {"id": 1}):
         with pytest.raises(InvalidConfig, match="existing field"):
             keys("order.number", value)
+
+
+async def test_replaced_run_asks_nothing_about_the_effect_of_its_fork(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    shop, acquire = Shop(), entity_lease.EntityLease.acquire
+
+    async def fail() -> None:
+        raise TimeoutError
+
+    async def fork_first(*args: Any, **kwargs: Any) -> bool:
+        monkeypatch.setattr(entity_lease.EntityLease, "acquire", acquire)
+        await coordinator.resume(await coordinator.fork("origin", "support"))
+        return await acquire(*args, **kwargs)
+
+    shop.before_paying.append(fail)
+    monkeypatch.setattr(entity_lease.EntityLease, "acquire", fork_first)
+    async with shop.open() as coordinator:
+        inputs = {"order": "A", "amount": 5, "keyed": False}
+        result = await coordinator.run(Task("Refund", id="origin", inputs=inputs))
+    assert "has replaced this run" in str(result.error)

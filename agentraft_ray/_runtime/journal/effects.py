@@ -75,6 +75,7 @@ __all__ = [
     "EffectHistory",
     "EffectSpec",
     "GuardedAction",
+    "StartOver",
     "child_record_id",
     "request_answer",
 ]
@@ -432,6 +433,11 @@ class EffectHistory:
                 f"a reviewer stopped the step, because it could repeat the effect {name!r}"
             )
 
+    def unseen(self) -> list[KnownEffect]:
+        """Return the effects outside the journal that were neither requested again nor shown."""
+        # The receipt of an effect covers the effects inside it.
+        return [item for item in list(self._unseen.values()) if item.outer not in self.succeeded]
+
     async def check(self, scope: Scope, *, may_wait: bool, is_new: bool = False) -> None:
         """Wait until the step requests its earlier effects again, or a human lets it skip them.
 
@@ -446,11 +452,9 @@ class EffectHistory:
         inner = {effect.id for effect in self._within.get(scope.path, ()) if scope.path}
 
         def missing() -> list[KnownEffect]:
-            unseen = list(self._unseen.values()) if is_new else []
-            # The receipt of an effect covers the effects inside it.
             return [
                 *(effect for effect in list(self._unrequested.values()) if effect.id not in inner),
-                *(effect for effect in unseen if effect.outer not in self.succeeded),
+                *(self.unseen() if is_new else ()),
             ]
 
         if may_wait:
@@ -531,8 +535,11 @@ class _RunOnce(StepCall):
     async def check_divergence(self) -> None:
         """Check that a new effect does not replace an effect that the step performed earlier."""
         if self.history.note_request(self.effect.id):
-            is_new = self.is_effect and not self.history.ids.is_known(self.effect.id)
+            is_new = self._starts_new_effect()
             await self.bridge.on_host(self.history.check(self.scope, may_wait=True, is_new=is_new))
+
+    def _starts_new_effect(self) -> bool:
+        return self.is_effect and not self.history.ids.is_known(self.effect.id)
 
     async def reuse(self, record: CallRecorded, *, is_repeat: bool = False) -> CallOutcome:
         """Give the step the recorded outcome of this call instead of running it again.
@@ -560,8 +567,8 @@ class _RunOnce(StepCall):
         await super().deliver(event)
 
 
-class _TermEnded(Exception):
-    """Raised if the run was forked, or lost its term or a lease, while an effect was starting."""
+class StartOver(Exception):
+    """Raised to repeat all checks before an effect, for example because the run was forked."""
 
 
 class EffectCall(_RunOnce):
@@ -583,7 +590,7 @@ class EffectCall(_RunOnce):
         """Perform this effect, or deliver its outcome if any run of the lineage has one."""
         while True:
             self._ledger = await self.bridge.on_host(self.history.fence.enter(self.history.inherit))
-            with contextlib.suppress(_TermEnded):
+            with contextlib.suppress(StartOver):
                 return await self._produce_in_term()
 
     async def _check_ledger(self) -> None:
@@ -676,7 +683,7 @@ class EffectCall(_RunOnce):
                     return result
                 await self.wait_out(result, backoff)
             elif result.is_abandoned:
-                raise _TermEnded
+                raise StartOver
             elif result.is_running:
                 if any(
                     outer is self.history.started.get(self.effect.id)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
+from collections.abc import Awaitable, Callable
 from typing import NoReturn
 
 from msgspec.structs import replace
@@ -16,7 +17,7 @@ from agentraft_ray._runtime.entities.messages import (
     LeaseReply,
     LeaseRequest,
 )
-from agentraft_ray._runtime.journal.effects import request_answer
+from agentraft_ray._runtime.journal.effects import StartOver, request_answer
 from agentraft_ray._runtime.journal.execution import Execution, Pause
 from agentraft_ray._runtime.journal.scopes import Scope
 from agentraft_ray._runtime.sanitize import described
@@ -39,11 +40,12 @@ class EntityLease:
         self._may_hold = False
         self._latest: asyncio.Task[LeaseReply] | None = None
 
-    async def acquire(self, *, is_retry: bool) -> bool:
+    async def acquire(self, is_current: Callable[[], Awaitable[bool]], *, is_retry: bool) -> bool:
         """Wait for the leases, and return `LeaseReply.is_unchanged`. This may suspend the step.
 
         Raises:
             NonRetryableError: A human chose to fail the step, or nested effects are deadlocked.
+            StartOver: An unknown effect holds an entity, and `is_current` reports a newer fork.
         """
         request, self._may_hold = replace(self._request, is_retry=is_retry), True
         while True:
@@ -52,6 +54,8 @@ class EntityLease:
                 reply = await self._queue(replace(request, operation="queue"))
             if reply.is_granted:
                 return reply.is_unchanged
+            if not await is_current():
+                raise StartOver
             await self._wait_for_unknown(reply.holder or await self._execution.stop())
 
     async def start(self) -> bool:

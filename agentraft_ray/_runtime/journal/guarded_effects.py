@@ -33,6 +33,7 @@ from agentraft_ray._runtime.journal.effects import (
     EffectCall,
     EffectResultLost,
     GuardedAction,
+    StartOver,
     request_answer,
 )
 from agentraft_ray._runtime.journal.entity_lease import EntityLease
@@ -87,6 +88,7 @@ class GuardedEffectCall(EffectCall):
         self._is_named = False
         self._lease: EntityLease | None = None
         self._is_starting = False
+        self._may_be_blocked = bool(self._unchecked.rules) and not self._unchecked.is_shadow
 
     def event(
         self, stage: CallStage, outcome: CallOutcome | None = None, **fields: Any
@@ -153,6 +155,19 @@ class GuardedEffectCall(EffectCall):
                 return await self._look_up(-1)
         self._is_starting = True
         return await super().start(restarts)
+
+    def _starts_new_effect(self) -> bool:
+        return super()._starts_new_effect() and not self._may_be_blocked
+
+    def _note_unblocked(self) -> None:
+        """Start over if the call needs the divergence check that a blocked call omits.
+
+        That check waits for the step's other effects, so it must hold no lease or turn.
+        """
+        if self._may_be_blocked:
+            self._may_be_blocked = False
+            if self._starts_new_effect() and self.history.unseen():
+                raise StartOver
 
     async def _look_up(self, restarts: int) -> CallAcknowledged:
         return await self.bridge.on_host(
@@ -221,7 +236,8 @@ class GuardedEffectCall(EffectCall):
         if self._lease is None:
             return True
         is_retry = restarts >= 0 and self.effect.is_idempotent
-        return await self.bridge.on_host(self._lease.acquire(is_retry=is_retry))
+        is_current = partial(self.history.fence.confirm, self._ledger)
+        return await self.bridge.on_host(self._lease.acquire(is_current, is_retry=is_retry))
 
     async def _check_lost(self) -> None:
         if not self._is_named:  # Otherwise the unknown effect still holds its entity.
@@ -297,6 +313,7 @@ class GuardedEffectCall(EffectCall):
             else interceptor.check(self, self._unchecked, run_rules)
         )
         if not is_shadow and not any(verdict.blocks for verdict in verdicts):
+            self._note_unblocked()
             if unavailable := next(
                 (verdict for verdict in verdicts if verdict.outcome == "unavailable"), None
             ):

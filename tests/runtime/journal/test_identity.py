@@ -8,11 +8,18 @@ from functools import partial
 
 import pytest
 
-from agentraft_ray import InMemoryCheckpointStore, Pipeline, RunResult, Step, StepContext, Task
-from agentraft_ray import Guard, InMemoryCheckpointStore, RunResult, Step, StepContext
+from agentraft_ray import (
+    Guard,
+    InMemoryCheckpointStore,
+    Pipeline,
+    RunResult,
+    Step,
+    StepContext,
+    Task,
+)
 from agentraft_ray._runtime.journal.identity import EffectIds
 from agentraft_ray.agents.agent_run import AgentRun
-from agentraft_ray.errors import CallFailed, EffectRepeated, NonRetryableError
+from agentraft_ray.errors import ActionBlocked, CallFailed, EffectRepeated, NonRetryableError
 from tests.runtime.journal.helpers import TASK, Service, coordinator_for, run_with_answers
 
 
@@ -175,6 +182,8 @@ async def test_child_run_of_a_removed_step_matches_in_one_step() -> None:
     first, *later = (delegating(name, acting("act", service, "on")) for name in "abc")
     result = await run_and_fork(first, later, later)
     assert (result.output, service.calls) == (["on 2"], ["on", "on"])
+
+
 async def test_repeat_of_a_failed_call_is_the_same_action() -> None:
     service = Service(pay=[KeyError("receipt")])
 
@@ -190,3 +199,27 @@ async def test_repeat_of_a_failed_call_is_the_same_action() -> None:
     result = await run_with_answers(coordinator_for(Step("step", step)))
     assert service.calls == ["pay"]
     assert "Has it happened?" in result.waiting_for[0]
+
+
+@pytest.mark.parametrize(("later_limit", "status"), [(100, "succeeded"), (900, "waiting")])
+async def test_blocked_call_is_no_divergence(later_limit: int, status: str) -> None:
+    service = Service()
+
+    def version(limit: int) -> Step:
+        guard = Guard()
+
+        @guard.effect
+        async def pay(amount: int) -> str:
+            return await service(str(amount))
+
+        guard.before(pay, name="small")(lambda amount: amount <= limit)
+
+        async def step(ctx: StepContext) -> str:
+            with contextlib.suppress(ActionBlocked):
+                return await pay(500)
+            return await pay(20)
+
+        return Step("step", step)
+
+    result = await run_and_fork(version(100), [version(later_limit)])
+    assert (result.status, service.calls) == (status, ["20"])
