@@ -42,7 +42,7 @@ class Application:
 
         support = Step(
             code.step,
-            step_for(code.route, code.agent, Tool(self._effect(), code.tool)),
+            step_for(code.route, code.agent, Tool(self._effect(), code.tool, self._ticket)),
             verifier=CallableVerifier(self._verify),
             needs_approval=code.needs_approval,
             version=str(code.version),

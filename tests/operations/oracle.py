@@ -23,6 +23,7 @@ RULES = {
 }
 
 _QUESTIONS = {
+    "The effect 'around": "unknown outer effect",
     "Has it happened?": "unknown effect",
     "is unknown, and the step calls": "after an unknown effect",
     "execution skips it": "divergence",
@@ -106,6 +107,8 @@ def check_question(run: Run, wait: WaitView, bank: Bank, before: Bank) -> None:
             is_needed = LARGE_AMOUNT <= named[0].amount <= before.remaining(named[0].order_id)
         case "unknown effect":
             is_needed = ticket.in_doubt[named[0]] and not code.is_keyed
+        case "unknown outer effect":
+            is_needed = ticket.unfinished[named[0]] or ticket.was_interrupted
         case "after an unknown effect":
             is_needed = any(
                 other.order_id == unknown.order_id

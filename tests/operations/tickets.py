@@ -77,6 +77,8 @@ class Ticket:
         unchecked: The refunds that were executed without a verdict.
         latest: The refund that a running step has checked or executed last.
         in_doubt: The number of ambiguous or interrupted executions of each refund.
+        unfinished: The effects around the tool whose function has raised or was suspended.
+        was_interrupted: Whether a run has crashed, or was forked while it executed.
         approvals: How often a human has said yes, by the kind of question and the refund.
         refused: The refunds to which a human has said no.
     """
@@ -90,6 +92,8 @@ class Ticket:
     unchecked: list[Refund] = field(default_factory=list)
     latest: Refund | None = None
     in_doubt: Counter[Refund] = field(default_factory=Counter)
+    unfinished: Counter[Refund] = field(default_factory=Counter)
+    was_interrupted: bool = False
     approvals: Counter[tuple[str, Refund]] = field(default_factory=Counter)
     refused: set[Refund] = field(default_factory=set)
 
@@ -106,6 +110,7 @@ class Ticket:
         return run
 
     def note_interruption(self) -> None:
+        self.was_interrupted = True
         if self.latest is not None:
             self.in_doubt[self.latest] += 1
 

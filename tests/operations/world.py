@@ -169,6 +169,8 @@ class World:
             if kind == "unknown effect":
                 unlisted = self.bank.paid(ticket.id) - oracle.listed(run, "succeeded")
                 answer = "yes" if unlisted[refund] else "no"
+            elif kind == "unknown outer effect":
+                answer = "no" if (run.code.intended - self.bank.paid(ticket.id))[refund] else "yes"
             elif "continue" in wait.options:
                 answer = "continue"
             elif reply == "unclear" and not wait.options:

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 from agentraft_ray.pipeline import StepFunction
 from tests.operations.agent import Agent
+from tests.operations.tickets import Ticket
 
 _AGENT_WAYS = ("tool", "approved tool", "inside a tool", "thread pool", "sub-agent")
 WAYS = {
@@ -34,10 +35,11 @@ ROUTES = tuple(f"{framework}/{way}" for framework, ways in WAYS.items() for way 
 
 
 class Tool(NamedTuple):
-    """A function, and the name under which a model sees it."""
+    """A function, the name under which a model sees it, and the ticket that it serves."""
 
     function: Callable[..., Any]
     name: str
+    ticket: Ticket
 
     async def call(self, order_id: int, amount: int) -> str | None:
         if inspect.iscoroutinefunction(self.function):
@@ -59,5 +61,5 @@ def step_for(route: str, agent: Agent, effect: Tool) -> StepFunction:
             return pool.submit(effect.function, order_id, amount).result() or "carried out"
 
     outer = {"inside a tool": inside, "thread pool": pooled}.get(way)
-    tool = effect if outer is None else Tool(outer, f"arrange_{effect.name}")
+    tool = effect if outer is None else Tool(outer, f"arrange_{effect.name}", effect.ticket)
     return import_module(f"{__name__}.{framework}").step(way, agent, tool)

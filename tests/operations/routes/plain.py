@@ -40,6 +40,12 @@ async def work(agent: Agent, request: Callable[[str, Refund], Awaitable[str | No
 
 
 def step(way: str, agent: Agent, tool: Tool) -> StepFunction:
+    async def around(refund: Refund) -> str | None:
+        tool.ticket.unfinished[refund] += 1
+        receipt = await tool.call(*refund)
+        tool.ticket.unfinished[refund] -= 1
+        return receipt
+
     async def request(ctx: StepContext, name: str, refund: Refund) -> str | None:
         match way:
             case "ctx.call":
@@ -47,7 +53,7 @@ def step(way: str, agent: Agent, tool: Tool) -> StepFunction:
             case "ctx.once" | "ctx.once with key":
                 return await ctx.once(name, tool.function, *refund, keyed=way != "ctx.once")
             case "ctx.once around":
-                return await ctx.once(name, partial(tool.call, *refund))
+                return await ctx.once(f"around {name}", partial(around, refund))
             case "consent" if not await ctx.ask(f"Do you consent to {name}?"):
                 return "refused"
         return await tool.call(*refund)
