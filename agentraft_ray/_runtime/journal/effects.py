@@ -312,6 +312,7 @@ class EffectHistory:
         # The step must request the effects of its journal again before it returns or acts.
         self._unrequested: dict[bytes, KnownEffect] = {}
         self._journaled: set[bytes] = set()
+        self._requested: set[bytes] = set()
         # The other effects matter only if the step starts a new effect.
         self._unseen: dict[bytes, KnownEffect] = {}
         self._within: defaultdict[bytes, list[KnownEffect]] = defaultdict(list)
@@ -392,6 +393,7 @@ class EffectHistory:
 
     def note_request(self, effect_id: bytes) -> bool:
         """Note that the step has requested an effect. Return True if the journal lacks it."""
+        self._requested.add(effect_id)
         self._unrequested.pop(effect_id, None)
         self._unseen.pop(effect_id, None)
         return effect_id not in self._journaled
@@ -435,8 +437,11 @@ class EffectHistory:
 
     def unseen(self) -> list[KnownEffect]:
         """Return the effects outside the journal that were neither requested again nor shown."""
-        # The receipt of an effect covers the effects inside it.
-        return [item for item in list(self._unseen.values()) if item.outer not in self.succeeded]
+        return [item for item in list(self._unseen.values()) if not self._covers(item.outer)]
+
+    def _covers(self, outer: bytes) -> bool:
+        """Return True if the outcome of an effect stands for the effects inside it."""
+        return outer in self.succeeded or (outer in self._requested and outer not in self.started)
 
     async def check(self, scope: Scope, *, may_wait: bool, is_new: bool = False) -> None:
         """Wait until the step requests its earlier effects again, or a human lets it skip them.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from dataclasses import replace
 from functools import partial
@@ -223,3 +224,22 @@ async def test_blocked_call_is_no_divergence(later_limit: int, status: str) -> N
 
     result = await run_and_fork(version(100), [version(later_limit)])
     assert (result.status, service.calls) == (status, ["20"])
+
+
+async def test_request_for_an_unknown_effect_covers_the_effects_inside_it() -> None:
+    service = Service(pay=[TimeoutError()])
+
+    def version(*actions: str) -> Step:
+        async def step(ctx: StepContext) -> str:
+            async def outer() -> str:
+                return await ctx.once("pay", service, "pay")
+
+            others = [ctx.once(action, service, action) for action in actions]
+            await asyncio.gather(ctx.once("outer", outer), *others, return_exceptions=True)
+            return "done"
+
+        return Step("step", step)
+
+    [question] = (await run_and_fork(version(), [version("mail")])).waiting_for
+    assert "Has it happened?" in question
+    assert "skips" not in question
