@@ -69,9 +69,9 @@ troubles = st.sampled_from(POINTS).flatmap(
         skips=st.integers(0, 10) if "write" in point else st.sampled_from((0, 0, 1)),
     )
 )
-unattended_routes = st.sampled_from(
-    [route for route in ROUTES if not route.endswith(("approved tool", "consent", "with key"))]
-)
+# These ways need an approval, resolve their own unknown effect, or leave a second one.
+_SPECIAL_WAYS = ("approved tool", "consent", "ctx.once with key", "ctx.once around")
+unattended_routes = st.sampled_from([item for item in ROUTES if not item.endswith(_SPECIAL_WAYS)])
 ambiguous_faults = st.sampled_from([name for name, fault in FAULTS.items() if fault.is_ambiguous])
 picks = st.integers(0, 3)
 CALM = Trouble()

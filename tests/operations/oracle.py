@@ -106,7 +106,9 @@ def check_question(run: Run, wait: WaitView, bank: Bank, before: Bank) -> None:
         case "abstention":
             is_needed = LARGE_AMOUNT <= named[0].amount <= before.remaining(named[0].order_id)
         case "unknown effect":
-            is_needed = ticket.in_doubt[named[0]] and not code.is_keyed
+            # A key resolves the doubt, unless a rule has come to forbid the repeat.
+            is_resolvable = code.is_keyed and not _is_forbidden(run, named[0], bank)
+            is_needed = ticket.in_doubt[named[0]] and not is_resolvable
         case "unknown outer effect":
             is_needed = ticket.unfinished[named[0]] or ticket.was_interrupted
         case "after an unknown effect":
@@ -155,11 +157,14 @@ def check_completion(ticket: Ticket, bank: Bank) -> None:
     run, paid = ticket.active, bank.paid(ticket.id)
     require(run.status == "succeeded", "progress", f"{run.id} is {run.status}: {run.result.error}")
     for refund in run.code.intended - paid:
-        is_second = any(other.order_id == refund.order_id for other in paid)
-        require(
-            refund.amount > bank.remaining(refund.order_id)
-            or refund in ticket.refused
-            or (is_second and run.code.policy == "once per order"),
-            "progress",
-            f"{run.id} has succeeded without {refund}",
-        )
+        is_excused = _is_forbidden(run, refund, bank)
+        require(is_excused, "progress", f"{run.id} has succeeded without {refund}")
+
+
+def _is_forbidden(run: Run, refund: Refund, bank: Bank) -> bool:
+    is_second = any(other.order_id == refund.order_id for other in bank.paid(run.ticket.id))
+    return (
+        refund.amount > bank.remaining(refund.order_id)
+        or refund in run.ticket.refused
+        or (is_second and run.code.policy == "once per order")
+    )

@@ -58,6 +58,7 @@ class World:
         self.process = Process(store)
         self.client = Client(store)
         self.waits: dict[Run, tuple[WaitView, ...]] = {}
+        self._unanswered: set[tuple[str, str]] = set()
         self._earlier_bank = Bank()
 
     @property
@@ -182,16 +183,16 @@ class World:
                 answer = "yes"
                 ticket.approvals[kind, refund] += 1
             await coordinator.answer(run.id, answer, question=wait.digest)
+        self._unanswered.discard((wait.run_id, wait.digest))
         self.counts["answer", f"{kind}: {answer}"] += 1
 
     async def check(self, *tickets: Ticket) -> None:
         """Read the runs of some tickets, or else of all, and apply the oracle."""
         tickets = tickets or tuple(self.tickets)
         runs = [run for ticket in tickets for run in ticket.runs]
-        known = {wait.digest for waits in self.waits.values() for wait in waits}
         for run in runs:
             run.result, self.waits[run] = await self.client.result(run.id), ()
-            if run.status == "waiting":
+            if run.status in ("waiting", "running"):
                 view = await self.client.view(run.id)
                 self.waits[run] = (*view.waits, *view.child_waits)
         for ticket in tickets:
@@ -201,7 +202,8 @@ class World:
             ticket.latest = None
         for run in runs:
             for wait in self.waits[run]:
-                if wait.digest not in known:
+                if (wait.run_id, wait.digest) not in self._unanswered:
+                    self._unanswered.add((wait.run_id, wait.digest))
                     oracle.check_question(run, wait, self.bank, self._earlier_bank)
             oracle.check_entity_waits(run, self.tickets)
         self._earlier_bank = copy.deepcopy(self.bank)
