@@ -211,27 +211,26 @@ class World:
     async def complete(self, *tickets: Ticket) -> None:
         """Answer and retry without faults, until each ticket has succeeded or is blocked."""
         for _ in range(_MAX_ROUNDS):
-            runs = [ticket.active for ticket in tickets if ticket.active.status != "succeeded"]
-            were_blocked = all(map(self._is_blocked, runs))
-            before = [run.result.waiting_for for run in runs]
-            for run in runs:
+            for run in (ticket.active for ticket in tickets):
                 if run.status in ("failed", "cancelled"):
                     await self.coordinator(run).reopen(run.id)
                 elif self.waits[run]:
                     await self.answer(run, self.waits[run][0], "yes")
+                elif run.status == "succeeded" or await self._is_blocked(run):
+                    continue
                 await self.advance(run, Trouble())
                 await self.check(run.ticket)
-            if were_blocked and before == [run.result.waiting_for for run in runs]:
-                return
 
-    def _is_blocked(self, run: Run) -> bool:
-        return bool(oracle.holders(run, self.tickets)) and not self.waits[run]
+    async def _is_blocked(self, run: Run) -> bool:
+        """Return True if a run waits for an entity, and no command has woken it."""
+        return bool(oracle.holders(run, self.tickets)) and not await self.store.inbox(run.id)
 
     async def settle(self) -> None:
         """End the sequence, and check that every ticket can be completed."""
         for _ in range(_MAX_ROUNDS):
             await self.complete(*self.tickets)
-            run = next(filter(self._is_blocked, (ticket.active for ticket in self.tickets)), None)
+            active = (ticket.active for ticket in self.tickets)
+            run = next((run for run in active if oracle.holders(run, self.tickets)), None)
             if run is None:
                 break
             # Only an operator can resolve an unknown effect that no run requests again.
