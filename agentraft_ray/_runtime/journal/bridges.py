@@ -281,11 +281,11 @@ class _ThreadBridge(_OtherLoopBridge):
             output = _result(
                 self._host.threads.beside(partial(_ThreadResult.of, fn)), until
             ).unwrap()
-        return (
-            _result(self._host.submit(_awaited(output)), until)
-            if inspect.isawaitable(output)
-            else output
-        )
+        if not inspect.isawaitable(output):
+            return output
+        # A wrapper that is cancelled before it starts would not close a coroutine inside it.
+        work = output if inspect.iscoroutine(output) else _awaited(output)
+        return _result(self._host.submit(work), until)
 
 
 def _result(done: concurrent.futures.Future[T], until: float | None) -> T:
