@@ -446,3 +446,17 @@ async def test_replaced_run_asks_nothing_about_the_effect_of_its_fork(
         inputs = {"order": "A", "amount": 5, "keyed": False}
         result = await coordinator.run(Task("Refund", id="origin", inputs=inputs))
     assert "has replaced this run" in str(result.error)
+
+
+async def test_waiting_call_inside_an_effect_wakes_no_run() -> None:
+    shop = Shop()
+    shop.before_paying.append(raising(TimeoutError()))
+
+    async def nested(ctx: StepContext) -> str:
+        return await ctx.once("outer", lambda: shop.support(ctx))
+
+    async with shop.open() as first, shop.open(nested) as second:
+        await first.run(ticket("holder"))
+        assert_waits_for(await first.run(ticket("early")), "holder")
+        assert_waits_for(await second.run(ticket("late")), "holder")
+    assert not await shop.store.inbox("early")

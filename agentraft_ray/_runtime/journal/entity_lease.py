@@ -47,13 +47,16 @@ class EntityLease:
             NonRetryableError: A human chose to fail the step, or nested effects are deadlocked.
             StartOver: An unknown effect holds an entity, and `is_current` reports a newer fork.
         """
-        request, self._may_hold = replace(self._request, is_retry=is_retry), True
+        request, held_earlier = replace(self._request, is_retry=is_retry), self._may_hold
         while True:
+            self._may_hold = True
             reply = await asyncio.shield(self._send(request))
             if reply.is_busy:
                 reply = await self._queue(replace(request, operation="queue"))
             if reply.is_granted:
                 return reply.is_unchanged
+            if reply.holder is not None:  # A needless release would wake all waiting runs.
+                self._may_hold = held_earlier
             if not await is_current():
                 raise StartOver
             await self._wait_for_unknown(reply.holder or await self._execution.stop())
