@@ -12,10 +12,12 @@ from functools import partial
 from importlib import import_module
 from itertools import groupby
 from traceback import format_exception
+from unittest.mock import patch
 
 import click
 import hypothesis
 from hypothesis import HealthCheck, Phase
+from hypothesis.internal.conjecture.engine import ConjectureRunner
 from hypothesis.stateful import run_state_machine_as_test
 
 from tests.checkpoint.servers import binaries, running
@@ -26,7 +28,7 @@ from tests.operations.world import Counts
 
 STORES = ("memory", "valkey")
 _SEQUENCES_PER_SEED = 50
-_MAX_OPERATIONS = 8
+_MAX_OPERATIONS = 6
 
 
 @dataclass
@@ -70,7 +72,12 @@ def search(
         report.sequences.append(state.history)
         return state
 
-    with _store_url(store) as url, BUGS[bug].planted() if bug else nullcontext():
+    with (
+        _store_url(store) as url,
+        BUGS[bug].planted() if bug else nullcontext(),
+        # Otherwise most sequences are small variations of the previous sequence.
+        patch.object(ConjectureRunner, "generate_mutations_from"),
+    ):
         try:
             run_state_machine_as_test(machine, settings=settings)
         except Exception as error:

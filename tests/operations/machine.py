@@ -209,16 +209,17 @@ class Operations(RuleBasedStateMachine):
 
     @operation(fresh=st.booleans(), pick=picks, trouble=troubles)
     async def retry(self, fresh: bool = False, pick: int = 0, trouble: Trouble = CALM) -> None:
-        run = self._run_in(pick, "failed", "cancelled")
+        """Retry a run that has not succeeded, after cancelling it if it is unfinished."""
+        run = self._run_in(pick, "failed", "cancelled", "running", "waiting")
+        if run.status in ("running", "waiting"):
+            await self.world.cancel(run)
         await self.world.coordinator(run).reopen(run.id, fresh=fresh)
         await self.world.check()
         await self.world.advance(run, trouble)
 
     @operation(pick=picks)
     async def cancel(self, pick: int = 0) -> None:
-        run = self._run_in(pick, "running", "waiting")
-        await self.world.coordinator(run).cancel(run.id)
-        await self.world.advance(run, CALM)
+        await self.world.cancel(self._run_in(pick, "running", "waiting"))
 
     @operation(from_start=st.booleans(), pick=picks, trouble=troubles)
     async def fork(self, from_start: bool = False, pick: int = 0, trouble: Trouble = CALM) -> None:

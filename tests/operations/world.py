@@ -85,6 +85,10 @@ class World:
         ticket.runs.append(run)
         return run
 
+    async def cancel(self, run: Run) -> None:
+        await self.coordinator(run).cancel(run.id)
+        await self.advance(run, Trouble())
+
     async def replace_process(self) -> None:
         await self.process.aclose()
         self.process = Process(self.store)
