@@ -124,6 +124,7 @@ class World:
         if event == "live fork":
             others.append(await self._start_elsewhere(partial(self._execute_fork, run)))
         process.is_alive, process.on_point = event != "crash", None
+        overlaps = event == "live fork" and not others[-1].done()
         released.set()
         if event == "crash":
             work.cancel()
@@ -132,6 +133,8 @@ class World:
         else:
             await work
         await asyncio.gather(*others)
+        if overlaps:  # Either run may have copied an effect that the other had just started.
+            ticket.in_doubt.update(ticket.verdicts.keys())
         self.counts["outcome", "output rejected"] += trouble.rejections - ticket.rejections
         # A child run belongs to the newest fork too.
         if is_replaced and event != "live fork" and run.code.way != "child run":
