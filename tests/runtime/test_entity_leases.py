@@ -460,3 +460,25 @@ async def test_waiting_call_inside_an_effect_wakes_no_run() -> None:
         assert_waits_for(await first.run(ticket("early")), "holder")
         assert_waits_for(await second.run(ticket("late")), "holder")
     assert not await shop.store.inbox("early")
+
+
+@pytest.mark.parametrize(("answer", "status"), [("yes", "succeeded"), ("no", "failed")])
+async def test_keyed_effect_that_raised_is_not_reported_as_blocked(
+    answer: str, status: str
+) -> None:
+    shop = Shop()
+
+    async def pay_and_fail() -> None:
+        shop.paid["A"] += 120
+        raise KeyError("receipt")
+
+    async def step(ctx: StepContext) -> list[str | None]:
+        return [await shop.support(ctx), await shop.support(ctx)]
+
+    shop.before_paying.append(pay_and_fail)
+    async with shop.open(step) as coordinator:
+        result = await coordinator.run(ticket("a", keyed=True))
+        assert "Has it happened?" in str(result.waiting_for)
+        await coordinator.answer("a", answer)
+        result = await coordinator.resume("a")
+    assert (result.success, [effect.status for effect in result.effects]) == (True, [status])

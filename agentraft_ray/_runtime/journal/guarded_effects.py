@@ -148,7 +148,7 @@ class GuardedEffectCall(EffectCall):
             self._check = replace(self._unchecked, verdicts=await self._verdicts(restarts))
             if self._check.is_blocked:
                 await self._end_lease("leave")
-                if resumed is None:
+                if restarts < 0 or self._is_disproved:
                     return await self._block(is_restart=restarts >= 0)
                 # The rules may have seen this effect's own changes, so a human must decide.
                 self.effect = dataclasses.replace(self.effect, is_idempotent=False)
