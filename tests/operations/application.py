@@ -48,7 +48,7 @@ class Application:
             version=str(code.version),
         )
         # Only parallel calls can make a diverging step request an earlier effect after all.
-        idle_s = Limits().replay_idle_s if code.agent.is_parallel else 0.01
+        idle_s = 0.5 if code.agent.is_parallel else 0.01
         return wrap(
             Pipeline([Step("read", read), support], "tickets"),
             verifier=CallableVerifier(_accept),

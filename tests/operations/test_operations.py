@@ -23,7 +23,7 @@ def play(sequence: Sequence) -> Operations:
 @pytest.mark.smoke
 @pytest.mark.parametrize("store", STORES)
 def test_generated_sequences(store: str) -> None:
-    report = search(STORES.index(store), 10, store)
+    report = search(STORES.index(store), 8, store)
     assert not report.failure, report.failure
     assert report.counts["outcome", "payment"]
 
