@@ -425,3 +425,60 @@ def test_invalid_entity_is_rejected() -> None:
     for value in (Order(1), {"id": 1}):
         with pytest.raises(InvalidConfig, match="existing field"):
             keys("order.number", value)
+
+
+async def test_replaced_run_asks_nothing_about_the_effect_of_its_fork(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    shop, acquire = Shop(), entity_lease.EntityLease.acquire
+
+    async def fail() -> None:
+        raise TimeoutError
+
+    async def fork_first(*args: Any, **kwargs: Any) -> bool:
+        monkeypatch.setattr(entity_lease.EntityLease, "acquire", acquire)
+        await coordinator.resume(await coordinator.fork("origin", "support"))
+        return await acquire(*args, **kwargs)
+
+    shop.before_paying.append(fail)
+    monkeypatch.setattr(entity_lease.EntityLease, "acquire", fork_first)
+    async with shop.open() as coordinator:
+        inputs = {"order": "A", "amount": 5, "keyed": False}
+        result = await coordinator.run(Task("Refund", id="origin", inputs=inputs))
+    assert "has replaced this run" in str(result.error)
+
+
+async def test_waiting_call_inside_an_effect_wakes_no_run() -> None:
+    shop = Shop()
+    shop.before_paying.append(raising(TimeoutError()))
+
+    async def nested(ctx: StepContext) -> str:
+        return await ctx.once("outer", lambda: shop.support(ctx))
+
+    async with shop.open() as first, shop.open(nested) as second:
+        await first.run(ticket("holder"))
+        assert_waits_for(await first.run(ticket("early")), "holder")
+        assert_waits_for(await second.run(ticket("late")), "holder")
+    assert not await shop.store.inbox("early")
+
+
+@pytest.mark.parametrize(("answer", "status"), [("yes", "succeeded"), ("no", "failed")])
+async def test_keyed_effect_that_raised_is_not_reported_as_blocked(
+    answer: str, status: str
+) -> None:
+    shop = Shop()
+
+    async def pay_and_fail() -> None:
+        shop.paid["A"] += 120
+        raise KeyError("receipt")
+
+    async def step(ctx: StepContext) -> list[str | None]:
+        return [await shop.support(ctx), await shop.support(ctx)]
+
+    shop.before_paying.append(pay_and_fail)
+    async with shop.open(step) as coordinator:
+        result = await coordinator.run(ticket("a", keyed=True))
+        assert "Has it happened?" in str(result.waiting_for)
+        await coordinator.answer("a", answer)
+        result = await coordinator.resume("a")
+    assert (result.success, [effect.status for effect in result.effects]) == (True, [status])

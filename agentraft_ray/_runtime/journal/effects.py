@@ -74,6 +74,7 @@ __all__ = [
     "EffectHistory",
     "EffectSpec",
     "GuardedAction",
+    "StartOver",
     "request_answer",
 ]
 
@@ -304,6 +305,7 @@ class EffectHistory:
         # The step must request the effects of its journal again before it returns or acts.
         self._unrequested: dict[bytes, KnownEffect] = {}
         self._journaled: set[bytes] = set()
+        self._requested: set[bytes] = set()
         # The other effects matter only if the step starts a new effect.
         self._unseen: dict[bytes, KnownEffect] = {}
         self._within: defaultdict[bytes, list[KnownEffect]] = defaultdict(list)
@@ -384,6 +386,7 @@ class EffectHistory:
 
     def note_request(self, effect_id: bytes) -> bool:
         """Note that the step has requested an effect. Return True if the journal lacks it."""
+        self._requested.add(effect_id)
         self._unrequested.pop(effect_id, None)
         self._unseen.pop(effect_id, None)
         return effect_id not in self._journaled
@@ -425,6 +428,14 @@ class EffectHistory:
                 f"a reviewer stopped the step, because it could repeat the effect {name!r}"
             )
 
+    def unseen(self) -> list[KnownEffect]:
+        """Return the effects outside the journal that were neither requested again nor shown."""
+        return [item for item in list(self._unseen.values()) if not self._covers(item.outer)]
+
+    def _covers(self, outer: bytes) -> bool:
+        """Return True if the outcome of an effect stands for the effects inside it."""
+        return outer in self.succeeded or (outer in self._requested and outer not in self.started)
+
     async def check(self, scope: Scope, *, may_wait: bool, is_new: bool = False) -> None:
         """Wait until the step requests its earlier effects again, or a human lets it skip them.
 
@@ -439,11 +450,9 @@ class EffectHistory:
         inner = {effect.id for effect in self._within.get(scope.path, ()) if scope.path}
 
         def missing() -> list[KnownEffect]:
-            unseen = list(self._unseen.values()) if is_new else []
-            # The receipt of an effect covers the effects inside it.
             return [
                 *(effect for effect in list(self._unrequested.values()) if effect.id not in inner),
-                *(effect for effect in unseen if effect.outer not in self.succeeded),
+                *(self.unseen() if is_new else ()),
             ]
 
         if may_wait:
@@ -524,8 +533,11 @@ class _RunOnce(StepCall):
     async def check_divergence(self) -> None:
         """Check that a new effect does not replace an effect that the step performed earlier."""
         if self.history.note_request(self.effect.id):
-            is_new = self.is_effect and not self.history.ids.is_known(self.effect.id)
+            is_new = self._starts_new_effect()
             await self.bridge.on_host(self.history.check(self.scope, may_wait=True, is_new=is_new))
+
+    def _starts_new_effect(self) -> bool:
+        return self.is_effect and not self.history.ids.is_known(self.effect.id)
 
     async def reuse(self, record: CallRecorded, *, is_repeat: bool = False) -> CallOutcome:
         """Give the step the recorded outcome of this call instead of running it again.
@@ -553,8 +565,8 @@ class _RunOnce(StepCall):
         await super().deliver(event)
 
 
-class _TermEnded(Exception):
-    """Raised if the run was forked, or lost its term or a lease, while an effect was starting."""
+class StartOver(Exception):
+    """Raised to repeat all checks before an effect, for example because the run was forked."""
 
 
 class EffectCall(_RunOnce):
@@ -576,7 +588,7 @@ class EffectCall(_RunOnce):
         """Perform this effect, or deliver its outcome if any run of the lineage has one."""
         while True:
             self._ledger = await self.bridge.on_host(self.history.fence.enter(self.history.inherit))
-            with contextlib.suppress(_TermEnded):
+            with contextlib.suppress(StartOver):
                 return await self._produce_in_term()
 
     async def _check_ledger(self) -> None:
@@ -632,7 +644,8 @@ class EffectCall(_RunOnce):
         finally:
             if outcome is None or outcome.error is not None:
                 self.bridge.soon(partial(history.ids.release, scope.path))
-        history.ids.hold(effect_id, scope.path)
+        if outcome.error is None:
+            history.ids.hold(effect_id, scope.path)
         return outcome
 
     async def _check_lost(self) -> None:
@@ -668,7 +681,7 @@ class EffectCall(_RunOnce):
                     return result
                 await self.wait_out(result, backoff)
             elif result.is_abandoned:
-                raise _TermEnded
+                raise StartOver
             elif result.is_running:
                 if any(
                     outer is self.history.started.get(self.effect.id)

@@ -2,16 +2,25 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from dataclasses import replace
 from functools import partial
 
 import pytest
 
-from agentraft_ray import InMemoryCheckpointStore, Pipeline, RunResult, Step, StepContext, Task
+from agentraft_ray import (
+    Guard,
+    InMemoryCheckpointStore,
+    Pipeline,
+    RunResult,
+    Step,
+    StepContext,
+    Task,
+)
 from agentraft_ray._runtime.journal.identity import EffectIds
 from agentraft_ray.agents.agent_run import AgentRun
-from agentraft_ray.errors import CallFailed, EffectRepeated, NonRetryableError
+from agentraft_ray.errors import ActionBlocked, CallFailed, EffectRepeated, NonRetryableError
 from tests.runtime.journal.helpers import TASK, Service, coordinator_for, run_with_answers
 
 
@@ -174,3 +183,63 @@ async def test_child_run_of_a_removed_step_matches_in_one_step() -> None:
     first, *later = (delegating(name, acting("act", service, "on")) for name in "abc")
     result = await run_and_fork(first, later, later)
     assert (result.output, service.calls) == (["on 2"], ["on", "on"])
+
+
+async def test_repeat_of_a_failed_call_is_the_same_action() -> None:
+    service = Service(pay=[KeyError("receipt")])
+
+    @Guard().effect(repeatable=True)
+    async def pay() -> str:
+        return await service("pay")
+
+    async def step(ctx: StepContext) -> str:
+        with contextlib.suppress(KeyError):
+            return await pay()
+        return await pay()
+
+    result = await run_with_answers(coordinator_for(Step("step", step)))
+    assert service.calls == ["pay"]
+    assert "Has it happened?" in result.waiting_for[0]
+
+
+@pytest.mark.parametrize(("later_limit", "status"), [(100, "succeeded"), (900, "waiting")])
+async def test_blocked_call_is_no_divergence(later_limit: int, status: str) -> None:
+    service = Service()
+
+    def version(limit: int) -> Step:
+        guard = Guard()
+
+        @guard.effect
+        async def pay(amount: int) -> str:
+            return await service(str(amount))
+
+        guard.before(pay, name="small")(lambda amount: amount <= limit)
+
+        async def step(ctx: StepContext) -> str:
+            with contextlib.suppress(ActionBlocked):
+                return await pay(500)
+            return await pay(20)
+
+        return Step("step", step)
+
+    result = await run_and_fork(version(100), [version(later_limit)])
+    assert (result.status, service.calls) == (status, ["20"])
+
+
+async def test_request_for_an_unknown_effect_covers_the_effects_inside_it() -> None:
+    service = Service(pay=[TimeoutError()])
+
+    def version(*actions: str) -> Step:
+        async def step(ctx: StepContext) -> str:
+            async def outer() -> str:
+                return await ctx.once("pay", service, "pay")
+
+            others = [ctx.once(action, service, action) for action in actions]
+            await asyncio.gather(ctx.once("outer", outer), *others, return_exceptions=True)
+            return "done"
+
+        return Step("step", step)
+
+    [question] = (await run_and_fork(version(), [version("mail")])).waiting_for
+    assert "Has it happened?" in question
+    assert "skips" not in question
