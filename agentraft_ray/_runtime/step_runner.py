@@ -24,6 +24,7 @@ import msgspec
 
 from agentraft_ray._protocol.messages import Replay, RunStep, StepAsked, StepRaised, StepReturned
 from agentraft_ray._protocol.records import Payload, TaskRecord
+from agentraft_ray._providers.hooks import install_hooks
 from agentraft_ray._providers.limited_calls import count_tokens, current_limits
 from agentraft_ray._providers.permits import Permits
 from agentraft_ray._runtime.child_runs import ChildDefinitions
@@ -524,6 +525,7 @@ class StepRunner:
         permits: Permits = process_permits,
     ) -> None:
         propagate_to_thread_pools(default_executor)
+        install_hooks()
         self.threads = threads
         self.permits = permits
         self.max_bytes = max_bytes

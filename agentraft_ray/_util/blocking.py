@@ -7,13 +7,22 @@ from __future__ import annotations
 
 import functools
 import inspect
-from collections.abc import Callable
-from typing import Any
+from collections.abc import Callable, Coroutine
+from typing import Any, TypeVar
 
 from agentraft_ray._util.running_step import inheriting_step
 from agentraft_ray._util.thread_pool import ThreadPool
 
-__all__ = ["default_executor", "in_thread", "is_async", "runtime_threads", "user_threads"]
+__all__ = [
+    "default_executor",
+    "in_thread",
+    "is_async",
+    "run_blocking",
+    "runtime_threads",
+    "user_threads",
+]
+
+T = TypeVar("T")
 
 _MAX_RUNTIME_THREADS = 256
 _MAX_EXECUTOR_THREADS = 10_000  # Linux runs out of memory maps at about 30,000 threads in a process
@@ -60,3 +69,14 @@ def is_async(function: Callable[..., Any]) -> bool:
     return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(
         getattr(function, "__call__", None)  # noqa: B004
     )
+
+
+def run_blocking(work: Coroutine[Any, Any, T]) -> T:
+    """Return the result of a coroutine that never suspends."""
+    try:
+        work.send(None)
+    except StopIteration as done:
+        result: T = done.value
+        return result
+    work.close()
+    raise RuntimeError("internal error: a blocking call tried to suspend on an event loop")

@@ -8,10 +8,13 @@ import inspect
 import sys
 import threading
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager, suppress
 from contextvars import Context, ContextVar, copy_context
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeVar
+
+T = TypeVar("T")
 
 
 class _StepInfo(Protocol):
@@ -29,6 +32,17 @@ running_step: ContextVar[_StepInfo | None] = ContextVar("agentraft_running_step"
 _thread = threading.local()
 _installing = threading.Lock()
 _installed = threading.Event()
+
+
+@contextmanager
+def assigned(variable: ContextVar[T], value: T) -> Iterator[None]:
+    """Set a context variable for the duration of a block."""
+    token = variable.set(value)
+    try:
+        yield
+    finally:
+        with suppress(ValueError):  # An abandoned coroutine is closed in another context.
+            variable.reset(token)
 
 
 def has_event_loop() -> bool:

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import json
-import struct
-import zlib
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
+
+from agentraft_ray._providers.hooks.event_streams import aws_message
 
 __all__ = ["ANTHROPIC", "CHAT", "CONVERSE", "GEMINI", "RESPONSES", "StreamFormat", "json_text"]
 
@@ -43,23 +43,6 @@ def _halves(text: str) -> list[str]:
 def _server_sent(event: Json) -> bytes:
     name = f"event: {event['type']}\n" if "type" in event else ""
     return f"{name}data: {json.dumps(event)}\n\n".encode()
-
-
-def _aws_message(event: Json) -> bytes:
-    """Encode an event in the binary format `application/vnd.amazon.eventstream`."""
-    [(name, payload)] = event.items()
-    kind = "exception" if name.endswith("Exception") else "event"
-    headers = b""
-    for key, value in ((":message-type", kind), (f":{kind}-type", name)):
-        layout = f"!B{len(key)}sBH{len(value)}s"  # The value type 7 is a string.
-        headers += struct.pack(layout, len(key), key.encode(), 7, len(value), value.encode())
-    content = headers + json.dumps(payload).encode()
-    prelude = _with_checksum(struct.pack("!II", len(content) + 16, len(headers)))
-    return _with_checksum(prelude + content)
-
-
-def _with_checksum(data: bytes) -> bytes:
-    return data + zlib.crc32(data).to_bytes(4)
 
 
 def _chat_events(body: Json) -> Iterator[Json]:
@@ -197,7 +180,7 @@ ANTHROPIC = StreamFormat(
 CONVERSE = StreamFormat(
     _converse_events,
     lambda code, message: {code: {"message": message}},
-    _aws_message,
+    aws_message,
     "application/vnd.amazon.eventstream",
 )
 GEMINI = StreamFormat(

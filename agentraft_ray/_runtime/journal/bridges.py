@@ -20,10 +20,10 @@ from agentraft_ray._protocol.run import EFFECT_GRACE_S
 from agentraft_ray._runtime.journal.cancellation import DeferredCancellation
 from agentraft_ray._runtime.lending import lenders, waits_for_run
 from agentraft_ray._runtime.sanitize import described
-from agentraft_ray._util.blocking import is_async
+from agentraft_ray._util.blocking import is_async, run_blocking
 from agentraft_ray.pipeline import StepContext
 
-__all__ = ["AttemptOver", "Bridge", "HostLoop", "Threads", "run_blocking"]
+__all__ = ["AttemptOver", "Bridge", "HostLoop", "Threads"]
 
 T = TypeVar("T")
 
@@ -300,14 +300,3 @@ def _result(done: concurrent.futures.Future[T], until: float | None) -> T:
 
 async def _awaited(work: Awaitable[T]) -> T:
     return await work
-
-
-def run_blocking(work: Coroutine[Any, Any, T]) -> T:
-    """Return the result of a coroutine that never suspends."""
-    try:
-        work.send(None)
-    except StopIteration as done:
-        result: T = done.value
-        return result
-    work.close()
-    raise RuntimeError("internal error: a blocking call tried to suspend on an event loop")

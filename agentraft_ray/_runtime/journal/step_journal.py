@@ -23,7 +23,7 @@ from agentraft_ray._protocol.records import (
 )
 from agentraft_ray._runtime.child_runs import ChildDefinitions, fingerprint_of_child
 from agentraft_ray._runtime.journal.answers import HumanAnswer
-from agentraft_ray._runtime.journal.bridges import AttemptOver, Bridge, run_blocking
+from agentraft_ray._runtime.journal.bridges import AttemptOver, Bridge
 from agentraft_ray._runtime.journal.call import CallOutcome, CallSpec, StepCall
 from agentraft_ray._runtime.journal.effect_arguments import (
     action_arguments,
@@ -56,6 +56,7 @@ from agentraft_ray._runtime.journal.scopes import Scope, current_scope
 from agentraft_ray._runtime.outputs import output_types
 from agentraft_ray._runtime.rate_limits import check_limit_name
 from agentraft_ray._runtime.sanitize import plain_text
+from agentraft_ray._util.blocking import run_blocking
 from agentraft_ray._util.declarations import checked_declaration
 from agentraft_ray._util.identity import digest, digest_of_parts, idempotency_key
 from agentraft_ray._util.import_paths import module_name

@@ -20,7 +20,7 @@ from langchain_core.tools import BaseTool
 from langgraph.prebuilt import ToolNode
 from langgraph.pregel import Pregel
 
-from agentraft_ray._runtime.journal.bridges import run_blocking
+from agentraft_ray._util.blocking import run_blocking
 from agentraft_ray._util.running_step import blocked_submitter
 from agentraft_ray.agents._langgraph import private
 from agentraft_ray.agents._langgraph.graphs import start_graph

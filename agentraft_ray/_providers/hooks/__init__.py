@@ -1,0 +1,46 @@
+"""Hooks in the openai, anthropic, boto3 and Gemini SDKs, through which steps see model calls.
+
+The hooks wrap methods of classes, so they also cover existing clients. An SDK is never imported
+here; it is hooked when the program imports it. Unless `current_meter` or `current_recorder` is set,
+each hook only calls the original method. See `Recorder` for recording and replay.
+"""
+
+from __future__ import annotations
+
+import importlib
+import sys
+import threading
+
+import wrapt
+
+from agentraft_ray._providers.hooks import boto, gemini, stainless
+from agentraft_ray._providers.hooks.exchange import (
+    ModelRequest,
+    Recorder,
+    Send,
+    WireData,
+    current_recorder,
+)
+
+__all__ = ["ModelRequest", "Recorder", "Send", "WireData", "current_recorder", "install_hooks"]
+
+_installing = threading.Lock()
+_pending = {
+    "openai._base_client": stainless.hook_sdk,
+    "anthropic._base_client": stainless.hook_sdk,
+    "httpx": stainless.hook_httpx,
+    "httpx2": stainless.hook_httpx,
+    "botocore.client": boto.hook_client,
+    "botocore.endpoint": boto.hook_endpoint,
+    "google.genai._api_client": gemini.hook_sdk,
+}
+
+
+def install_hooks() -> None:
+    """Wrap the SDKs that this process has imported or will import. Further calls do nothing."""
+    with _installing:
+        while _pending:
+            name, hook = _pending.popitem()
+            if sys.modules.get(name) is not None:
+                importlib.import_module(name)  # Another thread may still be importing the module.
+            wrapt.register_post_import_hook(hook, name)
