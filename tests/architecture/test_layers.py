@@ -104,6 +104,7 @@ LAZY = {
     "rich",
     "simplemma",
     "tenacity",
+    "wrapt",
     "text_to_num",
     "torch",
     "transformers",

@@ -2,7 +2,7 @@
 
 The hooks wrap methods of classes, so they also cover existing clients. An SDK is never imported
 here; it is hooked when the program imports it. Unless `current_meter` or `current_recorder` is set,
-each hook only calls the original method. See `Recorder` for recording and replay.
+each hook only calls the original method. See `ModelRecorder` for recording and replay.
 """
 
 from __future__ import annotations
@@ -15,14 +15,14 @@ import wrapt
 
 from agentraft_ray._providers.hooks import boto, gemini, stainless
 from agentraft_ray._providers.hooks.exchange import (
+    ModelRecorder,
     ModelRequest,
-    Recorder,
     Send,
     WireData,
     current_recorder,
 )
 
-__all__ = ["ModelRequest", "Recorder", "Send", "WireData", "current_recorder", "install_hooks"]
+__all__ = ["ModelRecorder", "ModelRequest", "Send", "WireData", "current_recorder", "install_hooks"]
 
 _installing = threading.Lock()
 _pending = {

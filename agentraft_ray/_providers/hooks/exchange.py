@@ -58,7 +58,7 @@ class ModelRequest:
     is_async: bool
 
 
-class Recorder(Protocol):
+class ModelRecorder(Protocol):
     """A function that decides the response to each SDK call. Set it in `current_recorder`."""
 
     async def __call__(self, request: ModelRequest, send: Send, /) -> WireData | None:
@@ -75,7 +75,7 @@ class Recorder(Protocol):
         """
 
 
-class Permit(Protocol):
+class CallPermit(Protocol):
     """The permission for one paid call, including the retries inside its SDK."""
 
     def sending(self) -> AbstractContextManager[None]:
@@ -91,15 +91,15 @@ class Permit(Protocol):
         """Reject an incomplete response. This never raises for an abandoned stream."""
 
 
-class Meter(Protocol):
+class CallMeter(Protocol):
     """The account of a running step."""
 
-    async def admit(self, exchange: Exchange) -> Permit:
+    async def admit(self, exchange: Exchange) -> CallPermit:
         """Wait until the limits allow a call. This suspends only if the request is async."""
 
 
-current_meter: ContextVar[Meter | None] = ContextVar("agentraft_meter", default=None)
-current_recorder: ContextVar[Recorder | None] = ContextVar("agentraft_recorder", default=None)
+current_meter: ContextVar[CallMeter | None] = ContextVar("agentraft_meter", default=None)
+current_recorder: ContextVar[ModelRecorder | None] = ContextVar("agentraft_recorder", default=None)
 
 
 def inherited(variable: ContextVar[T | None]) -> T | None:
@@ -140,7 +140,7 @@ class Exchange:
         self.data: WireData = {}
         self.stream: StreamReader | None = None
         self.is_recorded = is_recorded
-        self._permit: Permit | None = None
+        self._permit: CallPermit | None = None
         self._response: ModelResponse | None = None
         self._is_closed = False
         self._closing = threading.RLock()
