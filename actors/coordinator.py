@@ -322,8 +322,10 @@ class CoordinatorActor(ControlledActor):
         if live is None:
             return encode(None)
         done: asyncio.Future[CallAcknowledged | None] = asyncio.get_running_loop().create_future()
-        self.scheduler.record(live, decode(called, StepCalled), done)
-        return encode(await done)
+        event = decode(called, StepCalled)
+        self.scheduler.record(live, event, done)
+        reply = await done
+        return encode(await self.manager.accounts.update(live.machine, live.quotes, event, reply))
 
     async def recorded(self, run_id: str, position: int) -> bytes:
         """Return the recorded call at a log position, including its output, for replay.

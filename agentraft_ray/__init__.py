@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 from agentraft_ray._util.exports import exports
 
 if TYPE_CHECKING:
+    from agentraft_ray._providers.callers import allow_incomplete
     from agentraft_ray.agents._llm.step import llm
     from agentraft_ray.breaker import BreakerState, CircuitBreaker
     from agentraft_ray.checkpoint.base import Checkpoint, CheckpointStore
@@ -58,6 +59,7 @@ else:
         __name__,
         {
             "coordinator._wrap": "wrap",
+            "_providers.callers": "allow_incomplete",
             "agents._llm.step": "llm",
             "breaker": "BreakerState CircuitBreaker",
             "checkpoint.base": "Checkpoint CheckpointStore",
@@ -130,6 +132,7 @@ __all__ = [
     "VerifyInput",
     "Vote",
     "__version__",
+    "allow_incomplete",
     "llm",
     "step",
     "wrap",

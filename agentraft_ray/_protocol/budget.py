@@ -8,9 +8,20 @@ from agentraft_ray._protocol.attempt import Attempt
 from agentraft_ray._protocol.plan import BudgetSpec
 from agentraft_ray._protocol.records import AttemptStarted
 from agentraft_ray._protocol.run import Run
-from agentraft_ray.taxonomy import FREE, Allowance
+from agentraft_ray.taxonomy import FREE, Allowance, Cost
 
-__all__ = ["UNPRICED", "allowance", "exceeded", "fail", "reserve", "share", "used_up"]
+__all__ = [
+    "UNPRICED",
+    "allowance",
+    "exceeded",
+    "fail",
+    "limits_spending",
+    "reserve",
+    "share",
+    "shortfall",
+    "spent",
+    "used_up",
+]
 
 UNPRICED = (
     "A call with an unknown price exhausts any budget in dollars. Set the model's price with "
@@ -47,14 +58,8 @@ def exceeded(run: Run, *, starts: bool = True) -> tuple[str, float] | None:
     charged, needed = state.charged, budget.reserved if starts else FREE
     if starts and budget.attempts is not None and state.attempts_started >= budget.attempts:
         return "attempts", budget.attempts
-    if budget.tokens is not None and (
-        charged.tokens + needed.tokens > budget.tokens or charged.tokens >= budget.tokens
-    ):
-        return "tokens", budget.tokens
-    # An unknown price could be arbitrarily high, so it exhausts the dollar budget.
-    usd = float("inf") if charged.usd is None else charged.usd
-    if budget.usd is not None and (usd + (needed.usd or 0.0) > budget.usd or usd >= budget.usd):
-        return "usd", budget.usd
+    if exhausted := shortfall(budget, charged, needed):
+        return exhausted
     if budget.seconds is not None and state.elapsed_s(run.now) >= budget.seconds:
         return "seconds", budget.seconds
     return None
@@ -66,8 +71,8 @@ def allowance(run: Run, attempt: Attempt) -> Allowance | None:
     This is the remaining budget plus the amount reserved for the attempt. Return None if the run
     has no token or dollar limit.
     """
-    budget = run.policies.budget
-    if budget is None or (budget.tokens is None and budget.usd is None):
+    budget = limits_spending(run)
+    if budget is None:
         return None
     own = sum(
         (
@@ -97,11 +102,34 @@ def used_up(run: Run, attempt: Attempt) -> tuple[str, float] | None:
     return ("usd", budget.usd) if budget.usd is not None and left.usd == 0.0 else None
 
 
+def limits_spending(run: Run) -> BudgetSpec | None:
+    """Return the run's budget if it limits tokens or dollars."""
+    budget = run.policies.budget
+    return None if budget is None or (budget.tokens is None and budget.usd is None) else budget
+
+
+def spent(run: Run) -> Cost:
+    """Return the cost that counts against the budget, without the reserves of running attempts."""
+    total = run.state.charged.less(sum(run.state.reservations.values(), FREE)) + run.late
+    return sum((attempt.cost.less(attempt.booked) for attempt in run.attempts.values()), total)
+
+
+def shortfall(budget: BudgetSpec, used: Cost, needed: Cost) -> tuple[str, float] | None:
+    """Return (resource, limit) if `used` exhausts a budget or leaves less than `needed`."""
+    if budget.tokens is not None and used.tokens + max(1, needed.tokens) > budget.tokens:
+        return "tokens", budget.tokens
+    # An unknown price could be arbitrarily high, so it exhausts the dollar budget.
+    usd = float("inf") if used.usd is None and not budget.reserved.usd else used.usd_at_least
+    if budget.usd is not None and (usd + needed.usd_at_least > budget.usd or usd >= budget.usd):
+        return "usd", budget.usd
+    return None
+
+
 def share(run: Run, attempt: Attempt) -> BudgetSpec | None:
     """Return the budget for a child run of the attempt, which is the whole remaining budget.
 
-    Each child's cost is charged when it ends. Children get no time limit, because the parent
-    cancels them when its own time runs out.
+    Each child's cost is charged when it ends, and `BudgetAccounts` limits their sum until then.
+    Children get no time limit, because the parent cancels them when its own time runs out.
     """
     budget, left = run.policies.budget, allowance(run, attempt) or Allowance()
     return budget and replace(budget, tokens=left.tokens, usd=left.usd, seconds=None)

@@ -87,6 +87,7 @@ def replay_for(run: Run, attempt: Attempt) -> Replay:
         children,
         () if journal is None else tuple(journal.clarifications().items()),
         state.history(attempt.step).last_rejection if run.policies.keep_rejected else None,
+        (limits, budget.spent(run)) if (limits := budget.limits_spending(run)) else None,
     )
 
 
@@ -103,7 +104,7 @@ def called(run: Run, attempt: Attempt, event: StepCalled) -> None:
     reply, cost, exceeded_limit = (
         CallAcknowledged(event.number),
         event.cost,
-        budget.used_up(run, attempt),
+        _exhausted(run, attempt, event),
     )
     children: list[CallAcknowledged] = []
     for inner in event.events:
@@ -143,6 +144,13 @@ def called(run: Run, attempt: Attempt, event: StepCalled) -> None:
         reply = replace(reply, is_budget_spent=True)
     attempt.acknowledged[event.call.number] = (event.sequence, reply)
     run.command(reply)
+
+
+def _exhausted(run: Run, attempt: Attempt, event: StepCalled) -> tuple[str, float] | None:
+    """Return the resource and limit for which a message fails the run, or None."""
+    if all(inner.kind == "run" and inner.stage != "began" for inner in event.events):
+        return None  # Further children may have costs to report.
+    return event.events[-1].exhausted or budget.used_up(run, attempt)
 
 
 def _replay_with(run: Run, attempt: Attempt, inherited: tuple[CallRecorded, ...]) -> Replay:

@@ -47,6 +47,7 @@ __all__ = [
     "OpenBreaker",
     "PermitDenied",
     "PermitGranted",
+    "Quote",
     "Ready",
     "ReleasePermit",
     "Replay",
@@ -106,6 +107,22 @@ class StepRaised(_Event, frozen=True):
     rejected: tuple[bytes, VerificationResult] | None = None
 
 
+class Quote(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The expected cost of a paid call, which is held against the budget while the call runs.
+
+    Attributes:
+        number: The call's id within its execution.
+        least: The cost of the prompt. The call never starts unless the budget covers it.
+        most: The cost with the longest response.
+        may_queue: Whether the call can wait for other calls to end.
+    """
+
+    number: int
+    least: Cost
+    most: Cost
+    may_queue: bool
+
+
 class InnerCall(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """An event that a running step reports about one of its calls, such as its start or end.
 
@@ -115,6 +132,8 @@ class InnerCall(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     An event with `inherited` adds those effects of other runs to the log, and requests a `Replay`.
     An event with `trace_since` requests the changes to the trace since the log had that length.
+    An event with `quote` requests budget for a call, and `released` numbers the quotes that have
+    ended. An event with `exhausted` fails the run for that resource and limit.
     """
 
     id: bytes
@@ -144,6 +163,9 @@ class InnerCall(msgspec.Struct, frozen=True, array_like=True, gc=False):
     is_lookup: bool = False
     trace_since: int | None = None
     elapsed_s: float | None = None
+    quote: Quote | None = None
+    released: tuple[int, ...] = ()
+    exhausted: tuple[str, int | float] | None = None
 
 
 class StepCalled(_Event, frozen=True):
@@ -357,6 +379,7 @@ class Replay(msgspec.Struct, frozen=True, array_like=True, gc=False):
         children: The child runs of the step, and those of steps that a fork has removed.
         clarifications: The items of `Journal.clarifications`.
         rejection: The step's latest rejection, if the run keeps rejected outputs.
+        budget: The run's limits and its spending so far, if tokens or dollars are limited.
     """
 
     entries: tuple[ReplayEntry, ...] = ()
@@ -368,6 +391,7 @@ class Replay(msgspec.Struct, frozen=True, array_like=True, gc=False):
     children: tuple[KnownChild, ...] = ()
     clarifications: tuple[tuple[bytes, str], ...] = ()
     rejection: LastRejection | None = None
+    budget: tuple[BudgetSpec, Cost] | None = None
 
 
 class RunStep(_Event, frozen=True):
@@ -424,7 +448,7 @@ class CallAcknowledged(_Event, frozen=True):
             if the effect may run now.
         is_over: Whether that effect has a result.
         is_running: Whether another step or an earlier attempt is still running that effect, or
-            another guarded effect of this step.
+            another guarded effect of this step. For a quote, whether other calls must end first.
         answer: The answer to a question, if there is one.
         budget: The budget for a child run, or None for no limit.
         used: The cost of that child run that has already been charged, or None if this run has not
@@ -437,6 +461,7 @@ class CallAcknowledged(_Event, frozen=True):
         needs_verdicts: Whether the effect has not begun because its guard must pass it first.
         earlier: The replies to the child runs that the message starts before its last event.
         replay: The history of the step, in reply to inherited effects.
+        exhausted: The resource and limit of a shared budget that allows no further call.
     """
 
     number: int
@@ -453,6 +478,7 @@ class CallAcknowledged(_Event, frozen=True):
     earlier: tuple[CallAcknowledged, ...] = ()
     replay: Replay | None = None
     trace_span: tuple[int, int] | None = None
+    exhausted: tuple[str, int | float] | None = None
 
 
 class CancelAttempt(_Event, frozen=True):

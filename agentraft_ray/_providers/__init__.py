@@ -18,6 +18,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from agentraft_ray._providers.base import VERDICT, Completion, ProviderConfig, StopReason
+from agentraft_ray._providers.callers import allow_incomplete
 from agentraft_ray._providers.connections import (
     ProviderConnections,
     current_verdict_scope,
@@ -203,7 +204,8 @@ async def _send(
         traits = _traits(connections, config)
         prompts = (system, user) if traits.system or not system else ("", f"{system}\n\n{user}")
         try:
-            answer = await client.send(config, traits, *prompts, timeout_s)
+            with allow_incomplete():
+                answer = await client.send(config, traits, *prompts, timeout_s)
             break
         except Exception as error:
             fault = client.fault_of(error, config.endpoint)

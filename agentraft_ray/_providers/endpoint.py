@@ -9,6 +9,7 @@ from contextlib import ExitStack
 from typing import Literal, Protocol, TypeVar
 
 from agentraft_ray._providers.base import Completion, is_shared_context_full
+from agentraft_ray._providers.callers import allow_incomplete
 from agentraft_ray._providers.limited_calls import PermitTimeout, limited, priority_of
 from agentraft_ray._providers.rate_limiter import LimitClaim, LimitDemand, Priority, RateLimiter
 from agentraft_ray.limits import ProviderLimits, RateLimit
@@ -322,7 +323,8 @@ async def send_limited(
         async with limited(
             names, is_verdict=True, tokens=max_tokens, timeout_s=left_s - _RESPONSE_SHARE * total_s
         ) as call:
-            result = await send()
+            with allow_incomplete():  # Step code may call a verifier itself.
+                result = await send()
             # BUSY and CLOSED mean that no request was sent, so no tokens were used.
             if not isinstance(result, VerifierFault) or result.kind not in (
                 FaultKind.BUSY,

@@ -17,10 +17,12 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from urllib.parse import urlsplit
 
+from agentraft_ray._providers.estimates import tokens_in
 from agentraft_ray._providers.http_hooks import install_hooks, request_counter
 from agentraft_ray._providers.models import model_keys
 from agentraft_ray._providers.permits import Permits, Ticket
 from agentraft_ray._providers.rate_limiter import MAX_TRANSIT_S, LimitClaim, LimitDemand, Priority
+from agentraft_ray._util.running_step import assigned, has_event_loop
 from agentraft_ray.limits import RateLimit
 
 __all__ = [
@@ -48,14 +50,14 @@ _PROVIDER_ALIASES = {  # maps the frameworks' provider names to those that verif
     "google_genai": "gemini",
     "google_vertexai": "gemini",
 }
-_counting = threading.Lock()
+_counting = threading.RLock()
 
 Wait = Callable[["concurrent.futures.Future[None]"], Awaitable[None] | None]
 """A function that waits for a future, by returning an awaitable or by blocking a thread."""
 
 
 def _wait(granted: concurrent.futures.Future[None]) -> Awaitable[None] | None:
-    return asyncio.wrap_future(granted) if _has_event_loop() else granted.result()
+    return asyncio.wrap_future(granted) if has_event_loop() else granted.result()
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,22 +90,94 @@ class LimitedCall:
 
     Attributes:
         tokens: The tokens that the call has used. `count_tokens` adds to them.
+        is_sized: Whether the call is one model request whose size is known.
     """
 
-    def __init__(
-        self, scope: LimitScope | None, limits: Mapping[str, RateLimit], outer: LimitedCall | None
-    ) -> None:
+    def __init__(self, names: Iterable[str]) -> None:
         self.tokens = 0
-        self.limits = limits
-        self.outer = outer
+        self.limits = limits_for(names)
+        self.outer = _current_call()
         self.is_open = True
-        self._scope = scope
+        self._scope = current_limits.get()
+        self.is_sized = False
+        self._tickets: list[Ticket] = []
+        self._prepaid = 0  # The tokens that inner calls have counted with top-ups.
         # When the permit was granted; None once a request has used it.
         self._granted_at: float | None = None
 
-    def note_grant(self) -> None:
-        """Record that the call has received its permit."""
+    @property
+    def is_enclosed(self) -> bool:
+        """Whether enclosing calls hold a slot under each of this call's limits."""
+        return self.limits.keys() <= _names(_lineage(self.outer))
+
+    async def acquire(
+        self,
+        *,
+        is_verdict: bool = False,
+        tokens: int | None = None,
+        prompt: object = None,
+        timeout_s: float | None = None,
+        beside: Iterable[LimitedCall] = (),
+        can_wait: bool = True,
+    ) -> None:
+        """Wait for the permit, as `limited` describes. Call `release` even if this raises.
+
+        The call also shares the slots of the calls in `beside`. Unless `can_wait`, it is only
+        counted.
+        """
+        if self._scope is None or not self.limits:
+            return
+        if any(limit.requests_per_minute for limit in self.limits.values()):
+            install_hooks()
+        self.is_sized = tokens is not None or prompt is not None
+        by_tokens = {name for name, limit in self.limits.items() if limit.tokens_per_minute}
+        size = tokens_in(prompt) if by_tokens else 0
+        enclosing = list(_lineage(self.outer))
+        shared = _names(beside) - _names(enclosing)
+        priority = Priority.CONTINUATION if can_wait else Priority.IMMEDIATE
+        if size and enclosing:
+            await enclosing[0]._top_up(size, by_tokens, priority)
+        if claims := _token_claims(self.limits, shared):
+            await self._wait(LimitDemand(claims, priority, size, is_top_up=True), self._tickets)
+        if claims := _claims(self.limits, self.outer, _names(enclosing) | shared):
+            if any(claim.needs_slot for claim in claims):
+                priority = priority_of(is_verdict=is_verdict)
+            await self._wait(LimitDemand(claims, priority, tokens, size), self._tickets, timeout_s)
         self._granted_at = time.monotonic()
+
+    async def _top_up(self, size: int, names: set[str], priority: Priority) -> None:
+        """Wait until this call's limits allow the prompt of an inner call."""
+        if self.is_sized or not (claims := _token_claims(self.limits, names)):
+            return
+        tickets: list[Ticket] = []
+        try:
+            await self._wait(LimitDemand(claims, priority, size, is_top_up=True), tickets)
+            with _counting:
+                self._prepaid += size
+        finally:
+            for ticket in tickets:
+                ticket.release(size)
+
+    async def _wait(
+        self, demand: LimitDemand, tickets: list[Ticket], timeout_s: float | None = None
+    ) -> None:
+        assert self._scope is not None
+        tickets.append(ticket := self._scope.permits.acquire(demand))
+        if demand.priority is not Priority.IMMEDIATE and (
+            waiting := self._scope.wait(ticket.granted)
+        ):
+            await _within(waiting, timeout_s)
+
+    def active(self) -> contextlib.AbstractContextManager[None]:
+        """Return a context manager in which requests and tokens belong to this call."""
+        return assigned(request_counter, self) if self.limits else contextlib.nullcontext()
+
+    def release(self, *, has_failed: bool = False) -> None:
+        """End the call. If it failed without reporting tokens, the limiter keeps its estimate."""
+        self.is_open = False
+        is_unknown = has_failed and not self.tokens
+        while self._tickets:
+            self._tickets.pop().release(None if is_unknown else max(0, self.tokens - self._prepaid))
 
     def take_permit(self) -> bool:
         """Consume the call's permit, and return whether it was unused and still valid."""
@@ -114,21 +188,27 @@ class LimitedCall:
     @contextlib.contextmanager
     def http_request(self, *, is_async: bool) -> Iterator[Awaitable[None] | None]:
         """Count one HTTP request, and acquire another permit if the call's permit is used up."""
+        # An adapter may know the same request under further names.
+        outer = self.outer.limits if self.outer and self.outer.is_sized else {}
         claims = tuple(
             LimitClaim(name, limit, needs_slot=False)
-            for name, limit in self.limits.items()
+            for name, limit in (outer | self.limits).items()
             if limit.requests_per_minute
         )
         if self._scope is None or not claims or not self.is_open or self.take_permit():
             yield None
             return
         # Blocking an event loop could delay the grant forever.
-        can_wait = is_async or not _has_event_loop()
+        can_wait = is_async or not has_event_loop()
         ticket = self._scope.permits.acquire(
             LimitDemand(claims, Priority.CONTINUATION if can_wait else Priority.IMMEDIATE)
         )
-        with _released(ticket, lambda: 0):
+        try:
             yield self._scope.wait(ticket.granted) if can_wait else None
+        except BaseException:
+            ticket.release(None)
+            raise
+        ticket.release(0)
 
 
 @contextlib.asynccontextmanager
@@ -137,6 +217,7 @@ async def limited(
     *,
     is_verdict: bool = False,
     tokens: int | None = None,
+    prompt: object = None,
     timeout_s: float | None = None,
 ) -> AsyncIterator[LimitedCall]:
     """Wait until the named rate limits allow a call, and count the block as that call.
@@ -148,39 +229,20 @@ async def limited(
         names: The names that the call matches. Names without a limit are ignored.
         is_verdict: Whether a verifier makes the call.
         tokens: An upper bound on the call's tokens, if one is known.
+        prompt: The request's content, from which its tokens are estimated otherwise.
         timeout_s: The longest wait on an event loop, in seconds.
 
     Raises:
         PermitTimeout: The wait has exceeded `timeout_s`.
     """
-    scope, limits, outer = current_limits.get(), limits_for(names), _current_call()
-    call = LimitedCall(scope, limits, outer)
-    if scope is None or not limits:
-        yield call
-        return
-    if any(limit.requests_per_minute for limit in limits.values()):
-        install_hooks()
-    claims = _claims(limits, outer)
-    with contextlib.ExitStack() as stack:
-        if claims:
-            priority = (
-                priority_of(is_verdict=is_verdict)
-                if any(claim.needs_slot for claim in claims)
-                else Priority.CONTINUATION
-            )
-            ticket = scope.permits.acquire(LimitDemand(claims, priority, tokens))
-            stack.enter_context(_released(ticket, lambda: call.tokens))
-            if (waiting := scope.wait(ticket.granted)) is not None:
-                await _within(waiting, timeout_s)
-        call.note_grant()
-        token = request_counter.set(call)
-        try:
+    call, has_failed = LimitedCall(names), True
+    try:
+        await call.acquire(is_verdict=is_verdict, tokens=tokens, prompt=prompt, timeout_s=timeout_s)
+        with call.active():
             yield call
-        finally:
-            call.is_open = False
-            # An abandoned coroutine is closed in another context.
-            with contextlib.suppress(ValueError):
-                request_counter.reset(token)
+        has_failed = False
+    finally:
+        call.release(has_failed=has_failed)
 
 
 async def _within(waiting: Awaitable[None], timeout_s: float | None) -> None:
@@ -191,23 +253,26 @@ async def _within(waiting: Awaitable[None], timeout_s: float | None) -> None:
         raise PermitTimeout from None
 
 
-@contextlib.contextmanager
-def _released(ticket: Ticket, tokens: Callable[[], int]) -> Iterator[None]:
-    """Release a rate limit ticket on exit, and report the tokens that the call used.
-
-    If the call failed without reporting any tokens, the limiter keeps its estimate.
-    """
-    try:
-        yield
-    except BaseException:
-        ticket.release(tokens() or None)
-        raise
-    ticket.release(tokens())
+def _names(calls: Iterable[LimitedCall]) -> set[str]:
+    return {name for call in calls for name in call.limits}
 
 
-def _claims(limits: Mapping[str, RateLimit], outer: LimitedCall | None) -> tuple[LimitClaim, ...]:
-    held = {name for call in _lineage(outer) for name in call.limits}
-    is_covered = outer is not None and outer.limits.keys() <= limits.keys() and outer.take_permit()
+def _token_claims(limits: Mapping[str, RateLimit], names: set[str]) -> tuple[LimitClaim, ...]:
+    return tuple(
+        LimitClaim(name, limit, needs_slot=False)
+        for name, limit in limits.items()
+        if name in names and limit.tokens_per_minute
+    )
+
+
+def _claims(
+    limits: Mapping[str, RateLimit], outer: LimitedCall | None, held: set[str]
+) -> tuple[LimitClaim, ...]:
+    is_covered = (
+        outer is not None
+        and (outer.is_sized or outer.limits.keys() <= limits.keys())
+        and outer.take_permit()
+    )
     covered = outer.limits if outer is not None and is_covered else {}
     return tuple(
         LimitClaim(name, limit, needs_slot=name not in held)
@@ -266,11 +331,3 @@ def model_names(provider: str, model: str, base_url: object = None) -> Iterator[
         yield from model_keys(name, [model])
     url = urlsplit(str(base_url or ""))
     yield from (url.hostname or "", url.netloc.rpartition("@")[2])
-
-
-def _has_event_loop() -> bool:
-    try:
-        asyncio.get_running_loop()
-    except RuntimeError:
-        return False
-    return True

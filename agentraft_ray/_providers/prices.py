@@ -7,10 +7,12 @@ unknown.
 from __future__ import annotations
 
 import contextlib
+import logging
+import threading
 from collections.abc import Mapping
 from contextvars import ContextVar
 from dataclasses import replace
-from functools import cache
+from functools import cache, lru_cache
 from types import MappingProxyType
 from typing import Any
 
@@ -33,8 +35,11 @@ __all__ = [
     "load_catalogue",
     "pipeline_prices",
     "usd_of",
+    "warn_estimated",
+    "warn_unpriced",
 ]
 
+_warning = threading.Lock()
 _STANDARD_TIERS = frozenset(
     {"", "auto", "default", "on_demand", "standard", "standard_only", "unspecified"}
 )
@@ -101,6 +106,43 @@ def usd_of(usage: ModelUsage, *tables: PriceTable) -> float | None:
             usage.cache_write_tokens,
         )
     return next((usd for model in models if (usd := _list_price(usage, model)) is not None), None)
+
+
+def warn_unpriced(model: str, *, has_tokens: bool) -> None:
+    """Warn once for each model that the cost of its calls is unknown."""
+    if has_tokens:
+        _warn_once(
+            "The price of model %r is unknown for this endpoint and service tier, so the run's "
+            "cost in dollars is unknown. Set it with wrap(prices={%r: Price(input=..., "
+            "output=...)}), or install agentraft-ray[prices] for list prices.",
+            model,
+            model,
+        )
+    else:
+        _warn_once(
+            "Model %r reported no token usage, so the run's cost is unknown. Enable usage "
+            "reporting in its client.",
+            model,
+        )
+
+
+def warn_estimated(model: str) -> None:
+    """Warn once for each model that its usage is estimated."""
+    _warn_once(
+        "Model %r reported no token usage, so its cost is estimated. For a stream of chat "
+        "completions, pass stream_options={'include_usage': True}.",
+        model,
+    )
+
+
+def _warn_once(message: str, *arguments: str) -> None:
+    with _warning:
+        _log_once(message, *arguments)
+
+
+@lru_cache(maxsize=1024)
+def _log_once(message: str, *arguments: str) -> None:
+    logging.getLogger("agentraft_ray").warning(message, *arguments)
 
 
 def _part_of(whole: ModelUsage, part: ModelUsage) -> ModelUsage:

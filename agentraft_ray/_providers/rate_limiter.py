@@ -57,11 +57,19 @@ class LimitDemand(NamedTuple):
 
     Attributes:
         tokens: An upper bound on its tokens, or None to estimate them from earlier requests.
+        prompt_tokens: The size of its prompt. Only the rest is estimated from earlier requests.
+        is_top_up: Whether it only adds `tokens` to a request that was granted without its size.
     """
 
     claims: tuple[LimitClaim, ...]
     priority: Priority
     tokens: int | None = None
+    prompt_tokens: int = 0
+    is_top_up: bool = False
+
+    def counts_tokens(self, claim: LimitClaim) -> bool:
+        """Return True if the request's tokens count against a limit."""
+        return claim.needs_slot or self.is_top_up
 
 
 @dataclass(eq=False, slots=True)
@@ -104,7 +112,7 @@ class _Usage:
         """
         self._expire(now)
         limit, times = claim.limit, [now]
-        if limit.requests_per_minute is not None:
+        if limit.requests_per_minute is not None and not demand.is_top_up:
             times.append(self._next_request_at)
             if self._requests >= limit.requests_per_minute:
                 times.append(self._expiries[0][0])
@@ -114,7 +122,7 @@ class _Usage:
             and self.in_flight >= limit.max_concurrency
         ):
             return math.inf
-        if claim.needs_slot and limit.tokens_per_minute is not None:
+        if demand.counts_tokens(claim) and limit.tokens_per_minute is not None:
             if demand.tokens is None and not self._samples and self.in_flight:
                 # There is no token estimate until the first response arrives, so wait for it.
                 return math.inf
@@ -128,10 +136,11 @@ class _Usage:
     def start(self, claim: LimitClaim, demand: LimitDemand, now: float) -> _Entry:
         """Count a request that starts now."""
         self._expire(now)
-        limit, entry = claim.limit, _Entry(1, self._estimate(demand) if claim.needs_slot else 0)
+        tokens = self._estimate(demand) if demand.counts_tokens(claim) else 0
+        limit, entry = claim.limit, _Entry(int(not demand.is_top_up), tokens)
         self.in_flight += claim.needs_slot
         self._add(entry, now + MAX_TRANSIT_S + WINDOW_S)
-        if limit.requests_per_minute is not None:
+        if limit.requests_per_minute is not None and entry.requests:
             self._next_request_at = (
                 max(self._next_request_at, now - _BURST_S) + WINDOW_S / limit.requests_per_minute
             )
@@ -146,10 +155,10 @@ class _Usage:
         self.in_flight -= claim.needs_slot
         if tokens is None:
             return
-        if not claim.needs_slot:
+        if not demand.counts_tokens(claim):
             tokens = 0
         elif demand.tokens is None:
-            self._samples.append(tokens)
+            self._samples.append(max(0, tokens - demand.prompt_tokens))
         self._pace_tokens(claim.limit, tokens - entry.tokens)
         if entry.is_expired:
             self._add(_Entry(0, max(0, tokens - entry.tokens)), now + WINDOW_S)
@@ -160,7 +169,7 @@ class _Usage:
 
     def _estimate(self, demand: LimitDemand) -> int:
         return (
-            math.ceil(sum(self._samples) / max(1, len(self._samples)))
+            demand.prompt_tokens + math.ceil(sum(self._samples) / max(1, len(self._samples)))
             if demand.tokens is None
             else demand.tokens
         )

@@ -27,7 +27,14 @@ from agentraft_ray.pipeline import Pipeline, Task
 from agentraft_ray.result import RunResult
 from agentraft_ray.taxonomy import FREE, Cost
 
-__all__ = ["ChildDefinitions", "ChildMode", "ChildRuns", "child_id", "fingerprint_of_child"]
+__all__ = [
+    "ChildDefinitions",
+    "ChildMode",
+    "ChildRuns",
+    "child_id",
+    "family_of",
+    "fingerprint_of_child",
+]
 
 T = TypeVar("T")
 
@@ -331,6 +338,12 @@ def _code_of(fn: Any) -> tuple[Any, ...]:
         getattr(fn, "defined_at", None),
         *(value for value in bound if isinstance(value, str)),
     )
+
+
+def family_of(run_id: str) -> str:
+    """Return the prefix that the ids of a top-level run and all its descendants share."""
+    found = _CHILD.fullmatch(run_id)
+    return (found[1] if found else run_id)[:_MAX_ORIGIN_CHARS]
 
 
 def child_id(parent: str, *parts: bytes) -> str:

@@ -115,13 +115,9 @@ class LocalRecorder:
     ) -> CallAcknowledged | None:
         """Durably append journal events. Return None if the attempt was abandoned."""
         done: asyncio.Future[CallAcknowledged | None] = asyncio.get_running_loop().create_future()
-        self._manager.appends.after(
-            self._manager.scheduler.record,
-            self._run,
-            StepCalled(self._call, 0, events, cost, sequence),
-            done,
-        )
-        return await done
+        run, event = self._run, StepCalled(self._call, 0, events, cost, sequence)
+        self._manager.appends.after(self._manager.scheduler.record, run, event, done)
+        return await self._manager.accounts.update(run.machine, run.quotes, event, await done)
 
     async def recorded(self, position: int) -> CallRecorded:
         """Return the call record at a log position, or None if the attempt is over."""

@@ -12,6 +12,7 @@ from typing import Any
 from agentraft_ray._protocol.messages import VerdictReturned, Verify
 from agentraft_ray._protocol.records import waits_only_for_humans
 from agentraft_ray._protocol.state import RunState
+from agentraft_ray._providers.hooks.exchange import current_meter
 from agentraft_ray._providers.limited_calls import LimitScope, current_limits
 from agentraft_ray._providers.permits import Permits
 from agentraft_ray._providers.prices import pipeline_prices
@@ -89,6 +90,7 @@ async def verify_output(
     """
     verifier, spending = compiled.verifier_of(step), Spending()
     priced, limited = pipeline_prices.set(compiled.prices), current_limits.set(limits)
+    metered = current_meter.set(None)  # A child run inherits the context of its parent's step.
     try:
         try:
             verify_input = request()  # Decoding the output runs the user's types, which may raise.
@@ -117,6 +119,7 @@ async def verify_output(
         with suppress(ValueError):
             pipeline_prices.reset(priced)
             current_limits.reset(limited)
+            current_meter.reset(metered)
     verdict = checked(result)
     verdict = verdict if verdict.cost is not FREE else billed(verdict, spending)
     return (

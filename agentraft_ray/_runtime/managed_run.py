@@ -13,6 +13,7 @@ from agentraft_ray._protocol.plan import BudgetSpec, Plan
 from agentraft_ray._protocol.records import TaskRecord
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._runtime.compiled_pipeline import HostedPipeline
+from agentraft_ray._runtime.metering.accounts import Quotes
 from agentraft_ray._runtime.scheduler import ActiveRun
 from agentraft_ray.checkpoint.base import RunStore
 from agentraft_ray.checkpoint.encryption import Cipher
@@ -155,6 +156,7 @@ class ManagedRun(ActiveRun, Generic[P]):
         is_reported: Whether all followers have been notified of the current wait.
         context: The context variables of the submitter, which steps in the same process see.
         lapses: The value of `Owner.lapses` when the ownership of the run was last confirmed.
+        quotes: The paid calls in flight, if the run has a budget.
         rewound_at: The length of the log when a loss of records was detected, or 0.
         stopping: The tasks of cancelled steps and verifiers in this process, which may still be
             cleaning up.
@@ -167,6 +169,7 @@ class ManagedRun(ActiveRun, Generic[P]):
         "joining",
         "lapses",
         "listeners",
+        "quotes",
         "rewound_at",
         "stopping",
     )
@@ -192,6 +195,7 @@ class ManagedRun(ActiveRun, Generic[P]):
         self.context = contextvars.copy_context() if context is None else context
         self.lapses = self.rewound_at = 0
         self.is_reported = False
+        self.quotes: Quotes = {}
         self.joining: list[Follower] = []
         self.stopping: list[asyncio.Task[None]] = []
 

@@ -25,6 +25,7 @@ import msgspec
 from agentraft_ray._protocol.messages import Replay, RunStep, StepAsked, StepRaised, StepReturned
 from agentraft_ray._protocol.records import Payload, TaskRecord
 from agentraft_ray._providers.hooks import install_hooks
+from agentraft_ray._providers.hooks.exchange import CallPermit, Exchange, current_meter
 from agentraft_ray._providers.limited_calls import count_tokens, current_limits
 from agentraft_ray._providers.permits import Permits
 from agentraft_ray._runtime.child_runs import ChildDefinitions
@@ -35,6 +36,7 @@ from agentraft_ray._runtime.journal.failures import is_final, unavailable_servic
 from agentraft_ray._runtime.journal.interception import Interceptor, current_interceptor
 from agentraft_ray._runtime.journal.scopes import Scope
 from agentraft_ray._runtime.journal.step_journal import StepJournal
+from agentraft_ray._runtime.metering.step_meter import StepMeter
 from agentraft_ray._runtime.outputs import AncestorOutputs, CommittedOutputs, PastType, task_copy
 from agentraft_ray._runtime.priority import enqueue
 from agentraft_ray._runtime.rate_limits import process_permits
@@ -85,8 +87,10 @@ class RunningStep:
         "_function",
         "_host",
         "_interceptor",
+        "_is_closed",
         "_journal",
         "_loop",
+        "_meter",
         "_outputs",
         "_replay",
         "_runner",
@@ -132,6 +136,8 @@ class RunningStep:
         self._coroutine: Any = None  # used to report where a step hangs
         self._thread: int | None = None
         self._journal: StepJournal | None = None
+        self._meter: StepMeter | None = None
+        self._is_closed = False
         self._interceptor: Interceptor | None = None
 
     def __deepcopy__(self, memo: object) -> Self:
@@ -156,12 +162,15 @@ class RunningStep:
         evaluated = None if self._interceptor is None else in_evaluation.set(True)
         limits = self._compiled.limit_scope(ctx.run_id, self._runner.permits)
         limited = current_limits.set(limits and replace(limits, wait=self._wait_for_permit))
+        metered = current_meter.set(self)
         try:
             if (
                 self._interceptor is not None
                 and (substitute := self._interceptor.output(ctx)) is not None
             ):
                 return StepReturned(self.call, substitute, self.bill())
+            if self._replay.budget is not None and ctx.task.parent:
+                await self.journal.execution.budget.check()
             if self.is_async:
                 self._began = time.perf_counter()
                 output = self._function.fn(ctx)
@@ -175,6 +184,8 @@ class RunningStep:
                 self._coroutine = output
                 output = await output
             await self._wait_if_interrupted()
+            if self._meter is not None:
+                await self._settle(self._meter)
             if self._replay.effects:
                 await self.journal.check_output()
             event = self._returned(output)
@@ -182,17 +193,45 @@ class RunningStep:
             if is_cancellation_or_exit(error):
                 raise
             await self._wait_if_interrupted()
+            if self._meter is not None:
+                self._meter.close()
             event = self.raised(error)
         finally:
             self._close()
             running_step.reset(labelled)
             current_limits.reset(limited)
+            current_meter.reset(metered)
             if evaluated is not None:
                 in_evaluation.reset(evaluated)
         if self._journal is not None:
             await self._journal.execution.flush()
             self._release_journal()
         return event
+
+    async def admit(self, exchange: Exchange) -> CallPermit | None:
+        """Return the permit for an SDK call. This implements `CallMeter`."""
+        is_budgeted = self._replay.budget is not None
+        with _changing:
+            if self._is_closed:
+                if is_budgeted and not (self._journal and self._journal.scope.is_in_effect):
+                    raise AttemptOver
+                return None
+            meter = self._meter = self._meter or StepMeter(
+                self._ctx, self._loop, self.journal if is_budgeted else None
+            )
+        return await meter.admit(exchange)
+
+    def metered(self, report: Cost) -> list[Cost]:
+        """Return the costs of the metered calls that a report of step code repeats."""
+        return [] if (meter := self._meter) is None else meter.claim(report)
+
+    async def _settle(self, meter: StepMeter) -> None:
+        """End the SDK calls of a step that has returned, and reject an incomplete response."""
+        rejection = meter.close()
+        if meter.budgeted is not None:
+            await meter.budgeted.execution.budget.report_releases()
+        if rejection is not None:
+            raise rejection
 
     async def _wait_if_interrupted(self) -> None:
         """Block until the host stops the step, if `Execution.interrupt` has unwound its code."""
@@ -208,8 +247,11 @@ class RunningStep:
 
     def _close(self) -> None:
         with _changing:  # The step's thread may be creating the journal.
+            self._is_closed, meter, self._meter = True, self._meter, None
             if (journal := self._journal) is None:
                 self._ctx.host = _FINISHED_HOST
+        if meter is not None:
+            meter.close()
         if journal is not None:
             journal.execution.close()
         if self._timer is not None:
@@ -473,6 +515,9 @@ class _NoHost:
 
     def note_cost(self, cost: Cost) -> None:
         """Do nothing, because no call is running."""
+
+    def metered(self, report: Cost) -> list[Cost]:
+        return []
 
     def rejection(self) -> Rejection | None:
         raise AgentRaftError("ctx.rejection must be read in the running step itself.")

@@ -152,7 +152,7 @@ class TrialInterceptor:
             if injection.disruption is not None:
                 raise _error_of(injection.disruption, ctx.step_name)
             self._attempt, self.replayed = (ctx.lineage, ctx.attempt), self.skipped_cost
-            ctx.add_cost(self.skipped_cost)
+            ctx.add_cost(self.skipped_cost, is_extra=True)
         return injection.data if self._attempt == (ctx.lineage, ctx.attempt) else None
 
     def arguments(

@@ -220,7 +220,7 @@ class _Work:
     def _charge(self, cost: Cost) -> None:
         self._spent += cost
         if cost.tokens or cost.usd != 0.0:
-            self._ctx.add_cost(cost)
+            self._ctx.add_cost(cost, is_extra=True)
 
     def _candidates(self, recording: Recording) -> list[_Candidate]:
         experiment, plan = self._experiment, self._compiled.plan

@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Literal, TypeVar, cast, overload
 
+from agentraft_ray._providers.callers import unmetered
 from agentraft_ray._util.blocking import in_thread, is_async
 from agentraft_ray._util.declarations import checked_declaration, declaration_on, mark
 from agentraft_ray._util.identity import digest_of_parts
@@ -184,7 +185,8 @@ class _VerifierRule:
             deadline_s=timeout_s,
             calls=trace.calls,
         )
-        return _from_result(self.name, await ask(self.verifier, request))
+        with unmetered():
+            return _from_result(self.name, await ask(self.verifier, request))
 
 
 def _copied(call: TracedCall) -> TracedCall:

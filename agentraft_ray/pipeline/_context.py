@@ -33,7 +33,7 @@ from agentraft_ray.taxonomy import FREE, Cost
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 
-_cost_lock = threading.Lock()
+_cost_lock = threading.RLock()  # The garbage collector may close and charge a stream.
 
 
 @dataclass
@@ -53,6 +53,7 @@ class BaseContext:
     host: AttemptHost | None = field(default=None, repr=False, compare=False)
     # The prices given as `wrap(prices=)`.
     prices: Mapping[str, Price] = field(default_factory=dict, repr=False, compare=False)
+    _unpriced = 0  # The number of charges in `cost` whose price is unknown.
 
     @property
     def is_retry(self) -> bool:
@@ -87,6 +88,9 @@ class BaseContext:
         Call this inside the function that you pass to `call`, so that a replay does not charge it
         again. Usage that is charged after the attempt has timed out or been cancelled is lost.
 
+        Calls through the openai, anthropic, boto3 and Gemini SDKs are charged automatically. A
+        report of the same number of tokens is not charged again, but can supply or raise the price.
+
         Args:
             tokens: The number of tokens.
             usd: The cost in US dollars, or None if the price is unknown.
@@ -97,14 +101,22 @@ class BaseContext:
         """
         self.add_cost(Cost.of(tokens, usd))
 
-    def add_cost(self, cost: Cost) -> None:
+    def add_cost(self, cost: Cost, *, is_extra: bool = False) -> None:
         """Charge the tokens and dollars of `cost`, like `spend`. Both methods are thread-safe.
 
         Args:
             cost: The usage to charge.
+            is_extra: Whether to charge the usage even if it equals that of a metered SDK call.
         """
+        metered = () if is_extra or self.host is None else self.host.metered(cost)
+        priced = sum(call.usd is None for call in metered) if cost.usd else 0
+        if metered:
+            cost = Cost(0, max(0.0, cost.usd_at_least - sum(metered, FREE).usd_at_least))
         with _cost_lock:
             self.cost = self.cost + Cost(cost.tokens, cost.usd, 0.0, cost.known_usd)
+            self._unpriced += (cost.usd is None) - priced
+            if priced and not self._unpriced:
+                self.cost = Cost(self.cost.tokens, self.cost.usd_at_least)
         if self.host is not None:
             self.host.note_cost(cost)
 

@@ -140,5 +140,8 @@ class AttemptHost(Protocol):
     def rejection(self) -> Rejection | None:
         """Return the step's latest rejection, or None."""
 
+    def metered(self, report: Cost) -> list[Cost]:
+        """Return the costs of the metered calls that a report of step code repeats."""
+
     def note_cost(self, cost: Cost) -> None:
         """Add `cost` to the usage of the call that is currently running."""

@@ -12,8 +12,10 @@ import pytest
 from pydantic import BaseModel, Field
 
 from agentraft_ray import (
+    Budget,
     MockVerifier,
     Pipeline,
+    Price,
     RulesVerifier,
     RunResult,
     Step,
@@ -105,6 +107,16 @@ async def test_each_unusable_reply_gets_its_own_feedback(
     assert "cut off" in second.user
     assert "not valid JSON" in third.user
     assert "postcode" in last.user
+    assert result.cost.tokens == 4 * 150
+
+
+@pytest.mark.parametrize("provider", MODELS)
+async def test_retries_stop_at_the_budget(server: ModelServer, provider: str) -> None:
+    prices = {MODELS[provider]: Price(input=0, output=10_000)}
+    replies = [Reply(text="It is in Bremen.")] * 3
+    result = await run(server, *replies, provider=provider, prices=prices, budget=Budget(usd=0.5))
+    assert (result.error_fields["resource"], len(server.requests)) == ("usd", 2)
+    assert (result.cost.tokens, result.cost.usd) == (300, pytest.approx(0.6))
 
 
 @pytest.mark.parametrize("provider", MODELS)

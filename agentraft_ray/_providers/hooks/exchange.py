@@ -94,7 +94,7 @@ class CallPermit(Protocol):
 class CallMeter(Protocol):
     """The account of a running step."""
 
-    async def admit(self, exchange: Exchange) -> CallPermit:
+    async def admit(self, exchange: Exchange) -> CallPermit | None:
         """Wait until the limits allow a call. This suspends only if the request is async."""
 
 
@@ -133,6 +133,7 @@ class Exchange:
     Attributes:
         data: The latest body, or the events so far if `is_recorded` is set.
         stream: The reader of the stream, while that is open.
+        events: The number of events so far.
     """
 
     def __init__(self, request: ModelRequest, *, is_recorded: bool = False) -> None:
@@ -142,6 +143,7 @@ class Exchange:
         self.is_recorded = is_recorded
         self._permit: CallPermit | None = None
         self._response: ModelResponse | None = None
+        self.events = 0
         self._is_closed = False
         self._closing = threading.RLock()
 
@@ -186,6 +188,7 @@ class Exchange:
         """Report an event of the stream."""
         if (stream := self.stream) is not None:
             stream.feed(event)
+            self.events += 1
             if isinstance(self.data, list):
                 self.data.append(event)
 
@@ -206,6 +209,13 @@ class Exchange:
     def abandon(self) -> None:
         """End the call, if it is still open, because the caller has stopped reading."""
         self._close(is_abandoned=True)
+
+    def give_up(self) -> None:
+        """End the call because its step has ended. A request in flight counts as lost."""
+        with self._closing:
+            if self.stream is None and self._response is None:
+                self._charge(None)
+            self.abandon()
 
     def _close(self, *, is_abandoned: bool) -> None:
         with self._closing:

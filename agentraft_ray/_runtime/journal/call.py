@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from agentraft_ray._protocol.messages import InnerCall
 from agentraft_ray._protocol.records import CallDetails, CallRecorded, ErrorInfo
+from agentraft_ray._providers.callers import unmetered
 from agentraft_ray._providers.limited_calls import limited
 from agentraft_ray._runtime.journal.bridges import Bridge
 from agentraft_ray._runtime.journal.execution import Backoff, Execution
@@ -191,9 +192,7 @@ class StepCall:
         """
         spec, backoff = self.spec, Backoff()
         if self.execution.is_budget_spent:
-            await self.bridge.on_host(
-                self.execution.request(InnerCall(b"", "call", "began", spec.name, spec.arguments))
-            )
+            await self.bridge.on_host(self.execution.budget.check())
         while True:
             outcome = await self.attempt(spec.fn)
             if (
@@ -290,7 +289,7 @@ class StepCall:
     def charge(self, cost: Cost, scope: Scope | None) -> None:
         """Charge `cost` to the step, and to the call `scope` unless that is None."""
         token = current_scope.set(scope)
-        self.execution.host.ctx.add_cost(cost)
+        self.execution.host.ctx.add_cost(cost, is_extra=True)
         current_scope.reset(token)
 
     def encode(self, output: Any) -> bytes:
@@ -511,7 +510,8 @@ async def _verify(verifier: Verifier, call: StepCall, data: bytes) -> None:
     for attempt in range(limits.max_verifier_faults):
         if attempt:
             await asyncio.sleep(limits.verifier_retry_delay_s * 2.0 ** (attempt - 1))
-        verdict = await ask(verifier, request)
+        with unmetered():
+            verdict = await ask(verifier, request)
         call.charge(verdict.cost, None)  # the verifier's tokens did not generate the result
         if verdict.kind is not VerdictKind.FAULT:
             break

@@ -932,15 +932,18 @@ class ChildCall(_RunOnce):
                 execution.request(self.event("began", restarts=reply.position))
             )
         self._used = reply.used or FREE
-        try:
-            result = await bridge.on_host(self._run_child(reply, mode))
-            result.raise_for_error()
-            outcome = CallOutcome(self.encode(result.output))
-        except AgentRaftError as error:
-            outcome = self.failed(error)
-        await self.deliver(
-            self.event("ended" if outcome.error is None else "void", outcome, used=self._used)
-        )
+        with execution.budget.child_running():
+            try:
+                result = await bridge.on_host(self._run_child(reply, mode))
+                result.raise_for_error()
+                outcome = CallOutcome(self.encode(result.output))
+            except AgentRaftError as error:
+                outcome = self.failed(error)
+            await self.deliver(
+                self.event("ended" if outcome.error is None else "void", outcome, used=self._used)
+            )
+        if outcome.error is not None and execution.is_budget_spent:
+            await bridge.on_host(execution.budget.wait_for_children())
         return outcome
 
     def _intercepted_pipeline(self) -> Pipeline:

@@ -34,6 +34,7 @@ from agentraft_ray._runtime.journal.interception import Interceptor
 from agentraft_ray._runtime.journal.live_trace import LiveTrace, TraceView
 from agentraft_ray._runtime.journal.recording import ArgumentEncoder
 from agentraft_ray._runtime.journal.scopes import Scope
+from agentraft_ray._runtime.journal.step_budget import StepBudget
 from agentraft_ray._runtime.sanitize import described
 from agentraft_ray._util.outages import Outage
 from agentraft_ray._util.running_step import has_event_loop
@@ -207,6 +208,7 @@ class Execution:
         self.arguments = ArgumentEncoder(redact, limits.max_payload_bytes)
         self.is_closed = False
         self.is_budget_spent = False
+        self.budget = StepBudget(self, replay.budget)
         self.deliveries = 0
         self.has_generated = False
         self.reply: bytes | None = None
@@ -560,6 +562,8 @@ class Execution:
                     batch.append(self._queue.popleft())
                 self._sequence += 1
                 events = tuple(write.event for write in batch)
+                if events[0].trace_since is None:
+                    events = self.budget.with_releases(events)
                 try:  # A request for the trace writes no record, so it cannot carry a cost.
                     reply = await recorder.record(
                         events,
@@ -790,7 +794,7 @@ class Execution:
             self._owner.suspend()
 
     def interrupt(self, question: InnerCall) -> NoReturn:
-        """Suspend the step for a question from code that cannot wait, on any thread.
+        """Send a last event, such as a question, from code that cannot wait, on any thread.
 
         The execution is closed first, so step code that catches the exception records nothing.
         """

@@ -329,7 +329,7 @@ class GuardedEffectCall(EffectCall):
             )
             verdicts = list(map(self._with_outage, verdicts))
             for verdict in verdicts:
-                ctx.add_cost(verdict.cost)
+                ctx.add_cost(verdict.cost, is_extra=True)
                 if verdict.outcome == "error":
                     message = (
                         "run %s: rule %r of step %r could not check a call of %r, so it does not "

@@ -16,7 +16,7 @@ from agentraft_ray.taxonomy import Cost
 
 __all__ = ["Scope", "agent_step", "current_scope"]
 
-_counting = threading.Lock()  # a step may call from several threads
+_counting = threading.RLock()  # a step may call from several threads
 
 
 class Scope:
@@ -143,6 +143,11 @@ class Scope:
     def is_in_guard(self) -> bool:
         """Whether this node is part of a guard's check."""
         return any(scope.is_fresh for scope in self.lineage())
+
+    @property
+    def is_in_effect(self) -> bool:
+        """Whether this node is an effect in flight, or part of one."""
+        return any(scope.is_effect for scope in self.lineage())
 
     def lineage(self) -> Iterator[Scope]:
         """Yield this scope and then its ancestors."""

@@ -26,6 +26,7 @@ from agentraft_ray._runtime.manager.parking import RunParker
 from agentraft_ray._runtime.manager.restoring import RunRestorer
 from agentraft_ray._runtime.manager.starting import RunStarter
 from agentraft_ray._runtime.manager.tasks import BackgroundTasks
+from agentraft_ray._runtime.metering.accounts import BudgetAccounts
 from agentraft_ray._runtime.observers import Mirror
 from agentraft_ray._runtime.recovery import Recovery
 from agentraft_ray._runtime.run_log import AcknowledgedLogs, RunLogs
@@ -99,6 +100,7 @@ class RunManager(Generic[P]):
             self._clock, logs.cipher, make_executor(self), self, drain_s
         )
         self.runs = self.scheduler.runs
+        self.accounts = BudgetAccounts(logs)
         self.leases = EntityLeases(
             logs, lambda run_id: run.machine if (run := self.runs.get(run_id)) else None
         )

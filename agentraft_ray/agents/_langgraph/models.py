@@ -8,7 +8,6 @@ insert the hint before that response.
 from __future__ import annotations
 
 import dataclasses
-import functools
 import itertools
 from collections.abc import AsyncIterable, Awaitable, Callable, Iterator, Mapping, Sequence
 from typing import Any
@@ -25,6 +24,7 @@ from langchain_core.messages import (
 from langchain_core.messages.ai import add_ai_message_chunks
 from langchain_core.prompt_values import PromptValue
 
+from agentraft_ray._providers.callers import adapter_call
 from agentraft_ray._providers.limited_calls import limited, limits_for, model_names
 from agentraft_ray._runtime.journal.call import CallSpec
 from agentraft_ray.agents._langgraph import private
@@ -108,7 +108,11 @@ async def _call(
     run, name = frame.run, _name_of(model)
     if frame.inner_models is not None:
         frame.inner_models.append(name)
-    checked = functools.partial(_checked, frame, model, request)
+
+    async def checked() -> tuple[Any, list[AIMessage]]:
+        with adapter_call((private.provider_of(model), name)):
+            return await _checked(frame, model, request)
+
     # A sync call on an event loop cannot be journaled, so only the enclosing node is recorded.
     if not is_async and has_event_loop():
         if limits_for(_limit_names(model)):
@@ -121,7 +125,7 @@ async def _call(
     responses: list[AIMessage] = []
 
     async def work() -> bytes:
-        async with limited(_limit_names(model)):
+        async with limited(_limit_names(model), prompt=conversations):
             result, responses[:] = await checked()
         return run.encode(result, f"model {name!r}")
 

@@ -9,6 +9,7 @@ from typing import Any, NoReturn
 
 from strands.types.exceptions import ModelThrottledException
 
+from agentraft_ray._providers.callers import adapter_call
 from agentraft_ray._providers.limited_calls import limited, model_names
 from agentraft_ray._util.outages import outage_of
 from agentraft_ray.agents._strands import private
@@ -55,8 +56,9 @@ def journaled_model(
         view = ModelView([instructions], _latest_first(given["messages"]), _response_of)
 
         async def request() -> dict[str, Any]:
-            async with limited(_limit_names(model)):
-                return await _request(model, args, kwargs, is_auxiliary=is_auxiliary)
+            async with limited(_limit_names(model), prompt=(instructions, given["messages"])):
+                with adapter_call((_provider(model), _model_id(model))):
+                    return await _request(model, args, kwargs, is_auxiliary=is_auxiliary)
 
         response = await record(_model_id(model), request, view)
         # The model state holds, for example, the id of a conversation that the provider stores.
@@ -229,9 +231,13 @@ def _usage(model: Any, chunks: list[Chunk]) -> ModelUsage:
     )
 
 
-def _limit_names(model: Any) -> Iterator[str]:
+def _provider(model: Any) -> str:
     module = _strands_module(model)
-    yield from model_names(_PROVIDERS.get(module, module), _model_id(model), _base_url(model))
+    return _PROVIDERS.get(module, module)
+
+
+def _limit_names(model: Any) -> Iterator[str]:
+    yield from model_names(_provider(model), _model_id(model), _base_url(model))
 
 
 def _base_url(model: Any) -> str | None:

@@ -1,0 +1,53 @@
+"""Estimates of a request's tokens, for limits that apply before its usage is known."""
+
+from __future__ import annotations
+
+import dataclasses
+import re
+from collections.abc import Mapping
+
+from pydantic import BaseModel
+
+from agentraft_ray._providers.responses.values import Json
+
+_BYTES_PER_TOKEN = 4
+_MEDIA_TOKENS = 1_500  # The tokens of an image depend little on the size of its file.
+_ENCODED_MEDIA = re.compile(r"data:[\w/.+-]+;base64,|[A-Za-z0-9+/_-]{1024}")
+_MAX_DEPTH = 24
+_DEFAULT_OUTPUT_TOKENS = 1_024
+_OUTPUT_LIMITS = (
+    "max_tokens",
+    "max_completion_tokens",
+    "max_output_tokens",
+    "max_gen_len",
+    "maxTokens",
+    "maxOutputTokens",
+)
+
+
+def tokens_in(value: object) -> int:
+    """Return the approximate tokens of the text and media in JSON data or a framework's objects."""
+    return -(-_size(value, _MAX_DEPTH) // _BYTES_PER_TOKEN)
+
+
+def _size(value: object, depth: int) -> int:
+    if isinstance(value, str) and not _ENCODED_MEDIA.match(value):
+        return len(value.encode(errors="replace"))
+    if isinstance(value, str | bytes):
+        return _MEDIA_TOKENS * _BYTES_PER_TOKEN
+    if isinstance(value, BaseModel) or dataclasses.is_dataclass(value):
+        value = getattr(value, "__dict__", ())
+    if isinstance(value, Mapping):
+        value = list(value.values())
+    if depth and isinstance(value, list | tuple):
+        return sum(_size(item, depth - 1) for item in value)
+    return 0
+
+
+def output_tokens_of(body: Json) -> int:
+    """Return the output limit of a request, or a typical length if it has none."""
+    for settings in (body, body.get("inferenceConfig"), body.get("generationConfig")):
+        for key in _OUTPUT_LIMITS:
+            if isinstance(settings, Mapping) and isinstance(limit := settings.get(key), int):
+                return limit if limit > 0 else _DEFAULT_OUTPUT_TOKENS
+    return _DEFAULT_OUTPUT_TOKENS

@@ -1,0 +1,113 @@
+"""The requests with which a running step checks and reserves its run's budget."""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import contextlib
+import itertools
+import weakref
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager
+from typing import NoReturn, Protocol
+
+from msgspec.structs import replace
+
+from agentraft_ray._protocol.budget import shortfall
+from agentraft_ray._protocol.messages import CallAcknowledged, InnerCall, Quote
+from agentraft_ray._protocol.plan import BudgetSpec
+from agentraft_ray._runtime.journal.bridges import HostLoop
+from agentraft_ray.taxonomy import Cost
+
+_CHECK = InnerCall(b"", "call", "began", "", b"")
+_POLL_S = 0.1  # The interval between requests while calls of other steps hold the budget.
+_CHILDREN_GRACE_S = 30.0
+
+
+class _Execution(Protocol):
+    host: HostLoop
+
+    @property
+    def clock_stopped(self) -> Callable[[], AbstractContextManager[None]]: ...
+
+    async def request(self, event: InnerCall) -> CallAcknowledged: ...
+
+    def interrupt(self, event: InnerCall, /) -> NoReturn: ...
+
+
+class StepBudget:
+    """One execution's access to the budget. The coroutines run on the host's event loop.
+
+    `at_start` holds the run's limits and its spending when the execution started.
+    """
+
+    def __init__(self, execution: _Execution, at_start: tuple[BudgetSpec, Cost] | None) -> None:
+        self._execution: _Execution = weakref.proxy(execution)  # A cycle would keep inputs alive.
+        self._at_start = at_start
+        self._numbers = itertools.count(1)
+        self._released: deque[int] = deque()
+        self._turn, self._has_released = asyncio.Lock(), asyncio.Event()
+        self._children: set[concurrent.futures.Future[None]] = set()
+
+    def quote(self, least: Cost, most: Cost, *, may_queue: bool) -> Quote:
+        """Return a new quote, which must be passed to `release`."""
+        return Quote(next(self._numbers), least, most, may_queue)
+
+    async def reserve(self, quote: Quote) -> None:
+        """Wait until the calls in flight leave room for a quote, or fail the run."""
+        with self._execution.clock_stopped():
+            async with self._turn if quote.may_queue else contextlib.nullcontext():
+                while not await self.check(quote):
+                    with contextlib.suppress(TimeoutError):
+                        async with asyncio.timeout(_POLL_S):
+                            await self._has_released.wait()
+                    self._has_released.clear()
+
+    async def check(self, quote: Quote | None = None) -> bool:
+        """Fail the run if a budget is exhausted, and otherwise return whether `quote` is held."""
+        reply = await self._execution.request(replace(_CHECK, quote=quote))
+        if reply.exhausted is not None:
+            await self.wait_for_children()
+            await self._execution.request(replace(_CHECK, exhausted=reply.exhausted))
+        return not reply.is_running
+
+    def check_now(self, least: Cost) -> None:
+        """Fail the run if this execution has exhausted its budget, for code that cannot wait."""
+        assert self._at_start is not None
+        limits, spent = self._at_start
+        if exhausted := shortfall(limits, spent + self._execution.host.ctx.cost, least):
+            self._execution.interrupt(replace(_CHECK, exhausted=exhausted))
+
+    def release(self, quote: Quote) -> None:
+        """End a quote with the step's next message, which has the actual cost. Thread-safe."""
+        self._released.append(quote.number)
+        if self._turn.locked():
+            with contextlib.suppress(RuntimeError):  # The loop may be closed.
+                self._execution.host.loop.call_soon_threadsafe(self._has_released.set)
+
+    def with_releases(self, events: tuple[InnerCall, ...]) -> tuple[InnerCall, ...]:
+        """Add the ended quotes to the events of a message."""
+        released = tuple(self._released.popleft() for _ in range(len(self._released)))
+        return (replace(events[0], released=released), *events[1:]) if released else events
+
+    async def report_releases(self) -> None:
+        """Send the ended quotes now, because other runs may be waiting for them."""
+        if self._released:
+            await self._execution.request(_CHECK)
+
+    @contextlib.contextmanager
+    def child_running(self) -> Iterator[None]:
+        """Mark a child run as not yet charged to this run. Thread-safe."""
+        done: concurrent.futures.Future[None] = concurrent.futures.Future()
+        self._children.add(done)
+        try:
+            yield
+        finally:
+            self._children.discard(done)
+            done.set_result(None)
+
+    async def wait_for_children(self) -> None:
+        """Let the child runs stop at an exhausted budget, so that the result has their cost."""
+        if running := [asyncio.wrap_future(done) for done in list(self._children)]:
+            await asyncio.wait(running, timeout=_CHILDREN_GRACE_S)

@@ -1,0 +1,125 @@
+"""The budget that the calls of a run and all its child runs share, kept by the runs' owners.
+
+Each run has an account with its spending and the quotes of its calls in flight. The accounts of a
+family are one value in the store. They are derived from the logs, so each update replaces a run's
+account and can be repeated. A run without a parent or children does not use the store.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+import weakref
+from functools import partial
+
+import msgspec
+from msgspec.structs import replace
+
+from agentraft_ray._protocol import budget
+from agentraft_ray._protocol.machine import RunMachine
+from agentraft_ray._protocol.messages import Call, CallAcknowledged, StepCalled
+from agentraft_ray._protocol.plan import BudgetSpec
+from agentraft_ray._runtime.child_runs import family_of
+from agentraft_ray._runtime.run_log import RunLogs
+from agentraft_ray._runtime.stored_value import StoredValue, despite_outage
+from agentraft_ray._util.identity import digest
+from agentraft_ray.taxonomy import FREE, Cost
+
+_QUOTE_TTL_S = 600.0  # The default timeout of the SDKs. It bounds the wait for a lost process.
+_ACCOUNTS_TTL_S = 7 * 24 * 3600
+
+Quotes = dict[tuple[Call, int], tuple[Cost, float]]
+"""The highest expected cost and the expiry time of a run's calls in flight."""
+
+
+class _Account(msgspec.Struct, array_like=True):
+    root: str
+    parent: str = ""
+    spent: Cost = FREE
+    settled: Cost = FREE  # The part of `spent` that the parent's account includes.
+    held: list[tuple[Cost, float]] = []
+    limits: BudgetSpec | None = None
+
+
+class BudgetAccounts:
+    """The accounts of one owner's runs."""
+
+    def __init__(self, logs: RunLogs) -> None:
+        self._logs = logs
+        self._turns = weakref.WeakValueDictionary[str, asyncio.Lock]()
+
+    async def update(
+        self, machine: RunMachine, quotes: Quotes, event: StepCalled, reply: CallAcknowledged | None
+    ) -> CallAcknowledged | None:
+        """Account for a recorded message, and add the budget's decision to its reply."""
+        state = machine.state
+        if reply is None or not budget.limits_spending(machine):
+            return reply
+        lineage = state.keys_of or state.run_id
+        decide = partial(_decide, machine, quotes, event, reply)
+        if not (state.task.parent or state.started_children):
+            return decide({})
+        table = f"budget-{digest(family_of(lineage).encode()).hex()[:32]}"
+        stored = StoredValue(self._logs, table, "accounts", dict[str, _Account])
+
+        async def transact() -> CallAcknowledged:
+            while True:
+                accounts = await stored.read() or {}
+                before = msgspec.msgpack.encode(accounts)
+                decided = decide(accounts)
+                is_unchanged = msgspec.msgpack.encode(accounts) == before
+                if is_unchanged or await stored.write(accounts, _ACCOUNTS_TTL_S):
+                    return decided
+
+        async with self._turns.setdefault(table, asyncio.Lock()):
+            return await despite_outage(transact)
+
+
+def _decide(
+    machine: RunMachine,
+    quotes: Quotes,
+    event: StepCalled,
+    reply: CallAcknowledged,
+    accounts: dict[str, _Account],
+) -> CallAcknowledged:
+    now, quote = time.time(), event.events[-1].quote
+    ended = {*event.events[0].released, quote and quote.number}
+    for call, number in list(quotes):
+        if not machine.waits_for(call) or (call == event.call and number in ended):
+            del quotes[call, number]
+    own = _publish(machine, accounts)
+    own.held = list(quotes.values())
+    limits = accounts.get(own.root, own).limits or machine.policies.budget
+    assert limits is not None
+    family = [account for account in accounts.values() if account.root == own.root]
+    spent = sum((_unsettled(account) for account in family), FREE)
+    if exhausted := budget.shortfall(limits, spent, quote.least if quote else FREE):
+        return replace(reply, is_budget_spent=True, exhausted=exhausted)
+    if quote is not None and quote.most != FREE:
+        held = [cost for account in family for cost, until in account.held if until > now]
+        if held and quote.may_queue and budget.shortfall(limits, sum(held, spent), quote.most):
+            return replace(reply, is_running=True)
+        quotes[event.call, quote.number] = (quote.most, now + _QUOTE_TTL_S)
+        own.held = list(quotes.values())
+    return reply
+
+
+def _unsettled(account: _Account) -> Cost:
+    rest = account.spent.less(account.settled)
+    return rest if rest.tokens >= 0 and rest.usd_at_least >= 0 else FREE
+
+
+def _publish(machine: RunMachine, accounts: dict[str, _Account]) -> _Account:
+    """Update the accounts of a run and its children from its state, and return the run's."""
+    state = machine.state
+    name = state.keys_of or state.run_id  # A fork shares its children with its origin.
+    own = accounts.setdefault(name, _Account(name))
+    own.spent = replace(budget.spent(machine), seconds=0.0)
+    own.limits = machine.policies.budget if own.root == name else own.limits
+    for child, account in list(accounts.items()):
+        if account.parent == name and child not in state.children:
+            del accounts[child]
+    for child, settled in state.children.items():
+        account = accounts.setdefault(child, _Account(own.root))
+        account.root, account.parent, account.settled = own.root, name, settled
+    return own
