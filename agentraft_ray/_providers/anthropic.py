@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 from typing import Any
 
@@ -10,7 +9,7 @@ from agentraft_ray._providers.base import (
     Completion,
     ProviderConfig,
     SdkClient,
-    StopReason,
+    completion_of,
     fault_of_raise,
     fault_of_status,
     read,
@@ -19,15 +18,6 @@ from agentraft_ray._providers.models import Mechanism, ModelTraits, Thinking
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 
 __all__ = ["AnthropicClient", "open_client"]
-
-_STOPS = {
-    "end_turn": StopReason.COMPLETE,
-    "stop_sequence": StopReason.COMPLETE,
-    "tool_use": StopReason.COMPLETE,
-    "max_tokens": StopReason.TRUNCATED,
-    "model_context_window_exceeded": StopReason.TOO_LONG,
-    "refusal": StopReason.REFUSED,
-}
 
 
 async def open_client(config: ProviderConfig) -> AnthropicClient:
@@ -126,23 +116,4 @@ def _options(config: ProviderConfig, traits: ModelTraits) -> dict[str, Any]:
 
 
 def _completion(message: Any) -> Completion:
-    usage = message.usage
-    calls = [block.input for block in message.content if block.type == "tool_use"]
-    text = "".join(block.text for block in message.content if block.type == "text")
-    is_one_call = len(calls) == 1 and not text.strip() and isinstance(calls[0], dict)
-    cached = usage.cache_read_input_tokens or 0
-    thinking = getattr(usage.output_tokens_details, "thinking_tokens", None)
-    details = message.stop_details
-    return Completion(
-        text="" if is_one_call else text + "".join(json.dumps(call) for call in calls),
-        tokens_in=usage.input_tokens + cached + (usage.cache_creation_input_tokens or 0),
-        tokens_out=usage.output_tokens,
-        stop=_STOPS.get(message.stop_reason or "", StopReason.OTHER),
-        verdict=calls[0] if is_one_call else None,
-        tokens_cached=cached,
-        tokens_cache_write=usage.cache_creation_input_tokens or 0,
-        tokens_reasoning=thinking or 0,
-        has_thinking=any(block.type == "thinking" for block in message.content),
-        model=message.model or "",
-        detail=(getattr(details, "explanation", None) or "") if details is not None else "",
-    )
+    return completion_of("anthropic", message.model_dump(by_alias=True, warnings=False))

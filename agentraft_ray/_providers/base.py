@@ -15,7 +15,7 @@ from urllib.parse import urlsplit
 
 from agentraft_ray._providers.limited_calls import model_names
 from agentraft_ray._providers.models import ModelTraits
-from agentraft_ray._providers.responses import StopReason
+from agentraft_ray._providers.responses import ModelUsage, StopReason, Wire, interpret
 from agentraft_ray._util.outages import outage_of, retry_after_s
 from agentraft_ray._util.tracebacks import brief
 from agentraft_ray.errors import ErrorType, VerifierUnavailable
@@ -32,6 +32,7 @@ __all__ = [
     "ReplyFormat",
     "SdkClient",
     "StopReason",
+    "completion_of",
     "fault_of_raise",
     "fault_of_status",
     "is_shared_context_full",
@@ -153,6 +154,29 @@ class Completion:
     # Some servers return reasoning without counting it in `tokens_reasoning`.
     has_thinking: bool = False
     fingerprint: str = ""
+
+
+def completion_of(wire: Wire, body: Mapping[str, Any]) -> Completion:
+    """Convert a provider's response. A single tool call without text is the structured reply."""
+    response = interpret(wire, body)
+    usage = response.usage or ModelUsage("", "", 0, 0)
+    calls = [call.given for call in response.tool_calls]
+    is_one_call = len(calls) == 1 and not response.text.strip() and isinstance(calls[0], dict)
+    return Completion(
+        text="" if is_one_call else response.text + "".join(map(json.dumps, calls)),
+        tokens_in=usage.input_tokens,
+        tokens_out=usage.output_tokens,
+        stop=response.stop,
+        verdict=calls[0] if is_one_call else None,
+        tokens_cached=usage.cache_read_tokens,
+        tokens_reasoning=usage.reasoning_tokens,
+        model=usage.model or body.get("model") or "",
+        detail=str(response.error or response.detail),
+        tokens_cache_write=usage.cache_write_tokens,
+        service_tier=usage.service_tier,
+        has_thinking=response.has_thinking,
+        fingerprint=body.get("system_fingerprint") or "",
+    )
 
 
 class SdkClient:

@@ -5,14 +5,13 @@ boto3 is synchronous, so calls run in a bounded thread pool.
 
 from __future__ import annotations
 
-import json
 from functools import cache, partial
 from typing import Any
 
 from agentraft_ray._providers.base import (
     Completion,
     ProviderConfig,
-    StopReason,
+    completion_of,
     fault_of_raise,
     fault_of_status,
     read,
@@ -25,18 +24,6 @@ __all__ = ["BedrockClient", "open_client"]
 
 _REGION = "us-east-1"
 _THREAD_IDLE_S = 1.0  # The idle timeout is short, so that a run leaves no thread behind.
-_STOPS = {
-    "end_turn": StopReason.COMPLETE,
-    "stop_sequence": StopReason.COMPLETE,
-    "tool_use": StopReason.COMPLETE,
-    "max_tokens": StopReason.TRUNCATED,
-    "model_context_window_exceeded": StopReason.TOO_LONG,
-    "content_filtered": StopReason.FILTERED,
-    "guardrail_intervened": StopReason.FILTERED,
-    "malformed_model_output": StopReason.MALFORMED,
-    "malformed_tool_use": StopReason.MALFORMED,
-    "refusal": StopReason.REFUSED,
-}
 _KINDS = {
     "CredentialRetrievalError": FaultKind.UNAVAILABLE,
     "NoAuthTokenError": FaultKind.UNAVAILABLE,
@@ -224,20 +211,4 @@ def _tool_choice(model: str, tool: str) -> dict[str, Any]:
 
 
 def _completion(response: dict[str, Any]) -> Completion:
-    usage = response.get("usage") or {}
-    blocks = ((response.get("output") or {}).get("message") or {}).get("content") or []
-    calls = [block["toolUse"].get("input") for block in blocks if "toolUse" in block]
-    text = "".join(block.get("text", "") for block in blocks)
-    is_one_call = len(calls) == 1 and not text.strip() and isinstance(calls[0], dict)
-    cached = usage.get("cacheReadInputTokens") or 0
-    return Completion(
-        text="" if is_one_call else text + "".join(json.dumps(call) for call in calls),
-        tokens_in=(usage.get("inputTokens") or 0)
-        + cached
-        + (usage.get("cacheWriteInputTokens") or 0),
-        tokens_out=usage.get("outputTokens") or 0,
-        stop=_STOPS.get(response.get("stopReason") or "", StopReason.OTHER),
-        verdict=calls[0] if is_one_call else None,
-        tokens_cached=cached,
-        tokens_cache_write=usage.get("cacheWriteInputTokens") or 0,
-    )
+    return completion_of("converse", response)

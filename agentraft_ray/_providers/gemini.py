@@ -7,7 +7,7 @@ from typing import Any
 from agentraft_ray._providers.base import (
     Completion,
     ProviderConfig,
-    StopReason,
+    completion_of,
     fault_of_raise,
     fault_of_status,
     read,
@@ -19,22 +19,6 @@ from agentraft_ray.taxonomy import FaultKind, VerifierFault
 __all__ = ["GeminiClient", "open_client"]
 
 _SDK_SLACK_S = 5.0
-_STOPS = {
-    "STOP": StopReason.COMPLETE,
-    "MAX_TOKENS": StopReason.TRUNCATED,
-    "SAFETY": StopReason.FILTERED,
-    "RECITATION": StopReason.FILTERED,
-    "LANGUAGE": StopReason.FILTERED,
-    "BLOCKLIST": StopReason.FILTERED,
-    "PROHIBITED_CONTENT": StopReason.FILTERED,
-    "SPII": StopReason.FILTERED,
-    "MODEL_ARMOR": StopReason.FILTERED,
-    "MALFORMED_FUNCTION_CALL": StopReason.MALFORMED,
-    "UNEXPECTED_TOOL_CALL": StopReason.MALFORMED,
-    "TOO_MANY_TOOL_CALLS": StopReason.MALFORMED,
-    "MALFORMED_RESPONSE": StopReason.MALFORMED,
-    "ESCALATION": StopReason.REFUSED,
-}
 
 
 async def open_client(config: ProviderConfig) -> GeminiClient:
@@ -138,33 +122,4 @@ def _fault(error: Any, endpoint: str) -> VerifierFault:
 
 
 def _completion(response: Any) -> Completion:
-    usage, feedback = response.usage_metadata, response.prompt_feedback
-    candidate = response.candidates[0] if response.candidates else None
-    parts = (
-        candidate.content.parts if candidate is not None and candidate.content is not None else None
-    ) or []
-    blocked = feedback.block_reason if feedback is not None else None
-    if candidate is None:
-        stop = StopReason.FILTERED if blocked else StopReason.MALFORMED
-    else:
-        reason = candidate.finish_reason
-        stop = _STOPS.get(reason.value if reason is not None else "", StopReason.OTHER)
-    stop_message = (
-        candidate.finish_message
-        if candidate is not None
-        else feedback.block_reason_message
-        if feedback is not None
-        else None
-    )
-    return Completion(
-        text="".join(part.text for part in parts if part.text and not part.thought),
-        tokens_in=(usage.prompt_token_count or 0) if usage else 0,
-        tokens_out=((usage.candidates_token_count or 0) + (usage.thoughts_token_count or 0))
-        if usage
-        else 0,
-        stop=stop,
-        tokens_cached=(usage.cached_content_token_count or 0) if usage else 0,
-        tokens_reasoning=(usage.thoughts_token_count or 0) if usage else 0,
-        model=response.model_version or "",
-        detail=stop_message or (f"blocked: {blocked.value}" if blocked else ""),
-    )
+    return completion_of("gemini", response.model_dump(by_alias=True, warnings=False))

@@ -13,7 +13,7 @@ from agentraft_ray._providers.base import (
     Completion,
     ProviderConfig,
     SdkClient,
-    StopReason,
+    completion_of,
     fault_of_raise,
     fault_of_status,
     read,
@@ -23,11 +23,6 @@ from agentraft_ray.taxonomy import VerifierFault
 
 __all__ = ["OpenAIClient", "open_client"]
 
-_STOPS = {
-    "stop": StopReason.COMPLETE,
-    "length": StopReason.TRUNCATED,
-    "content_filter": StopReason.FILTERED,
-}
 _EFFORTS = {Thinking.OFF: "none", Thinking.LEAST: "minimal"}
 
 
@@ -97,33 +92,4 @@ class OpenAIClient(SdkClient):
 
 
 def _completion(response: Any) -> Completion:
-    usage = response.usage
-    choice = response.choices[0] if response.choices else None
-    message = choice.message if choice is not None else None
-    refusal = getattr(message, "refusal", None)
-    stop = (
-        StopReason.MALFORMED
-        if choice is None or message is None
-        else _STOPS.get(choice.finish_reason, StopReason.OTHER)
-    )
-    if refusal:
-        stop = StopReason.REFUSED
-    cached = usage.prompt_tokens_details if usage else None
-    reasoning = usage.completion_tokens_details if usage else None
-    # Ollama and vLLM use `reasoning`, and llama.cpp uses `reasoning_content`.
-    thinking = getattr(message, "reasoning", None) or getattr(message, "reasoning_content", None)
-    return Completion(
-        text=(message.content or "") if message is not None else "",
-        tokens_in=(usage.prompt_tokens or 0) if usage else 0,
-        tokens_out=(usage.completion_tokens or 0) if usage else 0,
-        stop=stop,
-        tokens_cached=(cached.cached_tokens or 0) if cached else 0,
-        # Older SDKs lack the field.
-        tokens_cache_write=getattr(cached, "cache_write_tokens", None) or 0,
-        service_tier=response.service_tier,
-        tokens_reasoning=(reasoning.reasoning_tokens or 0) if reasoning else 0,
-        model=response.model or "",
-        detail=refusal or "",
-        has_thinking=bool(thinking),
-        fingerprint=response.system_fingerprint or "",
-    )
+    return completion_of("openai_chat", response.model_dump(by_alias=True, warnings=False))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from contextlib import closing
+from dataclasses import replace
 from functools import cache
 from typing import Any, get_args
 
@@ -64,9 +65,10 @@ def call(wire: Wire, url: str, stream: bool) -> ModelResponse:
     if wire == "converse":
         request = {"modelId": "m", "messages": [{"role": "user", "content": [{"text": "Hi"}]}]}
         with closing(aws().client("bedrock-runtime", endpoint_url=url)) as sdk:
-            return read(
-                sdk.converse_stream(**request)["stream"] if stream else sdk.converse(**request)
-            )
+            if not stream:
+                return read(sdk.converse(**request))
+            with closing(sdk.converse_stream(**request)["stream"]) as events:
+                return read(events)
     if wire == "gemini":
         with genai.Client(api_key="key", http_options={"base_url": url}) as sdk:
             send = sdk.models.generate_content_stream if stream else sdk.models.generate_content
@@ -82,6 +84,8 @@ def call(wire: Wire, url: str, stream: bool) -> ModelResponse:
 
 
 async def receive(wire: Wire, reply: Reply, stream: bool = True) -> ModelResponse:
+    # boto3 does not close idle connections.
+    reply = replace(reply, headers={"connection": "close"})
     async with ModelServer(lambda _: reply) as server:
         return await asyncio.to_thread(call, wire, server.address, stream)
 

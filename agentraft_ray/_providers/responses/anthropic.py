@@ -23,7 +23,7 @@ def read(body: Json) -> ModelResponse:
     """Interpret a message."""
     blocks, usage = body.get("content") or (), body.get("usage")
     return ModelResponse(
-        body.get("stop_reason"),
+        "malformed_response" if body.get("content") is None else body.get("stop_reason"),
         "".join([block["text"] for block in blocks if block["type"] == "text"]),
         tuple(
             ToolCall(block["name"], block.get("input"))

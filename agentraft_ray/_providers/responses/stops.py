@@ -7,7 +7,7 @@ from enum import Enum
 
 from agentraft_ray.taxonomy import FaultKind
 
-__all__ = ["STOPS", "StopReason", "first_incomplete", "stop_of"]
+__all__ = ["STOPS", "TOOL_STOPS", "StopReason", "first_incomplete", "stop_of"]
 
 
 class StopReason(str, Enum):
@@ -30,10 +30,13 @@ class StopReason(str, Enum):
         return FaultKind.OTHER if self is StopReason.PAUSED else FaultKind(self.value)
 
 
+TOOL_STOPS = ("tool_use", "tool_call", "tool_calls", "function_call")
+"""The stop reasons that announce tool calls."""
+
 _NAMES = {
-    StopReason.COMPLETE: """
-        stop end_turn stop_sequence tool_use tool_call tool_calls function_call completed
-        complete eos eos_token finish finished stop_criteria_met
+    StopReason.COMPLETE: f"""
+        stop end_turn stop_sequence completed complete eos eos_token finish finished
+        stop_criteria_met {" ".join(TOOL_STOPS)}
     """,
     StopReason.TRUNCATED: "length max_tokens max_output_tokens max_messages incomplete",
     StopReason.TOO_LONG: "model_context_window_exceeded model_length",

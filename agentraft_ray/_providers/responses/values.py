@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Literal, NamedTuple, Protocol
 
-from agentraft_ray._providers.responses.stops import StopReason, stop_of
+from agentraft_ray._providers.responses.stops import TOOL_STOPS, StopReason, stop_of
 from agentraft_ray.errors import AgentRaftError
 
 __all__ = [
@@ -194,6 +194,8 @@ class ModelResponse:
             return StopReason.FILTERED
         if self.guardrail == "masked" and self.reason == "guardrail_intervened":
             return StopReason.COMPLETE
+        if self.reason in TOOL_STOPS and not (self.tool_calls or self.provider_tools):
+            return StopReason.OTHER  # The announced call is missing.
         return stop_of(self.reason)
 
     @property
