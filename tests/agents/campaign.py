@@ -14,17 +14,16 @@ from typing import Any
 import click
 
 from agentraft_ray.testing.adapter_conformance import (
-    AgentSpec,
     ConformanceReport,
     check_agent,
     generate_agents,
 )
-from tests.agents.drivers import FRAMEWORKS, driver_for
+from tests.agents.drivers import FRAMEWORKS, WIRES, driver_for
 
 
 def check_framework(
     framework: str,
-    specs: list[AgentSpec],
+    agents: int,
     seed: int,
     only: Sequence[int],
     max_failures: int,
@@ -33,6 +32,7 @@ def check_framework(
     """Print the report for one framework, and return whether all agents passed."""
     if not only:
         logging.disable(logging.ERROR)  # Every injected timeout and failing tool is logged.
+    specs = generate_agents(agents, seed, WIRES[framework])
     driver, total = driver_for(framework), ConformanceReport()
     gc.freeze()  # Otherwise every full collection walks through the framework's modules.
     gc.set_threshold(10_000)
@@ -74,9 +74,7 @@ def main(
 ) -> None:
     """Compare generated agents in their bare framework and as interrupted steps."""
     frameworks = frameworks or FRAMEWORKS
-    check = functools.partial(
-        check_framework, specs=generate_agents(agents, seed), seed=seed, **options
-    )
+    check = functools.partial(check_framework, agents=agents, seed=seed, **options)
     with ProcessPoolExecutor(len(frameworks)) as pool:
         passed = list(pool.map(check, frameworks))
     ctx.exit(0 if all(passed) else 1)

@@ -55,35 +55,12 @@ class ScriptedKit(Kit):
             [text_of(item) for item in messages if item["role"] == role]
             for role in ("user", "tool")
         )
+        tokens = (TOKENS - 20, 20)
         if len(results) < len(self.script):
-            function = {
-                "name": self.script[len(results)],
-                "arguments": json.dumps({"input": prompts[0]}),
-            }
-            reply = {
-                "content": None,
-                "tool_calls": [
-                    {"id": f"call_{len(results)}", "type": "function", "function": function}
-                ],
-            }
-        else:
-            reply = {
-                "content": f"Done: {results[-1]}" + " at the river" * ("river" in self.requests[-1])
-            }
-        choice = {
-            "index": 0,
-            "message": {"role": "assistant", **reply},
-            "finish_reason": "stop" if reply["content"] else "tool_calls",
-        }
-        usage = {"prompt_tokens": TOKENS - 20, "completion_tokens": 20, "total_tokens": TOKENS}
-        return {
-            "id": "1",
-            "object": "chat.completion",
-            "created": 1,
-            "model": "any",
-            "choices": [choice],
-            "usage": usage,
-        }
+            call = (self.script[len(results)], {"input": prompts[0]})
+            return {"tools": [call], "call_ids": [f"call_{len(results)}"], "tokens": tokens}
+        text = f"Done: {results[-1]}" + " at the river" * ("river" in self.requests[-1])
+        return {"text": text, "tokens": tokens}
 
 
 def text_of(message: dict[str, Any]) -> str:

@@ -19,7 +19,7 @@ from agentraft_ray.testing.adapter_conformance import (
     check_agent,
     generate_agents,
 )
-from tests.agents.drivers import FRAMEWORKS, driver_for
+from tests.agents.drivers import FRAMEWORKS, WIRES, driver_for
 
 SAMPLE_SIZE = 6
 
@@ -38,8 +38,8 @@ EVERY_FEATURE = AgentSpec(
 
 
 @cache
-def sample() -> list[AgentSpec]:
-    return generate_agents(SAMPLE_SIZE)
+def sample(wires: Any = ("openai_chat",)) -> list[AgentSpec]:
+    return generate_agents(SAMPLE_SIZE, wires=wires)
 
 
 @pytest.mark.slow
@@ -56,7 +56,7 @@ async def test_agent_with_every_feature_passes_conformance_suite(framework: str)
 @pytest.mark.parametrize("number", range(SAMPLE_SIZE))
 @pytest.mark.parametrize("framework", FRAMEWORKS)
 async def test_generated_agent_passes_conformance_suite(framework: str, number: int) -> None:
-    report = await check_agent(driver_for(framework), sample()[number])
+    report = await check_agent(driver_for(framework), sample(WIRES[framework])[number])
     report.raise_for_failures()
 
 

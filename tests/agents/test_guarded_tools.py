@@ -62,33 +62,11 @@ class Model(Kit):
             self.inner if is_inner else self.turns,
             sum("tool_calls" in item for item in messages),
         )
-        reply: dict[str, Any] = {
-            "content": json.dumps([item["content"] for item in messages if item["role"] == "tool"])
-        }
         if turn < len(script):
-            functions = [
-                {"name": name, "arguments": json.dumps(arguments)}
-                for name, arguments in script[turn]
-            ]
-            calls = [
-                {"id": f"call_{is_inner}_{turn}_{index}", "type": "function", "function": function}
-                for index, function in enumerate(functions)
-            ]
-            reply = {"content": None, "tool_calls": calls}
-        choice = {
-            "index": 0,
-            "message": {"role": "assistant", **reply},
-            "finish_reason": "stop" if reply["content"] else "tool_calls",
-        }
-        usage = {"prompt_tokens": 1, "completion_tokens": 1, "total_tokens": 2}
-        return {
-            "id": "1",
-            "object": "chat.completion",
-            "created": 1,
-            "model": "any",
-            "choices": [choice],
-            "usage": usage,
-        }
+            ids = [f"call_{is_inner}_{turn}_{index}" for index in range(len(script[turn]))]
+            return {"tools": script[turn], "call_ids": ids, "tokens": (1, 1)}
+        results = [item["content"] for item in messages if item["role"] == "tool"]
+        return {"text": json.dumps(results), "tokens": (1, 1)}
 
 
 def step_for(

@@ -7,10 +7,16 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import io
 import json
 import os
+from collections.abc import Iterator
+from concurrent.futures import CancelledError, Future
+from contextvars import ContextVar
 from dataclasses import dataclass, field
+from functools import cache, cached_property
 from typing import Any, Protocol
+from urllib.parse import urlsplit
 
 import httpx2
 from openai import AsyncOpenAI
@@ -18,6 +24,7 @@ from openai import AsyncOpenAI
 from agentraft_ray._runtime.step_runner import RunningStep
 from agentraft_ray.agents import current_step
 from agentraft_ray.pipeline import StepContext, StepFunction
+from agentraft_ray.testing._wire_formats import Reply, parse_request
 from agentraft_ray.testing.adapter_conformance._specs import NEEDS_APPROVAL, AgentSpec
 from agentraft_ray.testing.adapter_conformance._world import (
     INJECTED_QUESTION,
@@ -27,7 +34,9 @@ from agentraft_ray.testing.adapter_conformance._world import (
 
 __all__ = ["Driver", "Kit", "State", "ToolError"]
 
-_URL = "http://model.invalid/v1"
+_URL = "http://model.invalid"
+# The event loop of the running agent, and a future that is cancelled when the agent stops.
+_host: ContextVar[tuple[asyncio.AbstractEventLoop, Future[None]]] = ContextVar("conformance_host")
 
 
 class Driver(Protocol):
@@ -70,8 +79,9 @@ class Kit:
         port: The loopback port of the simulated model and services.
 
     Attributes:
-        client: The OpenAI client for all models, with retries turned off. Use the Chat Completions
-            API and any model name.
+        wire: The API format that all models must use, with any model name.
+        streamed: Whether to request streamed responses.
+        client: The OpenAI client. Retries are turned off in all clients.
         prompt: The user message of the top-level agent.
         stateful: Whether each run needs a new `State`. If not, pass None in its place.
         effects: The names of the tools to declare as effects.
@@ -81,12 +91,14 @@ class Kit:
     prompt = ROOT_TASK
 
     def __init__(self, spec: AgentSpec, port: int) -> None:
-        http_client = httpx2.AsyncClient(
+        self._http = httpx2.AsyncClient(
             transport=httpx2.MockTransport(self._complete), trust_env=False
         )
         self.client = AsyncOpenAI(
-            base_url=_URL, api_key="key", max_retries=0, http_client=http_client
+            base_url=f"{_URL}/v1", api_key="key", max_retries=0, http_client=self._http
         )
+        self.wire = spec.wire
+        self.streamed = spec.streamed
         self.stateful = spec.stateful
         self._spec = spec
         self._port = port
@@ -101,6 +113,34 @@ class Kit:
         self._ctx: StepContext | None = None
         self._execution = 0
         self._clock = 0
+
+    @cached_property
+    def anthropic_client(self) -> Any:
+        """The `AsyncAnthropic` client, for the format "anthropic"."""
+        from anthropic import AsyncAnthropic  # noqa: PLC0415 - optional dependency
+
+        return AsyncAnthropic(base_url=_URL, api_key="key", max_retries=0, http_client=self._http)
+
+    @cached_property
+    def bedrock_client(self) -> Any:
+        """The boto3 client, for the format "converse"."""
+        from botocore.config import Config  # noqa: PLC0415 - optional dependency
+
+        config = Config(retries={"total_max_attempts": 1})
+        client = _aws().client("bedrock-runtime", endpoint_url=_URL, config=config)
+        client.meta.events.register("before-send", self._converse)
+        return client
+
+    @contextlib.contextmanager
+    def serving_threads(self) -> Iterator[None]:
+        """Serve boto3's blocking requests on this loop. The suite calls this; drivers do not."""
+        running: Future[None] = Future()
+        token = _host.set((asyncio.get_running_loop(), running))
+        try:
+            yield
+        finally:
+            running.cancel()
+            _host.reset(token)
 
     def tools(self, depth: int) -> list[str]:
         """Return the tool names of the agent at `depth`, except for tools that run a sub-agent."""
@@ -193,16 +233,35 @@ class Kit:
         return str((await self._send({"type": "question", "text": question}))["value"])
 
     async def _complete(self, request: httpx2.Request) -> httpx2.Response:
-        body = json.loads(request.content)
+        status, headers, data = await self._respond(request.url.path, request.content)
+        return httpx2.Response(status, headers=headers, content=data)
+
+    def _converse(self, request: Any, **_: object) -> Any:
+        from botocore.awsrequest import AWSResponse  # noqa: PLC0415 - optional dependency
+        from urllib3 import HTTPResponse  # noqa: PLC0415
+
+        loop, running = _host.get()
+        if running.done():
+            raise asyncio.CancelledError
+        work = self._respond(urlsplit(request.url).path, request.body)
+        response = asyncio.run_coroutine_threadsafe(work, loop)
+        running.add_done_callback(lambda _: response.cancel())
         try:
-            completion = await self._request({"type": "model", "body": body})
+            status, headers, data = response.result()
+        except CancelledError:
+            raise asyncio.CancelledError from None
+        raw = HTTPResponse(io.BytesIO(data), preload_content=False)
+        return AWSResponse(request.url, status, headers, raw)
+
+    async def _respond(self, path: str, data: bytes) -> tuple[int, dict[str, str], bytes]:
+        parsed = parse_request(path, {}, data)
+        assert parsed is not None, f"the model has no endpoint {path}"
+        wire, request = parsed
+        try:
+            reply = Reply(**await self._request({"type": "model", "body": request.body}))
         except httpx2.HTTPStatusError as error:
-            return error.response
-        if body.get("stream"):
-            return httpx2.Response(
-                200, headers={"content-type": "text/event-stream"}, text=_event_stream(completion)
-            )
-        return httpx2.Response(200, json=completion)
+            reply = Reply(status=error.response.status_code, message=error.response.reason_phrase)
+        return wire.respond(reply, request)
 
     async def _request(self, message: dict[str, Any]) -> Any:
         """Call the fake model or a fake service, and apply any injected interruption."""
@@ -238,23 +297,8 @@ class Kit:
         return reply
 
 
-def _event_stream(completion: dict[str, Any]) -> str:
-    """Return a chat completion as server-sent events."""
-    [choice] = completion["choices"]
-    delta = dict(choice["message"])
-    if "tool_calls" in delta:
-        delta["tool_calls"] = [
-            {"index": index, **call} for index, call in enumerate(delta["tool_calls"])
-        ]
-    chunks: list[dict[str, Any]] = [
-        {"choices": [{"index": 0, "delta": delta, "finish_reason": None}], "usage": None},
-        {
-            "choices": [{"index": 0, "delta": {}, "finish_reason": choice["finish_reason"]}],
-            "usage": None,
-        },
-        {"choices": []},
-    ]
-    events = [
-        json.dumps({**completion, "object": "chat.completion.chunk", **chunk}) for chunk in chunks
-    ]
-    return "".join(f"data: {event}\n\n" for event in [*events, "[DONE]"])
+@cache
+def _aws() -> Any:
+    import boto3  # noqa: PLC0415 - optional dependency
+
+    return boto3.Session("key", "secret", region_name="us-east-1")

@@ -47,6 +47,7 @@ class ConformanceReport:
         interruptions: The number of interruptions that fired, by kind and by type of call.
         repeats: The number of calls that were repeated because they were in flight at a crash or a
             timeout.
+        wires: The number of agents with each API format.
     """
 
     agents: int = 0
@@ -54,6 +55,7 @@ class ConformanceReport:
     features: Counter[str] = field(default_factory=Counter)
     interruptions: Counter[str] = field(default_factory=Counter)
     repeats: int = 0
+    wires: Counter[str] = field(default_factory=Counter)
 
     def __add__(self, other: ConformanceReport) -> ConformanceReport:
         return ConformanceReport(
@@ -63,6 +65,7 @@ class ConformanceReport:
     def __str__(self) -> str:
         lines = [f"{self.agents - len(self.failures)} of {self.agents} agents passed"]
         for title, counts in (
+            ("agents by format", self.wires),
             ("agents by feature", self.features),
             (f"{self.interruptions.total()} interruptions", self.interruptions),
         ):
@@ -102,7 +105,9 @@ async def check_agent(
         spec = replace(spec, separate_sub_agents=True)
     bare = World(spec)
     async with bare.serve() as port, asyncio.timeout(timeout_s):
-        output = await driver.run_bare(Kit(spec, port))
+        kit = Kit(spec, port)
+        with kit.serving_threads():
+            output = await driver.run_bare(kit)
     assert not bare.problems, f"the bare run failed: {bare.problems[0]}"
     world = World(spec, bare.trace)
     async with world.serve() as port:
@@ -122,6 +127,7 @@ async def check_agent(
         Counter(spec.features()),
         +world.fired,
         world.repeats,
+        Counter([spec.wire + " streamed" * spec.streamed]),
     )
 
 
@@ -170,7 +176,8 @@ class _Agent:
                 own.built = kit, own.driver.step(kit)
             kit, step = own.built
             await kit.start(ctx)
-            return await step(ctx)
+            with kit.serving_threads():
+                return await step(ctx)
 
         return Pipeline([Step("agent", agent, max_errors=max_errors, timeout_s=3_600)], name)
 

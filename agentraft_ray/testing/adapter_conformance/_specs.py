@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Literal, get_args
 
@@ -18,12 +18,15 @@ __all__ = [
     "PlannedCall",
     "Tool",
     "Turns",
+    "Wire",
     "agent_specs",
     "generate_agents",
 ]
 
 Interruption = Literal["crash", "429", "timeout", "question"]
 Tool = Literal["look_up", "fail", "note", "confirm", "reserve", "send", "pay", "refund", "delegate"]
+
+Wire = Literal["openai_chat", "openai_responses", "anthropic", "converse"]
 
 INTERRUPTIONS: tuple[Interruption, ...] = get_args(Interruption)
 NEEDS_APPROVAL: frozenset[Tool] = frozenset({"pay", "refund"})
@@ -76,6 +79,8 @@ class AgentSpec:
         separate_sub_agents: Whether each item has its own sub-agent and tool, instead of sharing
             one.
         seed: The seed of the model and the tools.
+        wire: The API format of the model.
+        streamed: Whether the driver should request streamed responses.
     """
 
     turns: Turns
@@ -86,6 +91,8 @@ class AgentSpec:
     structured_results: bool = False
     separate_sub_agents: bool = False
     seed: int = 0
+    wire: Wire = "openai_chat"
+    streamed: bool = False
 
     def tool_name(self, call: PlannedCall) -> str:
         """Return the name by which the model calls a tool."""
@@ -212,12 +219,15 @@ def agent_specs() -> st.SearchStrategy[AgentSpec]:
     ).map(_using_state)
 
 
-def generate_agents(count: int, seed: int = 0) -> list[AgentSpec]:
+def generate_agents(
+    count: int, seed: int = 0, wires: Sequence[Wire] = ("openai_chat",)
+) -> list[AgentSpec]:
     """Generate agents, no two of which make the same tool calls.
 
     Args:
         count: The number of agents.
         seed: The random seed. The same seed generates the same agents.
+        wires: The API formats, which are assigned in rotation. Every second round is streamed.
     """
     found: dict[Turns, AgentSpec] = {}
 
@@ -236,4 +246,7 @@ def generate_agents(count: int, seed: int = 0) -> list[AgentSpec]:
     while len(found) < _STRIDE * count:
         with_seed(f"{seed}/{batch}")(collect)()
         batch += 1
-    return list(found.values())[_STRIDE - 1 :: _STRIDE][:count]
+    return [
+        replace(spec, wire=wires[number % len(wires)], streamed=number // len(wires) % 2 == 1)
+        for number, spec in enumerate(list(found.values())[_STRIDE - 1 :: _STRIDE][:count])
+    ]

@@ -14,13 +14,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import copy
 import difflib
 import hashlib
 import itertools
 import json
 import re
 from collections import Counter
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -243,16 +244,19 @@ class World:
 
         The bare run has no journal, so a repeat returns the result of the first call.
         """
-        messages = [dict(message) for message in body["messages"]]
-        for message, expected in zip(messages, bare["messages"], strict=False):
-            call_id, text = message.get("tool_call_id", ""), str(message.get("content"))
+        body, expected = copy.deepcopy(body), dict(_tool_results(bare))
+        for call_id, result in _tool_results(body):
+            key = "output" if "output" in result else "content"
+            text = str(result.get(key))
             if (effect := self._effect_calls.get(call_id)) is None:
                 continue
             if _REPEAT in text and list(self._effect_calls.values()).count(effect) > 1:
-                message["content"] = expected.get("content")
+                for name in (key, "status", "is_error"):
+                    result.pop(name, None)
+                result.update(expected.get(call_id, {}))
             elif _MARKER.search(text) and self._receivers.setdefault(effect, call_id) != call_id:
                 self._problem(f"the model was not told that a repeat of {effect[0]} did not run")
-        return {**body, "messages": messages}
+        return body
 
     def _interruption(self, point: Point, message: dict[str, Any]) -> Interruption | None:
         kind = self.planned.pop(point, None)
@@ -295,7 +299,7 @@ class World:
             self._repeat(point, tokens, is_effect=is_effect)
         self._unconfirmed[marker] = _Served(point, message["execution"], tokens)
         return (
-            self._completion(message["body"], marker, tokens)
+            self._reply(message["body"], marker, tokens)
             if message["type"] == "model"
             else f"{message['tool']} {marker}"
         )
@@ -310,52 +314,34 @@ class World:
         elif self._effect_checks < 0:
             self._problem(f"effect repeated without asking whether it happened: {point[0]}")
 
-    def _completion(self, body: dict[str, Any], marker: str, tokens: int) -> dict[str, Any]:
+    def _reply(self, body: dict[str, Any], marker: str, tokens: int) -> dict[str, Any]:
+        """Return the fields of the model's `Reply`."""
         task, turn = _position(body)
         self._clock += task == ROOT_TASK
         script = self._scripts.get(task, ())
-        message: dict[str, Any] = {"role": "assistant", "content": f"Answer {marker}"}
-        if turn < len(script):
-            calls = [
-                self._tool_call(task, call, marker, index)
-                for index, call in enumerate(script[turn])
-            ]
-            message = {"role": "assistant", "content": None, "tool_calls": calls}
+        planned = script[turn] if turn < len(script) else ()
+        calls = {f"call_{marker}_{index}": call for index, call in enumerate(planned)}
         return {
-            "id": f"chatcmpl-{marker}",
-            "object": "chat.completion",
-            "created": 1_760_000_000,
-            "model": body["model"],
-            "choices": [
-                {
-                    "index": 0,
-                    "message": message,
-                    "finish_reason": "tool_calls" if turn < len(script) else "stop",
-                }
-            ],
-            "usage": {
-                "prompt_tokens": tokens - 20,
-                "completion_tokens": 20,
-                "total_tokens": tokens,
-            },
+            "text": "" if calls else f"Answer {marker}",
+            "tools": [self._tool_call(task, call, marker, key) for key, call in calls.items()],
+            "call_ids": list(calls),
+            "tokens": (tokens - 20, 20),
+            "fields": {"id": f"resp_{marker}"},
         }
 
-    def _tool_call(self, task: str, call: PlannedCall, marker: str, index: int) -> dict[str, Any]:
+    def _tool_call(
+        self, task: str, call: PlannedCall, marker: str, call_id: str
+    ) -> tuple[str, dict[str, str]]:
         argument = f"{_PADDING * self._spec.long_arguments}({task} item {call.item})"
         if call.tool == "delegate":
             argument = f"{task}-{call.item}"
             self._scripts[argument], self._delegated_by[argument] = call.turns, marker
         elif call.tool in NEEDS_APPROVAL:
             self._decisions[call.tool, argument] = call.granted
-        function = {
-            "name": self._spec.tool_name(call),
-            "arguments": json.dumps({"input": argument}),
-        }
-        call_id = f"call_{marker}_{index}"
         # `reserve` uses a `ctx.once` name, whose repeats receive the first result.
         if call.tool in ONCE_PER_ARGUMENT and call.tool != "reserve":
             self._effect_calls[call_id] = (call.tool, argument)
-        return {"id": call_id, "type": "function", "function": function}
+        return self._spec.tool_name(call), {"input": argument}
 
     def _problem(self, text: str) -> None:
         self.problems.append(text)
@@ -364,15 +350,25 @@ class World:
 
 def _position(body: dict[str, Any]) -> tuple[str, int]:
     """Return the task of a conversation and the number of turns that the model has taken in it."""
-    content = next(message["content"] for message in body["messages"] if message["role"] == "user")
+    content = next(item["content"] for item in _messages(body) if item.get("role") == "user")
     task = content if isinstance(content, str) else content[0]["text"]
-    return task, len(
-        {
-            call["id"].rpartition("_")[0]
-            for message in body["messages"]
-            for call in message.get("tool_calls") or ()
-        }
-    )
+    return task, len({call_id.rpartition("_")[0] for call_id, _ in _tool_results(body)})
+
+
+def _messages(body: dict[str, Any]) -> list[dict[str, Any]]:
+    return list(body.get("messages") or body["input"])
+
+
+def _tool_results(body: dict[str, Any]) -> Iterator[tuple[str, dict[str, Any]]]:
+    """Yield the call id and the object of each tool result in a request of any format."""
+    for message in _messages(body):
+        blocks = message.get("content")
+        for item in (message, *(blocks if isinstance(blocks, list) else ())):
+            match item:
+                case {"toolResult": result}:
+                    yield result["toolUseId"], result
+                case {"tool_call_id": key} | {"tool_use_id": key} | {"call_id": key, "output": _}:
+                    yield key, item
 
 
 def _short(text: str) -> str:

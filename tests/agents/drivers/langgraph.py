@@ -7,6 +7,8 @@ from typing import Any
 from langchain.agents import create_agent
 from langchain.agents.middleware import HumanInTheLoopMiddleware, ModelRequest, dynamic_prompt
 from langchain.tools import ToolRuntime
+from langchain_anthropic import ChatAnthropic
+from langchain_aws import ChatBedrockConverse
 from langchain_core.tools import StructuredTool, ToolException
 from langchain_openai import ChatOpenAI
 from langgraph.checkpoint.memory import InMemorySaver
@@ -15,6 +17,28 @@ from langgraph.types import Command
 from agentraft_ray.agents import langgraph
 from agentraft_ray.pipeline import StepFunction
 from agentraft_ray.testing.adapter_conformance import Kit, State, ToolError
+from tests.agents.drivers import BEDROCK_CLAUDE, CLAUDE
+
+
+def make_model(kit: Kit) -> Any:
+    if kit.wire == "converse":
+        client = kit.bedrock_client
+        return ChatBedrockConverse(
+            model=BEDROCK_CLAUDE, client=client, bedrock_client=client, streaming=kit.streamed
+        )
+    if kit.wire == "anthropic":
+        model = ChatAnthropic(model=CLAUDE, api_key="key", max_tokens=1000, streaming=kit.streamed)
+        vars(model)["_async_client"] = kit.anthropic_client
+        return model
+    return ChatOpenAI(
+        model="any",
+        api_key="key",
+        root_async_client=kit.client,
+        async_client=kit.client.chat.completions,
+        use_responses_api=kit.wire == "openai_responses",
+        streaming=kit.streamed,
+        stream_usage=True,
+    )
 
 
 def make_tool(kit: Kit, name: str) -> StructuredTool:
@@ -50,13 +74,7 @@ def make_agent(kit: Kit, depth: int = 0, checkpointer: InMemorySaver | None = No
         if kit.needs_approval(name)
     }:
         middleware.append(HumanInTheLoopMiddleware(interrupt_on=reviewed))
-    model = ChatOpenAI(
-        model="any",
-        api_key="key",
-        root_async_client=kit.client,
-        async_client=kit.client.chat.completions,
-    )
-    return create_agent(model, tools, middleware=middleware, checkpointer=checkpointer)
+    return create_agent(make_model(kit), tools, middleware=middleware, checkpointer=checkpointer)
 
 
 async def run_bare(kit: Kit) -> str:

@@ -4,12 +4,26 @@ from __future__ import annotations
 
 from typing import Any
 
-from agents import Agent, FunctionTool, OpenAIChatCompletionsModel, RunConfig, Runner, function_tool
+from agents import (
+    Agent,
+    FunctionTool,
+    ModelSettings,
+    OpenAIChatCompletionsModel,
+    OpenAIResponsesModel,
+    RunConfig,
+    Runner,
+    function_tool,
+)
 from agents.tool_context import ToolContext
 
 from agentraft_ray.agents import openai_agents
 from agentraft_ray.pipeline import StepFunction
 from agentraft_ray.testing.adapter_conformance import Kit, State
+
+
+def make_model(kit: Kit) -> Any:
+    kind = OpenAIChatCompletionsModel if kit.wire == "openai_chat" else OpenAIResponsesModel
+    return kind("any", kit.client)
 
 
 def make_tool(kit: Kit, name: str) -> FunctionTool:
@@ -23,18 +37,26 @@ def make_agent(kit: Kit, depth: int = 0) -> Agent[Any]:
     tools = [make_tool(kit, name) for name in kit.tools(depth)]
     if kit.delegates(depth):
         tools.append(make_agent(kit, depth + 1).as_tool("delegate", "Run a sub-agent."))
-    model = OpenAIChatCompletionsModel("any", kit.client)
     return Agent(
         f"agent{depth}",
         instructions=lambda ctx, agent: kit.instructions(depth, ctx.context),
-        model=model,
+        model=make_model(kit),
+        model_settings=ModelSettings(include_usage=True),
         tools=tools,
     )
 
 
 async def run_bare(kit: Kit) -> str:
+    async def run(*args: Any, **options: Any) -> Any:
+        if not kit.streamed:
+            return await Runner.run(*args, **options)
+        result = Runner.run_streamed(*args, **options)
+        async for _ in result.stream_events():
+            pass
+        return result
+
     agent, config = make_agent(kit), RunConfig(tracing_disabled=True)
-    result = await Runner.run(
+    result = await run(
         agent, kit.prompt, context=State() if kit.stateful else None, run_config=config
     )
     while result.interruptions:
@@ -43,12 +65,16 @@ async def run_bare(kit: Kit) -> str:
             (state.approve if await kit.approve(call.tool_name, call.arguments) else state.reject)(
                 call
             )
-        result = await Runner.run(agent, state, run_config=config)
+        result = await run(agent, state, run_config=config)
     return result.final_output
 
 
 def step(kit: Kit) -> StepFunction:
     context = (lambda ctx: State()) if kit.stateful else None
     return openai_agents(
-        make_agent(kit), context=context, effects=kit.effects, repeatable=kit.repeatable
+        make_agent(kit),
+        context=context,
+        effects=kit.effects,
+        repeatable=kit.repeatable,
+        on_stream=(lambda event: None) if kit.streamed else None,
     )

@@ -5,15 +5,37 @@ from __future__ import annotations
 from typing import Any
 
 from pydantic_ai import Agent, RunContext, Tool
-from pydantic_ai.capabilities import HandleDeferredToolCalls
+from pydantic_ai.capabilities import HandleDeferredToolCalls, ProcessEventStream
 from pydantic_ai.exceptions import ToolFailed
-from pydantic_ai.models.openai import OpenAIChatModel
+from pydantic_ai.models.anthropic import AnthropicModel
+from pydantic_ai.models.bedrock import BedrockConverseModel
+from pydantic_ai.models.openai import OpenAIChatModel, OpenAIResponsesModel
+from pydantic_ai.providers.anthropic import AnthropicProvider
+from pydantic_ai.providers.bedrock import BedrockProvider
 from pydantic_ai.providers.openai import OpenAIProvider
 from pydantic_ai.tools import DeferredToolRequests, DeferredToolResults
 
 from agentraft_ray.agents import pydantic_ai
 from agentraft_ray.pipeline import StepFunction
 from agentraft_ray.testing.adapter_conformance import Kit, State, ToolError
+from tests.agents.drivers import BEDROCK_CLAUDE, CLAUDE
+
+
+def make_model(kit: Kit) -> Any:
+    settings = {"max_tokens": 1000}  # Without a limit, Claude's responses are always streamed.
+    if kit.wire == "converse":
+        provider = BedrockProvider(bedrock_client=kit.bedrock_client)
+        return BedrockConverseModel(BEDROCK_CLAUDE, provider=provider, settings=settings)
+    if kit.wire == "anthropic":
+        provider = AnthropicProvider(anthropic_client=kit.anthropic_client)
+        return AnthropicModel(CLAUDE, provider=provider, settings=settings)
+    kind = OpenAIChatModel if kit.wire == "openai_chat" else OpenAIResponsesModel
+    return kind("any", provider=OpenAIProvider(openai_client=kit.client))
+
+
+async def drain(ctx: RunContext[Any], events: Any) -> None:
+    async for _ in events:
+        pass
 
 
 def make_tool(kit: Kit, name: str) -> Tool[Any]:
@@ -39,14 +61,13 @@ def make_agents(kit: Kit, capabilities: list[Any], depth: int = 0) -> list[Agent
     inner = make_agents(kit, capabilities, depth + 1) if kit.delegates(depth) else []
     if inner:
         tools.append(Tool(delegate))
-    model = OpenAIChatModel("any", provider=OpenAIProvider(openai_client=kit.client))
     return [
         Agent(
-            model,
+            make_model(kit),
             name=f"agent{depth}",
             instructions=instructions,
             tools=tools,
-            capabilities=capabilities,
+            capabilities=capabilities + [ProcessEventStream(drain)] * kit.streamed,
         ),
         *inner,
     ]

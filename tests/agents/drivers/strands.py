@@ -2,18 +2,33 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
 from typing import Any
 
 from strands import Agent, ToolContext, tool
 from strands.hooks import BeforeModelCallEvent
+from strands.models import BedrockModel
+from strands.models.anthropic import AnthropicModel
 from strands.models.openai import OpenAIModel
+from strands.models.openai_responses import OpenAIResponsesModel
 from strands.vended_interventions.hitl import HumanInTheLoop
 
 from agentraft_ray import agents
 from agentraft_ray.pipeline import StepFunction
 from agentraft_ray.testing.adapter_conformance import Kit, State
+from tests.agents.drivers import BEDROCK_CLAUDE, CLAUDE
 
 separate_sub_agents = True  # A Strands agent serves one request at a time.
+
+
+def make_model(kit: Kit) -> Any:
+    if kit.wire == "converse":
+        session = SimpleNamespace(region_name="us-east-1", client=lambda **_: kit.bedrock_client)
+        return BedrockModel(model_id=BEDROCK_CLAUDE, boto_session=session, streaming=kit.streamed)
+    if kit.wire == "anthropic":
+        return AnthropicModel(client=kit.anthropic_client, model_id=CLAUDE, max_tokens=1000)
+    kind = OpenAIModel if kit.wire == "openai_chat" else OpenAIResponsesModel
+    return kind(client=kit.client, model_id="any")
 
 
 def make_tool(kit: Kit, name: str) -> Any:
@@ -39,7 +54,7 @@ def make_agent(kit: Kit, depth: int = 0) -> Agent:
     approvals = HumanInTheLoop(
         allowed_tools=[item.tool_name for item in tools if not kit.needs_approval(item.tool_name)]
     )
-    model = OpenAIModel(client=kit.client, model_id="any")
+    model = make_model(kit)
     agent = Agent(
         model, name=f"agent{depth}", tools=tools, interventions=[approvals], callback_handler=None
     )
