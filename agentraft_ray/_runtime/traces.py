@@ -59,7 +59,7 @@ def build_trace(records: Sequence[CallRecorded]) -> tuple[TracedCall, ...]:
 
 
 def calls_of(record: CallRecorded, depth: int, *, is_repeat: bool) -> list[TracedCall]:
-    """Return the call that a record describes, followed by the actions of its child run."""
+    """Return the call that a record describes, followed by its remote calls."""
     calls = [traced_call(record, depth, is_repeat=is_repeat)]
     if record.details is not None and record.details.actions is not None:
         calls += decode_actions(_data(record.details.actions), depth + 1)

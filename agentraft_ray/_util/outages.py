@@ -178,6 +178,7 @@ _MODEL_CLIENTS = (
     "ollama",
     "openai",
     "pydantic_ai",
+    "strands.models",
 )
 _BEDROCK_OPERATIONS = ("Converse", "InvokeModel")
 _TIMEOUT_STATUSES = frozenset({408, 504})
@@ -307,7 +308,8 @@ def _stream_fault(error: BaseException) -> FaultKind | None:
 
 def _classify(error: BaseException) -> _Classification | None:
     if is_model_error(error) and (fault := _stream_fault(error)):
-        return fault, True
+        # The provider has rejected the request, as it does with the corresponding HTTP status.
+        return fault, fault not in _REFUSED_BY_MODELS.values()
     if isinstance(error, OSError) and error.errno in _UNSENT_ERRNOS:
         return _UNSENT
     name = _grpc_status(error)

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Literal, NamedTuple
 
+from agentraft_ray._providers.responses import ProviderTool
 from agentraft_ray._runtime.journal.recording import ArgumentEncoder, TraceSpec, tolerating_errors
 from agentraft_ray.pipeline import Task
 from agentraft_ray.taxonomy import REJECTION_NOTICE
-from agentraft_ray.trace import TraceKind
+from agentraft_ray.trace import TracedCall, TraceKind
 
 __all__ = [
     "ConversationRecorder",
@@ -39,11 +40,14 @@ class ModelView(NamedTuple):
         messages: The conversation without tool results, latest message first. It should be lazy,
             since only the new part is read.
         response: Converts the recorded response.
+        provider_tools: The tools that ran at the provider. It is read after the request, which may
+            add to it.
     """
 
     instructions: Iterable[str | None]
     messages: Iterable[Message]
     response: Callable[[Any], Response]
+    provider_tools: Sequence[ProviderTool] = ()
 
 
 class ConversationRecorder:
@@ -87,7 +91,22 @@ class ConversationRecorder:
             ]
             return {"content": text, "tool_calls": calls}
 
-        return TraceSpec("model", name, lambda: {"messages": messages}, result)
+        def remote_calls() -> list[TracedCall]:
+            return [
+                TracedCall(
+                    kind="tool",
+                    name=tool.name,
+                    arguments=self.masked(tool.name, tool.given),
+                    result=tool.result,
+                    status="failed" if tool.has_failed else "succeeded",
+                    is_generated=tool.name == "advisor",  # This tool consults another model.
+                )
+                for tool in view.provider_tools
+            ]
+
+        return TraceSpec(
+            "model", name, lambda: {"messages": messages}, result, remote_calls=remote_calls
+        )
 
     def masked(self, tool: str, arguments: Any) -> dict[str, Any]:
         """Return a tool call's arguments by parameter name, redacted for recording in the log.

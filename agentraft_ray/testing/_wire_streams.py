@@ -123,8 +123,10 @@ def _anthropic_events(body: Json) -> Iterator[Json]:
     for index, block in enumerate(body["content"]):
         start, deltas = block, []
         if block["type"] == "text":
-            start = {**block, "text": ""}
+            start = {**block, "text": "", "citations": None}
             deltas = [{"type": "text_delta", "text": half} for half in _halves(block["text"])]
+            citations = block.get("citations") or ()
+            deltas += [{"type": "citations_delta", "citation": cited} for cited in citations]
         elif "input" in block:
             start, halves = {**block, "input": {}}, _halves(json_text(block["input"]))
             deltas = [{"type": "input_json_delta", "partial_json": half} for half in halves]

@@ -138,7 +138,8 @@ async def test_error_inside_a_stream_is_an_outage(wire: Wire) -> None:
         error = (await receive(wire, Reply(text="Noon.", events=2, code=code))).error
     except Exception as raised:
         error = raised
-    assert outage_of(error).kind is kind
+    outage = outage_of(error)
+    assert (outage.kind, outage.is_harmless) == (kind, kind is not FaultKind.SERVER_ERROR)
 
 
 @pytest.mark.parametrize(

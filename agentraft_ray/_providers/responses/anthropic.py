@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 from typing import Any
 
@@ -41,15 +41,40 @@ def read(body: Json) -> ModelResponse:
 def provider_tools(blocks: Iterable[Json]) -> tuple[ProviderTool, ...]:
     """Return the calls among a message's content blocks that ran at the provider."""
     tools: dict[str | None, ProviderTool] = {}
+    quotes: defaultdict[str | None, list[str]] = defaultdict(list)
     for block in blocks:
+        for citation in block.get("citations") or ():
+            quotes[citation.get("url")].append(citation.get("cited_text") or "")
         kind = block.get("type", "")
         if kind in ("server_tool_use", "mcp_tool_use"):
             tools[block.get("id")] = ProviderTool(block["name"], block.get("input"), None)
         elif kind.endswith("_tool_result") and (key := block.get("tool_use_id")):
             # After a pause, the call is in an earlier message.
             call = tools.get(key) or ProviderTool(kind.removesuffix("_tool_result"), None, None)
-            tools[key] = call._replace(result=block.get("content"))
-    return tuple(tools.values())
+            result = block.get("content")
+            has_failed = block.get("is_error") or (
+                isinstance(result, Mapping) and "error_code" in result
+            )
+            tools[key] = call._replace(result=result, has_failed=bool(has_failed))
+    return tuple(tool._replace(result=_readable(tool.result, quotes)) for tool in tools.values())
+
+
+def _readable(result: Any, quotes: Mapping[str | None, list[str]]) -> Any:
+    """Replace the encrypted pages in a tool's result with the passages that citations quote."""
+    if isinstance(result, list):
+        return [_readable(item, quotes) for item in result]
+    if not isinstance(result, Mapping):
+        return result
+    if result.get("type") == "base64":
+        return {"media_type": result.get("media_type")}
+    fields = {
+        key: _readable(value, quotes)
+        for key, value in result.items()
+        if not key.startswith("encrypted_")
+    }
+    if result.get("type") == "web_search_result" and result.get("url") in quotes:
+        fields["cited_text"] = quotes[result["url"]]
+    return fields
 
 
 def usage_of(usage: Json, model: str) -> ModelUsage:
@@ -112,6 +137,10 @@ class Stream:
             case "content_block_delta":
                 if piece := event["delta"].get("text") or event["delta"].get("partial_json"):
                     self._pieces[event["index"]].append(piece)
+                elif citation := event["delta"].get("citation"):
+                    block = self._blocks[event["index"]]
+                    citations = [*(block.get("citations") or ()), citation]
+                    self._blocks[event["index"]] = {**block, "citations": citations}
             case "content_block_start":
                 self._blocks[event["index"]] = dict(event["content_block"])
             case "message_start":

@@ -24,15 +24,15 @@ def read(body: Json) -> ModelResponse:
     """Interpret a Converse response."""
     blocks = ((body.get("output") or {}).get("message") or {}).get("content") or ()
     results = {
-        result.get("toolUseId"): result.get("content")
-        for block in blocks
-        if (result := block.get("toolResult"))
+        result.get("toolUseId"): result for block in blocks if (result := block.get("toolResult"))
     }
     calls, tools = [], []
     for use in (block["toolUse"] for block in blocks if "toolUse" in block):
         name, key = use.get("name") or "", use.get("toolUseId")
         if use.get("type") == "server_tool_use" or key in results:
-            tools.append(ProviderTool(name, use.get("input"), results.get(key)))
+            result = results.get(key, {})
+            has_failed = result.get("status") == "error"
+            tools.append(ProviderTool(name, use.get("input"), result.get("content"), has_failed))
         else:
             calls.append(ToolCall(name, use.get("input")))
     reason, trace = body.get("stopReason"), body.get("trace")

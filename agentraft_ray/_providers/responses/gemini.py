@@ -63,7 +63,8 @@ def _provider_tools(parts: list[Json], grounding: Json) -> Iterator[ProviderTool
     for part in parts:
         given = part.get("executableCode") or (part.get("toolCall") or {}).get("args") or given
         if result := part.get("codeExecutionResult"):
-            yield ProviderTool("code_execution", given, result.get("output"))
+            has_failed = _name(result.get("outcome")) != "OUTCOME_OK"
+            yield ProviderTool("code_execution", given, result.get("output"), has_failed)
         elif result := part.get("toolResponse"):
             yield ProviderTool(_name(result.get("toolType")) or "", given, result.get("response"))
     # `groundingSupports` repeats the model's own text, so it is not a result.

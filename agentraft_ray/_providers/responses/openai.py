@@ -182,7 +182,8 @@ def provider_tools(items: Iterable[Json]) -> tuple[ProviderTool, ...]:
             if item["type"] == "web_search_call" and given:
                 result = result or given.get("sources")
             name = item.get("name") or item["type"].partition("_call")[0]
-            tools.append(ProviderTool(name, given, result))
+            has_failed = bool(item.get("error")) or item.get("status") in ("failed", "incomplete")
+            tools.append(ProviderTool(name, given, result, has_failed))
     return tuple(tools)
 
 

@@ -136,11 +136,13 @@ class ProviderTool(NamedTuple):
         name: The name of the tool.
         given: The arguments, as a mapping or JSON text.
         result: The tool's result, or None if the response does not contain it.
+        has_failed: Whether the provider reported that the call failed.
     """
 
     name: str
     given: Any
     result: Any
+    has_failed: bool = False
 
 
 class ResponseError(AgentRaftError):

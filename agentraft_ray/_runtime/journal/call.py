@@ -20,6 +20,7 @@ from agentraft_ray._runtime.journal.recording import (
     ErrorResult,
     ToolReport,
     TraceSpec,
+    encode_actions,
     encode_view,
     tolerating_errors,
 )
@@ -393,6 +394,9 @@ class StepCall:
             shown = None
             with tolerating_errors(trace.name):
                 shown = trace.result(output)
+                if calls := trace.remote_calls():
+                    actions = encode_actions(calls, self.execution.limits.max_payload_bytes)
+                    self.details = replace(self.details, actions=actions)
             view, text = (
                 (None, shown.text or "error")
                 if isinstance(shown, ErrorResult)

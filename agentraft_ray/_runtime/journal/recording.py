@@ -18,7 +18,7 @@ from agentraft_ray._util.identity import digest
 from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray._values.comparison import comparison_digest
 from agentraft_ray.errors import OutputNotEncodable
-from agentraft_ray.trace import Action, BlockedAction, Redact, TracedCall, TraceKind
+from agentraft_ray.trace import BlockedAction, Redact, TracedCall, TraceKind
 
 __all__ = [
     "REDACTED",
@@ -72,6 +72,7 @@ class TraceSpec:
         result: Converts the function's return value to the result in the trace. By default they are
             the same. It returns an `ErrorResult` if that value reports a failure.
         received: Returns the validated arguments and defaults, by which rules find the call.
+        remote_calls: Returns the calls that a service made inside this call, after it has ended.
     """
 
     kind: TraceKind
@@ -79,6 +80,7 @@ class TraceSpec:
     arguments: Callable[[], Mapping[str, Any]] = dict
     result: Callable[[Any], Any] | None = None
     received: Callable[[], Mapping[str, Any]] | None = None
+    remote_calls: Callable[[], Sequence[TracedCall]] = tuple
 
     def digests(self, key: bytes) -> dict[str, bytes] | None:
         """Return the digest of each argument in `received`, or None if they are not known."""
@@ -226,8 +228,8 @@ def encode_leniently(value: Any, max_bytes: int) -> bytes:
     return data if len(data) <= max_bytes else _encode(f"<{len(data):,} bytes omitted>")
 
 
-def encode_actions(actions: Sequence[Action], max_bytes: int) -> Payload | None:
-    """Encode a child run's actions for its parent's trace.
+def encode_actions(actions: Sequence[TracedCall], max_bytes: int) -> Payload | None:
+    """Encode a child run's actions or a provider's tool calls for the caller's trace.
 
     If they are too large, their arguments and results are omitted.
     """

@@ -127,7 +127,7 @@ class Kit:
         from botocore.config import Config  # noqa: PLC0415 - optional dependency
 
         config = Config(retries={"total_max_attempts": 1})
-        client = _aws().client("bedrock-runtime", endpoint_url=_URL, config=config)
+        client = _aws().client("bedrock-runtime", config=config)
         client.meta.events.register("before-send", self._converse)
         return client
 
