@@ -346,7 +346,7 @@ class CallDetails(_Value, frozen=True):
         cost: The tokens and money that the call used, excluding the traced calls inside it.
         sample: The number of the sample that made the call, if the step votes.
         actions: The effects and blocked calls of a child run that has ended (see `encode_actions`),
-            or None if its result lists none.
+            or the tools that ran at a model's provider. None if there are none.
         digests: The `comparison_digest` of each validated argument and default before redaction,
             or None if they are not known.
         digest_key: The key of those digests.

@@ -16,7 +16,6 @@ from agentraft_ray.pipeline import StepContext, StepFunction, SyncStepContext
 from agentraft_ray.taxonomy import REJECTION_NOTICE
 
 __all__ = [
-    "CUT_OFF_REASONS",
     "AgentUnfinished",
     "awaited",
     "correction",
@@ -28,20 +27,8 @@ __all__ = [
 ]
 
 
-CUT_OFF_REASONS = frozenset(
-    (
-        "length max_tokens max_output_tokens model_length model_context_window_exceeded "
-        "incomplete error content_filter content_filtered refusal safety recitation "
-        "prohibited_content"
-    ).split()
-)
-"""The finish reasons, in lower case, with which providers end a response early. A gateway may pass
-on any provider's reason.
-"""
-
-
 class AgentUnfinished(Exception):
-    """A model's response was cut off, so it must not be used."""
+    """A model's response is incomplete or malformed, so it must not be used."""
 
 
 @overload

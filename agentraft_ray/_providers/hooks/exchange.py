@@ -100,6 +100,10 @@ class CallMeter(Protocol):
 
 current_meter: ContextVar[CallMeter | None] = ContextVar("agentraft_meter", default=None)
 current_recorder: ContextVar[ModelRecorder | None] = ContextVar("agentraft_recorder", default=None)
+current_exchanges: ContextVar[list[Exchange] | None] = ContextVar(
+    "agentraft_exchanges", default=None
+)
+"""The list to which each live call is appended, so that an adapter can read its response."""
 
 
 def inherited(variable: ContextVar[T | None]) -> T | None:
@@ -111,8 +115,12 @@ def inherited(variable: ContextVar[T | None]) -> T | None:
 
 
 def is_observed() -> bool:
-    """Return True if the calling code has a meter or a recorder."""
-    return inherited(current_meter) is not None or inherited(current_recorder) is not None
+    """Return True if the calling code has a meter, a recorder or a list of exchanges."""
+    return (
+        inherited(current_meter) is not None
+        or inherited(current_recorder) is not None
+        or inherited(current_exchanges) is not None
+    )
 
 
 def decoded(data: bytes | str) -> Json:
@@ -145,8 +153,15 @@ class Exchange:
         self._is_closed = False
         self._closing = threading.RLock()
 
+    @property
+    def response(self) -> ModelResponse | None:
+        """The response so far, or None if the server has sent none."""
+        return self._response if (stream := self.stream) is None else stream.response()
+
     async def run(self, call: SdkCall) -> Any:
         """Make the call under a permit, and return the SDK's result."""
+        if (exchanges := inherited(current_exchanges)) is not None:
+            exchanges.append(self)
         if (meter := inherited(current_meter)) is not None:
             self._permit = await meter.admit(self)
         try:

@@ -22,15 +22,17 @@ from langchain_core.messages import (
     ToolMessage,
     convert_to_messages,
 )
-from langchain_core.messages.ai import add_ai_message_chunks
+from langchain_core.messages.ai import add_ai_message_chunks, add_usage
 from langchain_core.prompt_values import PromptValue
 
 from agentraft_ray._providers.limited_calls import limited, limits_for, model_names
+from agentraft_ray._providers.responses import ModelResponse, ToolCall
+from agentraft_ray._providers.responses.stops import first_incomplete
 from agentraft_ray._runtime.journal.call import CallSpec
 from agentraft_ray.agents._langgraph import private
 from agentraft_ray.agents._langgraph.run import Frame, Original, has_event_loop, resolved
 from agentraft_ray.agents._langgraph.values import fingerprint
-from agentraft_ray.agents.adapter import CUT_OFF_REASONS, AgentUnfinished
+from agentraft_ray.agents._model_call import ModelCall
 from agentraft_ray.agents.agent_run import label
 from agentraft_ray.agents.costs import ModelUsage, charge
 from agentraft_ray.agents.transcript import Message, ModelView, Response, text_of
@@ -46,8 +48,8 @@ _FINISH_KEYS = (
     "done_reason",
     "status",
 )
-# The finish reasons of an incomplete response, including the statuses of the Responses API.
-_CUT_OFF = CUT_OFF_REASONS | {"in_progress", "failed", "cancelled"}
+_PAUSED = "pause_turn"
+_MAX_PAUSES = 10
 _PROVIDERS_WITH_FINISH_REASON = ("anthropic", "openai")
 _URL_ATTRIBUTES = ("openai_api_base", "anthropic_api_url", "base_url", "endpoint_url")
 
@@ -64,7 +66,7 @@ async def generate(
 ) -> Any:
     """Return the result of `BaseChatModel.generate` or `agenerate`, replayed or live."""
 
-    async def request() -> tuple[Any, list[AIMessage]]:
+    async def request(conversations: Sequence[Conversation]) -> tuple[Any, list[AIMessage]]:
         hinted = [_with_hints(frame, messages) for messages in conversations]
         result = await resolved(invoke([messages for messages, _ in hinted]))
         for candidates, (_, hints) in zip(result.generations, hinted, strict=True):
@@ -72,7 +74,37 @@ async def generate(
                 candidate.message.response_metadata[_HINTS] = hints
         return result, [candidates[0].message for candidates in result.generations if candidates]
 
-    return await _call(frame, model, conversations, request, is_async=is_async)
+    paused: list[AIMessage] = []
+    may_pause = len(conversations) == 1
+    while True:
+        sent = [[*messages, *paused] for messages in conversations] if paused else conversations
+        send = functools.partial(request, sent)
+        result = await _call(
+            frame,
+            model,
+            sent,
+            send,
+            is_async=is_async,
+            may_pause=may_pause and len(paused) < _MAX_PAUSES,
+        )
+        if not (may_pause and result.generations[0]):
+            return result
+        message = result.generations[0][0].message
+        if message.response_metadata.get("stop_reason") != _PAUSED:
+            for earlier in reversed(paused):
+                _prepend(message, earlier)
+            return result
+        paused.append(message)
+
+
+def _prepend(message: AIMessage, paused: AIMessage) -> None:
+    """Add a paused response to its continuation, except for its text, which is not the answer."""
+    blocks = [part for part in paused.content if isinstance(part, dict) and part["type"] != "text"]
+    own = message.content
+    message.content = blocks + ([{"type": "text", "text": own}] if isinstance(own, str) else own)
+    message.usage_metadata = add_usage(paused.usage_metadata, message.usage_metadata)
+    if hints := paused.response_metadata.get(_HINTS):
+        message.response_metadata[_HINTS] = hints
 
 
 async def stream(
@@ -104,11 +136,13 @@ async def _call(
     request: Callable[[], Awaitable[tuple[Any, list[AIMessage]]]],
     *,
     is_async: bool,
+    may_pause: bool = False,
 ) -> Any:
     run, name = frame.run, _name_of(model)
     if frame.inner_models is not None:
         frame.inner_models.append(name)
-    checked = functools.partial(_checked, frame, model, request)
+    call = ModelCall(name)
+    checked = functools.partial(_checked, frame, model, request, call, may_pause=may_pause)
     # A sync call on an event loop cannot be journaled, so only the enclosing node is recorded.
     if not is_async and has_event_loop():
         if limits_for(_limit_names(model)):
@@ -135,7 +169,10 @@ async def _call(
         for message in itertools.takewhile(_is_system, messages)
     ]
     view = ModelView(
-        instructions, _latest_first(frame, conversations), lambda _: _response_of(responses)
+        instructions,
+        _latest_first(frame, conversations),
+        lambda _: _response_of(responses),
+        call.provider_tools,
     )
     trace = run.model_trace(label(name), view)
     return run.codec.decode(
@@ -167,23 +204,41 @@ def _latest_first(frame: Frame, conversations: Sequence[Conversation]) -> Iterat
 
 
 def _response_of(responses: Sequence[AIMessage]) -> Response:
-    calls = [
-        (call["name"] or "", call["args"])
-        for reply in responses
-        for call in (*reply.tool_calls, *reply.invalid_tool_calls)
-    ]
-    return "\n".join(text_of(response.content) for response in responses), calls
+    described = [_described(response) for response in responses]
+    calls = [call for response in described for call in response.tool_calls]
+    return "\n".join(response.text for response in described), calls
+
+
+def _described(message: AIMessage) -> ModelResponse:
+    metadata = message.response_metadata
+    reasons = [str(metadata[key]) for key in _FINISH_KEYS if metadata.get(key)]
+    # `tool_calls` holds repaired arguments if a stream's JSON was unfinished.
+    calls = getattr(message, "tool_call_chunks", None) or (
+        *message.tool_calls,
+        *message.invalid_tool_calls,
+    )
+    return ModelResponse(
+        first_incomplete(reasons),
+        str(message.text),
+        tuple(ToolCall(call["name"] or "", call["args"]) for call in calls),
+    )
 
 
 async def _checked(
     frame: Frame,
     model: BaseChatModel,
     request: Callable[[], Awaitable[tuple[Any, list[AIMessage]]]],
+    call: ModelCall,
+    *,
+    may_pause: bool,
 ) -> tuple[Any, list[AIMessage]]:
     """Make a request and charge it. Raises AgentUnfinished if a response was cut off."""
     inner_models: list[str] = []
     try:
-        with dataclasses.replace(frame, receives_hints=False, inner_models=inner_models).entered():
+        with (
+            dataclasses.replace(frame, receives_hints=False, inner_models=inner_models).entered(),
+            call.sending(),
+        ):
             result, responses = await request()
     except Exception as error:
         if not inner_models:
@@ -194,8 +249,7 @@ async def _checked(
         return result, responses
     for response in responses:
         _charge(model, response.usage_metadata or {}, response.response_metadata)
-    for response in responses:
-        _check_complete(model, response.response_metadata)
+    _check_complete(call, model, responses, may_pause=may_pause)
     return result, responses
 
 
@@ -230,28 +284,39 @@ def _with_hints(frame: Frame, messages: Conversation) -> tuple[list[BaseMessage]
     new = dict(frame.run.hints)
     for message in messages:
         if earlier := message.response_metadata.get(_HINTS):
-            hinted.append(HumanMessage("\n\n".join(earlier.values())))
+            _add_hints(hinted, earlier)
             new = {key: text for key, text in new.items() if key not in earlier}
         hinted.append(message)
     if "effects" in new:
         frame.run.journal.note_shown(frame.run.earlier_effects)
-    return [*hinted, HumanMessage("\n\n".join(new.values()))] if new else hinted, new
+    if new:
+        _add_hints(hinted, new)
+    return hinted, new
 
 
-def _check_complete(model: BaseChatModel, metadata: Mapping[str, Any]) -> None:
-    reasons = [str(metadata[key]).lower() for key in _FINISH_KEYS if metadata.get(key)]
-    if reason := next((reason for reason in reasons if reason in _CUT_OFF), None):
-        raise AgentUnfinished(
-            f"The response of model {_name_of(model)!r} was cut off ({reason}). Raise its token "
-            "limit if this repeats."
-        )
-    is_required = metadata.get("model_provider") in _PROVIDERS_WITH_FINISH_REASON
-    if not reasons and is_required and getattr(model, "require_finish_signal", None) is not False:
-        raise AgentUnfinished(
-            f"The response of model {_name_of(model)!r} has no finish reason, so it may be "
-            "incomplete. If its server never sends one, set require_finish_signal=False on the "
-            "model."
-        )
+def _add_hints(messages: list[BaseMessage], hints: Mapping[str, str]) -> None:
+    if messages and isinstance(messages[-1], ToolMessage):
+        caller = next((item for item in reversed(messages) if isinstance(item, AIMessage)), None)
+        provider = str(caller and caller.response_metadata.get("model_provider"))
+        # These providers have models that reject user text directly after tool results.
+        if provider.startswith(("bedrock", "mistral")):
+            messages.append(AIMessage("I have the results."))
+    messages.append(HumanMessage("\n\n".join(hints.values())))
+
+
+def _check_complete(
+    call: ModelCall, model: BaseChatModel, responses: list[AIMessage], *, may_pause: bool
+) -> None:
+    received = call.received()[-len(responses) :]
+    metadata = responses[0].response_metadata if responses else {}
+    needs_reason = received or metadata.get("model_provider") in _PROVIDERS_WITH_FINISH_REASON
+    handled: list[str | None] = []
+    if not needs_reason or getattr(model, "require_finish_signal", None) is False:
+        handled.append(None)
+    if may_pause and metadata.get("stop_reason") == _PAUSED:
+        handled.append(_PAUSED)
+    for response in received or map(_described, responses):
+        call.check(response, handled)
 
 
 def _charge(model: BaseChatModel, usage: Mapping[str, Any], metadata: Mapping[str, Any]) -> None:

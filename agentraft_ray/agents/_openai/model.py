@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import asyncio
 import functools
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Protocol
 
 from agents import Model, ModelBehaviorError, ModelProvider, ModelResponse, ModelTracing, Usage
@@ -18,8 +18,10 @@ from agents.usage import deserialize_usage, serialize_usage
 from openai.types.responses import Response, ResponseCompletedEvent
 
 from agentraft_ray._providers.limited_calls import limited, model_names
+from agentraft_ray._providers.responses import ProviderTool, interpret
+from agentraft_ray.agents._model_call import ModelCall
 from agentraft_ray.agents._openai import private
-from agentraft_ray.agents.adapter import CUT_OFF_REASONS, AgentUnfinished
+from agentraft_ray.agents.adapter import AgentUnfinished
 from agentraft_ray.agents.costs import ModelUsage, charge
 
 __all__ = ["JournaledProvider", "JournaledSdkModel", "Request"]
@@ -40,7 +42,9 @@ _PARAMETERS = (
 
 
 class _Journal(Protocol):
-    async def respond(self, name: str, options: dict[str, Any], request: Request) -> dict[str, Any]:
+    async def respond(
+        self, name: str, options: dict[str, Any], request: Request, tools: Sequence[ProviderTool]
+    ) -> dict[str, Any]:
         """Return the response to a model call, from the journal or from `request`."""
 
 
@@ -51,6 +55,7 @@ class _Receipt:
     `finish_reason` stays "stop" for APIs that do not report finish reasons.
     """
 
+    call: ModelCall
     model: str | None = None
     service_tier: str | None = None
     finish_reason: str | None = "stop"
@@ -63,18 +68,15 @@ class _Receipt:
         for choice in (getattr(raw, "choices", None) or ())[:1]:
             self.finish_reason = choice.finish_reason or self.finish_reason
 
-    def check(self, name: str, output: list[Any]) -> None:
-        """Raise AgentUnfinished if the response was cut off."""
-        is_incomplete = any(
-            getattr(item, "status", None) == "incomplete"
-            and item.type in ("message", "function_call")
-            for item in output
-        )
-        if is_incomplete or self.finish_reason is None or self.finish_reason in CUT_OFF_REASONS:
-            reason = (
-                "status 'incomplete'" if is_incomplete else f"finish_reason {self.finish_reason!r}"
-            )
-            raise AgentUnfinished(f"The response of model {name!r} was cut off ({reason}).")
+    def check(self, output: list[Any]) -> None:
+        """Raise AgentUnfinished if the response is incomplete."""
+        body = {"status": "completed", "output": [_dump(item) for item in output]}
+        described = interpret("openai_responses", body)
+        # The SDK passes a refusal in the output to the run's error handlers.
+        handled = ["refusal"] if described.reason == "refusal" else []
+        if described.is_complete or (handled and self.finish_reason != "stop"):
+            described = replace(described, reason=self.finish_reason)
+        self.call.check(self.call.response(described), handled)
 
 
 _receipt: ContextVar[_Receipt] = ContextVar("agentraft_openai_receipt")
@@ -134,7 +136,7 @@ class JournaledSdkModel(Model):  # type: ignore[misc]
                 **options | {"input": items, "tracing": tracing}
             )
             receipt.usage = response.usage
-            receipt.check(self._name, response.output)
+            receipt.check(response.output)
             details = {
                 "response_id": response.response_id,
                 "request_id": response.request_id,
@@ -204,7 +206,7 @@ class JournaledSdkModel(Model):  # type: ignore[misc]
                 f"{getattr(last, 'type', None)!r})."
             )
         output = last.response.output or output
-        receipt.check(self._name, output)
+        receipt.check(output)
         # Omit the parts that echo the request, which would be recorded again in every turn.
         summary = _dump(last.response, exclude={"output", "instructions", "tools"})
         return summary | {
@@ -216,11 +218,14 @@ class JournaledSdkModel(Model):  # type: ignore[misc]
     async def _respond(
         self, options: dict[str, Any], send: Callable[..., Awaitable[dict[str, Any]]]
     ) -> dict[str, Any]:
+        call = ModelCall(self._name, checks_arguments=False)
+
         async def request(items: Any, tracing: ModelTracing) -> dict[str, Any]:
-            receipt = _Receipt()
+            receipt = _Receipt(call)
             token = _receipt.set(receipt)
             try:
-                data = await send(receipt, items, tracing)
+                with call.sending():
+                    data = await send(receipt, items, tracing)
                 receipt.usage = receipt.usage or Usage()  # Empty usage makes the cost unknown.
                 return data
             except ModelBehaviorError as error:
@@ -236,7 +241,9 @@ class JournaledSdkModel(Model):  # type: ignore[misc]
             async with limited(model_names(provider, self._name, base_url)):
                 return await request(items, tracing)
 
-        return await self._journal.respond(self._name, options, limited_request)
+        return await self._journal.respond(
+            self._name, options, limited_request, call.provider_tools
+        )
 
     def _provider(self) -> tuple[str, object]:
         """Return the name of the provider, or "" if it is unknown, and its base URL."""

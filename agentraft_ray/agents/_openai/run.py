@@ -31,6 +31,7 @@ from agents.lifecycle import AgentHooksBase, RunHooksBase
 from agents.run import AgentRunner, get_default_agent_runner, set_default_agent_runner
 from agents.tool_context import ToolContext
 
+from agentraft_ray._providers.responses import ProviderTool, interpret
 from agentraft_ray._runtime.journal.failures import explicit_causes, is_final
 from agentraft_ray.agents._openai import private
 from agentraft_ray.agents._openai.model import JournaledProvider, JournaledSdkModel, Request
@@ -197,15 +198,8 @@ def _latest_first(items: list[Any]) -> Iterator[Message]:
 
 
 def _response_of(data: dict[str, Any]) -> Response:
-    output = data["output"]
-    text = "\n".join(
-        text_of(item.get("content")) for item in output if item.get("type") == "message"
-    )
-    return text, [
-        (item.get("name") or "", item.get("arguments"))
-        for item in output
-        if item.get("type") == "function_call"
-    ]
+    response = interpret("openai_responses", {"output": data["output"]})
+    return response.text, response.tool_calls
 
 
 class SdkRun:
@@ -285,7 +279,9 @@ class SdkRun:
 
     # --- model calls ---
 
-    async def respond(self, name: str, options: dict[str, Any], request: Request) -> dict[str, Any]:
+    async def respond(
+        self, name: str, options: dict[str, Any], request: Request, tools: Sequence[ProviderTool]
+    ) -> dict[str, Any]:
         """Return the response to a model call, from the journal or from `request`."""
         self.journal.check_hosted_tools(
             vars(options["model_settings"]),
@@ -317,7 +313,9 @@ class SdkRun:
             data = await turn.model(
                 name,
                 send,
-                ModelView([options.get("system_instructions")], _latest_first(items), _response_of),
+                ModelView(
+                    [options.get("system_instructions")], _latest_first(items), _response_of, tools
+                ),
             )
         except Exception as error:
             is_cut_off = isinstance(error, (AgentUnfinished, agents.ModelBehaviorError))

@@ -27,8 +27,9 @@ from pydantic_ai.settings import ModelSettings
 from pydantic_ai.tools import RunContext
 from pydantic_ai.usage import RequestUsage
 
+from agentraft_ray._providers import responses
 from agentraft_ray._providers.limited_calls import limited, limits_for, model_names
-from agentraft_ray.agents.adapter import AgentUnfinished
+from agentraft_ray.agents._model_call import ModelCall
 from agentraft_ray.agents.agent_run import AgentRun, Turn
 from agentraft_ray.agents.costs import ModelUsage, charge
 from agentraft_ray.agents.transcript import Message, ModelView, Response, text_of
@@ -132,20 +133,24 @@ class JournaledModel(WrapperModel):  # type: ignore[misc]
     async def _journaled(
         self, messages: list[ModelMessage], send: Callable[[], Awaitable[ModelResponse]]
     ) -> ModelResponse:
+        call = ModelCall(self.model_name, checks_arguments=False)
+
         async def request() -> Any:
             try:
-                response = await send()
+                with call.sending():
+                    response = await send()
             except FallbackExceptionGroup as error:
                 self._charge_attempts(error.attempts)
                 raise
             self._charge(response)
-            _check_finished(response, self._served_by(response))
+            _check_finished(call, response, self._served_by(response))
             return ModelMessagesTypeAdapter.dump_python([response], mode="json")[0]
 
         view = ModelView(
             [getattr(message, "instructions", None) for message in messages[-1:]],
             _latest_first(messages),
             _response_of,
+            call.provider_tools,
         )
         data = await self._turn.model(
             self.model_name, request, view, waits_for_outage=self._waits_for_outage
@@ -277,29 +282,28 @@ def _charge(model: Model, name: str | None, usage: RequestUsage, tier: str | Non
     )
 
 
-def _check_finished(response: ModelResponse, model: Model) -> None:
-    """Raise AgentUnfinished if a response was cut off."""
-    if response.state == "suspended":  # PydanticAI requests the rest of a suspended response.
-        return
-    reason = response.finish_reason
-    if reason in ("length", "content_filter", "error"):
-        advice = (
-            " If this repeats, raise max_tokens or shorten the prompt."
-            if reason == "length"
-            else ""
-        )
-        raise AgentUnfinished(
-            f"The response of {model.model_name!r} was cut off (finish reason {reason!r}).{advice}"
-        )
+def _check_finished(call: ModelCall, response: ModelResponse, model: Model) -> None:
+    """Raise AgentUnfinished if a response is incomplete."""
     classes = {kind.__name__ for kind in type(model).__mro__}
-    # This model class substitutes "stop" for a missing finish reason.
-    if "OpenAIChatModel" in classes:
-        reason = reason if "SnowflakeModel" in classes else None
-    is_missing = not (
-        reason or (response.provider_details or {}).get("finish_reason")
-    ) and not classes.isdisjoint(_HAS_FINISH_REASON)
-    if is_missing or response.state != "complete":
-        raise AgentUnfinished(
-            f"The response of {model.model_name!r} ended without a finish reason, so it may be "
-            "cut off."
-        )
+    needs_reason = "SnowflakeModel" not in classes and not classes.isdisjoint(_HAS_FINISH_REASON)
+    received = call.response(
+        _described(response), model.model_name if response.failed_attempts else None
+    )
+    if response.state == "suspended":  # PydanticAI requests the rest.
+        call.check(received, [received.reason])
+    else:
+        call.check(received, [] if needs_reason else [None])
+
+
+def _described(response: ModelResponse) -> responses.ModelResponse:
+    reason = response.finish_reason or (response.provider_details or {}).get("finish_reason")
+    return responses.ModelResponse(
+        reason if response.state == "complete" else response.state,
+        tool_calls=tuple(
+            responses.ToolCall(part.tool_name, part.args) for part in response.tool_calls
+        ),
+        provider_tools=tuple(
+            responses.ProviderTool(part.tool_name, part.args, result.content)
+            for part, result in response.native_tool_calls
+        ),
+    )

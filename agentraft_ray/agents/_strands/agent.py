@@ -30,6 +30,7 @@ from strands.models.routing import ModelRouter
 from strands.types.agent import Limits
 from strands.types.exceptions import ContextWindowOverflowException, EventLoopException
 
+from agentraft_ray._providers.responses.converse import text_of
 from agentraft_ray._util.blocking import user_threads
 from agentraft_ray._values.annotations import is_routine
 from agentraft_ray.agents._hosted_tools import read_only_names
@@ -203,7 +204,7 @@ async def _invoke(
 
 
 def _output(result: AgentResult, conversation: Conversation) -> Any:
-    reason, text = result.stop_reason, str(result).removesuffix("\n")
+    reason, text = result.stop_reason, text_of(result.message.get("content", ()))
     if reason.startswith("limit_"):
         raise NonRetryableError(
             f"The agent reached its limit on {reason.removeprefix('limit_')}. Increase it with "

@@ -10,9 +10,11 @@ from typing import Any, NoReturn
 from strands.types.exceptions import ModelThrottledException
 
 from agentraft_ray._providers.limited_calls import limited, model_names
+from agentraft_ray._providers.responses import ModelResponse, StreamReader
+from agentraft_ray._providers.responses.stops import StopReason, stop_of
 from agentraft_ray._util.outages import outage_of
+from agentraft_ray.agents._model_call import ModelCall
 from agentraft_ray.agents._strands import private
-from agentraft_ray.agents.adapter import CUT_OFF_REASONS, AgentUnfinished
 from agentraft_ray.agents.costs import ModelUsage, charge
 from agentraft_ray.agents.transcript import Message, ModelView, Response, text_of
 
@@ -52,11 +54,20 @@ def journaled_model(
     async def stream(*args: Any, **kwargs: Any) -> AsyncIterator[Chunk]:
         given = dict(zip(("messages", "tool_specs", "system_prompt"), args, strict=False)) | kwargs
         instructions = given.get("system_prompt") or text_of(given.get("system_prompt_content"))
-        view = ModelView([instructions], _latest_first(given["messages"]), _response_of)
+        call = ModelCall(_model_id(model))
+        view = ModelView(
+            [instructions], _latest_first(given["messages"]), _response_of, call.provider_tools
+        )
 
         async def request() -> dict[str, Any]:
             async with limited(_limit_names(model)):
-                return await _request(model, args, kwargs, is_auxiliary=is_auxiliary)
+                with call.sending():
+                    data = await _request(model, args, kwargs)
+            if (signal := kwargs.get("cancel_signal")) is not None and signal.is_set():
+                return data  # Strands discards the response.
+            return _checked(
+                call, data, is_auxiliary=is_auxiliary, needs_reason=bool(_strands_module(model))
+            )
 
         response = await record(_model_id(model), request, view)
         # The model state holds, for example, the id of a conversation that the provider stores.
@@ -86,38 +97,42 @@ def _latest_first(messages: list[Any]) -> Iterator[Message]:
         )
 
 
+def _described(chunks: list[Chunk]) -> ModelResponse:
+    reader = StreamReader("converse")
+    for chunk in chunks:
+        reader.feed(chunk)
+    return reader.response()
+
+
 def _response_of(data: dict[str, Any]) -> Response:
-    texts: list[str] = []
-    calls: list[tuple[str, Any]] = []
-    for chunk in data["chunks"]:
-        if started := chunk.get("contentBlockStart", {}).get("start", {}).get("toolUse"):
-            calls.append((started.get("name") or "", ""))
-        delta = chunk.get("contentBlockDelta", {}).get("delta", {})
-        if calls and "toolUse" in delta:
-            calls[-1] = (calls[-1][0], calls[-1][1] + (delta["toolUse"].get("input") or ""))
-        texts.append(delta.get("text") or "")
-    return "".join(texts), calls
+    response = _described(data["chunks"])
+    return response.text, response.tool_calls
 
 
 def was_blocked(chunks: list[Chunk]) -> bool:
-    """Return whether a Bedrock guardrail blocked the response instead of only masking text."""
-    actions = set(
-        _actions([chunk["metadata"].get("trace") for chunk in chunks if "metadata" in chunk])
-    )
-    return "BLOCKED" in actions or "ANONYMIZED" not in actions
+    """Return whether a guardrail that intervened did more than mask text."""
+    return _described(chunks).guardrail != "masked"
 
 
-def _actions(trace: Any) -> list[str]:
-    if isinstance(trace, dict):
-        return [str(trace.get("action")), *_actions(list(trace.values()))]
-    return (
-        [action for item in trace for action in _actions(item)] if isinstance(trace, list) else []
-    )
-
-
-async def _request(
-    model: Any, args: tuple[Any, ...], kwargs: dict[str, Any], *, is_auxiliary: bool
+def _checked(
+    call: ModelCall, data: dict[str, Any], *, is_auxiliary: bool, needs_reason: bool
 ) -> dict[str, Any]:
+    """Return a response for recording. Raises AgentUnfinished if it must not be used."""
+    described = _described(data["chunks"])
+    response = call.response(described)
+    handled: list[str | None] = [] if needs_reason else [None]
+    # A blocking guardrail ends the agent, and then fails the step without a retry.
+    if described.guardrail or (is_auxiliary and response.reason and not described.is_complete):
+        handled.append(response.reason)
+    call.check(response, handled)
+    if described.guardrail == "masked" and described.tool_calls:
+        for chunk in data["chunks"]:
+            if "messageStop" in chunk:  # Strands would end the turn without running its tools.
+                chunk["messageStop"] = {**chunk["messageStop"], "stopReason": "tool_use"}
+    return data
+
+
+async def _request(model: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
     chunks: list[Chunk] = []
     # Use a copy, so that a failed request does not change the model state.
     model_state = copy.deepcopy(kwargs.get("model_state"))
@@ -132,38 +147,26 @@ async def _request(
             vars(error)["status_code"] = 429  # throttling within a stream has no HTTP status
         raise
     charge(_usage(model, chunks))
-    reason = next(
-        (
-            chunk["messageStop"].get("stopReason")
-            for chunk in reversed(chunks)
-            if "messageStop" in chunk
-        ),
-        None,
-    )
-    is_cancelled = kwargs.get("cancel_signal") is not None and kwargs["cancel_signal"].is_set()
-    if reason is None and _strands_module(model) and not is_cancelled:
-        raise AgentUnfinished(f"The response of {_model_id(model)} ended without a stop reason.")
-    if reason in CUT_OFF_REASONS and not is_auxiliary:
-        raise AgentUnfinished(f"The response of {_model_id(model)} was cut off: {reason}.")
     return {"chunks": _merged(chunks), "model_state": model_state}
 
 
 def _with_strict_stop(model: Any) -> Any:
-    """Return a model that reports no stop reason if a Chat Completions stream ends early.
+    """Return a model that reports a missing or unknown stop reason instead of "end_turn".
 
-    `OpenAIModel` would report "end_turn" in that case.
+    Only clients that `ModelCall` does not observe need this.
     """
-    if _strands_module(model) not in ("openai", "litellm"):
+    if _strands_module(model) in ("", "anthropic", "openai") or not hasattr(model, "format_chunk"):
         return model
 
     def format_chunk(event: dict[str, Any], **kwargs: Any) -> Any:
-        # The API's own term is "stop".
-        is_missing = event.get("chunk_type") == "message_stop" and event.get("data") == "end_turn"
-        return (
-            {"messageStop": {"stopReason": None}}
-            if is_missing
-            else model.format_chunk(event, **kwargs)
-        )
+        chunk, reason = model.format_chunk(event, **kwargs), event.get("data")
+        if chunk != {"messageStop": {"stopReason": "end_turn"}}:
+            return chunk
+        # Strands substitutes "end_turn" for a missing reason. The API's own term is "stop".
+        if reason == "end_turn" and _strands_module(model) == "litellm":
+            reason = None
+        is_complete = stop_of(reason) is StopReason.COMPLETE
+        return chunk if is_complete else {"messageStop": {"stopReason": reason}}
 
     strict = copy.copy(model)
     vars(strict).update(format_chunk=format_chunk)

@@ -18,8 +18,9 @@ from dataclasses import replace
 from typing import Any, NoReturn, cast
 
 from agentraft_ray._providers.limited_calls import current_limits
+from agentraft_ray._providers.responses.stops import StopReason, stop_of
 from agentraft_ray._runtime.journal.failures import explicit_causes, unavailable_service
-from agentraft_ray.agents.adapter import CUT_OFF_REASONS, AgentUnfinished, within
+from agentraft_ray.agents.adapter import AgentUnfinished, within
 from agentraft_ray.agents.costs import ModelUsage, charge
 from agentraft_ray.errors import InvalidConfig, NonRetryableError
 from agentraft_ray.pipeline import StepContext
@@ -290,7 +291,7 @@ class ModelCall:
         """Charge the call, and fail the attempt if the response was cut off."""
         self.charge()
         reason = str(getattr(self.stop_reason, "value", self.stop_reason) or "").lower()
-        if reason in CUT_OFF_REASONS or (self._needs_stop_reason and not reason):
+        if (reason or self._needs_stop_reason) and stop_of(reason) is not StopReason.COMPLETE:
             message = (
                 f"The response of model {self._usage.model!r} was cut off (finish reason: "
                 f"{reason or 'missing'})."

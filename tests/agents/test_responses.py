@@ -1,0 +1,193 @@
+"""Unusual responses, through each adapter and each wire format that it supports."""
+
+from __future__ import annotations
+
+import itertools
+from typing import Any
+
+import pytest
+
+from agentraft_ray import ErrorType, Pipeline, RunResult, Step, Task, VerificationResult, wrap
+from agentraft_ray.testing.adapter_conformance import AgentSpec, Kit, PlannedCall
+from agentraft_ray.verifier import CallableVerifier, GroundingVerifier
+from tests.agents.drivers import WIRES, driver_for
+
+pytestmark = pytest.mark.slow
+
+ANSWER = {"text": "High tide is at noon."}
+SEND = {"text": "I will send it.", "tools": [("send", {"input": "B7"})]}
+
+
+class Scripted(Kit):
+    """An agent with the effect `send`, whose model gives the replies and repeats the last."""
+
+    def __init__(self, framework: str, wire: Any, streamed: bool) -> None:
+        super().__init__(AgentSpec(((PlannedCall("send"),),), wire=wire, streamed=streamed), port=0)
+        self.framework = framework
+        self.requests: list[Any] = []
+        self.sent: list[str] = []
+
+    async def use(self, tool: str, argument: str, call_id: str, state: Any) -> str:
+        self.sent.append(argument)
+        return "sent"
+
+    async def _request(self, message: dict[str, Any]) -> Any:
+        self.requests.append(message["body"])
+        return self.replies.pop(0) if len(self.replies) > 1 else self.replies[0]
+
+    async def run(self, *replies: dict[str, Any], verifier: Any = None) -> RunResult:
+        self.replies = list(replies)
+        agent = driver_for(self.framework).step(self)
+
+        async def step(ctx: Any) -> Any:
+            with self.serving_threads():
+                return await agent(ctx)
+
+        verifier = verifier or CallableVerifier(lambda _: VerificationResult.ok())
+        pipeline = Pipeline([Step("agent", step, max_errors=0)])
+        return await wrap(pipeline, verifier=verifier, store="memory").run(Task("When is it?"))
+
+
+@pytest.fixture
+def agent(request: pytest.FixtureRequest) -> Scripted:
+    return Scripted(*request.param)
+
+
+def on(*wires: str, modes: tuple[bool, ...] = (False, True)) -> Any:
+    cases = [
+        pytest.param((framework, wire, mode), id=f"{framework}-{wire}" + "-streamed" * mode)
+        for framework, supported in WIRES.items()
+        for wire in supported
+        for mode in modes
+        if (wire in wires or not wires) and (mode or framework != "strands" or wire == "converse")
+    ]
+    return pytest.mark.parametrize("agent", cases, indirect=True)
+
+
+def guardrail(action: str) -> dict[str, Any]:
+    policy = {"piiEntities": [{"match": "a@b.org", "type": "EMAIL", "action": action}]}
+    trace = {"guardrail": {"outputAssessments": {"g": [{"sensitiveInformationPolicy": policy}]}}}
+    return {"stop": "guardrail_intervened", "fields": {"trace": trace}}
+
+
+@on()
+async def test_unknown_stop_reason_runs_no_tool(agent: Scripted) -> None:
+    result = await agent.run({**SEND, "stop": "out_of_ink"}, ANSWER)
+    assert (result.success, agent.sent) == (False, [])
+
+
+@on(modes=(True,))
+async def test_stream_that_ends_early_is_not_committed(agent: Scripted) -> None:
+    assert not (await agent.run({**ANSWER, "events": -3})).success
+
+
+@on(modes=(True,))
+@pytest.mark.parametrize("given", ['{"input": "B', '{"input": B7}'])
+async def test_unreadable_arguments_run_no_tool(agent: Scripted, given: str) -> None:
+    result = await agent.run({**SEND, "tools": [("send", given)]}, ANSWER)
+    assert agent.sent == []
+    assert result.output == ANSWER["text"] or not result.success
+
+
+@on(modes=(True,))
+async def test_outage_inside_a_stream_uses_no_attempt(agent: Scripted) -> None:
+    codes = {"converse": "serviceUnavailableException", "anthropic": "overloaded_error"}
+    failure = {**ANSWER, "events": 3, "code": codes.get(agent.wire, "rate_limit_exceeded")}
+    result = await agent.run(failure, ANSWER)
+    assert result.output == ANSWER["text"], result.error
+
+
+@on("converse")
+async def test_masked_turns_continue(agent: Scripted) -> None:
+    result = await agent.run(SEND | guardrail("ANONYMIZED"), ANSWER | guardrail("ANONYMIZED"))
+    assert (result.output, agent.sent) == (ANSWER["text"], ["B7"]), result.error
+
+
+@on("converse")
+async def test_blocked_turn_runs_no_tool(agent: Scripted) -> None:
+    result = await agent.run(SEND | guardrail("BLOCKED"), ANSWER)
+    assert (result.success, agent.sent) == (False, [])
+
+
+URL = "https://example.org/"
+PAGE = "The annual plan costs $4,380."
+SEARCH = {"type": "server_tool_use", "id": "s1", "name": "web_search", "input": {"query": "plan"}}
+HIT = {"type": "web_search_result", "url": URL, "title": "Plans", "encrypted_content": "a/7915/b"}
+FOUND = {"type": "web_search_tool_result", "tool_use_id": "s1", "content": [HIT]}
+CITED = {
+    "type": "web_search_result_location",
+    "url": URL,
+    "title": "Plans",
+    "cited_text": PAGE,
+    "encrypted_index": "a",
+}
+CODE = {"toolUseId": "s1", "name": "nova_code_interpreter", "type": "server_tool_use", "input": {}}
+OUTPUT = {
+    "toolUseId": "s1",
+    "type": "nova_code_interpreter_result",
+    "content": [{"json": {"stdOut": PAGE}}],
+}
+PROVIDER_TOOLS = {
+    "anthropic": [SEARCH, FOUND, {"type": "text", "text": "Yes. ", "citations": [CITED]}],
+    "converse": [{"toolUse": CODE}, {"toolResult": OUTPUT}],
+    "openai_responses": [
+        {"type": "file_search_call", "id": "fs_1", "queries": ["plan"], "results": [{"text": PAGE}]}
+    ],
+}
+
+
+@on(*PROVIDER_TOOLS)
+async def test_result_of_a_provider_tool_is_a_source(agent: Scripted) -> None:
+    if agent.wire == "converse" and (
+        agent.framework == "strands" or (agent.framework == "langgraph" and agent.streamed)
+    ):
+        pytest.skip("The bare framework mistakes Bedrock's server tools for local tools.")
+    invented, correct = (
+        {"blocks": PROVIDER_TOOLS[agent.wire], "text": f"It costs {price}."}
+        for price in ("$7,915", "$4,380")
+    )
+    result = await agent.run(invented, correct, verifier=GroundingVerifier())
+    assert "$4,380" in str(result.output), result.error
+
+
+@on("anthropic")
+async def test_paused_turn_is_continued(agent: Scripted) -> None:
+    paused = {"blocks": [{"type": "text", "text": "Let me see. "}, SEARCH], "stop": "pause_turn"}
+    result = await agent.run(paused, {**ANSWER, "blocks": [FOUND], "fields": {"id": "msg_2"}})
+    assert str(result.output).endswith(ANSWER["text"]), result.error
+    assert result.cost.tokens == 300
+    assert agent.requests[1]["messages"][-1]["role"] == "assistant"
+
+
+@on("anthropic", "converse")
+async def test_text_blocks_are_joined_without_line_breaks(agent: Scripted) -> None:
+    block = {"text": "You have "} | ({"type": "text"} if agent.wire == "anthropic" else {})
+    traced = []
+
+    def check(request: Any) -> VerificationResult:
+        traced.extend(call.result["content"] for call in request.calls)
+        return VerificationResult.ok()
+
+    reply = {"blocks": [block], "text": "30 days."}
+    result = await agent.run(reply, verifier=CallableVerifier(check))
+    assert [result.output] == traced == ["You have 30 days."]
+
+
+async def test_hints_do_not_share_a_turn_with_tool_results_on_bedrock() -> None:
+    def check(request: Any) -> VerificationResult:
+        if "noon" in request.output:
+            return VerificationResult.ok()
+        return VerificationResult.fail(ErrorType.INCOMPLETE, hint="Name the time.")
+
+    agent = Scripted("langgraph", "converse", streamed=False)
+    again = {"tools": [("send", {"input": "B8"})]}
+    result = await agent.run(
+        SEND, {"text": "Done."}, again, ANSWER, verifier=CallableVerifier(check)
+    )
+    assert (result.success, agent.sent) == (True, ["B7", "B8"])
+    for request in agent.requests[2:]:
+        assert "Name the time." in str(request)
+        turns = itertools.groupby(request["messages"], lambda message: message["role"])
+        for _, turn in turns:
+            kinds = {kind for message in turn for block in message["content"] for kind in block}
+            assert not {"toolResult", "text"} <= kinds
