@@ -115,6 +115,11 @@ _PERFORMANCE = Suite(
             "Does a rate limit hold across workers, and is it used in full?",
             ("cluster", "openai"),
         ),
+        "metering": Entry(
+            "performance.metering.command:main",
+            "How much CPU does metering add to a direct SDK call?",
+            ("openai", "anthropic", "bedrock", "google", "prices"),
+        ),
         "commands": Entry(
             "performance.commands.command:main",
             "How soon does an approval or a cancellation take effect?",

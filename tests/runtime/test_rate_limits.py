@@ -176,7 +176,7 @@ async def test_replayed_call_is_not_counted(granted: Granted) -> None:
 
         answer = await ctx.call(paid, name="paid", rate_limit="search")
         if ctx.attempt == 0:
-            raise ValueError("after the call")
+            raise RuntimeError("after the call")
         return answer
 
     assert (await limited(work, {"search": MANY}).run(Task("go"))).status == "succeeded"

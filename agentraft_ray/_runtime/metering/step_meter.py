@@ -112,6 +112,8 @@ class _Permit:
         # A stream may end in another context.
         self._context = submitter or contextvars.copy_context()
         self._adapter = self._context.get(current_adapter_call)
+        # A framework polls for a background response, and its adapter then charges the usage.
+        self._is_polled = self._adapter is not None and bool(request.body.get("background"))
         self._is_checked = self._adapter is None and not (
             is_incomplete_allowed.get() or self._context.get(is_incomplete_allowed)
         )
@@ -132,7 +134,7 @@ class _Permit:
         await self._limited.acquire(prompt=self._body, beside=own, can_wait=self._can_wait)
         if self._meter.budgeted is not None:
             await self._reserve(self._meter.budgeted, may_queue=not own)
-        if self._adapter is not None:
+        if self._adapter is not None and not self._is_polled:
             self._adapter.metered.add(self._request.model)
 
     async def _reserve(self, journal: StepJournal, *, may_queue: bool) -> None:
@@ -172,6 +174,8 @@ class _Permit:
             self._held.callback(self._meter.loop.call_soon_threadsafe, timer.cancel)
 
     def charge(self, response: ModelResponse | None) -> None:
+        if self._is_polled:
+            return
         usage = None if response is None else response.usage
         if usage is None or not usage.input_tokens + usage.output_tokens:
             usage = self._estimate(self._output_tokens(response))

@@ -25,6 +25,7 @@ from langchain_core.messages import (
 from langchain_core.messages.ai import add_ai_message_chunks, add_usage
 from langchain_core.prompt_values import PromptValue
 
+from agentraft_ray._providers.callers import adapter_call
 from agentraft_ray._providers.limited_calls import limited, limits_for, model_names
 from agentraft_ray._providers.responses import ModelResponse, ToolCall
 from agentraft_ray._providers.responses.stops import first_incomplete
@@ -142,7 +143,11 @@ async def _call(
     if frame.inner_models is not None:
         frame.inner_models.append(name)
     call = ModelCall(name)
-    checked = functools.partial(_checked, frame, model, request, call, may_pause=may_pause)
+
+    async def checked() -> tuple[Any, list[AIMessage]]:
+        with adapter_call((private.provider_of(model), name)):
+            return await _checked(frame, model, request, call, may_pause=may_pause)
+
     # A sync call on an event loop cannot be journaled, so only the enclosing node is recorded.
     if not is_async and has_event_loop():
         if limits_for(_limit_names(model)):
@@ -155,7 +160,7 @@ async def _call(
     responses: list[AIMessage] = []
 
     async def work() -> bytes:
-        async with limited(_limit_names(model)):
+        async with limited(_limit_names(model), prompt=conversations):
             result, responses[:] = await checked()
         return run.encode(result, f"model {name!r}")
 

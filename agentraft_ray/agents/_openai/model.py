@@ -17,6 +17,7 @@ from agents import Model, ModelBehaviorError, ModelProvider, ModelResponse, Mode
 from agents.usage import deserialize_usage, serialize_usage
 from openai.types.responses import Response, ResponseCompletedEvent
 
+from agentraft_ray._providers.callers import adapter_call
 from agentraft_ray._providers.limited_calls import limited, model_names
 from agentraft_ray._providers.responses import ProviderTool, interpret
 from agentraft_ray.agents._model_call import ModelCall
@@ -238,8 +239,12 @@ class JournaledSdkModel(Model):  # type: ignore[misc]
 
         async def limited_request(items: Any, tracing: ModelTracing) -> dict[str, Any]:
             provider, base_url = self._provider()
-            async with limited(model_names(provider, self._name, base_url)):
-                return await request(items, tracing)
+            async with limited(
+                model_names(provider, self._name, base_url),
+                prompt=(options.get("system_instructions"), items),
+            ):
+                with adapter_call((provider, self._name)):
+                    return await request(items, tracing)
 
         return await self._journal.respond(
             self._name, options, limited_request, call.provider_tools

@@ -28,6 +28,7 @@ from pydantic_ai.tools import RunContext
 from pydantic_ai.usage import RequestUsage
 
 from agentraft_ray._providers import responses
+from agentraft_ray._providers.callers import adapter_call
 from agentraft_ray._providers.limited_calls import limited, limits_for, model_names
 from agentraft_ray.agents._model_call import ModelCall
 from agentraft_ray.agents.agent_run import AgentRun, Turn
@@ -146,6 +147,10 @@ class JournaledModel(WrapperModel):  # type: ignore[misc]
             _check_finished(call, response, self._served_by(response))
             return ModelMessagesTypeAdapter.dump_python([response], mode="json")[0]
 
+        async def metered_request() -> Any:
+            with adapter_call(*((leaf.system, leaf.model_name) for leaf in _leaves(self.wrapped))):
+                return await request()
+
         view = ModelView(
             [getattr(message, "instructions", None) for message in messages[-1:]],
             _latest_first(messages),
@@ -153,7 +158,7 @@ class JournaledModel(WrapperModel):  # type: ignore[misc]
             call.provider_tools,
         )
         data = await self._turn.model(
-            self.model_name, request, view, waits_for_outage=self._waits_for_outage
+            self.model_name, metered_request, view, waits_for_outage=self._waits_for_outage
         )
         return ModelMessagesTypeAdapter.validate_python([data])[0]
 
@@ -192,7 +197,7 @@ class _LimitedModel(WrapperModel):  # type: ignore[misc]
     """A single model whose requests wait for its rate limits."""
 
     async def request(self, *args: Any, **kwargs: Any) -> ModelResponse:
-        async with limited(_limit_names(self.wrapped)) as call:
+        async with limited(_limit_names(self.wrapped), prompt=args[:1]) as call:
             response = await self.wrapped.request(*args, **kwargs)
             call.tokens = response.usage.total_tokens
         return response
@@ -200,7 +205,7 @@ class _LimitedModel(WrapperModel):  # type: ignore[misc]
     @asynccontextmanager
     async def request_stream(self, *args: Any, **kwargs: Any) -> AsyncIterator[StreamedResponse]:
         async with (
-            limited(_limit_names(self.wrapped)) as call,
+            limited(_limit_names(self.wrapped), prompt=args[:1]) as call,
             self.wrapped.request_stream(*args, **kwargs) as stream,
         ):
             yield stream

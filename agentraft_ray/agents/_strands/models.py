@@ -9,6 +9,7 @@ from typing import Any, NoReturn
 
 from strands.types.exceptions import ModelThrottledException
 
+from agentraft_ray._providers.callers import adapter_call
 from agentraft_ray._providers.limited_calls import limited, model_names
 from agentraft_ray._providers.responses import ModelResponse, StreamReader
 from agentraft_ray._providers.responses.stops import StopReason, stop_of
@@ -60,8 +61,8 @@ def journaled_model(
         )
 
         async def request() -> dict[str, Any]:
-            async with limited(_limit_names(model)):
-                with call.sending():
+            async with limited(_limit_names(model), prompt=(instructions, given["messages"])):
+                with call.sending(), adapter_call((_provider(model), _model_id(model))):
                     data = await _request(model, args, kwargs)
             if (signal := kwargs.get("cancel_signal")) is not None and signal.is_set():
                 return data  # Strands discards the response.
@@ -232,9 +233,13 @@ def _usage(model: Any, chunks: list[Chunk]) -> ModelUsage:
     )
 
 
-def _limit_names(model: Any) -> Iterator[str]:
+def _provider(model: Any) -> str:
     module = _strands_module(model)
-    yield from model_names(_PROVIDERS.get(module, module), _model_id(model), _base_url(model))
+    return _PROVIDERS.get(module, module)
+
+
+def _limit_names(model: Any) -> Iterator[str]:
+    yield from model_names(_provider(model), _model_id(model), _base_url(model))
 
 
 def _base_url(model: Any) -> str | None:

@@ -1,0 +1,1 @@
+"""The CPU time that metering adds to a direct SDK call."""
