@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, closing, contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 
@@ -25,6 +25,21 @@ class AdapterCall:
     models: tuple[tuple[str, str], ...]
     metered: set[str] = field(default_factory=set)
     tokens: int = 0
+    _charges: list[Callable[[], None]] = field(default_factory=list)
+    _is_closed: bool = False
+
+    def on_close(self, charge: Callable[[], None]) -> None:
+        """Make a charge when the call ends, so that it is logged together with the result."""
+        self._charges.append(charge)
+        if self._is_closed:
+            self.close()
+
+    def close(self) -> None:
+        """Make the pending charges. This is thread-safe."""
+        self._is_closed = True
+        with suppress(IndexError):
+            while True:
+                self._charges.pop()()
 
     def covers(self, usage: ModelUsage) -> bool:
         """Return True if the meter charges the call for which a framework reports `usage`."""
@@ -48,9 +63,11 @@ def allow_incomplete() -> AbstractContextManager[None]:
     return assigned(is_incomplete_allowed, True)
 
 
-def adapter_call(*models: tuple[str, str]) -> AbstractContextManager[None]:
+@contextmanager
+def adapter_call(*models: tuple[str, str]) -> Iterator[None]:
     """Return a context manager around a call that an adapter checks and reports itself."""
-    return assigned(current_adapter_call, AdapterCall(models))
+    with closing(AdapterCall(models)) as call, assigned(current_adapter_call, call):
+        yield
 
 
 @contextmanager

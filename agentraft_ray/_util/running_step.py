@@ -8,11 +8,10 @@ import inspect
 import sys
 import threading
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import contextmanager, suppress
 from contextvars import Context, ContextVar, copy_context
-from typing import Any, Protocol, TypeVar
+from typing import Any, Generic, Protocol, TypeVar
 
 T = TypeVar("T")
 
@@ -34,15 +33,22 @@ _installing = threading.Lock()
 _installed = threading.Event()
 
 
-@contextmanager
-def assigned(variable: ContextVar[T], value: T) -> Iterator[None]:
-    """Set a context variable for the duration of a block."""
-    token = variable.set(value)
-    try:
-        yield
-    finally:
-        with suppress(ValueError):  # An abandoned coroutine is closed in another context.
-            variable.reset(token)
+class assigned(Generic[T]):  # noqa: N801 - used like a function, on every model call
+    """A context manager that sets a context variable for the duration of a block."""
+
+    __slots__ = ("_token", "_value", "_variable")
+
+    def __init__(self, variable: ContextVar[T], value: T) -> None:
+        self._variable, self._value = variable, value
+
+    def __enter__(self) -> None:
+        self._token = self._variable.set(self._value)
+
+    def __exit__(self, *_: object) -> None:
+        try:
+            self._variable.reset(self._token)
+        except ValueError:  # An abandoned coroutine is closed in another context.
+            return
 
 
 def has_event_loop() -> bool:

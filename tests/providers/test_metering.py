@@ -295,7 +295,7 @@ async def test_long_prompt_waits_for_tokens(
     async def work(ctx: StepContext) -> int:
         await ctx.call(ask, 1, name="ask", rate_limit=name)
         long = asyncio.create_task(ctx.call(ask, 900, name="ask", rate_limit=name))
-        await until(lambda: granted.requested == (4 if name else 2))
+        await until(lambda: granted.requested == (4 if name else 2), "the long call")
         waiting = len(process_permits._limiter._queues)
         long.cancel()
         return waiting

@@ -81,6 +81,9 @@ class CallPermit(Protocol):
     def sending(self) -> AbstractContextManager[None]:
         """Return a context manager in which HTTP requests belong to this call."""
 
+    def streaming(self) -> None:
+        """Note that the call continues as a stream."""
+
     def charge(self, response: ModelResponse | None) -> None:
         """Charge a request that the server accepted. None means that its response was lost."""
 
@@ -196,6 +199,8 @@ class Exchange:
     def open_stream(self) -> None:
         """Report the start of a stream, which `finish` or `abandon` must end."""
         self.stream = StreamReader(self.request.wire or "openai_chat")
+        if self._permit is not None:
+            self._permit.streaming()
         if self.is_recorded:
             self.data = []
 
@@ -239,15 +244,17 @@ class Exchange:
             if self.stream is not None:
                 self._charge(self.stream.response())
             self._is_closed, self.stream = True, None
-        if self._permit is not None:
-            self._permit.release()
+            permit, self._permit = self._permit, None
+        if permit is not None:
+            permit.release()
             if self._response is not None:
-                self._permit.check(self._response, is_abandoned=is_abandoned)
+                permit.check(self._response, is_abandoned=is_abandoned)
 
     def _charge(self, response: ModelResponse | None) -> None:
         self._response = response
-        if self._permit is not None and not self._is_closed:
-            self._permit.charge(response)
+        with self._closing:
+            if self._permit is not None:
+                self._permit.charge(response)
 
 
 class SdkCall(Protocol):

@@ -5,12 +5,17 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import threading
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable
+from contextlib import AbstractContextManager
 from dataclasses import replace
-from functools import cached_property
+from functools import cached_property, partial
 
-from agentraft_ray._providers.callers import current_adapter_call, is_incomplete_allowed
+from agentraft_ray._protocol.messages import Quote
+from agentraft_ray._providers.callers import (
+    AdapterCall,
+    current_adapter_call,
+    is_incomplete_allowed,
+)
 from agentraft_ray._providers.estimates import output_tokens_of, tokens_in
 from agentraft_ray._providers.hooks.exchange import Exchange, decoded
 from agentraft_ray._providers.limited_calls import LimitedCall, model_names
@@ -20,6 +25,7 @@ from agentraft_ray._providers.responses.values import Json
 from agentraft_ray._runtime.journal.bridges import AttemptOver
 from agentraft_ray._runtime.journal.step_journal import StepJournal
 from agentraft_ray._runtime.metering.reports import Unreported
+from agentraft_ray._util.outages import outage_of
 from agentraft_ray._util.running_step import blocked_submitter, has_event_loop
 from agentraft_ray.errors import NonRetryableError, OutputRejected
 from agentraft_ray.pipeline import StepContext
@@ -39,6 +45,7 @@ class StepMeter:
         budgeted: The step's journal, or None unless tokens or dollars are limited.
 
     Attributes:
+        adapters: The calls of adapters that may have pending charges.
         open: The calls in flight.
         rejection: The error for an incomplete stream that the step stopped reading.
         paused: The errors for the paused turns that the step has not continued.
@@ -51,6 +58,7 @@ class StepMeter:
         budgeted: StepJournal | None,
     ) -> None:
         self.ctx, self.loop, self.budgeted = ctx, loop, budgeted
+        self.adapters = list[AdapterCall]()
         self.open: set[_Permit] = set()
         self.rejection: Exception | None = None
         self.paused: list[Exception] = []
@@ -94,11 +102,19 @@ class StepMeter:
         """Charge the calls in flight, and return the error that rejects the output, if any."""
         for permit in list(self.open):
             permit.exchange.give_up()
+        for adapter in list(self.adapters):
+            adapter.close()
         return self.rejection or next(iter(self.paused), None)
 
 
 def _caller() -> object:
     return asyncio.current_task() if has_event_loop() else threading.current_thread()
+
+
+def _is_refused(response: ModelResponse) -> bool:
+    """Return True if a stream reported a rate limit or an overload before any output."""
+    outage = response.error and outage_of(response.error)
+    return bool(outage and outage.is_harmless and not response.text and not response.tool_calls)
 
 
 class _Permit:
@@ -119,7 +135,8 @@ class _Permit:
         )
         names = model_names(request.provider, request.model, request.base_url)
         self._limited: LimitedCall = self._context.run(LimitedCall, names)
-        self._held = ExitStack()
+        self._quote: Quote | None = None
+        self._timer: asyncio.TimerHandle | None = None
 
     async def acquire(self) -> None:
         # Waiting for a stream that the same caller has yet to read would deadlock.
@@ -130,8 +147,8 @@ class _Permit:
                 "event loop. Use an async client or asyncio.to_thread(), or define the step with "
                 "`def`."
             )
-        self._held.callback(self._limited.release)
-        await self._limited.acquire(prompt=self._body, beside=own, can_wait=self._can_wait)
+        if self._limited.limits:
+            await self._limited.acquire(prompt=self._body, beside=own, can_wait=self._can_wait)
         if self._meter.budgeted is not None:
             await self._reserve(self._meter.budgeted, may_queue=not own)
         if self._adapter is not None and not self._is_polled:
@@ -148,36 +165,39 @@ class _Permit:
             execution.budget.check_now(least)
             return
         most = self._cost(self._estimate(output_tokens_of(self._body)))
-        quote = execution.budget.quote(least, most, may_queue=may_queue)
-        self._held.callback(execution.budget.release, quote)
+        quote = self._quote = execution.budget.quote(least, most, may_queue=may_queue)
         waiting = execution.host.enter(
             lambda bridge: bridge.on_host(execution.budget.reserve(quote))
         )
         if waiting is not None:
             await waiting
 
-    @contextmanager
-    def sending(self) -> Iterator[None]:
-        with self._limited.active():
-            yield
-        loop, is_limited = self._meter.loop, self._limited.limits or self._meter.budgeted
-        if self.exchange.stream is not None and is_limited and not loop.is_closed():
-            loop.call_soon_threadsafe(self._watch)
+    def sending(self) -> AbstractContextManager[None]:
+        return self._limited.active()
+
+    def streaming(self) -> None:
+        if self._limited.limits or self._quote:
+            self._on_host(self._watch)
+
+    def _on_host(self, callback: Callable[[], None]) -> None:
+        if not self._meter.loop.is_closed():
+            self._meter.loop.call_soon_threadsafe(callback)
 
     def _watch(self) -> None:
         def release_if_unread() -> None:
             if not self.exchange.events:
-                self._held.close()
+                self._free()
 
         if self.exchange.stream is not None:
-            timer = self._meter.loop.call_later(_MAX_UNREAD_S, release_if_unread)
-            self._held.callback(self._meter.loop.call_soon_threadsafe, timer.cancel)
+            self._timer = self._meter.loop.call_later(_MAX_UNREAD_S, release_if_unread)
 
     def charge(self, response: ModelResponse | None) -> None:
         if self._is_polled:
             return
         usage = None if response is None else response.usage
         if usage is None or not usage.input_tokens + usage.output_tokens:
+            if response is not None and _is_refused(response):
+                return
             usage = self._estimate(self._output_tokens(response))
             if response is not None and response.is_complete:
                 warn_estimated(self._request.model)
@@ -189,11 +209,23 @@ class _Permit:
         else:
             self._adapter.tokens += cost.tokens
         self._limited.tokens += cost.tokens
-        self._context.copy().run(self._meter.ctx.add_cost, cost, is_extra=True)
+        book = partial(self._context.copy().run, self._meter.ctx.add_cost, cost, is_extra=True)
+        if self._adapter is None or self._quote is not None:
+            book()  # The cost must be known when the quote ends.
+        else:
+            self._meter.adapters.append(self._adapter)
+            self._adapter.on_close(book)
 
     def release(self) -> None:
         self._meter.open.discard(self)
-        self._held.close()
+        self._free()
+        if self._timer is not None:
+            self._on_host(self._timer.cancel)
+
+    def _free(self) -> None:
+        self._limited.release()
+        if self._quote is not None and self._meter.budgeted is not None:
+            self._meter.budgeted.execution.budget.release(self._quote)
 
     def check(self, response: ModelResponse, *, is_abandoned: bool) -> None:
         if response.is_complete or not self._is_checked or not self._is_answer(response):
@@ -238,6 +270,8 @@ class _Permit:
         request = self._request
         # Bedrock's price depends on the requested id, and prices may use a framework's names.
         served = "" if request.provider == "bedrock" else usage.model
+        tier = request.body.get("service_tier") or request.body.get("serviceTier")
+        tier = tier.get("type") if isinstance(tier, dict) else tier
         aliases = self._adapter.models if self._adapter else ()
         names = [alias for alias in aliases if alias[1].endswith(request.model)]
         for provider, model in dict.fromkeys([*names, (request.provider, request.model)]):
@@ -247,7 +281,7 @@ class _Permit:
                 model=served or model,
                 requested_model=model,
                 base_url=request.base_url,
-                service_tier=usage.service_tier or request.body.get("service_tier") or None,
+                service_tier=usage.service_tier or tier or None,
             )
             if (usd := usd_of(named, self._meter.ctx.prices)) is not None:
                 break

@@ -49,7 +49,7 @@ _Calls = Callable[[int], Awaitable[None]]
 def main(rounds: int, calls: int, limits: bool) -> Results:
     """Compare metered and bare SDK calls to a server in another process."""
     command = [sys.executable, "-m", "agentraft_ray.testing.model_server"]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as server:
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as server:  # noqa: S603
         try:
             assert server.stdout is not None
             url = server.stdout.readline().strip()

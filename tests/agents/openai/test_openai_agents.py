@@ -732,11 +732,10 @@ async def test_cut_off_response_is_charged_and_repeated(
         1,
     )
     assert backend.requests[1] == backend.requests[2]
-    # That stream has no usage.
-    assert (
-        result.cost.tokens
-        == (2 if api == "responses" and on_stream and stop is None else 3) * TOKENS
-    )
+    if (api, stop) == ("responses", None) and on_stream:  # That stream costs an estimate.
+        assert 1024 < result.cost.tokens - 2 * 1100 < 1100
+    else:
+        assert result.cost.tokens == 3 * 1100
 
 
 @APIS

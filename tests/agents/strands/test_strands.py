@@ -240,7 +240,8 @@ async def test_cut_off_response_is_repeated(provider: Provider, api: str, stop: 
     result = await run(strands(lambda: agent_of(model)))
     assert (result.output, actions) == ("Done.", ["a"])
     assert provider.requests[1:] == [provider.requests[1]] * 2
-    assert result.cost.tokens == TOKENS * (3 if stop else 2)
+    lost = result.cost.tokens - 2 * TOKENS
+    assert lost == TOKENS if stop else 1024 < lost < 1100  # A cut stream costs an estimate.
 
 
 @pytest.mark.parametrize("tier", [None, "priority"])
