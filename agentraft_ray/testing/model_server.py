@@ -124,7 +124,9 @@ class ModelServer:
         if reply.delay_s:
             await asyncio.sleep(reply.delay_s)
         status, more, data = wire.respond(reply, request)
-        await _send(writer, status, more, data, reply.cut_after, is_chunked=request.is_streamed)
+        # boto3 notices that a stream was cut only if it is chunked.
+        is_chunked = request.is_streamed and reply.cut_after is not None
+        await _send(writer, status, more, data, reply.cut_after, is_chunked=is_chunked)
         return reply.cut_after is None
 
 
@@ -144,9 +146,8 @@ async def _send(
     ]
     lines += [f"{name}: {value}" for name, value in headers.items()]
     sent = body[:cut_after]
-    if is_chunked:
-        sent = b"%x\r\n%b\r\n" % (len(sent), sent) if sent else b""
-        sent += b"0\r\n\r\n" if cut_after is None else b""
+    if is_chunked and sent:
+        sent = b"%x\r\n%b\r\n" % (len(sent), sent)
     writer.write(("\r\n".join(lines) + "\r\n\r\n").encode("latin-1") + sent)
     await writer.drain()
 

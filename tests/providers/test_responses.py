@@ -19,6 +19,7 @@ from openai.types.chat.chat_completion import Choice
 from openai.types.responses import ResponseStatus
 from openai.types.responses.response import IncompleteDetails
 
+from agentraft_ray._providers.prices import ModelUsage, Price, usd_of
 from agentraft_ray._providers.responses import (
     ModelResponse,
     StopReason,
@@ -244,3 +245,32 @@ def test_invoke_model_stream() -> None:
     events = [{"chunk": {"bytes": json.dumps(chunk).encode()}} for chunk in chunks]
     response = read_stream("invoke_model", events)
     assert (response.text, response.is_complete, response.usage.input_tokens) == ("Noon.", True, 9)
+
+
+def test_advisor_is_priced_as_its_own_model() -> None:
+    tokens = {"input_tokens": 1_000_000, "output_tokens": 0}
+    iterations = [
+        {"type": "message", **tokens},
+        {"type": "advisor_message", "model": "big", **tokens},
+    ]
+    usage = interpret(
+        "anthropic", {"model": "small", "usage": {**tokens, "iterations": iterations}}
+    ).usage
+    usage = replace(usage, requested_model="small")
+    assert usd_of(usage, {"small": Price(1, 1), "big": Price(5, 5)}) == 6
+    assert usd_of(usage, {"small": Price(1, 1)}) is None
+
+
+def test_own_price_must_cover_searches() -> None:
+    usage = ModelUsage("", "m", 1_000_000, 0, web_searches=100)
+    assert usd_of(usage, {"m": Price(1, 1)}) is None
+    assert usd_of(usage, {"m": Price(1, 1, search=10)}) == 2
+
+
+@pytest.mark.parametrize(
+    "extra", [{"speed": "fast"}, {"cache_write_12h_tokens": 5}, {"cache_write_1h_tokens": 5}]
+)
+def test_usage_without_a_list_price_has_an_unknown_cost(extra: dict[str, Any]) -> None:
+    usage = ModelUsage("openai", "gpt-4o-mini", 100, 10, cache_write_tokens=5)
+    assert usd_of(usage) is not None
+    assert usd_of(replace(usage, **extra)) is None

@@ -63,8 +63,9 @@ def journaled_model(
             async with limited(_limit_names(model)):
                 with call.sending():
                     data = await _request(model, args, kwargs)
-            if (signal := kwargs.get("cancel_signal")) is not None and signal.is_set():
-                return data  # Strands discards the response.
+            signal = kwargs.get("cancel_signal")
+            if signal is not None and signal.is_set() and not _described(data["chunks"]).reason:
+                return data  # Strands discards a response that a cancellation interrupted.
             return _checked(
                 call, data, is_auxiliary=is_auxiliary, needs_reason=bool(_strands_module(model))
             )
