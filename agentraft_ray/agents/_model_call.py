@@ -18,10 +18,10 @@ from agentraft_ray._util.outages import outage_of
 from agentraft_ray._util.running_step import assigned
 from agentraft_ray.agents.adapter import AgentUnfinished
 
-__all__ = ["ModelCall"]
+__all__ = ["CheckedModelCall"]
 
 
-class ModelCall:
+class CheckedModelCall:
     """One call of a framework's model, which may send several requests.
 
     Args:

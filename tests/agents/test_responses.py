@@ -5,12 +5,13 @@ from __future__ import annotations
 import itertools
 from typing import Any
 
+import genai_prices
 import pytest
 
 from agentraft_ray import ErrorType, Pipeline, RunResult, Step, Task, VerificationResult, wrap
 from agentraft_ray.testing.adapter_conformance import AgentSpec, Kit, PlannedCall
 from agentraft_ray.verifier import CallableVerifier, GroundingVerifier
-from tests.agents.drivers import WIRES, driver_for
+from tests.agents.drivers import BEDROCK_CLAUDE, CLAUDE, WIRES, driver_for
 
 pytestmark = pytest.mark.slow
 
@@ -191,3 +192,38 @@ async def test_hints_do_not_share_a_turn_with_tool_results_on_bedrock() -> None:
         for _, turn in turns:
             kinds = {kind for message in turn for block in message["content"] for kind in block}
             assert not {"toolResult", "text"} <= kinds
+
+
+@on("anthropic")
+async def test_anthropic_usage_has_its_list_price(agent: Scripted) -> None:
+    agent.anthropic_client.base_url = "https://api.anthropic.com"
+    cache = {"cache_creation_input_tokens": 0, "cache_read_input_tokens": 0}
+    usage = {
+        "speed": "fast",
+        "cache_creation": {"ephemeral_1h_input_tokens": 100, "ephemeral_5m_input_tokens": 0},
+        "server_tool_use": {"web_search_requests": 5, "web_fetch_requests": 0},
+        "iterations": [{"type": "compaction", "input_tokens": 9000, "output_tokens": 500, **cache}],
+    }
+    result = await agent.run({**ANSWER, "tokens_cache_write": 100, "fields": {"usage": usage}})
+    used = genai_prices.Usage(
+        input_tokens=9120,
+        output_tokens=530,
+        cache_write_tokens=100,
+        cache_write_1h_tokens=100,
+        web_searches=5,
+    )
+    due = genai_prices.calc_price(used, CLAUDE, price_context={"speed": "fast"}).total_price
+    assert (result.cost.tokens, result.cost.usd) == (9650, pytest.approx(float(due)))
+
+
+@on("converse")
+async def test_bedrock_usage_has_its_list_price(agent: Scripted) -> None:
+    usage = {"cacheDetails": [{"ttl": "1h", "inputTokens": 100}]}
+    result = await agent.run({**ANSWER, "tokens_cache_write": 100, "fields": {"usage": usage}})
+    used = genai_prices.Usage(
+        input_tokens=120, output_tokens=30, cache_write_tokens=100, cache_write_1h_tokens=100
+    )
+    due = genai_prices.calc_price(used, BEDROCK_CLAUDE, provider_id="aws").total_price
+    assert result.cost.usd == pytest.approx(float(due))
+    priority = await agent.run({**ANSWER, "fields": {"serviceTier": {"type": "priority"}}})
+    assert (priority.cost.tokens, priority.cost.usd) == (150, None)

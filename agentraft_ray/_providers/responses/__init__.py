@@ -53,10 +53,10 @@ Wire = Literal["openai_chat", "openai_responses", "anthropic", "converse", "invo
 _FORMATS: dict[Wire, tuple[Callable[[Json], ModelResponse], Callable[[], Assembler]]] = {
     "openai_chat": (openai.read_chat, openai.ChatStream),
     "openai_responses": (openai.read_response, openai.ResponseStream),
-    "anthropic": (anthropic.read, anthropic.Stream),
-    "converse": (converse.read, converse.Stream),
-    "invoke_model": (invoke_model.read, invoke_model.Stream),
-    "gemini": (gemini.read, gemini.Stream),
+    "anthropic": (anthropic.read, anthropic.MessageStream),
+    "converse": (converse.read, converse.ConverseStream),
+    "invoke_model": (invoke_model.read, invoke_model.InvokeModelStream),
+    "gemini": (gemini.read, gemini.GeminiStream),
 }
 _SHAPE_ERRORS = (AttributeError, LookupError, TypeError, ValueError)
 

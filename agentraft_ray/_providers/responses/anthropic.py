@@ -16,7 +16,7 @@ from agentraft_ray._providers.responses.values import (
     error_in,
 )
 
-__all__ = ["Stream", "provider_tools", "read", "usage_of"]
+__all__ = ["MessageStream", "provider_tools", "read", "usage_of"]
 
 
 def read(body: Json) -> ModelResponse:
@@ -122,7 +122,7 @@ def _omitted(iterations: list[Json], main: ModelUsage) -> Iterator[ModelUsage]:
             yield replace(part, service_tier=main.service_tier, speed=speed)
 
 
-class Stream:
+class MessageStream:
     """The events of a message."""
 
     def __init__(self) -> None:

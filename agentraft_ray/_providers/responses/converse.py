@@ -17,7 +17,7 @@ from agentraft_ray._providers.responses.values import (
     error_in,
 )
 
-__all__ = ["Stream", "error_of", "guardrail_of", "read", "text_of"]
+__all__ = ["ConverseStream", "error_of", "guardrail_of", "read", "text_of"]
 
 
 def read(body: Json) -> ModelResponse:
@@ -105,7 +105,7 @@ def error_of(event: Json) -> ResponseError | None:
     return None
 
 
-class Stream:
+class ConverseStream:
     """The events of ConverseStream. Strands uses them for all providers, without block indexes."""
 
     def __init__(self) -> None:

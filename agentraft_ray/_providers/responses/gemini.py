@@ -17,7 +17,7 @@ from agentraft_ray._providers.responses.values import (
     error_in,
 )
 
-__all__ = ["Stream", "read"]
+__all__ = ["GeminiStream", "read"]
 
 
 def read(body: Json) -> ModelResponse:
@@ -92,7 +92,7 @@ def _usage(body: Json, queries: int) -> ModelUsage | None:
     )
 
 
-class Stream:
+class GeminiStream:
     """The chunks of streamGenerateContent."""
 
     def __init__(self) -> None:

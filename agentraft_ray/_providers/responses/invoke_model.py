@@ -15,7 +15,7 @@ from agentraft_ray._providers.responses.values import (
     ResponseError,
 )
 
-__all__ = ["Stream", "read"]
+__all__ = ["InvokeModelStream", "read"]
 
 _LISTS = ("results", "outputs", "generations", "choices")
 _TEXTS = ("generation", "outputText", "completion", "text")
@@ -92,7 +92,7 @@ class _TextStream:
         return ModelResponse(self._reason, "".join(self._texts))
 
 
-class Stream:
+class InvokeModelStream:
     """The events of InvokeModelWithResponseStream, or their decoded chunks."""
 
     def __init__(self) -> None:
@@ -125,7 +125,7 @@ class Stream:
 
 def _assembler(first_chunk: Json) -> Assembler:
     if first_chunk.get("type") == "message_start":
-        return anthropic.Stream()
+        return anthropic.MessageStream()
     if "messageStart" in first_chunk:
-        return converse.Stream()
+        return converse.ConverseStream()
     return openai.ChatStream() if "delta" in _first(first_chunk) else _TextStream()

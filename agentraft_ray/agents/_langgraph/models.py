@@ -33,7 +33,7 @@ from agentraft_ray._runtime.journal.call import CallSpec
 from agentraft_ray.agents._langgraph import private
 from agentraft_ray.agents._langgraph.run import Frame, Original, has_event_loop, resolved
 from agentraft_ray.agents._langgraph.values import fingerprint
-from agentraft_ray.agents._model_call import ModelCall
+from agentraft_ray.agents._model_call import CheckedModelCall
 from agentraft_ray.agents.agent_run import label
 from agentraft_ray.agents.costs import ModelUsage, charge
 from agentraft_ray.agents.transcript import Message, ModelView, Response, text_of
@@ -142,7 +142,7 @@ async def _call(
     run, name = frame.run, _name_of(model)
     if frame.inner_models is not None:
         frame.inner_models.append(name)
-    call = ModelCall(name)
+    call = CheckedModelCall(name)
 
     async def checked() -> tuple[Any, list[AIMessage]]:
         with adapter_call((private.provider_of(model), name)):
@@ -233,7 +233,7 @@ async def _checked(
     frame: Frame,
     model: BaseChatModel,
     request: Callable[[], Awaitable[tuple[Any, list[AIMessage]]]],
-    call: ModelCall,
+    call: CheckedModelCall,
     *,
     may_pause: bool,
 ) -> tuple[Any, list[AIMessage]]:
@@ -310,7 +310,7 @@ def _add_hints(messages: list[BaseMessage], hints: Mapping[str, str]) -> None:
 
 
 def _check_complete(
-    call: ModelCall, model: BaseChatModel, responses: list[AIMessage], *, may_pause: bool
+    call: CheckedModelCall, model: BaseChatModel, responses: list[AIMessage], *, may_pause: bool
 ) -> None:
     received = call.received()[-len(responses) :]
     metadata = responses[0].response_metadata if responses else {}

@@ -20,7 +20,7 @@ from openai.types.responses import Response, ResponseCompletedEvent
 from agentraft_ray._providers.callers import adapter_call
 from agentraft_ray._providers.limited_calls import limited, model_names
 from agentraft_ray._providers.responses import ProviderTool, interpret
-from agentraft_ray.agents._model_call import ModelCall
+from agentraft_ray.agents._model_call import CheckedModelCall
 from agentraft_ray.agents._openai import private
 from agentraft_ray.agents.adapter import AgentUnfinished
 from agentraft_ray.agents.costs import ModelUsage, charge
@@ -56,7 +56,7 @@ class _Receipt:
     `finish_reason` stays "stop" for APIs that do not report finish reasons.
     """
 
-    call: ModelCall
+    call: CheckedModelCall
     model: str | None = None
     service_tier: str | None = None
     finish_reason: str | None = "stop"
@@ -219,7 +219,7 @@ class JournaledSdkModel(Model):  # type: ignore[misc]
     async def _respond(
         self, options: dict[str, Any], send: Callable[..., Awaitable[dict[str, Any]]]
     ) -> dict[str, Any]:
-        call = ModelCall(self._name, checks_arguments=False)
+        call = CheckedModelCall(self._name, checks_arguments=False)
 
         async def request(items: Any, tracing: ModelTracing) -> dict[str, Any]:
             receipt = _Receipt(call)

@@ -37,7 +37,7 @@ from agentraft_ray.agents._openai import private
 from agentraft_ray.agents._openai.model import JournaledProvider, JournaledSdkModel, Request
 from agentraft_ray.agents._openai.tools import (
     JournaledTool,
-    ToolCall,
+    PendingToolCall,
     WatchedMcpServer,
     dump_value,
     load_value,
@@ -216,7 +216,7 @@ class SdkRun:
     def __init__(self, journal: AgentRun, context: Any, settings: StepSettings) -> None:
         self.journal = journal
         self.context = context
-        self.calls: dict[str, ToolCall] = {}
+        self.calls: dict[str, PendingToolCall] = {}
         self._settings = settings
         self._copies: dict[int, Agent[Any]] = {}
         self._turn: Turn | None = None
@@ -329,7 +329,7 @@ class SdkRun:
             if item.get("type") == "function_call":
                 self.calls.setdefault(
                     item.get("call_id"),
-                    ToolCall(turn, index, item.get("name"), item.get("arguments")),
+                    PendingToolCall(turn, index, item.get("name"), item.get("arguments")),
                 )
         return data
 

@@ -39,11 +39,11 @@ from agentraft_ray.agents.agent_run import AgentRun, Turn
 from agentraft_ray.agents.transcript import text_of
 from agentraft_ray.errors import ActionBlocked, NonRetryableError, OutputNotEncodable
 
-__all__ = ["JournaledTool", "ToolCall", "WatchedMcpServer", "dump_value", "load_value"]
+__all__ = ["JournaledTool", "PendingToolCall", "WatchedMcpServer", "dump_value", "load_value"]
 
 
 @dataclass(slots=True)
-class ToolCall:
+class PendingToolCall:
     """A function call in a model's response.
 
     Attributes:
@@ -73,7 +73,7 @@ class ToolCall:
 
 class _Run(Protocol):
     journal: AgentRun
-    calls: dict[str, ToolCall]
+    calls: dict[str, PendingToolCall]
 
     def callback(
         self, name: str, fn: Callable[..., Any], dump: Any = ..., load: Any = ...
@@ -194,7 +194,9 @@ class JournaledTool:
             setattr(context, private.HAS_DEFAULT_ERROR, is_default)
             return text
 
-    async def _journaled(self, call: ToolCall, context: ToolContext[Any], arguments: str) -> Any:
+    async def _journaled(
+        self, call: PendingToolCall, context: ToolContext[Any], arguments: str
+    ) -> Any:
         tool = self.original
         live: list[Any] = []  # the tool's own value, if it runs in this execution
         is_effect = (

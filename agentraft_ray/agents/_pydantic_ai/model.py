@@ -30,7 +30,7 @@ from pydantic_ai.usage import RequestUsage
 from agentraft_ray._providers import responses
 from agentraft_ray._providers.callers import adapter_call
 from agentraft_ray._providers.limited_calls import limited, limits_for, model_names
-from agentraft_ray.agents._model_call import ModelCall
+from agentraft_ray.agents._model_call import CheckedModelCall
 from agentraft_ray.agents.agent_run import AgentRun, Turn
 from agentraft_ray.agents.costs import ModelUsage, charge
 from agentraft_ray.agents.transcript import Message, ModelView, Response, text_of
@@ -134,7 +134,7 @@ class JournaledModel(WrapperModel):  # type: ignore[misc]
     async def _journaled(
         self, messages: list[ModelMessage], send: Callable[[], Awaitable[ModelResponse]]
     ) -> ModelResponse:
-        call = ModelCall(self.model_name, checks_arguments=False)
+        call = CheckedModelCall(self.model_name, checks_arguments=False)
 
         async def request() -> Any:
             try:
@@ -287,7 +287,7 @@ def _charge(model: Model, name: str | None, usage: RequestUsage, tier: str | Non
     )
 
 
-def _check_finished(call: ModelCall, response: ModelResponse, model: Model) -> None:
+def _check_finished(call: CheckedModelCall, response: ModelResponse, model: Model) -> None:
     """Raise AgentUnfinished if a response is incomplete."""
     classes = {kind.__name__ for kind in type(model).__mro__}
     needs_reason = "SnowflakeModel" not in classes and not classes.isdisjoint(_HAS_FINISH_REASON)

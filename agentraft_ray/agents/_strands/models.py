@@ -14,7 +14,7 @@ from agentraft_ray._providers.limited_calls import limited, model_names
 from agentraft_ray._providers.responses import ModelResponse, StreamReader
 from agentraft_ray._providers.responses.stops import StopReason, stop_of
 from agentraft_ray._util.outages import outage_of
-from agentraft_ray.agents._model_call import ModelCall
+from agentraft_ray.agents._model_call import CheckedModelCall
 from agentraft_ray.agents._strands import private
 from agentraft_ray.agents.costs import ModelUsage, charge
 from agentraft_ray.agents.transcript import Message, ModelView, Response, text_of
@@ -55,7 +55,7 @@ def journaled_model(
     async def stream(*args: Any, **kwargs: Any) -> AsyncIterator[Chunk]:
         given = dict(zip(("messages", "tool_specs", "system_prompt"), args, strict=False)) | kwargs
         instructions = given.get("system_prompt") or text_of(given.get("system_prompt_content"))
-        call = ModelCall(_model_id(model))
+        call = CheckedModelCall(_model_id(model))
         view = ModelView(
             [instructions], _latest_first(given["messages"]), _response_of, call.provider_tools
         )
@@ -117,7 +117,7 @@ def was_blocked(chunks: list[Chunk]) -> bool:
 
 
 def _checked(
-    call: ModelCall, data: dict[str, Any], *, is_auxiliary: bool, needs_reason: bool
+    call: CheckedModelCall, data: dict[str, Any], *, is_auxiliary: bool, needs_reason: bool
 ) -> dict[str, Any]:
     """Return a response for recording. Raises AgentUnfinished if it must not be used."""
     described = _described(data["chunks"])
@@ -155,7 +155,7 @@ async def _request(model: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) ->
 def _with_strict_stop(model: Any) -> Any:
     """Return a model that reports a missing or unknown stop reason instead of "end_turn".
 
-    Only clients that `ModelCall` does not observe need this.
+    Only clients that `CheckedModelCall` does not observe need this.
     """
     if _strands_module(model) in ("", "anthropic", "openai") or not hasattr(model, "format_chunk"):
         return model

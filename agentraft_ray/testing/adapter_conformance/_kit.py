@@ -238,7 +238,6 @@ class Kit:
 
     def _converse(self, request: Any, **_: object) -> Any:
         from botocore.awsrequest import AWSResponse  # noqa: PLC0415 - optional dependency
-        from urllib3 import HTTPResponse  # noqa: PLC0415
 
         loop, running = _host.get()
         if running.done():
@@ -250,8 +249,7 @@ class Kit:
             status, headers, data = response.result()
         except CancelledError:
             raise asyncio.CancelledError from None
-        raw = HTTPResponse(io.BytesIO(data), preload_content=False)
-        return AWSResponse(request.url, status, headers, raw)
+        return AWSResponse(request.url, status, headers, _Body(data))
 
     async def _respond(self, path: str, data: bytes) -> tuple[int, dict[str, str], bytes]:
         parsed = parse_request(path, {}, data)
@@ -295,6 +293,13 @@ class Kit:
             reply: dict[str, Any] = json.loads(await reader.readuntil())
         self._clock = max(self._clock, reply["clock"])
         return reply
+
+
+class _Body(io.BytesIO):
+    """The body of a response, as botocore reads it."""
+
+    def stream(self) -> Iterator[bytes]:
+        yield self.read()
 
 
 @cache
