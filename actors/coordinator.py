@@ -322,7 +322,7 @@ class CoordinatorActor(ControlledActor):
         if live is None:
             return encode(None)
         done: asyncio.Future[CallAcknowledged | None] = asyncio.get_running_loop().create_future()
-        event = decode(called, StepCalled)
+        event: StepCalled = decode(called, StepCalled)
         self.scheduler.record(live, event, done)
         reply = await done
         return encode(await self.manager.accounts.update(live.machine, live.quotes, event, reply))

@@ -4,13 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import io
+import json
 import sys
 import threading
 from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
+import boto3
+import httpx2
+import openai
 import pytest
+from botocore.awsrequest import AWSResponse
+from urllib3 import HTTPResponse
 
 from agentraft_ray import (
     Budget,
@@ -337,3 +344,32 @@ async def test_sdk_that_the_step_imports_is_metered(server: ModelServer) -> None
         sys.executable, "-c", LATE_IMPORT, server.base_url("openai")
     )
     assert await process.wait() == 150
+
+
+@pytest.mark.parametrize(
+    ("body", "is_usable"),
+    [
+        ({"embedding": [0.5]}, True),
+        ({"generation": "At noon.", "stop_reason": "stop"}, True),
+        ({"generation": "At", "stop_reason": "length"}, False),
+    ],
+)
+async def test_invoke_model_is_metered(body: dict[str, Any], is_usable: bool) -> None:
+    def respond(request: Any, **_: object) -> AWSResponse:
+        raw = HTTPResponse(io.BytesIO(json.dumps(body).encode()), preload_content=False)
+        return AWSResponse(request.url, 200, {"x-amzn-bedrock-input-token-count": "7"}, raw)
+
+    client = boto3.Session(region_name="us-east-1").client("bedrock-runtime")
+    client.meta.events.register("before-send", respond)
+    result = await run(lambda _: json.load(client.invoke_model(modelId="m", body="{}")["body"]))
+    assert (result.output, result.cost.tokens) == (body if is_usable else None, 7)
+
+
+async def test_embeddings_are_charged_and_not_checked() -> None:
+    body = {"data": [{"embedding": [0.5]}], "usage": {"prompt_tokens": 7}}
+    http = httpx2.Client(transport=httpx2.MockTransport(lambda _: httpx2.Response(200, json=body)))
+    with openai.OpenAI(api_key="key", http_client=http) as client:
+        result = await run(
+            lambda _: client.embeddings.create(model="m", input="Hi").data[0].embedding
+        )
+    assert (result.output, result.cost.tokens) == ([0.5], 7)

@@ -733,9 +733,9 @@ async def test_cut_off_response_is_charged_and_repeated(
     )
     assert backend.requests[1] == backend.requests[2]
     if (api, stop) == ("responses", None) and on_stream:  # That stream costs an estimate.
-        assert 1024 < result.cost.tokens - 2 * 1100 < 1100
+        assert 1024 < result.cost.tokens - 2 * TOKENS < 1100
     else:
-        assert result.cost.tokens == 3 * 1100
+        assert result.cost.tokens == 3 * TOKENS
 
 
 @APIS
