@@ -10,17 +10,19 @@ import contextlib
 import io
 import json
 import os
+import socket
 from collections.abc import Iterator
 from concurrent.futures import CancelledError, Future
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import cache, cached_property
 from typing import Any, Protocol
-from urllib.parse import urlsplit
+from urllib.parse import unquote, urlsplit
 
 import httpx2
 from openai import AsyncOpenAI
 
+from agentraft_ray._providers.estimates import output_tokens_of, tokens_in
 from agentraft_ray._runtime.step_runner import RunningStep
 from agentraft_ray.agents import current_step
 from agentraft_ray.pipeline import StepContext, StepFunction
@@ -233,23 +235,41 @@ class Kit:
         return str((await self._send({"type": "question", "text": question}))["value"])
 
     async def _complete(self, request: httpx2.Request) -> httpx2.Response:
-        status, headers, data = await self._respond(request.url.path, request.content)
+        with self._reporting_loss(json.loads(request.content)):
+            status, headers, data = await self._respond(request.url.path, request.content)
         return httpx2.Response(status, headers=headers, content=data)
 
     def _converse(self, request: Any, **_: object) -> Any:
         from botocore.awsrequest import AWSResponse  # noqa: PLC0415 - optional dependency
 
         loop, running = _host.get()
-        if running.done():
-            raise asyncio.CancelledError
-        work = self._respond(urlsplit(request.url).path, request.body)
-        response = asyncio.run_coroutine_threadsafe(work, loop)
-        running.add_done_callback(lambda _: response.cancel())
-        try:
-            status, headers, data = response.result()
-        except CancelledError:
-            raise asyncio.CancelledError from None
+        model = unquote(request.url.split("/")[-2])
+        with self._reporting_loss({**json.loads(request.body), "modelId": model}):
+            if running.done():
+                raise asyncio.CancelledError
+            work = self._respond(urlsplit(request.url).path, request.body)
+            response = asyncio.run_coroutine_threadsafe(work, loop)
+            running.add_done_callback(lambda _: response.cancel())
+            try:
+                status, headers, data = response.result()
+            except CancelledError:
+                raise asyncio.CancelledError from None
         return AWSResponse(request.url, status, headers, _Body(data))
+
+    @contextlib.contextmanager
+    def _reporting_loss(self, body: dict[str, Any]) -> Iterator[None]:
+        """Report the estimate of a model request that is interrupted before its response."""
+        try:
+            yield
+        except BaseException:
+            message = {"type": "lost", "tokens": tokens_in(body) + output_tokens_of(body)}
+            # A cancelled task cannot await, and the run may already have ended.
+            with (
+                contextlib.suppress(OSError),
+                socket.create_connection(("127.0.0.1", self._port), 5) as world,
+            ):
+                world.sendall(json.dumps(message).encode() + b"\n")
+            raise
 
     async def _respond(self, path: str, data: bytes) -> tuple[int, dict[str, str], bytes]:
         parsed = parse_request(path, {}, data)

@@ -142,7 +142,10 @@ def _differences(world: World, result: RunResult, bare: Observations, output: An
         (not missing, f"missing calls: {missing}"),
         (result.output == output, f"different output: {result.output!r}, bare {output!r}"),
         (
-            0 <= tokens - bare.tokens <= world.repeated_tokens,
+            any(
+                0 <= tokens - estimated - bare.tokens <= world.repeated_tokens
+                for estimated in world.estimated_tokens
+            ),
             f"different tokens: {tokens}, bare {bare.tokens}",
         ),
         (

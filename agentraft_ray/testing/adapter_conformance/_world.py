@@ -73,6 +73,8 @@ class World:
         fired: The number of interruptions, by kind and by type of call.
         repeats: The number of in-flight calls that were served again.
         repeated_tokens: The tokens of those calls, which may have been charged twice.
+        estimated_tokens: The possible totals of the estimates for interrupted model requests. A
+            crash can lose each of these charges.
         problems: Differences from the reference.
         on_crash: Called with the process id of the step to crash it.
         on_problem: Called after a problem was added.
@@ -95,6 +97,7 @@ class World:
         self.fired: Counter[str] = Counter()
         self.repeats = 0
         self.repeated_tokens = 0
+        self.estimated_tokens = {0}
         self.problems: list[str] = []
         self.on_crash: Callable[[int], None] = lambda pid: None
         self.on_problem: Callable[[], object] = lambda: None
@@ -171,6 +174,9 @@ class World:
         if message["type"] == "start":
             self._execution, self._pid = self._execution + 1, message["pid"]
             return {"execution": self._execution}
+        if message["type"] == "lost":
+            self.estimated_tokens |= {total + message["tokens"] for total in self.estimated_tokens}
+            return {}
         if message["type"] == "question":
             return {"value": self.answer(message["text"])}
         ended = self._ended.get(message["execution"])
