@@ -15,6 +15,7 @@ _MEDIA_TOKENS = 1_500  # The tokens of an image depend little on the size of its
 _ENCODED_MEDIA = re.compile(r"data:[\w/.+-]+;base64,|[A-Za-z0-9+/_-]{1024}")
 _MAX_DEPTH = 24
 _DEFAULT_OUTPUT_TOKENS = 1_024
+_MAX_LOST_OUTPUT_TOKENS = 1_024
 _OUTPUT_LIMITS = (
     "max_tokens",
     "max_completion_tokens",
@@ -51,3 +52,8 @@ def output_tokens_of(body: Json) -> int:
             if isinstance(settings, Mapping) and isinstance(limit := settings.get(key), int):
                 return limit if limit > 0 else _DEFAULT_OUTPUT_TOKENS
     return _DEFAULT_OUTPUT_TOKENS
+
+
+def lost_output_tokens(body: Json) -> int:
+    """Return the output tokens to charge for a request whose response was lost."""
+    return min(output_tokens_of(body), _MAX_LOST_OUTPUT_TOKENS)

@@ -16,7 +16,7 @@ from agentraft_ray._providers.callers import (
     current_adapter_call,
     is_incomplete_allowed,
 )
-from agentraft_ray._providers.estimates import output_tokens_of, tokens_in
+from agentraft_ray._providers.estimates import lost_output_tokens, output_tokens_of, tokens_in
 from agentraft_ray._providers.hooks.exchange import Exchange, decoded
 from agentraft_ray._providers.limited_calls import LimitedCall, model_names
 from agentraft_ray._providers.prices import load_catalogue, usd_of, warn_estimated, warn_unpriced
@@ -33,7 +33,6 @@ from agentraft_ray.taxonomy import Cost
 
 # A step may open more streams than its limits allow before it reads any of them.
 _MAX_UNREAD_S = 60.0
-_MAX_LOST_OUTPUT_TOKENS = 1_024
 
 
 class StepMeter:
@@ -258,7 +257,7 @@ class _Permit:
         seen = 0 if response is None else tokens_in((response.text, response.tool_calls))
         if response is not None and response.is_complete:
             return seen
-        return max(seen, min(output_tokens_of(self._body), _MAX_LOST_OUTPUT_TOKENS))
+        return max(seen, lost_output_tokens(self._body))
 
     def _estimate(self, output_tokens: int) -> ModelUsage:
         if self._request.wire is not None:

@@ -22,7 +22,7 @@ from urllib.parse import unquote, urlsplit
 import httpx2
 from openai import AsyncOpenAI
 
-from agentraft_ray._providers.estimates import output_tokens_of, tokens_in
+from agentraft_ray._providers.estimates import lost_output_tokens, tokens_in
 from agentraft_ray._runtime.step_runner import RunningStep
 from agentraft_ray.agents import current_step
 from agentraft_ray.pipeline import StepContext, StepFunction
@@ -262,7 +262,7 @@ class Kit:
         try:
             yield
         except BaseException:
-            message = {"type": "lost", "tokens": tokens_in(body) + output_tokens_of(body)}
+            message = {"type": "lost", "tokens": tokens_in(body) + lost_output_tokens(body)}
             # A cancelled task cannot await, and the run may already have ended.
             with (
                 contextlib.suppress(OSError),
