@@ -28,7 +28,7 @@ from agentraft_ray.pipeline import StepFunction
 from agentraft_ray.testing._crashes import CrashingHost, run_answering
 from agentraft_ray.testing.adapter_conformance._kit import Driver, Kit
 from agentraft_ray.testing.adapter_conformance._specs import AgentSpec
-from agentraft_ray.testing.adapter_conformance._world import Observations, World
+from agentraft_ray.testing.adapter_conformance._world import TOKEN_UNIT, Observations, World
 from agentraft_ray.verifier import CallableVerifier
 
 __all__ = ["ConformanceReport", "check_agent"]
@@ -132,7 +132,9 @@ async def check_agent(
 
 
 def _differences(world: World, result: RunResult, bare: Observations, output: Any) -> list[str]:
-    missing, tokens = sorted(bare.requests.keys() - world.trace.requests.keys()), result.cost.tokens
+    missing = sorted(bare.requests.keys() - world.trace.requests.keys())
+    tokens, estimated = divmod(result.cost.tokens, TOKEN_UNIT)
+    may_lose_calls = any("timeout" in kind or "crash" in kind for kind in +world.fired)
     checks = [
         (result.success, f"the run did not succeed: {result.error or result.waiting_for}"),
         (
@@ -145,6 +147,7 @@ def _differences(world: World, result: RunResult, bare: Observations, output: An
             0 <= tokens - bare.tokens <= world.repeated_tokens,
             f"different tokens: {tokens}, bare {bare.tokens}",
         ),
+        (may_lose_calls or not estimated, f"different tokens: {estimated} were never reported"),
         (
             not world.unexplained_restarts,
             (

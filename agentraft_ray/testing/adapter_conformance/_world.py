@@ -47,6 +47,9 @@ _PADDING = "." * 2_500
 Point = tuple[str, int]
 """A call: the key of its request, and the number of earlier calls with that key."""
 
+TOKEN_UNIT = 10**6
+"""The model reports multiples of this, which separates its usage from estimates for lost calls."""
+
 
 @dataclass
 class Observations:
@@ -325,7 +328,7 @@ class World:
             "text": "" if calls else f"Answer {marker}",
             "tools": [self._tool_call(task, call, marker, key) for key, call in calls.items()],
             "call_ids": list(calls),
-            "tokens": (tokens - 20, 20),
+            "tokens": ((tokens - 20) * TOKEN_UNIT, 20 * TOKEN_UNIT),
             "fields": {"id": f"resp_{marker}"},
         }
 

@@ -101,7 +101,13 @@ async def _measure(url: str, rounds: int, calls: int, *, has_limits: bool) -> di
     }
     async with gpt:
         return {
-            name: await _compare(load, rounds, calls, has_limits=has_limits)
+            name: await _compare(
+                load,
+                "gpt-4o" if "list price" in name else "m",
+                rounds,
+                calls,
+                has_limits=has_limits,
+            )
             for name, load in loads.items()
         }
 
@@ -122,7 +128,9 @@ def _in_thread(call: Callable[[], object]) -> _Calls:
     return lambda count: asyncio.to_thread(repeat, count)
 
 
-async def _compare(load: _Calls, rounds: int, calls: int, *, has_limits: bool) -> dict[str, float]:
+async def _compare(
+    load: _Calls, model: str, rounds: int, calls: int, *, has_limits: bool
+) -> dict[str, float]:
     async def cpu_s(_: StepContext | None = None) -> float:
         started = time.process_time()
         await load(calls)
@@ -135,7 +143,7 @@ async def _compare(load: _Calls, rounds: int, calls: int, *, has_limits: bool) -
         verifier=RulesVerifier(),
         prices={"m": Price(input=1, output=2)},
         budget=Budget(usd=1000) if has_limits else None,
-        rate_limits={"127.0.0.1": _WIDE, "openai": _WIDE} if has_limits else None,
+        rate_limits={model: _WIDE} if has_limits else None,
     ) as coordinator:
         for _ in range(rounds + 1):
             result = await coordinator.run(Task("Call"))
