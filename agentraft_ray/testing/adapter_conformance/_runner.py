@@ -134,7 +134,7 @@ async def check_agent(
 def _differences(world: World, result: RunResult, bare: Observations, output: Any) -> list[str]:
     missing = sorted(bare.requests.keys() - world.trace.requests.keys())
     tokens, estimated = divmod(result.cost.tokens, TOKEN_UNIT)
-    may_lose_calls = any("timeout" in kind or "crash" in kind for kind in +world.fired)
+    may_lose_calls = any("timeout" in kind for kind in +world.fired)
     checks = [
         (result.success, f"the run did not succeed: {result.error or result.waiting_for}"),
         (
