@@ -33,6 +33,7 @@ __all__ = [
     "ChildRuns",
     "child_id",
     "child_record_id",
+    "family_of",
     "fingerprint_of_child",
 ]
 
@@ -343,6 +344,12 @@ def _code_of(fn: Any) -> tuple[Any, ...]:
 def child_record_id(run_id: str) -> bytes:
     """Return the id of a child run's records in the log of its parent."""
     return digest_of_parts(b"run", run_id.encode())[:16]
+
+
+def family_of(run_id: str) -> str:
+    """Return the prefix that the ids of a top-level run and all its descendants share."""
+    found = _CHILD.fullmatch(run_id)
+    return (found[1] if found else run_id)[:_MAX_ORIGIN_CHARS]
 
 
 def child_id(parent: str, *parts: bytes) -> str:

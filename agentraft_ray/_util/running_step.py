@@ -11,7 +11,9 @@ import traceback
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import Context, ContextVar, copy_context
-from typing import Any, Protocol
+from typing import Any, Generic, Protocol, TypeVar
+
+T = TypeVar("T")
 
 
 class _StepInfo(Protocol):
@@ -29,6 +31,24 @@ running_step: ContextVar[_StepInfo | None] = ContextVar("agentraft_running_step"
 _thread = threading.local()
 _installing = threading.Lock()
 _installed = threading.Event()
+
+
+class assigned(Generic[T]):  # noqa: N801 - used like a function, on every model call
+    """A context manager that sets a context variable for the duration of a block."""
+
+    __slots__ = ("_token", "_value", "_variable")
+
+    def __init__(self, variable: ContextVar[T], value: T) -> None:
+        self._variable, self._value = variable, value
+
+    def __enter__(self) -> None:
+        self._token = self._variable.set(self._value)
+
+    def __exit__(self, *_: object) -> None:
+        try:
+            self._variable.reset(self._token)
+        except ValueError:  # An abandoned coroutine is closed in another context.
+            return
 
 
 def has_event_loop() -> bool:

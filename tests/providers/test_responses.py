@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from contextlib import closing
+from dataclasses import replace
 from functools import cache
 from typing import Any, get_args
 
@@ -18,6 +19,7 @@ from openai.types.chat.chat_completion import Choice
 from openai.types.responses import ResponseStatus
 from openai.types.responses.response import IncompleteDetails
 
+from agentraft_ray._providers.prices import ModelUsage, Price, usd_of
 from agentraft_ray._providers.responses import (
     ModelResponse,
     StopReason,
@@ -64,9 +66,10 @@ def call(wire: Wire, url: str, stream: bool) -> ModelResponse:
     if wire == "converse":
         request = {"modelId": "m", "messages": [{"role": "user", "content": [{"text": "Hi"}]}]}
         with closing(aws().client("bedrock-runtime", endpoint_url=url)) as sdk:
-            return read(
-                sdk.converse_stream(**request)["stream"] if stream else sdk.converse(**request)
-            )
+            if not stream:
+                return read(sdk.converse(**request))
+            with closing(sdk.converse_stream(**request)["stream"]) as events:
+                return read(events)
     if wire == "gemini":
         with genai.Client(api_key="key", http_options={"base_url": url}) as sdk:
             send = sdk.models.generate_content_stream if stream else sdk.models.generate_content
@@ -82,6 +85,8 @@ def call(wire: Wire, url: str, stream: bool) -> ModelResponse:
 
 
 async def receive(wire: Wire, reply: Reply, stream: bool = True) -> ModelResponse:
+    # boto3 does not close idle connections.
+    reply = replace(reply, headers={"connection": "close"})
     async with ModelServer(lambda _: reply) as server:
         return await asyncio.to_thread(call, wire, server.address, stream)
 
@@ -134,7 +139,8 @@ async def test_error_inside_a_stream_is_an_outage(wire: Wire) -> None:
         error = (await receive(wire, Reply(text="Noon.", events=2, code=code))).error
     except Exception as raised:
         error = raised
-    assert outage_of(error).kind is kind
+    outage = outage_of(error)
+    assert (outage.kind, outage.is_harmless) == (kind, kind is not FaultKind.SERVER_ERROR)
 
 
 @pytest.mark.parametrize(
@@ -239,3 +245,32 @@ def test_invoke_model_stream() -> None:
     events = [{"chunk": {"bytes": json.dumps(chunk).encode()}} for chunk in chunks]
     response = read_stream("invoke_model", events)
     assert (response.text, response.is_complete, response.usage.input_tokens) == ("Noon.", True, 9)
+
+
+def test_advisor_is_priced_as_its_own_model() -> None:
+    tokens = {"input_tokens": 1_000_000, "output_tokens": 0}
+    iterations = [
+        {"type": "message", **tokens},
+        {"type": "advisor_message", "model": "big", **tokens},
+    ]
+    usage = interpret(
+        "anthropic", {"model": "small", "usage": {**tokens, "iterations": iterations}}
+    ).usage
+    usage = replace(usage, requested_model="small")
+    assert usd_of(usage, {"small": Price(1, 1), "big": Price(5, 5)}) == 6
+    assert usd_of(usage, {"small": Price(1, 1)}) is None
+
+
+def test_own_price_must_cover_searches() -> None:
+    usage = ModelUsage("", "m", 1_000_000, 0, web_searches=100)
+    assert usd_of(usage, {"m": Price(1, 1)}) is None
+    assert usd_of(usage, {"m": Price(1, 1, search=10)}) == 2
+
+
+@pytest.mark.parametrize(
+    "extra", [{"speed": "fast"}, {"cache_write_12h_tokens": 5}, {"cache_write_1h_tokens": 5}]
+)
+def test_usage_without_a_list_price_has_an_unknown_cost(extra: dict[str, Any]) -> None:
+    usage = ModelUsage("openai", "gpt-4o-mini", 100, 10, cache_write_tokens=5)
+    assert usd_of(usage) is not None
+    assert usd_of(replace(usage, **extra)) is None

@@ -17,7 +17,7 @@ from agentraft_ray._providers.responses.values import (
     error_in,
 )
 
-__all__ = ["Stream", "read"]
+__all__ = ["GeminiStream", "read"]
 
 
 def read(body: Json) -> ModelResponse:
@@ -63,7 +63,8 @@ def _provider_tools(parts: list[Json], grounding: Json) -> Iterator[ProviderTool
     for part in parts:
         given = part.get("executableCode") or (part.get("toolCall") or {}).get("args") or given
         if result := part.get("codeExecutionResult"):
-            yield ProviderTool("code_execution", given, result.get("output"))
+            has_failed = _name(result.get("outcome")) != "OUTCOME_OK"
+            yield ProviderTool("code_execution", given, result.get("output"), has_failed)
         elif result := part.get("toolResponse"):
             yield ProviderTool(_name(result.get("toolType")) or "", given, result.get("response"))
     # `groundingSupports` repeats the model's own text, so it is not a result.
@@ -91,7 +92,7 @@ def _usage(body: Json, queries: int) -> ModelUsage | None:
     )
 
 
-class Stream:
+class GeminiStream:
     """The chunks of streamGenerateContent."""
 
     def __init__(self) -> None:

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Literal, NamedTuple, Protocol
 
-from agentraft_ray._providers.responses.stops import StopReason, stop_of
+from agentraft_ray._providers.responses.stops import TOOL_STOPS, StopReason, stop_of
 from agentraft_ray.errors import AgentRaftError
 
 __all__ = [
@@ -136,11 +136,13 @@ class ProviderTool(NamedTuple):
         name: The name of the tool.
         given: The arguments, as a mapping or JSON text.
         result: The tool's result, or None if the response does not contain it.
+        has_failed: Whether the provider reported that the call failed.
     """
 
     name: str
     given: Any
     result: Any
+    has_failed: bool = False
 
 
 class ResponseError(AgentRaftError):
@@ -194,6 +196,8 @@ class ModelResponse:
             return StopReason.FILTERED
         if self.guardrail == "masked" and self.reason == "guardrail_intervened":
             return StopReason.COMPLETE
+        if self.reason in TOOL_STOPS and not (self.tool_calls or self.provider_tools):
+            return StopReason.OTHER  # The announced call is missing.
         return stop_of(self.reason)
 
     @property
