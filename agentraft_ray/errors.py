@@ -202,6 +202,7 @@ class OutputRejected(AgentRaftError):
         hint: The feedback for the model. Defaults to `message`.
         output: The rejected reply, for `StepContext.rejection`.
         error_type: The class of the error.
+        **fields: Further attributes of the error.
     """
 
     def __init__(
@@ -211,8 +212,11 @@ class OutputRejected(AgentRaftError):
         hint: str = "",
         output: object = None,
         error_type: ErrorType = ErrorType.FORMAT,
+        **fields: object,
     ) -> None:
-        super().__init__(message, hint=hint or message, output=output, error_type=error_type)
+        super().__init__(
+            message, hint=hint or message, output=output, error_type=error_type, **fields
+        )
 
 
 class CallFailed(AgentRaftError):

@@ -218,7 +218,7 @@ def run(
       agentraft batch run triage:pipeline s3://tickets/in/ --name november \\
           --id-column ticket_id --budget usd=20 --canary 20 --cluster
       agentraft batch run --prompt address.txt --schema address.json \\
-          --model openai:gpt-6-luna in.csv -o out.parquet
+          --model openai:MODEL in.csv -o out.parquet
     """  # noqa: D301
     prompt: PromptJob | None = options["prompt"]
     if prompt is not None and rows is None:

@@ -221,7 +221,9 @@ VERDICT_SCHEMA: dict[str, Any] = {
     "required": ["verdict", "confidence", "hint", "reasoning", "blame"],
     "additionalProperties": False,
 }
-VERDICT = ReplyFormat("verdict", "Give your verdict about the output.", json.dumps(VERDICT_SCHEMA))
+VERDICT: ReplyFormat = ReplyFormat(
+    "verdict", "Give your verdict about the output.", json.dumps(VERDICT_SCHEMA)
+)
 
 
 # Provider errors map to a `VerifierFault` through one table of HTTP statuses, refined by error

@@ -19,6 +19,7 @@ __all__ = [
     "Thinking",
     "accepts_temperature",
     "adapted",
+    "bills_search_per_prompt",
     "model_keys",
     "traits_of",
 ]
@@ -216,6 +217,11 @@ def adapted(provider: str, traits: ModelTraits, message: str) -> ModelTraits | N
     if traits.system and "system" in message.lower():
         return traits._replace(system=False)
     return None
+
+
+def bills_search_per_prompt(model: str) -> bool:
+    """Return True if a model's web searches cost the same for any number of queries."""
+    return "gemini-2" in model
 
 
 def accepts_temperature(provider: str, model: str) -> bool:

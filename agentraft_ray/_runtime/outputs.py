@@ -40,6 +40,7 @@ __all__ = [
     "History",
     "PastType",
     "RunOutputs",
+    "StoredOutputs",
     "output_types",
     "task_copy",
     "types_in_log",
@@ -142,6 +143,10 @@ class CommittedOutputs(Protocol):
 
     def decode(self, step: int, data: bytes) -> Any:
         """Decode an output of a step with the step's declared type."""
+
+
+class StoredOutputs(CommittedOutputs, Protocol):
+    """The outputs that a running step can read, which include its rejected output."""
 
     def stored_output(self, payload: Payload, position: int) -> tuple[bytes, str]:
         """Return an encoded output and its verifier; see `RunOutputs.stored_output`."""

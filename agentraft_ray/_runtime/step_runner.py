@@ -37,7 +37,7 @@ from agentraft_ray._runtime.journal.interception import Interceptor, current_int
 from agentraft_ray._runtime.journal.scopes import Scope
 from agentraft_ray._runtime.journal.step_journal import StepJournal
 from agentraft_ray._runtime.metering.step_meter import StepMeter
-from agentraft_ray._runtime.outputs import AncestorOutputs, CommittedOutputs, PastType, task_copy
+from agentraft_ray._runtime.outputs import AncestorOutputs, PastType, StoredOutputs, task_copy
 from agentraft_ray._runtime.priority import enqueue
 from agentraft_ray._runtime.rate_limits import process_permits
 from agentraft_ray._runtime.rejections import rejection_in
@@ -113,7 +113,7 @@ class RunningStep:
         timeout_s: float | None,
         host: StepHost,
         replay: Replay,
-        outputs: CommittedOutputs,
+        outputs: StoredOutputs,
     ) -> None:
         function: StepFunction = compiled.functions[step % compiled.plan.width]
         self.call = call
@@ -582,7 +582,7 @@ class StepRunner:
         compiled: CompiledPipeline,
         run_id: str,
         task: TaskRecord,
-        outputs: CommittedOutputs,
+        outputs: StoredOutputs,
         near: dict[int, bytes],
         host: StepHost,
     ) -> RunningStep:

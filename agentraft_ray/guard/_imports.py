@@ -39,6 +39,8 @@ def _running_modules() -> Iterator[str]:
         if code.co_name == "<module>" and name in sys.modules:
             source = "".join(linecache.getlines(code.co_filename)) if name == "__main__" else ""
             yield "" if any(line in block for block in _main_blocks(source)) else name
+            if name == "__main__":
+                return  # The remaining frames belong to a launcher, such as a debugger.
 
 
 @functools.lru_cache(maxsize=4)

@@ -138,7 +138,7 @@ async def _run_tickets(
             for ticket in list(unfinished):
                 result = await coordinator.result(ticket)
                 if result.status not in ("running", "waiting"):
-                    outputs[ticket] = result.output or result.error
+                    outputs[ticket] = str(result.output or result.error)
                     unfinished.remove(ticket)
                 elif any(wait.kind == "answer" for wait in result.waits):
                     view = await coordinator.connection.call(coordinator.client.view(ticket))

@@ -73,7 +73,7 @@ LAYERS: dict[str, frozenset[str]] = {
     "serve": _TOP | {"coordinator", "__init__", "actors", "client", "cluster", "evaluation"},
     "kubernetes": _TOP | {"client"},
     "cli": _TOP
-    | {"kubernetes", "training"}
+    | {"agents", "kubernetes", "training"}
     | {"coordinator", "__init__", "actors", "client", "cluster", "serve", "evaluation"},
     "__main__": frozenset({"cli"}),
     "training": _TOP | {"coordinator", "__init__", "actors", "client", "cluster"},
@@ -186,6 +186,7 @@ SDK = {
 }
 OURS = {
     "allow_incomplete",
+    "llm",
     "Budget",
     "Cost",
     "CostView",
@@ -519,7 +520,8 @@ def test_errors_keep_fields_when_pickled(
     ):
         assert type(copied) is kind
         assert str(copied) == "step 'draft' of run r1 failed; resume it"
-        assert copied.fields == fields
+        assert copied.fields == original.fields
+        assert copied.fields.items() >= fields.items()
         assert copied.attempts == 3
     assert kind.__name__ in errors.__all__
     with pytest.raises(AttributeError, match="no field 'nonsense'"):

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any
 
+from agentraft_ray._providers.models import bills_search_per_prompt
 from agentraft_ray._providers.responses.stops import first_incomplete
 from agentraft_ray._providers.responses.values import (
     Json,
@@ -88,7 +89,7 @@ def _usage(body: Json, queries: int) -> ModelUsage | None:
         service_tier=tier.removeprefix("on_demand_").removeprefix("traffic_type_") or None,
         reasoning_tokens=thoughts,
         # Gemini 2 is billed per grounded prompt, and later models per query.
-        web_searches=min(queries, 1) if "gemini-2" in model else queries,
+        web_searches=min(queries, 1) if bills_search_per_prompt(model) else queries,
     )
 
 

@@ -753,4 +753,4 @@ def _type_of(fn: Callable[..., Any], kind: type[OutputType]) -> OutputType:
     """
     if inspect.isclass(fn):
         return kind.of_annotation(fn)
-    return _cached_type(fn, kind) if is_lasting(fn) else kind(fn)
+    return _cached_type(fn, kind) if is_lasting(fn) else kind(fn)  # type: ignore[arg-type]

@@ -68,7 +68,7 @@ def llm(
         InvalidConfig: An argument is invalid, or the template has no placeholder.
 
     >>> from agentraft_ray import Step
-    >>> step = Step("cities", llm("Cities in: {text}", output=list[str], model="openai:gpt-6-luna"))
+    >>> step = Step("cities", llm("Cities in: {text}", output=list[str], model="openai:MODEL"))
     """
     provider, _, name = str(model).partition(":")
     if provider not in PROVIDERS or not name:

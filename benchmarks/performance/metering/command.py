@@ -28,6 +28,7 @@ from agentraft_ray import (
     Task,
     wrap,
 )
+from agentraft_ray._providers.models import DEFAULT_MODELS
 from benchmarks.harness import options
 from benchmarks.harness.benchmark import benchmark
 from benchmarks.harness.results import Results
@@ -91,7 +92,9 @@ async def _measure(url: str, rounds: int, calls: int, *, has_limits: bool) -> di
     turns = [{"role": "user", "content": [{"text": _PROMPT}]}]
     loads = {
         "openai": _awaited(lambda: chat(model="m", messages=_MESSAGES)),
-        "openai, list price": _awaited(lambda: chat(model="gpt-4o", messages=_MESSAGES)),
+        "openai, list price": _awaited(
+            lambda: chat(model=DEFAULT_MODELS["openai"], messages=_MESSAGES)
+        ),
         "openai, streamed": _awaited(stream),
         "anthropic": _in_thread(
             lambda: claude.messages.create(model="m", messages=_MESSAGES, max_tokens=99)
@@ -103,7 +106,7 @@ async def _measure(url: str, rounds: int, calls: int, *, has_limits: bool) -> di
         return {
             name: await _compare(
                 load,
-                "gpt-4o" if "list price" in name else "m",
+                DEFAULT_MODELS["openai"] if "list price" in name else "m",
                 rounds,
                 calls,
                 has_limits=has_limits,
