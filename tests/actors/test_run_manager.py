@@ -346,10 +346,17 @@ async def test_pipeline_registered_during_recovery_is_used(
     subscriber = await client.submit(compiled, "run")
     cluster.kill(COORDINATOR)
     actor = cluster.actor(COORDINATOR)
-    document = actor.store.document
+    document, register, is_recovering = actor.store.document, actor.register, asyncio.Event()
+
+    async def register_during_recovery(definition: bytes) -> Any:
+        await is_recovering.wait()
+        return await register(definition)
+
+    monkeypatch.setattr(actor, "register", register_during_recovery)
 
     async def slow(name: str) -> bytes | None:
         if name.startswith("definition:"):
+            is_recovering.set()
             await looked.wait()
         found: bytes | None = await document(name)
         return found

@@ -48,6 +48,10 @@ from tests.simulator.mutants import Bug, always, forgets, planted
 
 __all__ = ["BUGS"]
 
+# The simulated effects share one lease, which also orders them. Effects on different entities
+# depend on the step's own order alone.
+_NO_SHARED_LEASE = (Guard, "lease_keys", always(((), False)))
+
 
 async def _nothing(*_: Any, **__: Any) -> None:
     pass
@@ -278,9 +282,9 @@ BUGS: dict[str, Bug] = {
     "unavailable_rule_passes": planted((Guard, "check", passes_after("unavailable"))),
     "verdict_not_recorded": planted((calls, "_record", omits_verdicts)),
     "verdict_outlives_a_wait": planted((GuardedEffectCall, "start", keeps_verdicts)),
-    "guards_run_in_parallel": planted((Gate, "wait", lambda _: _nothing)),
+    "guards_run_in_parallel": planted((Gate, "wait", lambda _: _nothing), _NO_SHARED_LEASE),
     "guard_overtakes_an_abandoned_effect": planted(
-        (calls, "_held_by_guard", ignores_running_effects)
+        (calls, "_held_by_guard", ignores_running_effects), _NO_SHARED_LEASE
     ),
     "refusal_forgotten_in_a_retry": planted((calls, "replay_for", forgets_blocks)),
     "restart_discards_the_journal": planted((_APPLY, OwnerClaimed, forgets("journals"))),
