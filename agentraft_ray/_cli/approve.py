@@ -6,7 +6,9 @@ They work through the store, so they reach a run in any process.
 from __future__ import annotations
 
 import asyncio
+import json
 import sys
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
@@ -21,14 +23,15 @@ from agentraft_ray._cli.options import (
     store_options,
 )
 from agentraft_ray._cli.output import Printer
+from agentraft_ray._values.instances import json_value
 
 if TYPE_CHECKING:
     from agentraft_ray._protocol.plan import Plan
     from agentraft_ray.checkpoint.base import RunStore
-    from agentraft_ray.client import Client
+    from agentraft_ray.client import CandidateView, Client
     from agentraft_ray.cluster._settings import ClusterSettings
 
-__all__ = ["answer", "approve", "cancel", "deny", "fork", "release"]
+__all__ = ["answer", "approve", "cancel", "deny", "fork", "pick", "release"]
 
 
 @click.command()
@@ -95,6 +98,69 @@ def deny(
       agentraft deny memo-17 publish --note "the second number is from last year"
     """  # noqa: D301
     _decide("deny", run_id, step, digest, note, by, printer, deployment)
+
+
+@click.command()
+@click.argument("run_id")
+@click.argument("candidate", required=False)
+@click.option("--step", help="The step, if several are waiting.")
+@click.option("--wait-id", default="", help="Pick only during this wait (see `show --json`).")
+@click.option("--note", default="", help="A comment to record in the log.")
+@by_option
+@json_option
+@store_options
+def pick(
+    run_id: str,
+    candidate: str | None,
+    step: str | None,
+    wait_id: str,
+    note: str,
+    by: str,
+    printer: Printer,
+    deployment: ClusterSettings,
+) -> None:
+    """List the candidates of a vote that waits for review, or pick one by its id.
+
+    The picked output is verified before it is committed. A running coordinator resumes the run
+    immediately. If none is running, use `agentraft resume`.
+
+    \b
+    Examples:
+      agentraft pick query-7
+      agentraft pick query-7 3fa1c09be27d
+    """  # noqa: D301
+
+    async def decide() -> None:
+        async with client_of(deployment) as client:
+            about = step or await _waiting_step(client, run_id)
+            if candidate is None:
+                _print_candidates(printer, run_id, about, await client.candidates(run_id, about))
+                return
+            await client.pick(run_id, about, candidate, by=by, note=note, wait_id=wait_id)
+            _report(
+                printer,
+                run_id,
+                "picked",
+                {"candidate": candidate},
+                await _to_resume(client, run_id),
+            )
+
+    asyncio.run(decide())
+
+
+def _print_candidates(printer: Printer, run_id: str, step: str, found: list[CandidateView]) -> None:
+    found = [replace(item, output=json_value(item.output)) for item in found]
+    if printer.as_json:
+        printer.document({"run_id": run_id, "step": step, "candidates": found})
+        return
+    for item in found:
+        remarks = [", ".join(item.voters), "" if item.is_usable else "unusable", item.finding]
+        printer.line(f"{item.id}  {'; '.join(filter(None, remarks))}")
+        output = item.output
+        text = output if isinstance(output, str) else json.dumps(output, ensure_ascii=False)
+        for line in text.splitlines():
+            printer.line(f"  | {line}")
+    printer.note(f"to pick one: agentraft pick {run_id} ID")
 
 
 @click.command()

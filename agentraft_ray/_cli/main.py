@@ -55,6 +55,7 @@ _COMMANDS: dict[str, dict[str, _Command]] = {
         ),
         "deny": _Command("approve", "deny", "Deny an output or step that is waiting for review."),
         "answer": _Command("approve", "answer", "Answer a question from a run."),
+        "pick": _Command("approve", "pick", "List the candidates of a vote, or pick one."),
         "release": _Command(
             "approve", "release", "Release an entity that an unknown effect holds."
         ),

@@ -514,6 +514,9 @@ def _print_waits(printer: Printer, view: RunView) -> None:
         if wait.about == "question":
             _print_question(printer, wait)
             continue
+        if wait.cause == "disagreement":
+            printer.line(f"          agentraft pick {wait.run_id} --step {wait.step}   (or deny)")
+            continue
         if wait.run_id != view.run_id:
             printer.line(f"          agentraft show {wait.run_id} --outputs")
         printer.line(f"          agentraft approve {wait.run_id} {wait.step}   (or deny)")

@@ -1,13 +1,11 @@
-"""The in-memory state of an attempt at a step, including the votes of its samples.
+"""The in-memory state of an attempt at a step.
 
 This state is lost in a crash. The next owner restarts the attempt from the log.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from enum import Enum
-from typing import TypeVar
 
 import msgspec
 
@@ -17,9 +15,7 @@ from agentraft_ray._protocol.records import Certificate, Payload, Wait
 from agentraft_ray._util.outages import Outage
 from agentraft_ray.taxonomy import FREE, Cost
 
-__all__ = ["EXTERNAL_WAIT_PHASES", "PERMIT_PHASES", "Attempt", "Phase", "RunningEffect", "leader"]
-
-T = TypeVar("T")
+__all__ = ["EXTERNAL_WAIT_PHASES", "PERMIT_PHASES", "Attempt", "Phase", "RunningEffect"]
 
 
 class Phase(Enum):
@@ -81,7 +77,6 @@ class Attempt(msgspec.Struct, gc=False, eq=False):
     Attributes:
         calls: The sample number of each open call (-1 if it is not a sample), by call number.
         due: The time at which the current phase times out, or None for never.
-        votes: The outputs of the samples, grouped by digest.
         cost: The attempt's total cost so far.
     """
 
@@ -95,13 +90,8 @@ class Attempt(msgspec.Struct, gc=False, eq=False):
     due: float | None = None
     losses: dict[int, int] = {}  # lost workers, by sample
     faults: int = 0  # verifier faults for the current output
-    samples: int = 0
-    votes: dict[bytes, list[bytes]] | None = None
-    # Message and traceback of the last sample that raised.
-    last_sample_error: tuple[str, str] = ("", "")
     cost: Cost = FREE
     booked: Cost = FREE  # the part of `cost` that is already in the log
-    first_samples: dict[bytes, int] = {}  # the first sample that returned each output, by digest
     sample: int = 0  # the sample whose calls are the trace of `payload`
     trace: bytes = b""  # the digest of the trace that the verifier received
     payload: Payload | None = None
@@ -112,7 +102,6 @@ class Attempt(msgspec.Struct, gc=False, eq=False):
     outage: Outage | None = None  # the unavailable service that the attempt waits for
     outage_since: float = 0.0
     probe: object = None  # the permit to probe that service on behalf of all waiting runs
-    unmade: int = 0  # The number of samples that failed because the service was unavailable.
     is_probe: bool = False  # whether the attempt is the probe of a half-open breaker
     # Set after waiting for a verifier, so that retrying it does not resume a waiting run.
     parked: bool = False
@@ -123,20 +112,3 @@ class Attempt(msgspec.Struct, gc=False, eq=False):
     children_due: float | None = None
     # Whether an answer or wake command arrived while the step was still running.
     is_woken: bool = False
-
-
-def leader(votes: Mapping[T, int]) -> tuple[T | None, int]:
-    """Return the answer with the most votes and its lead over the runner-up.
-
-    Ties go to the earliest answer. Without votes, return `(None, 0)`.
-
-    >>> leader({"a": 1, "b": 3})
-    ('b', 2)
-    """
-    first, most, second = None, 0, 0
-    for answer, count in votes.items():
-        if count > most:
-            first, most, second = answer, count, most
-        elif count > second:
-            second = count
-    return first, most - second

@@ -1,4 +1,4 @@
-"""The rules for commands from outside the run: approve, deny, answer, wake and cancel."""
+"""The rules for commands from outside the run: approve, deny, pick, answer, wake and cancel."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ __all__ = ["end_wait", "take_command"]
 
 
 def take_command(run: Run, command: CommandReceived) -> None:
-    """Apply an approve, deny, answer, wake or cancel command.
+    """Apply an approve, deny, pick, answer, wake or cancel command.
 
     A command that does not apply is recorded as having no effect, so that it is removed from the
     run's queue of pending commands.
@@ -40,6 +40,8 @@ def take_command(run: Run, command: CommandReceived) -> None:
         _take_answer(run, attempt, command)
     elif command.kind == "wake":
         _take_wake(run, command)
+    elif attempt is not None and command.kind == "pick":
+        _take_pick(run, attempt, command)
     elif attempt is None or command.kind not in ("approve", "deny"):
         _take(run, command, False)
     elif attempt.phase is Phase.GATE and command.lineage == attempt.lineage and not command.output:
@@ -57,6 +59,15 @@ def _take_answer(run: Run, attempt: Attempt | None, command: CommandReceived) ->
     _take(run, command, applied)
     if applied and attempt is not None:
         dispatch.answered(run, attempt)
+
+
+def _take_pick(run: Run, attempt: Attempt, command: CommandReceived) -> None:
+    poll = run.state.polls.get(attempt.step)
+    is_open = attempt.phase is Phase.APPROVAL and command.lineage == attempt.lineage
+    candidate = poll.outputs.get(command.output) if is_open and poll is not None else None
+    _take(run, command, candidate is not None)
+    if candidate is not None:
+        verification.verify_pick(run, attempt, candidate)
 
 
 def _take_wake(run: Run, command: CommandReceived) -> None:
@@ -140,11 +151,18 @@ def _decide_gate(run: Run, attempt: Attempt, command: CommandReceived) -> None:
 
 def _decide_approval(run: Run, attempt: Attempt, command: CommandReceived) -> None:
     """Apply a decision on an output that is waiting for approval."""
-    _take(run, command, True)
-    assert attempt.certificate is not None
-    if command.kind == "approve":
-        verification.commit(run, attempt, attempt.certificate)
+    certificate, spec = attempt.certificate, attempt.spec
+    assert certificate is not None
+    if command.kind == "approve" and certificate.is_disagreement:
+        _take(run, command, False)
         return
+    _take(run, command, True)
+    if command.kind == "approve":
+        verification.commit(run, attempt, certificate)
+        return
+    # An undecided output has used all retries, so the reviewer's note gets one more.
+    may_retry = spec.max_retries > 0 and not spec.voters
+    is_first = not run.state.history(attempt.step).free_since
     hint = command.note or "A person refused this output."
     why = f"{command.by or 'a reviewer'} denied the output{_because(command)}"
     by = HUMAN + command.by
@@ -154,6 +172,7 @@ def _decide_approval(run: Run, attempt: Attempt, command: CommandReceived) -> No
         VerificationResult.fail(
             ErrorType.GOAL_DRIFT, hint=hint, reasoning=why, verifier=by, is_fact=True
         ),
+        is_free=may_retry and is_first and not certificate.passed,
     )
 
 

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from agentraft_ray._protocol import budget, calls, outage, verification
-from agentraft_ray._protocol.attempt import Attempt, Phase, leader
+from agentraft_ray._protocol.attempt import Attempt, Phase
 from agentraft_ray._protocol.history import StepHistory
 from agentraft_ray._protocol.messages import (
     AcquirePermit,
@@ -18,11 +20,12 @@ from agentraft_ray._protocol.messages import (
 from agentraft_ray._protocol.records import (
     AttemptFailed,
     Payload,
+    SampleRecorded,
     Wait,
     waits_only_for_humans,
 )
 from agentraft_ray._protocol.run import Run
-from agentraft_ray._util.identity import digest
+from agentraft_ray._protocol.votes import Poll, standing
 from agentraft_ray._util.outages import Outage
 from agentraft_ray.taxonomy import FREE, FailureCause
 
@@ -187,27 +190,10 @@ def _dispatch(run: Run, attempt: Attempt) -> None:
     """Send the step to a worker: once, or several times if its output is chosen by a vote."""
     run.announce("step_start", attempt.step, attempt.number, attempt.hint or "")
     attempt.outage = None
-    if attempt.spec.vote_margin:
-        _start_vote(run, attempt)
+    if attempt.spec.votes:
+        _count_votes(run, attempt)
     else:
         _send(run, attempt, 0)
-
-
-def _start_vote(run: Run, attempt: Attempt) -> None:
-    # Samples from before the outage still count.
-    if attempt.votes is not None and attempt.outage_since:
-        _count_votes(run, attempt)
-        return
-    attempt.votes, attempt.samples = {}, 0
-    _draw(run, attempt, attempt.spec.vote_margin)
-
-
-def _draw(run: Run, attempt: Attempt, count: int) -> None:
-    """Start `count` more executions of a step for its vote, unless the budget runs out."""
-    for _ in range(count):
-        if attempt.step in run.attempts:
-            _send(run, attempt, attempt.samples)
-            attempt.samples += 1
 
 
 def _send(run: Run, attempt: Attempt, sample: int) -> None:
@@ -220,6 +206,13 @@ def _send(run: Run, attempt: Attempt, sample: int) -> None:
         None if timeout_s is None or run.policies.host_times_steps else run.now + timeout_s
     )
     attempt.phase = Phase.RUNNING
+    voter, hint, replay = "", attempt.hint, calls.replay_for(run, attempt)
+    if attempt.spec.voters:
+        stage = run.state.stage(attempt.step)
+        voter = stage.voters[sample]
+        # Feedback about another voter's output would make the voters depend on each other.
+        if stage.number and voter not in attempt.spec.voters[stage.number - 1]:
+            hint, replay = None, replace(replay, feedback=None, rejection=None)
     run.command(
         RunStep(
             run.open_call(attempt, sample),
@@ -227,11 +220,12 @@ def _send(run: Run, attempt: Attempt, sample: int) -> None:
             attempt.lineage,
             attempt.number,
             sample,
-            attempt.hint,
+            hint,
             timeout_s,
             attempt.losses.get(sample, 0) > 1,
             run.state.keys_of,
-            calls.replay_for(run, attempt),
+            replay,
+            voter,
         )
     )
 
@@ -300,59 +294,94 @@ def returned(run: Run, attempt: Attempt, event: StepReturned) -> None:
     attempt.cost = attempt.cost + event.cost
     if attempt.outage_since or attempt.outage is not None:
         outage.ended(run, attempt)
-    if attempt.votes is None:
-        attempt.payload = run.state.payload_of(event.data)
+    payload = run.state.payload_of(event.data)
+    if attempt.spec.votes:
+        _record_sample(run, attempt, sample, event, run.stored(payload))
+    else:
+        attempt.payload = payload
         verification.verify(run, attempt)
-        return
-    answer = digest(event.data)
-    attempt.votes.setdefault(answer, []).append(event.data)
-    attempt.first_samples.setdefault(answer, sample)
+
+
+def _record_sample(
+    run: Run,
+    attempt: Attempt,
+    sample: int,
+    event: StepReturned | StepRaised,
+    output: Payload | None = None,
+) -> None:
+    voter = run.state.stage(attempt.step).voters[sample]
+    record = SampleRecorded(
+        attempt.step,
+        attempt.lineage,
+        attempt.number,
+        sample,
+        voter,
+        output,
+        None,
+        event.cost,
+        run.now,
+    )
+    if isinstance(event, StepRaised):
+        record = replace(record, error=event.message, traceback=event.traceback)
+    elif output is not None and event.key is not None:
+        record = replace(record, key=event.key or output.digest)
+    attempt.booked = attempt.booked + event.cost
+    run.persist(record)
     _count_votes(run, attempt)
 
 
 def _count_votes(run: Run, attempt: Attempt) -> None:
-    """Verify the output that leads the vote by the required margin, or request more samples."""
-    spec = attempt.spec
-    votes = attempt.votes or {}
-    winner, lead = leader({answer: len(samples) for answer, samples in votes.items()})
-    if winner is not None and lead >= spec.vote_margin:
+    """Verify the winner of the attempt's stage, draw more samples, or end a lost stage."""
+    stage, poll = run.state.stage(attempt.step), run.state.polls.get(attempt.step) or Poll()
+    drawn, is_last = poll.drawn(attempt.number, stage), run.state.is_last_attempt(attempt.step)
+    winner, wanted = standing([record.key for record in drawn], len(stage.voters), stage.margin)
+    if winner is not None:
         run.abandon_calls(attempt)
-        output = votes[winner][0]
-        attempt.payload, attempt.sample = (
-            Payload(winner, len(output), output),
-            attempt.first_samples[winner],
-        )
+        attempt.payload, attempt.sample = drawn[winner].output, drawn[winner].sample
         verification.verify(run, attempt)
         return
-    if attempt.calls:
+    # A reviewer needs candidates, so the last stage awaits its samples and draws a usable one.
+    if attempt.calls and (wanted or is_last):
         return
-    if attempt.outage is not None:
+    if is_last and not any(record.key for record in poll.samples):
+        wanted = max(wanted, 1)
+    numbers = sorted({*range(len(stage.voters))} - {record.sample for record in drawn})[:wanted]
+    if numbers and attempt.outage is not None:
         outage.wait(run, attempt)
-        return
-    wanted = min(spec.vote_margin - lead, spec.max_samples + attempt.unmade - attempt.samples)
-    if wanted > 0:
-        _draw(run, attempt, wanted)
-        return
-    why, traceback = attempt.last_sample_error
-    message = f"no output led the vote by {spec.vote_margin} after {attempt.samples} samples" + (
-        f"; last sample error: {why}" if why else ""
-    )
-    fail_attempt(run, attempt, FailureCause.NO_MAJORITY, message, False, traceback)
+    elif numbers:
+        for number in numbers:
+            if attempt.step in run.attempts:  # The budget may have run out.
+                _send(run, attempt, number)
+    elif is_last and poll.outputs:
+        verification.request_pick(run, attempt, poll)
+    else:
+        failed = next((record for record in reversed(drawn) if record.error), None)
+        message = f"no output led the vote by {stage.margin} after {len(drawn)} samples" + (
+            f"; last sample error: {failed.error}" if failed else ""
+        )
+        traceback = failed.traceback if failed else ""
+        fail_attempt(run, attempt, FailureCause.NO_MAJORITY, message, False, traceback)
+
+
+def _is_unusable_sample(run: Run, attempt: Attempt, event: StepRaised) -> bool:
+    if not attempt.spec.votes or event.final or event.outage is not None:
+        return False
+    # A single voter's unusable reply is an ordinary rejection, whose hint a retry can use.
+    is_alone = len(run.state.stage(attempt.step).voters) == 1
+    return event.rejected is None or not is_alone or run.state.is_last_attempt(attempt.step)
 
 
 def raised(run: Run, attempt: Attempt, event: StepRaised) -> None:
     sample = run.close_call(attempt, event.call.number)
-    if event.outage is not None and event.outage.is_harmless:
+    may_act = attempt.spec.may_act(run.state.history(attempt.step).rejections)
+    if event.outage is not None and (event.outage.is_harmless or not may_act):
         _on_harmless_outage(run, attempt, sample, event)
         return
     attempt.cost = attempt.cost + event.cost
-    if attempt.votes is not None and not event.final:
+    if _is_unusable_sample(run, attempt, event):
         if event.cause is FailureCause.TIMED_OUT and run.policies.budget is not None:
             run.record_late_costs(given_up=((attempt.step, attempt.number, sample),))
-        if event.outage is not None:
-            outage.note(run, attempt, event)
-        attempt.last_sample_error = (event.message, event.traceback)
-        _count_votes(run, attempt)  # A sample that raised is discarded, and casts no vote.
+        _record_sample(run, attempt, sample, event)
         return
     if event.rejected is not None:
         if attempt.outage_since:
@@ -385,9 +414,8 @@ def _on_harmless_outage(run: Run, attempt: Attempt, sample: int, event: StepRais
     calls.forget_causes(run, attempt, event.causes)
     if run.policies.budget is not None:
         run.record_late_costs(unmade=((attempt.step, attempt.number, sample),))
-    attempt.unmade += 1
     outage.note(run, attempt, event)
-    if attempt.votes is None:
+    if not attempt.spec.votes:
         outage.wait(run, attempt)
     else:
         _count_votes(run, attempt)  # The remaining samples may still decide the vote.
@@ -408,6 +436,11 @@ def worker_lost(run: Run, attempt: Attempt, event: WorkerLost) -> None:
     _send(run, attempt, sample)
 
 
+def _is_disagreement(run: Run, attempt: Attempt, cause: FailureCause) -> bool:
+    """Return True if a vote was lost although the step works, or may work in its next stage."""
+    return cause is FailureCause.NO_MAJORITY and not run.state.is_last_attempt(attempt.step)
+
+
 def fail_attempt(
     run: Run,
     attempt: Attempt,
@@ -420,13 +453,13 @@ def fail_attempt(
 ) -> None:
     """Record an attempt that produced no output. The step is retried if it has retries left."""
     # The cost of samples that still run is unknown.
-    if attempt.votes is not None and attempt.calls and run.policies.budget is not None:
+    if attempt.spec.votes and attempt.calls and run.policies.budget is not None:
         run.record_late_costs(
             given_up=tuple(
                 (attempt.step, attempt.number, sample) for sample in attempt.calls.values()
             )
         )
-    run.close(attempt, "error")
+    run.close(attempt, "released" if _is_disagreement(run, attempt, cause) else "error")
     if service_outage is None:
         calls.forget_after_failure(run, attempt, cause, message, causes)
     else:

@@ -23,7 +23,8 @@ class StepHistory:
     Attributes:
         attempt: The number of the open or next attempt. It never decreases.
         attempts_ended: The number of attempts that have ended, including those before a rollback.
-        rejections: The number of rejections since the last rollback or manual retry.
+        rejections: The number of rejections, abstentions and lost votes since the last rollback or
+            manual retry.
         errors: The number of errors since the last rollback or manual retry.
         rejected: The records that rejected an output, keyed by (inputs digest, output digest,
             `Trace.evidence`). The evidence is None for a human's rejection.
@@ -110,7 +111,8 @@ class StepHistory:
             certificate.verifier,
             1 if self.last_rejection is None else self.last_rejection.count + 1,
         )
-        if certificate.verifier == STEP_VERIFIER:  # The step did not return this reply.
+        # The step did not return a reply that it rejected itself, and an abstention is no finding.
+        if certificate.verifier == STEP_VERIFIER or certificate.kind != "reject":
             return
         key = (
             certificate.inputs,

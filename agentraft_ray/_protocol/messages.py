@@ -76,11 +76,15 @@ class _Event(msgspec.Struct, frozen=True, gc=False, array_like=True, tag=True, t
 
 
 class StepReturned(_Event, frozen=True):
-    """The event for a step function that returned. `data` is its encoded output."""
+    """The event for a step function that returned. `data` is its encoded output.
+
+    `key` is the digest of `Vote.key`, b"" to compare the whole output, or None if it is unusable.
+    """
 
     call: Call
     data: bytes
     cost: Cost = FREE
+    key: bytes | None = b""
 
 
 class StepRaised(_Event, frozen=True):
@@ -252,7 +256,7 @@ class PermitDenied(_Event, frozen=True):
 
 
 class CommandReceived(_Event, frozen=True):
-    """An external command: approve, deny, answer, wake or cancel.
+    """An external command: approve, deny, pick, answer, wake or cancel.
 
     `output` (a digest) and `lineage` (the step's rollback count) bind an approval to the output
     that the reviewer saw. `by_parent` marks the cancellation of a child run whose parent has ended.
@@ -380,6 +384,7 @@ class Replay(msgspec.Struct, frozen=True, array_like=True, gc=False):
         clarifications: The items of `Journal.clarifications`.
         rejection: The step's latest rejection, if the run keeps rejected outputs.
         budget: The run's limits and its spending so far, if tokens or dollars are limited.
+        may_act: False if several samples share the journal, and therefore cannot have effects.
     """
 
     entries: tuple[ReplayEntry, ...] = ()
@@ -392,6 +397,7 @@ class Replay(msgspec.Struct, frozen=True, array_like=True, gc=False):
     clarifications: tuple[tuple[bytes, str], ...] = ()
     rejection: LastRejection | None = None
     budget: tuple[BudgetSpec, Cost] | None = None
+    may_act: bool = True
 
 
 class RunStep(_Event, frozen=True):
@@ -401,6 +407,7 @@ class RunStep(_Event, frozen=True):
         fresh_worker: Whether to run the step alone in a new worker, because two workers were
             already lost while running it.
         keys_of: The run whose idempotency keys the step uses, or "" for its own run.
+        voter: The voter of this sample, or "".
     """
 
     call: Call
@@ -413,6 +420,7 @@ class RunStep(_Event, frozen=True):
     fresh_worker: bool
     keys_of: str = ""
     replay: Replay = Replay()
+    voter: str = ""
 
 
 class Verify(_Event, frozen=True):

@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from functools import lru_cache
-from typing import Literal
+from typing import Literal, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -24,6 +24,7 @@ __all__ = [
     "Plan",
     "PlanSpec",
     "Policies",
+    "Stage",
     "StepSpec",
     "fingerprint_of",
     "identifying_part",
@@ -55,6 +56,14 @@ class BudgetSpec(msgspec.Struct, frozen=True):
         return Cost(*self.reserve)
 
 
+class Stage(NamedTuple):
+    """One round of a vote: the voter of each sample ("" if unnamed), and the lead that wins."""
+
+    number: int
+    voters: tuple[str, ...]
+    margin: int
+
+
 class StepSpec(msgspec.Struct, frozen=True, omit_defaults=True):
     """The description of one step in a plan's block, the list of steps that the plan may repeat.
 
@@ -63,6 +72,8 @@ class StepSpec(msgspec.Struct, frozen=True, omit_defaults=True):
         goal: The text that the step's outputs are verified against.
         needs_approval: "by_output" if a function of the output decides whether a human must approve
             it. The function's result is stored with the verdict.
+        vote_margin: The lead that wins a vote, or 0 for unanimous stages or no vote.
+        voters: The voters of each stage. `max_retries` is then the number of further stages.
     """
 
     name: str
@@ -79,6 +90,26 @@ class StepSpec(msgspec.Struct, frozen=True, omit_defaults=True):
     version: str = ""
     output_schema: str = ""
     may_be_empty: bool = False
+    voters: tuple[tuple[str, ...], ...] = ()
+
+    @property
+    def votes(self) -> bool:
+        """Whether the step's output is chosen by a vote."""
+        return bool(self.vote_margin or self.voters)
+
+    def stage(self, rejections: int) -> Stage:
+        """Return the stage that follows this many rejections and disagreements."""
+        if not self.voters:
+            return Stage(rejections, ("",) * self.max_samples, self.vote_margin)
+        number = min(rejections, len(self.voters) - 1)
+        size = len(self.voters[number])
+        return Stage(number, self.voters[number], min(self.vote_margin or size, size))
+
+    def may_act(self, rejections: int) -> bool:
+        """Return True if effects are allowed, because no stage with several samples remains."""
+        if not self.voters:
+            return not self.vote_margin
+        return all(len(voters) == 1 for voters in self.voters[self.stage(rejections).number :])
 
     def requires_approval(self, approval: str) -> bool:
         """Return True if a human must approve an output of this step.
@@ -294,8 +325,8 @@ class Plan:
 def identifying_part(spec: PlanSpec) -> PlanSpec:
     """Return the part of a plan that the pipeline's fingerprint covers.
 
-    This includes the steps, edges, verifiers and approvals. Timeout, retry and budget settings are
-    reset to their defaults, because a run keeps the values that it was submitted with.
+    This includes the steps, edges, verifiers and approvals. Timeouts, retries, budgets and the
+    names of voters are reset, because a run keeps the values that it was submitted with.
     """
     default = StepSpec("", ())
     kept = {
@@ -309,9 +340,8 @@ def identifying_part(spec: PlanSpec) -> PlanSpec:
         step_verifiers=spec.policies.step_verifiers,
         redacts=spec.policies.redacts,
     )
-    return replace(
-        spec, block=tuple(replace(step, **kept) for step in spec.block), policies=policies
-    )
+    block = (replace(step, **kept, voters=((),) if step.voters else ()) for step in spec.block)
+    return replace(spec, block=tuple(block), policies=policies)
 
 
 @lru_cache(maxsize=256)

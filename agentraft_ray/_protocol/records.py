@@ -52,8 +52,10 @@ __all__ = [
     "RunParked",
     "RunReopened",
     "RunResumed",
+    "SampleRecorded",
     "StepCommitted",
     "SuspectCleared",
+    "Tally",
     "TaskRecord",
     "Wait",
     "WaitKind",
@@ -87,6 +89,17 @@ class Remarks(_Value, frozen=True):
     evidence: tuple[str, ...] = ()
 
 
+class Tally(_Value, frozen=True):
+    """The votes of a stage on one output. See `TallyView` for the fields."""
+
+    stage: int
+    agreeing: tuple[str, ...]
+    opposing: tuple[str, ...]
+    unusable: tuple[str, ...]
+    has_won: bool
+    picked_by: str | None = None
+
+
 class Certificate(_Value, frozen=True):
     """A verdict, bound to the exact output, inputs and calls that it covers.
 
@@ -106,6 +119,7 @@ class Certificate(_Value, frozen=True):
         trace: The digest of the step's trace, or b"" if the step made no calls.
         sample: If the step votes, the first sample that returned the output. The trace holds the
             calls of that sample.
+        tally: The votes on the output, if the step votes.
     """
 
     run: str
@@ -129,6 +143,12 @@ class Certificate(_Value, frozen=True):
     remarks: Remarks | None = None
     trace: bytes = b""
     sample: int = 0
+    tally: Tally | None = None
+
+    @property
+    def is_disagreement(self) -> bool:
+        """Whether the output is an unverified candidate of a vote that has no winner."""
+        return self.tally is not None and not self.tally.has_won and self.tally.picked_by is None
 
     @property
     def passed(self) -> bool:
@@ -210,6 +230,34 @@ class AttemptStarted(_Record, frozen=True, tag="started.1"):
     reserved: Cost
 
 
+class SampleRecorded(_Record, frozen=True, tag="sampled.1"):
+    """The record of one finished sample of a vote.
+
+    Attributes:
+        output: The sample's output, or None if it raised.
+        key: The digest of the output's key, or None if the sample is unusable.
+        cost: The sample's cost since its last recorded call.
+        error: The error message, if it raised.
+    """
+
+    step: int
+    lineage: int
+    attempt: int
+    sample: int
+    voter: str
+    output: Payload | None
+    key: bytes | None
+    cost: Cost
+    at: float
+    error: str = ""
+    traceback: str = ""
+
+    @property
+    def name(self) -> str:
+        """The voter, or the number of the sample if the voters have no names."""
+        return self.voter or f"sample {self.sample}"
+
+
 class OutputProposed(_Record, frozen=True, tag="proposed.1"):
     """The record of an output that cannot be committed yet.
 
@@ -242,12 +290,12 @@ class StepCommitted(_Record, frozen=True, tag="committed.1"):
 
 
 class AttemptRejected(_Record, frozen=True, tag="rejected.1"):
-    """The record of an output that was rejected and discarded.
+    """The record of an output that was discarded after a rejection or an abstention.
 
     Attributes:
         blame: The position of an earlier step that the verifier suspects, or -1.
         is_fact: Whether the rejection is objective, rather than a verifier's opinion.
-        is_free: Whether the rejection uses no retry, because the attempt was a breaker probe.
+        is_free: Whether the rejection uses no retry, for example after a breaker probe.
     """
 
     certificate: Certificate
@@ -787,6 +835,7 @@ Record = (
     RunAdmitted
     | OwnerClaimed
     | AttemptStarted
+    | SampleRecorded
     | OutputProposed
     | StepCommitted
     | AttemptRejected

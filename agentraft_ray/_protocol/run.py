@@ -130,7 +130,8 @@ class Run:
         Large data is replaced by its digest, and is written as a blob together with the record.
         """
         if payload.data is None:
-            self._needs += (payload.digest,)
+            if all(payload.digest != pending for pending, _ in self._blobs):
+                self._needs += (payload.digest,)
             return payload
         if payload.size <= self.policies.max_inline_bytes:
             return payload

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from agentraft_ray._protocol.history import StepHistory
 from agentraft_ray._protocol.journal import Journal
-from agentraft_ray._protocol.plan import Plan, StepSpec, fingerprint_of, plan_of
+from agentraft_ray._protocol.plan import Plan, Stage, StepSpec, fingerprint_of, plan_of
 from agentraft_ray._protocol.records import (
     EFFECT_END_STAGES,
     ORPHANED,
@@ -43,13 +43,16 @@ from agentraft_ray._protocol.records import (
     RunParked,
     RunReopened,
     RunResumed,
+    SampleRecorded,
     StepCommitted,
     SuspectCleared,
+    Tally,
     TaskRecord,
     Wait,
     decode_record,
 )
 from agentraft_ray._protocol.trace import EMPTY_TRACE, Trace, TraceEntry, entry_of, select
+from agentraft_ray._protocol.votes import Poll
 from agentraft_ray._util.identity import (
     GENESIS,
     NO_OWNER,
@@ -190,6 +193,7 @@ class RunState:
         "parked_at",
         "paused_s",
         "plan",
+        "polls",
         "proposed",
         "questions",
         "ready",
@@ -233,6 +237,7 @@ class RunState:
         # The blamed commits that were verified again and not rejected, as (blaming step, its
         # lineage, position of the blamed commit).
         self.cleared: Set[tuple[int, int, int]] = _NOTHING
+        self.polls: dict[int, Poll] = {}  # only for uncommitted steps that vote
         self.proposed: dict[int, OutputProposed] = {}
         self.approved: dict[int, tuple[int, bytes]] = {}  # step -> (lineage, output digest)
         # The (step, lineage) pairs that were approved to run.
@@ -346,6 +351,8 @@ class RunState:
         if self._status[step]:
             return self.committed_traces.get(step, EMPTY_TRACE)
         journal, effects = self.journals.get(step), self.step_effects.get(step)
+        if (poll := self.polls.get(step)) is not None and poll.picked is not None:
+            return select(poll.picked.calls, (effects or {}).values(), None)
         if journal is None and effects is None:
             return EMPTY_TRACE
         return select(
@@ -382,17 +389,30 @@ class RunState:
         self._hashed = payload = Payload(digest(data), len(data), data)
         return payload
 
-    def exhausted(self, step: int) -> bool:
-        """Return True if the step has no retries left. A rollback resets the retry count."""
-        history = self.histories.get(step)
-        if history is None:
-            return False
-        spec = self.plan.step(step)
+    def exhausted(self, step: int, further_rejections: int = 0) -> bool:
+        """Return True if the step has no attempts left. A rollback resets the retry count."""
+        history, spec = self.history(step), self.plan.step(step)
+        rejections = history.rejections + further_rejections
         if history.final:
             return True
         if spec.max_errors is None:
-            return history.rejections + history.errors > spec.max_retries
-        return history.rejections > spec.max_retries or history.errors > spec.max_errors
+            return rejections + history.errors > spec.max_retries
+        return rejections > spec.max_retries or history.errors > spec.max_errors
+
+    def is_last_attempt(self, step: int) -> bool:
+        """Return True if no retry or stage would follow a rejection of the open attempt."""
+        return self.exhausted(step, further_rejections=1)
+
+    def stage(self, step: int) -> Stage:
+        """Return the stage of a voting step's open attempt."""
+        return self.plan.step(step).stage(self.history(step).rejections)
+
+    def tally(self, step: int, output: bytes) -> Tally | None:
+        """Return the open attempt's votes on an output, or None if the step has no samples."""
+        poll = self.polls.get(step)
+        if poll is None or not self.plan.step(step).votes:  # A fork may have removed the vote.
+            return None
+        return poll.tally(self.history(step).attempt, self.stage(step), output)
 
     def steps_to_restart(self) -> tuple[int, ...]:
         """Return the steps that must restart when the failed run is retried."""
@@ -498,6 +518,25 @@ class RunState:
         self.attempts_started += 1
         self.charged = self.charged + record.reserved
 
+    def _sampled(self, record: SampleRecorded) -> None:
+        self._check_attempt(record.step, record.lineage, record.attempt)
+        if record.output is not None:
+            self._check_payload(record.output, record.output.digest)
+        poll, journal = self.polls.setdefault(record.step, Poll()), self.journals.get(record.step)
+        identity = (record.attempt, record.sample, record.voter)
+        if any((other.attempt, other.sample, other.voter) == identity for other in poll.samples):
+            self._reject_record(f"sample {record.sample} has already voted")
+        calls = [] if journal is None else journal.trace_entries()
+        poll.add(record, [call for call in calls if call.sample == record.sample])
+        self._charge_part(record.step, record.attempt, record.cost, record.sample)
+        self._progress(record.at)
+
+    def _note_finding(self, certificate: Certificate, finding: str) -> None:
+        poll = self.polls.get(certificate.step)
+        candidate = poll and poll.outputs.get(certificate.output)
+        if candidate and not certificate.passed and not certificate.is_disagreement:
+            candidate.finding = f"{certificate.verifier}: {finding or certificate.kind}"
+
     def _proposed(self, record: OutputProposed) -> None:
         self._check_attempt(record.step, record.lineage, record.attempt)
         self._check_payload(record.output, record.output.digest)
@@ -505,6 +544,10 @@ class RunState:
             self._reject_record("the proposed output was computed from different inputs")
         if record.certificate is not None:
             self._check_subject(record.certificate, record.output.digest)
+            remarks = record.certificate.remarks
+            self._note_finding(
+                record.certificate, (remarks.reasoning or remarks.hint) if remarks else ""
+            )
         self._settle(record.step, record.attempt, record.cost)
         self.proposed[record.step] = record
         self._progress(record.at)
@@ -520,6 +563,7 @@ class RunState:
         self._check_subject(certificate, output.digest)
         self._check_payload(output, certificate.output)
         self._check_approval(certificate, plan.step(step))
+        self._check_vote(certificate)
         self._settle(step, certificate.attempt, record.cost)
         self._count_verdict(certificate)
         if (trace := self.trace_of(step, certificate.sample)).positions:
@@ -540,6 +584,7 @@ class RunState:
     def _forget_attempts(self, step: int) -> None:
         """Discard a committed step's journal, blocked calls, questions and failure details."""
         self.journals.pop(step, None)
+        self.polls.pop(step, None)
         self.blocks.pop(step, None)
         self.questions.pop(step, None)
         history = self.histories.get(step)
@@ -550,12 +595,17 @@ class RunState:
         certificate = record.certificate
         step = certificate.step
         self._check_subject(certificate, certificate.output)
-        if certificate.kind != "reject":
-            self._reject_record("the rejection record has a verdict other than 'reject'")
+        if certificate.kind not in ("reject", "abstain"):
+            self._reject_record(
+                "the rejection record has a verdict other than 'reject' or 'abstain'"
+            )
         self._settle(step, certificate.attempt, record.cost)
         self._count_verdict(certificate)
         history = self.histories.setdefault(step, StepHistory())
         history.add_rejection(record, self.trace_of(step, certificate.sample))
+        self._note_finding(certificate, record.reasoning or record.hint)
+        if step in self.polls:
+            self.polls[step].picked = None
         self._rewind_journal(step)
         history.feedback, history.cause = (
             (certificate.attempt, record.hint) if record.hint else None,
@@ -569,7 +619,7 @@ class RunState:
         history.attempts_ended += 1
         history.hint, history.message, history.error_type = (
             record.hint,
-            record.reasoning,
+            record.reasoning or record.hint,
             certificate.error_type,
         )
         history.failed_at, history.rejected_by = record.at, certificate.verifier
@@ -624,7 +674,10 @@ class RunState:
         self.attempts_ended += 1
         self.questions.pop(record.step, None)
         history = self.histories.setdefault(record.step, StepHistory())
-        history.errors += 1
+        if record.cause == FailureCause.NO_MAJORITY.value:
+            history.rejections += 1
+        else:
+            history.errors += 1
         history.attempt += 1
         history.attempts_ended += 1
         history.final = record.final
@@ -661,9 +714,7 @@ class RunState:
             self.questions.get(record.step, {}).pop(record.id, None)
         if record.step in self.ready and (record.path or record.stage in ("waived", "shown")):
             self._journal(record.step).add(record, self.index, entry)
-        if record.cost != FREE:
-            self.booked[record.step] = self.booked.get(record.step, FREE) + record.cost
-            self._charge_part(record.step, record.attempt, record.cost)
+        self._charge_part(record.step, record.attempt, record.cost)
         if not record.is_inherited:
             self._progress(record.at)
 
@@ -798,6 +849,7 @@ class RunState:
             self.committed_traces.pop(step, None)
             for forgotten in (
                 self.accusations,
+                self.polls,
                 self.proposed,
                 self.approved,
                 self.journals,
@@ -836,6 +888,9 @@ class RunState:
             if self.questions.get(record.step, {}).pop(record.output, None) is None:
                 self._reject_record("the answer does not match an open question")
             self._journal(record.step).answers[record.output] = record.note
+        if record.applied and record.kind == "pick":
+            poll = self.polls[record.step]
+            poll.picked, poll.picked_by = poll.outputs[record.output], record.by
         if record.applied and record.kind == "approve":
             if record.output:
                 self.approved[record.step] = (record.lineage, record.output)
@@ -884,12 +939,14 @@ class RunState:
                 self.effects[name] = effect._replace(is_over=False)
         if record.is_fresh:
             self.journals.clear()
+            self.polls = {step: poll for step, poll in self.polls.items() if step in self.proposed}
             self.questions.clear()
         for step in record.steps:
             if step not in self.ready:
                 self._reject_record(f"step {step} is not ready to run")
             history = self.histories.setdefault(step, StepHistory())
             history.reset_retries()
+            self.polls.pop(step, None)
             self.blocks.pop(step, None)
             self._rewind_journal(step)
             self.approved.pop(step, None)
@@ -961,16 +1018,13 @@ class RunState:
         )
         self.charged = self.charged + self.priced(cost, reserved).less(reserved)
 
-    def _charge_part(self, step: int, attempt: int, cost: Cost) -> None:
+    def _charge_part(self, step: int, attempt: int, cost: Cost, sample: int = 0) -> None:
         """Charge a running attempt's cost so far against the budget reserved for it."""
-        key = next(
-            (
-                reservation
-                for reservation in self.reservations
-                if reservation[:2] == (step, attempt)
-            ),
-            None,
-        )
+        if cost == FREE:
+            return
+        self.booked[step] = self.booked.get(step, FREE) + cost
+        keys = (key for key in self.reservations if key[:2] == (step, attempt))
+        key = min(keys, key=lambda key: key[2] != sample, default=None)
         if key is None:
             self._charge(cost)
             return
@@ -1039,6 +1093,21 @@ class RunState:
         if not is_current and not self._is_proposed(certificate) and not self._is_copied():
             self._reject_record("the verdict's trace does not match the calls in the log")
 
+    def _check_vote(self, certificate: Certificate) -> None:
+        """Check that the output of a voting step has won its stage or was picked by a reviewer."""
+        step = certificate.step
+        is_known = self._is_copied() or self._is_proposed(certificate)
+        if certificate.is_disagreement or not (
+            is_known
+            or (
+                certificate.tally == self.tally(step, certificate.output)
+                and (certificate.tally is not None or not self.plan.step(step).voters)
+            )
+        ):
+            self._reject_record(
+                f"step {self.plan.name(step)!r} is committed without winning its vote"
+            )
+
     def _check_approval(self, certificate: Certificate, spec: StepSpec) -> None:
         """Check that a human approved the commit if the verdict or the step requires it."""
         step = certificate.step
@@ -1097,6 +1166,7 @@ _APPLY: dict[type, Callable[[RunState, Any], None]] = {
     RunAdmitted: RunState._admitted,
     OwnerClaimed: RunState._claimed,
     AttemptStarted: RunState._started,
+    SampleRecorded: RunState._sampled,
     OutputProposed: RunState._proposed,
     StepCommitted: RunState._committed,
     AttemptRejected: RunState._rejected,

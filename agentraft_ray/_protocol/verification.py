@@ -23,6 +23,7 @@ from agentraft_ray._protocol.records import (
     verdict_in,
 )
 from agentraft_ray._protocol.run import Run
+from agentraft_ray._protocol.votes import Candidate, Poll
 from agentraft_ray.errors import CORRECTION_HINTS, ErrorType
 from agentraft_ray.taxonomy import (
     APPROVAL_NEEDED,
@@ -38,11 +39,13 @@ __all__ = [
     "recheck",
     "rechecked",
     "reject",
+    "request_pick",
     "resume",
     "verdict_returned",
     "verifier_failed",
     "verify",
     "verify_again",
+    "verify_pick",
 ]
 
 
@@ -57,7 +60,9 @@ def verify(run: Run, attempt: Attempt) -> None:
     """Request a verdict. An output that was rejected before goes to a different verifier."""
     assert attempt.payload is not None
     before = run.state.rejected_before(attempt.step, attempt.payload.digest, attempt.sample)
-    if before and (len(before) > 1 or before[0].certificate.verifier.startswith(HUMAN)):
+    if before and (
+        len(before) > 1 or attempt.spec.voters or before[0].certificate.verifier.startswith(HUMAN)
+    ):
         _settle_repeat(run, attempt)
         return
     attempt.opinion = before[0].certificate.verifier if before else ""
@@ -123,14 +128,53 @@ def verdict_returned(run: Run, attempt: Attempt, event: VerdictReturned) -> None
                 commit(run, attempt, certificate)
         case VerdictKind.REJECT if attempt.opinion:
             _settle_repeat(run, attempt, result)
-        case VerdictKind.REJECT:
-            reject(run, attempt, result)
-        case VerdictKind.ABSTAIN:
-            _propose(run, attempt, _certify_attempt(run, attempt, result))
+        case VerdictKind.REJECT | VerdictKind.ABSTAIN:
+            _retry_or_propose(run, attempt, result, is_doubtful=result.kind is VerdictKind.ABSTAIN)
         case _ if _is_unaffordable(run, attempt, result):
             pass
         case _:
             verifier_failed(run, attempt, result.reasoning, result.failure)
+
+
+def _retry_or_propose(
+    run: Run,
+    attempt: Attempt,
+    verdict: VerificationResult,
+    rejection: VerificationResult | None = None,
+    *,
+    is_doubtful: bool,
+) -> None:
+    """Discard an output that did not pass, unless it is the last one and a human may accept it."""
+    state, step = run.state, attempt.step
+    is_picked = step in state.polls and state.polls[step].picked is not None
+    if not is_picked and not (state.is_last_attempt(step) and (is_doubtful or attempt.spec.voters)):
+        reject(run, attempt, rejection or verdict)
+    elif (
+        not is_picked
+        and not is_doubtful
+        and state.suspect_of(step, _blamed(run, verdict)) is not None
+    ):
+        reject(run, attempt, rejection or verdict, is_free=True)
+    else:
+        _propose(run, attempt, _certify_attempt(run, attempt, verdict))
+
+
+def request_pick(run: Run, attempt: Attempt, poll: Poll) -> None:
+    """Pass the candidates of a vote without a winner to a human."""
+    candidates = poll.candidates()
+    attempt.payload, attempt.sample = candidates[0].output, -1
+    run.release_probe(attempt, "released")
+    reasoning = f"{len(candidates)} candidate{'s' * (len(candidates) > 1)} to pick from"
+    verdict = VerificationResult.abstain(reasoning=reasoning, verifier="vote")
+    _propose(run, attempt, _certify_attempt(run, attempt, verdict))
+
+
+def verify_pick(run: Run, attempt: Attempt, candidate: Candidate) -> None:
+    """Replace the waiting output with the candidate that a reviewer has picked, and verify it."""
+    attempt.payload, attempt.sample = candidate.output, candidate.first.sample
+    attempt.certificate, attempt.waits_for, attempt.faults, attempt.parked = None, None, 0, False
+    run.persist(_proposal(run, attempt, None))
+    verify_again(run, attempt)
 
 
 def _has_new_calls(run: Run, attempt: Attempt) -> bool:
@@ -188,6 +232,7 @@ def _certify(
         else None,
         state.trace_of(step, sample).digest,
         sample,
+        state.tally(step, output),
     )
 
 
@@ -204,14 +249,17 @@ def commit(run: Run, attempt: Attempt, certificate: Certificate) -> None:
     run.persist(StepCommitted(certificate, run.stored(attempt.payload), attempt.cost, run.now))
 
 
-def reject(run: Run, attempt: Attempt, result: VerificationResult) -> None:
+def reject(
+    run: Run, attempt: Attempt, result: VerificationResult, *, is_free: bool = False
+) -> None:
     assert attempt.payload is not None
     certificate = _certify_attempt(run, attempt, result, remarks=False)
     if run.policies.keep_rejected:
         run.keep(attempt.payload)
     blamed = _blamed(run, result)
-    is_free = _is_free(run, attempt)
-    run.close(attempt, "failure")
+    is_counted = result.kind is VerdictKind.REJECT and not attempt.spec.voters
+    is_free = is_free or (is_counted and _is_free(run, attempt))
+    run.close(attempt, "failure" if is_counted else "released")
     run.persist(
         AttemptRejected(
             certificate,
@@ -246,9 +294,9 @@ def _blamed(run: Run, result: VerificationResult) -> int:
 def _settle_repeat(run: Run, attempt: Attempt, opinion: VerificationResult | None = None) -> None:
     """Handle a step that returned an output which was already rejected.
 
-    More retries are unlikely to help. If the rejection was objective, the output is rejected again.
-    Otherwise, a blamed earlier step is verified again, or a human decides. `opinion` is a second
-    verifier's rejection, or None if there is no second verifier.
+    If the rejection was objective, the output is rejected again. Otherwise, a blamed earlier step
+    is verified again, and a human decides after the last attempt. `opinion` is a second verifier's
+    rejection, or None if there is no second verifier.
     """
     assert attempt.payload is not None
     before = run.state.rejected_before(attempt.step, attempt.payload.digest, attempt.sample)
@@ -257,14 +305,14 @@ def _settle_repeat(run: Run, attempt: Attempt, opinion: VerificationResult | Non
     )
     is_fact = verdict.is_fact or any(earlier.is_fact for earlier in before)
     rejection = opinion or _from_memory(verdict, is_fact)
-    if is_fact:
-        reject(run, attempt, rejection)
+    if is_fact or attempt.spec.voters:
+        _retry_or_propose(run, attempt, verdict, rejection, is_doubtful=False)
         return
     suspect = run.state.suspect_of(attempt.step, _blamed(run, verdict), is_repeat=True)
     if suspect is not None:
         reject(run, attempt, replace(rejection, blame=run.plan.name(suspect)))
     else:
-        _propose(run, attempt, _certify_attempt(run, attempt, verdict))
+        _retry_or_propose(run, attempt, verdict, rejection, is_doubtful=True)
 
 
 def _repeated(record: AttemptRejected | RolledBack) -> VerificationResult:
@@ -290,7 +338,7 @@ def _from_memory(verdict: VerificationResult, is_fact: bool) -> VerificationResu
     return VerificationResult.fail(
         verdict.error_type,
         hint=f"The same output was rejected before; return another one. {before}".rstrip(),
-        reasoning=f"the same output was rejected before: {verdict.reasoning}".removesuffix(": "),
+        reasoning=f"the same output was rejected before: {verdict.reasoning or before}",
         verifier=_MEMORY,
         evidence=verdict.evidence,
         is_fact=is_fact,
@@ -398,9 +446,10 @@ def _propose(run: Run, attempt: Attempt, certificate: Certificate) -> None:
         _await_approval(run, attempt)
     else:
         name, verifier = run.plan.name(attempt.step), certificate.verifier
+        remedy = "Pick a candidate" if certificate.is_disagreement else "Approve the output"
         why = (
             f"{_undecided_reason(certificate)}; on_undecided='fail' does not allow waiting for a "
-            "human. Approve the output, or retry the run."
+            f"human. {remedy}, or retry the run."
         )
         run.fail(attempt.step, "OutputUndecided", f"step {name!r}: {why}", verifier=verifier)
 
@@ -422,10 +471,15 @@ def _await_approval(run: Run, attempt: Attempt) -> None:
 def _undecided_reason(certificate: Certificate) -> str:
     """Explain why an undecided output needs a human, including the verifier's reasoning."""
     remarks = certificate.remarks or Remarks()
-    if certificate.kind == "reject":  # The hint was meant for the step, so it is left out.
+    if certificate.is_disagreement:
+        summary, remarks_text = "the voters did not agree", remarks.reasoning
+    elif certificate.kind == "reject" and certificate.tally is not None:
+        summary = f"{certificate.verifier} rejected the chosen output"
+        remarks_text = remarks.reasoning or remarks.hint
+    elif certificate.kind == "reject":
         summary, remarks_text = (
             f"the step returned the same output after {certificate.verifier} rejected it",
-            remarks.reasoning,
+            remarks.reasoning or remarks.hint,
         )
     else:
         summary, remarks_text = (

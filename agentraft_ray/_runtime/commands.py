@@ -178,8 +178,12 @@ def command_event(run_id: str, command: Command, cipher: Cipher) -> CommandRecei
     )
 
 
-def approval_command(state: RunState, kind: str, step: str, by: str, note: str) -> Command:
+def approval_command(
+    state: RunState, kind: str, step: str, by: str, note: str, candidate: bytes = b""
+) -> Command:
     """Return the command that approves or denies a step's pending output, or its start.
+
+    For the kind "pick", `candidate` is the digest of the output that replaces the pending one.
 
     Raises:
         AgentRaftError: The step does not exist or is not waiting for approval.
@@ -189,7 +193,13 @@ def approval_command(state: RunState, kind: str, step: str, by: str, note: str) 
     lineage = state.history(index).lineage
     proposal = state.proposed.get(index)
     if proposal is not None and proposal.certificate is not None:
-        body = _Body(kind, index, lineage, proposal.output.digest, by, note)
+        if proposal.certificate.is_disagreement and kind not in ("pick", "deny"):
+            raise AgentRaftError(
+                f"run {state.run_id}: the voters of step {step!r} did not agree, so there is no "
+                f"output to approve. Pick a candidate: agentraft pick {state.run_id}",
+                step=step,
+            )
+        body = _Body(kind, index, lineage, candidate or proposal.output.digest, by, note)
     elif (
         index in state.ready
         and state.plan.step(index).approve_before

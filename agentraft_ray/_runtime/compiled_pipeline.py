@@ -103,13 +103,13 @@ class StepFunction:
 
     Attributes:
         is_async: Whether the function runs on the event loop.
-        votes: Whether each call is one of several samples.
+        key: The `Vote.key` of the step, if it has one.
     """
 
     fn: Callable[[StepContext], Any]
     output_type: OutputType
     is_async: bool
-    votes: bool
+    key: Callable[[Any, Any], object] | None
 
 
 def _is_async(fn: Callable[..., Any]) -> bool:
@@ -178,7 +178,7 @@ class CompiledPipeline:
                 cast("Callable[[StepContext], Any]", step.fn),
                 output,
                 _is_async(step.fn),
-                step.vote is not None,
+                step.vote.key if step.vote else None,
             )
             for step, output in pairs
         )
@@ -328,22 +328,25 @@ def plan_of_pipeline(pipeline: Pipeline, verifier: Verifier, settings: RunSettin
             if pipeline.repeats == 1
             else ((position - 1,) if position else ())
         )
+        stages = step.vote.stages if step.vote else ()
+        retries = retry.max_retries if step.max_retries is None else step.max_retries
         steps.append(
             StepSpec(
                 step.name,
                 parents,
                 step.goal or "",
                 step.criticality.value,
-                retry.max_retries if step.max_retries is None else step.max_retries,
-                step.max_errors,
+                len(stages) - 1 if stages else retries,
+                retries if stages and step.max_errors is None else step.max_errors,
                 step.timeout_s,
                 "by_output" if callable(step.needs_approval) else bool(step.needs_approval),
                 step.approve_before,
-                step.vote.margin if step.vote else 0,
-                step.vote.max_samples if step.vote else 0,
+                (step.vote.margin or 0) if step.vote else 0,
+                step.vote.max_samples if step.vote and not stages else 0,
                 step.version,
                 output.schema,
                 step.may_be_empty,
+                stages,
             )
         )
     has_own = any(step.verifier is not None for step in pipeline.block)

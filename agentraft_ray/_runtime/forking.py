@@ -25,6 +25,7 @@ from agentraft_ray._protocol.records import (
     RunAdmitted,
     RunFinished,
     RunReopened,
+    SampleRecorded,
     StepCommitted,
     SuspectCleared,
     encode_record,
@@ -47,6 +48,7 @@ NOTHING = CostBooked(FREE, 0.0)
 
 _OF_A_STEP = (
     AttemptStarted
+    | SampleRecorded
     | OutputProposed
     | StepCommitted
     | AttemptRejected

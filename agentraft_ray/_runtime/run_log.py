@@ -548,6 +548,7 @@ _OPTIONS = {
     "parents": "after",
     "vote_margin": "vote",
     "max_samples": "vote",
+    "voters": "vote",
     "output_schema": "output type",
     "name": "",
 }

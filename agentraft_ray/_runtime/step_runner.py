@@ -43,11 +43,12 @@ from agentraft_ray._runtime.rate_limits import process_permits
 from agentraft_ray._runtime.rejections import rejection_in
 from agentraft_ray._runtime.sanitize import described, plain_text, summary_if_quoting, traceback_of
 from agentraft_ray._runtime.step_threads import StepThreads
-from agentraft_ray._util.blocking import default_executor
+from agentraft_ray._util.blocking import default_executor, in_thread
 from agentraft_ray._util.in_evaluation import in_evaluation
 from agentraft_ray._util.loop_watchdog import WatchedLoop
 from agentraft_ray._util.running_step import propagate_to_thread_pools, running_step
 from agentraft_ray._util.tracebacks import at_work
+from agentraft_ray._values.comparison import equality_digest
 from agentraft_ray.errors import AgentRaftError, ErrorType, NonRetryableError, OutputNotEncodable
 from agentraft_ray.pipeline import Rejection, StepContext
 from agentraft_ray.taxonomy import FREE, Cost, FailureCause
@@ -188,7 +189,7 @@ class RunningStep:
                 await self._settle(self._meter)
             if self._replay.effects:
                 await self.journal.check_output()
-            event = self._returned(output)
+            event = await self._returned(output)
         except BaseException as error:
             if is_cancellation_or_exit(error):
                 raise
@@ -273,9 +274,9 @@ class RunningStep:
             return self._journal
 
     def _create_journal(self) -> StepJournal:
-        function, compiled, replay = self._function, self._compiled, self._replay
+        compiled, replay = self._compiled, self._replay
         root = Scope()
-        if function.votes:  # the samples of a vote share the step's journal
+        if not replay.may_act:  # the samples of a vote share the step's journal
             root = root.child(b"sample %d" % self._ctx.sample)
             replay = msgspec.structs.replace(
                 replay,
@@ -295,7 +296,7 @@ class RunningStep:
             compiled.redact,
             self._interceptor,
         )
-        restriction = "votes" if function.votes else ""
+        restriction = "" if replay.may_act else "votes"
         return StepJournal(execution, root, replay, self._runner.children, restriction)
 
     def rejection(self) -> Rejection | None:
@@ -433,7 +434,7 @@ class RunningStep:
         self._close()
         return StepRaised(self.call, FailureCause.RAISED, "the attempt was cancelled", self.bill())
 
-    def _returned(self, output: Any) -> StepReturned | StepRaised:
+    async def _returned(self, output: Any) -> StepReturned | StepRaised:
         max_bytes = self._runner.max_bytes
         try:
             data = self._function.output_type.encode(output)
@@ -449,7 +450,16 @@ class RunningStep:
                 f"{len(data):,}. Store it elsewhere and return a reference."
             )
             return self._raised(FailureCause.TOO_LARGE, message, final=True)
-        return StepReturned(self.call, data, self.bill())
+        key = b"" if self._function.key is None else await self._key(self._function.key, data)
+        return StepReturned(self.call, data, self.bill(), key)
+
+    async def _key(self, key: Callable[[Any, Any], object], data: bytes) -> bytes | None:
+        """Return the digest of a sample's key, from a copy of the output as it will be stored."""
+        value = await in_thread(key, self._function.output_type.decode(data), self._ctx.task)
+        try:
+            return None if value is None else equality_digest(value)
+        except OutputNotEncodable as error:
+            raise NonRetryableError(f"Vote.key must return plain data or None: {error}") from None
 
     def _raised(
         self,
@@ -600,6 +610,7 @@ class StepRunner:
             FREE,
             asked.keys_of,
             prices=dict(compiled.prices),
+            voter=asked.voter or None,
         )
         return RunningStep(
             self, asked.call, compiled, step, context, asked.timeout_s, host, asked.replay, outputs

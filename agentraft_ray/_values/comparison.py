@@ -8,10 +8,12 @@ from collections import deque
 from collections.abc import Set
 from decimal import Decimal
 from enum import Enum
+from fractions import Fraction
 from typing import Any
 
 import msgspec
 
+from agentraft_ray._util.identity import digest
 from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray._values.content import fields_of
 from agentraft_ray.errors import OutputNotEncodable
@@ -35,23 +37,34 @@ def comparison_digest(key: bytes, value: Any) -> bytes:
         return UNKNOWN
 
 
-def _encoded(value: Any) -> bytes:
-    return msgspec.msgpack.encode(_canonical(value))
+def equality_digest(value: Any) -> bytes:
+    """Return a digest like `comparison_digest`, except that only text equals text.
+
+    Raises:
+        OutputNotEncodable: The value is not data.
+    """
+    return digest(_encoded(value, is_typed=True))
 
 
-def _canonical(value: Any) -> Any:
+def _encoded(value: Any, is_typed: bool = False) -> bytes:
+    return msgspec.msgpack.encode(_canonical(value, is_typed))
+
+
+def _canonical(value: Any, is_typed: bool = False) -> Any:
     if isinstance(value, Enum):
-        return _canonical(value.value)
+        return _canonical(value.value, is_typed)
     if value is None or isinstance(value, str | bytes):
         return str.encode(value, errors="surrogatepass") if isinstance(value, str) else value
     if hasattr(type(value), "get_secret_value"):
-        return _canonical(value.get_secret_value())
+        return _canonical(value.get_secret_value(), is_typed)
     if (fields := fields_of(value)) is not None:
-        return {"fields": sorted(map(_encoded, fields.items()))}
+        return {"fields": sorted(_encoded(item, is_typed) for item in fields.items())}
     if isinstance(value, list | tuple | deque | Set):
-        return sorted(map(_encoded, value)) if isinstance(value, Set) else [*map(_encoded, value)]
-    is_plain = type(value) in (bool, int, float)
-    return _canonical(_text(value if is_plain else decode_output(encode_output(value))))
+        items = [_encoded(item, is_typed) for item in value]
+        return sorted(items) if isinstance(value, Set) else items
+    is_plain = type(value) in (bool, int, float, Fraction)
+    text = _canonical(_text(value if is_plain else decode_output(encode_output(value))))
+    return {"value": text} if is_typed else text
 
 
 def _text(value: Any) -> str:

@@ -846,8 +846,9 @@ class AsyncBatch:
     ) -> int:
         """Approve the selected rows that wait for approval of an output or of starting a step.
 
-        Questions, including the approval of a tool call, are not answered. The rows continue
-        automatically on a cluster or while the batch is running, and otherwise with the next `run`.
+        Questions, including the approval of a tool call, are not answered, and no candidate of a
+        vote is picked. The rows continue automatically on a cluster or while the batch is running,
+        and otherwise with the next `run`.
 
         Args:
             step: The only step to approve. By default, any step.
@@ -866,7 +867,7 @@ class AsyncBatch:
             waits = [
                 wait
                 for wait in (*view.waits, *view.child_waits)
-                if wait.about != "question" and step in (None, wait.step)
+                if wait.cause not in ("question", "disagreement") and step in (None, wait.step)
             ]
             for wait in waits:
                 await self._client.approve(

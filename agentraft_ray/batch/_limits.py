@@ -41,9 +41,10 @@ class RowBudget:
         self._own = own = plan.policies.budget or BudgetSpec()
         self._reserve = settings.reserve.cost() if settings.reserve != NOTHING else own.reserved
         block, repeats = plan.spec.block, plan.spec.repeats
-        fewest = repeats * sum(step.vote_margin or 1 for step in block)
+        fewest = repeats * sum(step.stage(0).margin or 1 for step in block)
         most = repeats * sum(
-            (1 + max(step.max_retries, step.max_errors or 0)) * (step.max_samples or 1)
+            sum(map(len, step.voters))
+            or (1 + max(step.max_retries, step.max_errors or 0)) * (step.max_samples or 1)
             for step in block
         )
         self._worst, self._clean = self._bound(most), self._bound(fewest)

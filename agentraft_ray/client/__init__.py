@@ -1,6 +1,7 @@
 """The client for reading and managing runs, used by the CLI, the HTTP API and the monitor."""
 
 from agentraft_ray.client._audit import AuditReport, audit_file
+from agentraft_ray.client._candidates import CandidateView
 from agentraft_ray.client._change_feed import Change, FeedUpdate
 from agentraft_ray.client._client import Client
 from agentraft_ray.client._scoreboard import VerifierScore
@@ -14,6 +15,7 @@ from agentraft_ray.client._views import (
     RunSummary,
     RunView,
     StepView,
+    TallyView,
     Timeline,
     VerdictView,
     WaitView,
@@ -23,6 +25,7 @@ __all__ = [
     "MAX_PAGE_RUNS",
     "STATUSES",
     "AuditReport",
+    "CandidateView",
     "Change",
     "Client",
     "EntryView",
@@ -34,6 +37,7 @@ __all__ = [
     "RunSummary",
     "RunView",
     "StepView",
+    "TallyView",
     "Timeline",
     "Transcript",
     "TranscriptCall",

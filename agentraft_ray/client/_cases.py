@@ -103,6 +103,8 @@ class _Reader:
                     certificate.step, certificate.attempt, Payload(certificate.output, 0, None)
                 )
             self._note_verdict(key, certificate)
+            if certificate.kind != "reject":
+                return
             denied = self._origin(key) == "log:denied"
             self._labels[key] = (
                 ErrorType(certificate.error_type),

@@ -53,6 +53,7 @@ from agentraft_ray.checkpoint.base import (
 )
 from agentraft_ray.checkpoint.encryption import Cipher, NoCipher
 from agentraft_ray.client import _audit as auditing
+from agentraft_ray.client._candidates import CandidateView, candidate_digest, candidate_views
 from agentraft_ray.client._cases import cases_of_run
 from agentraft_ray.client._change_feed import ChangeFeed
 from agentraft_ray.client._outputs import output_at, output_now, rejected_outputs
@@ -469,6 +470,55 @@ class Client:
         """
         await self._decide(run_id, "approve", step, by, note, digest, command_id)
 
+    async def candidates(self, run_id: str, step: str) -> list[CandidateView]:
+        """Return the distinct answers of a vote that waits for review, the most promising first.
+
+        Args:
+            run_id: The id of the run.
+            step: The name of the step.
+
+        Raises:
+            AgentRaftError: The step has no waiting candidates.
+        """
+        await require_run(self.logs, check_run_id(run_id))
+        return await candidate_views(self.logs, (await self._current(run_id)).state, step)
+
+    async def pick(
+        self,
+        run_id: str,
+        step: str,
+        candidate: str,
+        *,
+        by: str = "",
+        note: str = "",
+        wait_id: str = "",
+    ) -> None:
+        """Choose the output of a vote that waits for review.
+
+        The candidate is verified, and committed if it passes. Otherwise the step waits again, and
+        the reviewer can pick another candidate or overrule the verifier with `approve`.
+
+        Args:
+            run_id: The id of the run.
+            step: The name of the step.
+            candidate: The `CandidateView.id` of the output.
+            by: The reviewer's name, for the log.
+            note: A comment for the log.
+            wait_id: The `WaitView.id` of the wait that was reviewed, or "" for the current wait.
+
+        Raises:
+            AgentRaftError: There is no such candidate, or the wait has ended.
+        """
+        await require_run(self.logs, check_run_id(run_id))
+        state = (await self._current(run_id)).state
+        if wait_id and (step, wait_id) not in {(wait.step, wait.id) for wait in waits_of(state)}:
+            raise AgentRaftError(
+                f"run {run_id}: the wait {wait_id} has ended. Review the run again."
+            )
+        await self._decide(
+            run_id, "pick", step, by, note, "", "", candidate_digest(state, step, candidate)
+        )
+
     async def awaited(self, run_id: str, step: str, digest: str = "") -> tuple[Any, str | None]:
         """Return the output that is waiting for review at a step.
 
@@ -828,20 +878,20 @@ class Client:
         note: str,
         digest: str | None,
         command_id: str,
+        candidate: bytes = b"",
     ) -> None:
         await require_run(self.logs, check_run_id(run_id))
         state = (await self._current(run_id)).state
         if command_id and command_id in state.commands:
             return
-        if is_undecided(state, step):  # The run failed because of on_undecided="fail".
-            await reopen(self.logs, run_id, by=by, anew=False)
-            state = (await self._current(run_id)).state
-        if state.finished is not None:
+        if state.finished is not None and not is_undecided(state, step):
             raise AgentRaftError(
                 f"run {run_id} has finished; there is nothing left to {kind}", run_id=run_id
             )
-        command = _with_id(approval_command(state, kind, step, by, note), command_id)
+        command = _with_id(approval_command(state, kind, step, by, note, candidate), command_id)
         _check_digest(state, step, digest)
+        if state.finished is not None:  # The run failed because of on_undecided="fail".
+            await reopen(self.logs, run_id, by=by, anew=False)
         if not await push(self.logs, run_id, command) and not command_id:
             raise AgentRaftError(
                 f"run {run_id} has finished; there is nothing left to {kind}", run_id=run_id

@@ -101,7 +101,7 @@ class Scoreboard:
             and certificate.cached
         ):
             return
-        if run_id and certificate.run != run_id:
+        if certificate.is_disagreement or (run_id and certificate.run != run_id):
             return
         key = (certificate.verifier, certificate.calibration)
         row = self._rows.get(key)

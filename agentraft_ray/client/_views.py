@@ -33,6 +33,7 @@ from agentraft_ray._protocol.records import (
     RunParked,
     RunReopened,
     RunResumed,
+    SampleRecorded,
     StepCommitted,
     SuspectCleared,
     abbreviated,
@@ -44,6 +45,7 @@ from agentraft_ray._protocol.state import RunState
 from agentraft_ray._runtime.commands import is_undecided
 from agentraft_ray._runtime.journal.step_journal import MAX_NAME_CHARS
 from agentraft_ray._runtime.run_log import RunLogs
+from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray._values.instances import json_value
 from agentraft_ray.checkpoint.base import RunMeta
@@ -63,6 +65,7 @@ __all__ = [
     "RunSummary",
     "RunView",
     "StepView",
+    "TallyView",
     "Timeline",
     "VerdictView",
     "WaitView",
@@ -75,6 +78,8 @@ __all__ = [
 
 A = TypeVar("A", bound=Action)
 
+WaitCause = Literal["approval", "rejected", "abstained", "disagreement", "question"]
+_CAUSES: dict[str, WaitCause] = {"pass": "approval", "reject": "rejected", "abstain": "abstained"}
 StepStatus = Literal["pending", "running", "waiting", "committed", "failed"]
 
 
@@ -130,8 +135,29 @@ class RunPage:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class TallyView:
+    """The votes of one stage on an output.
+
+    Attributes:
+        stage: The number of the stage, starting at 0.
+        agreeing: The voters whose key equals the output's key.
+        opposing: The voters with another key.
+        unusable: The voters that raised an error, or whose key is None.
+        has_won: Whether the output has won the stage.
+        picked_by: The reviewer who picked the output, or None if it was not picked.
+    """
+
+    stage: int
+    agreeing: tuple[str, ...]
+    opposing: tuple[str, ...]
+    unusable: tuple[str, ...]
+    has_won: bool
+    picked_by: str | None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class VerdictView:
-    """A recorded verdict. The fields are those of `VerificationResult`."""
+    """A recorded verdict with the fields of `VerificationResult`, and the tally of a vote."""
 
     kind: str
     error_type: str
@@ -142,6 +168,7 @@ class VerdictView:
     hint: str = ""
     reasoning: str = ""
     evidence: tuple[str, ...] = ()
+    tally: TallyView | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -200,6 +227,9 @@ class WaitView:
     """A decision that a run needs from a human.
 
     Attributes:
+        id: The id of this wait. A later wait of the same step has another id.
+        cause: Why a human is needed: a routine "approval", an output that a verifier "rejected" or
+            "abstained" on, a "disagreement" among voters, or a "question".
         run_id: The id of the waiting run.
         step: The name of the waiting step.
         about: "output" to approve an output, "running" to approve the start of a step, or
@@ -212,6 +242,8 @@ class WaitView:
         form: The JSON Schema of the answer, or None if the answer is text.
     """
 
+    id: str
+    cause: WaitCause
     run_id: str
     step: str
     about: Literal["output", "running", "question"]
@@ -348,7 +380,7 @@ class OutputView:
 
 def verdict_view(certificate: Certificate) -> VerdictView:
     """Convert a recorded verdict (a `Certificate`) to its view."""
-    remarks = certificate.remarks or Remarks()
+    remarks, tally = certificate.remarks or Remarks(), certificate.tally
     return VerdictView(
         kind=certificate.kind,
         error_type=certificate.error_type,
@@ -359,6 +391,7 @@ def verdict_view(certificate: Certificate) -> VerdictView:
         hint=remarks.hint,
         reasoning=remarks.reasoning,
         evidence=remarks.evidence,
+        tally=None if tally is None else TallyView(**msgspec.structs.asdict(tally)),
     )
 
 
@@ -463,6 +496,8 @@ def waits_of(state: RunState) -> tuple[WaitView, ...]:
             form = msgspec.json.decode(asked.form) if asked.form else None
             found.append(
                 wait(
+                    id=_wait_id(state, step, key),
+                    cause="question",
                     about="question",
                     digest=key.hex(),
                     question=asked.text,
@@ -475,6 +510,10 @@ def waits_of(state: RunState) -> tuple[WaitView, ...]:
             output, verdict = proposal.output, verdict_view(proposal.certificate)
             found.append(
                 wait(
+                    id=_wait_id(state, step, msgspec.msgpack.encode(proposal.certificate)),
+                    cause="disagreement"
+                    if proposal.certificate.is_disagreement
+                    else _CAUSES[verdict.kind],
                     about="output",
                     digest=output.digest.hex(),
                     size_bytes=output.size,
@@ -485,8 +524,13 @@ def waits_of(state: RunState) -> tuple[WaitView, ...]:
             state.plan.step(step).approve_before
             and (step, state.history(step).lineage) not in state.approved_to_run
         ):
-            found.append(wait(about="running"))
+            found.append(wait(id=_wait_id(state, step, b""), cause="approval", about="running"))
     return tuple(found)
+
+
+def _wait_id(state: RunState, step: int, subject: bytes) -> str:
+    attempt = f"{state.run_id}/{step}/{state.history(step).attempt}"
+    return digest_of_parts(attempt.encode(), subject).hex()[:16]
 
 
 def _inputs(encoded: bytes) -> Any:
@@ -666,6 +710,11 @@ def _started(_: Plan, record: AttemptStarted) -> dict[str, Any]:
     return {"detail": "reserved for this attempt", "cost": record.reserved.view()}
 
 
+def _sampled(_: Plan, record: SampleRecorded) -> dict[str, Any]:
+    outcome = record.error or (f"key {record.key.hex()[:8]}" if record.key else "unusable")
+    return {"detail": f"{record.name}: {outcome}", "traceback": record.traceback}
+
+
 def _proposed(_: Plan, record: OutputProposed) -> dict[str, Any]:
     certificate = record.certificate
     waits_for = "a verifier" if certificate is None else "a human"
@@ -803,6 +852,7 @@ _ENTRIES: dict[type, tuple[str, Callable[[Plan, Any], dict[str, Any]]]] = {
     RunAdmitted: ("admitted", _admitted),
     OwnerClaimed: ("claimed", _claimed),
     AttemptStarted: ("started", _started),
+    SampleRecorded: ("sampled", _sampled),
     OutputProposed: ("proposed", _proposed),
     StepCommitted: ("committed", _committed),
     AttemptRejected: ("rejected", _rejected),

@@ -25,6 +25,7 @@ from agentraft_ray._util.identity import check_run_id
 from agentraft_ray.batch._batch import AsyncBatch, Batch
 from agentraft_ray.batch._input import BatchInput
 from agentraft_ray.batch._table import checked_settings
+from agentraft_ray.client._candidates import CandidateView
 from agentraft_ray.client._client import Client
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, RunExpired, RunWaiting
 from agentraft_ray.events import Event
@@ -437,6 +438,49 @@ class Coordinator:
             AgentRaftError: The step is not waiting for approval, or `digest` does not match.
         """
         await self.connection.call(self.client.deny(run_id, step, by=by, note=note, digest=digest))
+        await self.connection.changed(run_id)
+
+    async def candidates(self, run_id: str, step: str) -> list[CandidateView]:
+        """Return the distinct answers of a vote that waits for review, the most promising first.
+
+        Args:
+            run_id: The id of the run.
+            step: The name of the step.
+
+        Raises:
+            AgentRaftError: The step has no waiting candidates.
+        """
+        return await self.connection.call(self.client.candidates(run_id, step))
+
+    async def pick(
+        self,
+        run_id: str,
+        step: str,
+        candidate: str,
+        *,
+        by: str = "",
+        note: str = "",
+        wait_id: str = "",
+    ) -> None:
+        """Choose the output of a vote that waits for review.
+
+        The candidate is verified, and committed if it passes. Otherwise the step waits again, and
+        the reviewer can pick another candidate or overrule the verifier with `approve`.
+
+        Args:
+            run_id: The id of the run.
+            step: The name of the step.
+            candidate: The `CandidateView.id` of the output.
+            by: The reviewer's name, for the log.
+            note: A comment for the log.
+            wait_id: The `WaitView.id` of the wait that was reviewed, or "" for the current wait.
+
+        Raises:
+            AgentRaftError: There is no such candidate, or the wait has ended.
+        """
+        await self.connection.call(
+            self.client.pick(run_id, step, candidate, by=by, note=note, wait_id=wait_id)
+        )
         await self.connection.changed(run_id)
 
     async def answer(self, run_id: str, answer: str, *, question: str = "", by: str = "") -> None:

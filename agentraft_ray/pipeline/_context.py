@@ -53,6 +53,7 @@ class BaseContext:
     host: AttemptHost | None = field(default=None, repr=False, compare=False)
     # The prices given as `wrap(prices=)`.
     prices: Mapping[str, Price] = field(default_factory=dict, repr=False, compare=False)
+    voter: str | None = None
     _unpriced = 0  # The number of charges in `cost` whose price is unknown.
 
     @property
@@ -142,6 +143,7 @@ class StepContext(BaseContext):
         step_name: The name of the step.
         lineage: How often a rollback has discarded this step's work, starting at 0.
         sample: The number of this execution, if the step runs several times for a `Vote`.
+        voter: The name from `Vote.voters` that this execution must use as its model, or None.
         cost: The usage charged so far.
     """
 

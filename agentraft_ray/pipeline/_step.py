@@ -37,32 +37,75 @@ class Criticality(str, Enum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Vote:
-    """A vote among several samples of one step.
+    """A vote among several samples of one step. The winning output is then verified.
 
-    The first output that leads all others by `margin` votes wins, and is then verified. This is
-    first-to-ahead-by-k voting (Wald's sequential test, as in MAKER, arXiv 2511.09030). The order of
-    keys in a dict does not matter. Samples that raise or cannot be stored are discarded. A vote
-    does not help if most samples make the same mistake.
+    With `voters`, the step runs once for each voter of a stage and reads `ctx.voter`. A
+    disagreement, rejection or abstention starts the next stage, so stages replace retries. After
+    the last stage, the step follows `on_undecided`, and a reviewer can pick a candidate. A stage
+    ends as soon as it cannot succeed. Each sample is stored, and is not repeated after a crash.
+
+    Without `voters`, each attempt draws up to `max_samples` samples of the same function. This is
+    first-to-ahead-by-k voting (Wald's sequential test, as in MAKER, arXiv 2511.09030).
+
+    A vote does not detect a mistake that the voters share. The step may have effects only if this
+    and all later stages have one voter each.
 
     Attributes:
-        margin: The lead that an output needs, and the number of samples that start concurrently.
-        max_samples: The number of samples after which an attempt without a winner fails.
+        voters: A list of stages, each a list of names such as models. A flat list is one stage.
+        key: A sync or async function ``key(output, task)``. Outputs with equal keys agree, and
+            None marks an unusable output. See `agentraft_ray.keys`. Defaults to the whole output.
+        margin: The lead over every other key that wins. By default, a stage must be unanimous, as
+            must a stage with at most this many voters.
+        max_samples: The limit on an attempt's samples if there are no `voters`.
 
     Raises:
-        InvalidPipeline: `margin` is not a positive integer, or `max_samples` is less than `margin`.
+        InvalidPipeline: A field is invalid, or there are neither `voters` nor a `margin`.
+
+    >>> Vote(voters=[["mini", "flash"], ["large"]]).stages
+    (('mini', 'flash'), ('large',))
     """
 
-    margin: int
+    voters: Sequence[Sequence[str]] = ()
+    key: Callable[[Any, Any], object] | None = None
+    margin: int | None = None
     max_samples: int = 32
 
     def __post_init__(self) -> None:
-        if not isinstance(self.margin, int) or self.margin < 1:
-            raise InvalidPipeline(f"Vote.margin must be a positive integer, got {self.margin!r}.")
-        if not isinstance(self.max_samples, int) or self.max_samples < self.margin:
+        stages = [self.voters] if _is_stage(self.voters) else self.voters
+        if not isinstance(stages, list | tuple) or not all(map(_is_stage, stages)):
             raise InvalidPipeline(
-                f"Vote.max_samples must be an integer of at least margin={self.margin}, got "
-                f"{self.max_samples!r}."
+                f"Vote.voters must be a list of stages that are lists of names, got "
+                f"{self.voters!r:.200}. Write voters=[['mini', 'flash'], ['large']], for example."
             )
+        object.__setattr__(self, "voters", tuple(map(tuple, stages)))
+        if self.key is not None and not _accepts(self.key, 2):
+            raise InvalidPipeline(
+                f"Vote.key must be a function of the output and the task, got {self.key!r:.200}."
+            )
+        if self.margin is None and stages:
+            return
+        if not isinstance(self.margin, int) or self.margin < 1:
+            raise InvalidPipeline(
+                f"Vote.margin must be a positive integer, got {self.margin!r}. It may be omitted "
+                "only if there are voters."
+            )
+        most = max(map(len, stages), default=self.max_samples)
+        if not isinstance(most, int) or most < self.margin:
+            name = "The largest stage of Vote.voters" if stages else "Vote.max_samples"
+            raise InvalidPipeline(f"{name} must be at least margin={self.margin}, got {most!r}.")
+
+    @property
+    def stages(self) -> tuple[tuple[str, ...], ...]:
+        """The voters of each stage."""
+        return tuple(map(tuple, self.voters))
+
+
+def _is_stage(names: object) -> bool:
+    return (
+        isinstance(names, list | tuple)
+        and bool(names)
+        and all(isinstance(name, str) and name and name.isprintable() for name in names)
+    )
 
 
 @dataclass
@@ -138,7 +181,7 @@ class Step:
                 f"step {self.name!r}: fn must be a function that takes the step context, got "
                 f"{type(self.fn).__name__}."
             )
-        if not _takes_context(self.fn):
+        if not _accepts(self.fn, 1):
             raise InvalidPipeline(
                 f"step {self.name!r}: fn must be callable with one argument, the step context."
             )
@@ -157,6 +200,11 @@ class Step:
             raise InvalidPipeline(
                 f"step {self.name!r}: vote must be a Vote, got {self.vote!r}. Write "
                 "vote=Vote(margin=3), for example."
+            )
+        if self.vote is not None and self.vote.voters and self.max_retries:
+            raise InvalidPipeline(
+                f"step {self.name!r}: max_retries must not be set with Vote(voters=), because "
+                "stages replace retries. Repeat a stage instead."
             )
         self.criticality = Criticality(self.criticality)
         if isinstance(self.after, str):
@@ -234,14 +282,14 @@ def function_name(fn: Any) -> str:
 _builtin_signature = lru_cache(maxsize=16)(inspect.signature)
 
 
-def _takes_context(fn: Any) -> bool:
-    """Return True if `fn` accepts one positional argument, or if its signature is unknown."""
+def _accepts(fn: Any, count: int) -> bool:
+    """Return True if `fn` accepts `count` positional arguments, or its signature is unknown."""
     try:
         signature = _builtin_signature(fn) if inspect.isbuiltin(fn) else inspect.signature(fn)
     except (NameError, TypeError, ValueError):
-        return True
+        return callable(fn)
     try:
-        signature.bind(None)
+        signature.bind(*[None] * count)
     except TypeError:
         return False
     return True

@@ -50,6 +50,7 @@ LAYERS: dict[str, frozenset[str]] = {
     "limits": frozenset({"errors", "taxonomy"}),
     "config": _LEAVES | {"breaker", "checkpoint", "verifier"},
     "pipeline": frozenset({"errors", "util", "taxonomy", "limits"}),
+    "keys": _LEAVES,
     "protocol": _LEAVES,
     "providers": _LEAVES,
     "verifier": _LEAVES | {"providers"},

@@ -1,0 +1,132 @@
+"""The counting of votes, and the samples that a step has recorded.
+
+Each attempt of a voting step is one stage. `dispatch` draws its samples, and calibration replays
+stages with the same `standing` function.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Hashable, Sequence
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from agentraft_ray._protocol.plan import Stage
+from agentraft_ray._protocol.records import Payload, SampleRecorded, Tally
+from agentraft_ray._protocol.trace import TraceEntry
+
+__all__ = ["Candidate", "Poll", "Standing", "standing"]
+
+
+class Standing(NamedTuple):
+    """The state of a stage.
+
+    Attributes:
+        winner: The index of the first sample with the winning key, or None.
+        wanted: The number of samples to draw next, or 0 if the stage is won or cannot be won.
+    """
+
+    winner: int | None
+    wanted: int
+
+
+def standing(keys: Sequence[Hashable | None], size: int, margin: int) -> Standing:
+    """Count the keys so far of a stage with `size` samples. None is an unusable sample.
+
+    Samples are drawn together only if the earlier ones cannot end the stage by agreeing or
+    disagreeing. The outcome therefore does not depend on the order in which they finish.
+
+    >>> [standing(keys, 3, 3).wanted for keys in ([], ["a", "a"], ["a", "b"])]
+    [2, 1, 0]
+    """
+    ranked = Counter(key for key in keys if key is not None).most_common(2)
+    (leader, most), (_, second), *_ = *ranked, (None, 0), (None, 0)
+    missing = margin - (most - second)
+    if missing <= 0:
+        return Standing(keys.index(leader), 0)
+    spare = size - len(keys) - missing
+    # An opposing vote uses two spare samples. The first vote opposes nothing.
+    return Standing(None, 0 if spare < 0 else min(missing, spare // 2 + 1 + (not most)))
+
+
+@dataclass(slots=True)
+class Candidate:
+    """One distinct output of a step's samples.
+
+    Attributes:
+        first: The first sample that returned the output.
+        calls: The calls of that sample.
+        finding: A verifier's reason for not passing the output, or "".
+    """
+
+    output: Payload
+    first: SampleRecorded
+    calls: list[TraceEntry]
+    finding: str = ""
+
+
+@dataclass(slots=True)
+class Poll:
+    """The samples of an uncommitted step in all stages since its last rollback or manual retry.
+
+    Attributes:
+        outputs: The distinct outputs, by digest.
+        picked: The candidate that a reviewer has picked in the open attempt.
+    """
+
+    samples: list[SampleRecorded] = field(default_factory=list)
+    outputs: dict[bytes, Candidate] = field(default_factory=dict)
+    picked: Candidate | None = None
+    picked_by: str = ""
+
+    def add(self, record: SampleRecorded, calls: list[TraceEntry]) -> None:
+        self.samples.append(record)
+        if (output := record.output) is not None:
+            self.outputs.setdefault(output.digest, Candidate(output, record, calls))
+
+    def drawn(self, attempt: int, stage: Stage) -> list[SampleRecorded]:
+        """Return an attempt's samples in order, without those of voters that a fork replaced."""
+        found = [
+            record
+            for record in self.samples
+            if record.attempt == attempt
+            and record.sample < len(stage.voters)
+            and record.voter == stage.voters[record.sample]
+        ]
+        return sorted(found, key=lambda record: record.sample)
+
+    def supporters(self, candidate: Candidate) -> list[SampleRecorded]:
+        """Return the samples of all stages that agree with a candidate."""
+        return [record for record in self.samples if _answer(record) == _answer(candidate.first)]
+
+    def candidates(self) -> list[Candidate]:
+        """Return one candidate for each distinct answer, the most promising first."""
+
+        def rank(candidate: Candidate) -> tuple[int, ...]:
+            first, votes = candidate.first, len(self.supporters(candidate))
+            return first.key is None, -votes, -first.attempt, not candidate.finding, first.sample
+
+        distinct: dict[object, Candidate] = {}
+        for candidate in sorted(self.outputs.values(), key=rank):
+            distinct.setdefault(_answer(candidate.first), candidate)
+        return sorted(distinct.values(), key=lambda candidate: bool(candidate.finding))
+
+    def tally(self, attempt: int, stage: Stage, output: bytes) -> Tally:
+        """Return the votes of a stage on an output."""
+        drawn = self.drawn(attempt, stage)
+        winner = standing([record.key for record in drawn], len(stage.voters), stage.margin).winner
+        known = self.outputs.get(output)
+        has_won = winner is not None and known is not None and drawn[winner].output == known.output
+        key = drawn[winner or 0].key if has_won else known and known.first.key
+        return Tally(
+            stage.number,
+            tuple(record.name for record in drawn if key and record.key == key),
+            tuple(record.name for record in drawn if record.key not in (None, key)),
+            tuple(record.name for record in drawn if record.key is None),
+            has_won,
+            self.picked_by if known is not None and known is self.picked else None,
+        )
+
+
+def _answer(record: SampleRecorded) -> object:
+    return record.key or record.output

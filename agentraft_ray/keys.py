@@ -1,0 +1,200 @@
+"""Keys for `Vote(key=)`, which define when two outputs agree.
+
+A key is a function ``key(output, task)`` that returns plain data, or None if the output is
+unusable. For example: ``Vote(voters=MODELS, key=keys.fields("country", total=keys.number))``.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import sqlite3
+import unicodedata
+from collections.abc import Callable, Iterable
+from contextlib import closing
+from decimal import Decimal
+from fractions import Fraction
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from agentraft_ray._values.comparison import equality_digest
+from agentraft_ray._values.content import fields_of
+from agentraft_ray.errors import InvalidPipeline, NonRetryableError
+from agentraft_ray.pipeline import Task
+
+__all__ = ["Key", "fields", "number", "sql_rows", "text"]
+
+Key = Callable[[Any, Any], object]
+"""A function of an output and its task."""
+
+_Path = str | os.PathLike[str]
+
+_SCALES: dict[str, Fraction | int] = {
+    "%": Fraction(1, 100),
+    "percent": Fraction(1, 100),
+    "dozen": 12,
+    "hundred": 100,
+    "thousand": 10**3,
+    "million": 10**6,
+    "billion": 10**9,
+    "trillion": 10**12,
+}
+_NUMBER = re.compile(
+    r"(?<![\w.])(?P<minus>[-\N{MINUS SIGN}] ?|minus |negative )?\+?[$€£¥]?"
+    r"(?P<digits>(?:[1-9][0-9]{0,2}(?:,[0-9]{3}){1,30}|[0-9]{1,99}|(?=\.[0-9]))"
+    r"(?:\.[0-9]{1,99})?(?:e[-+]?[0-9]{1,3})?)"
+    rf"(?:/(?P<divisor>[1-9][0-9]{{0,99}}))?(?: ?(?P<scale>{'|'.join(_SCALES)}))?(?!\w)"
+)
+_PROSE = re.compile(r"""[a-z\s.,:;="'`*#$€£¥]*""")
+
+_READS = frozenset(
+    {sqlite3.SQLITE_SELECT, sqlite3.SQLITE_READ, sqlite3.SQLITE_FUNCTION, sqlite3.SQLITE_RECURSIVE}
+)
+_QUERY_ERRORS = frozenset(
+    {
+        sqlite3.SQLITE_ERROR,
+        sqlite3.SQLITE_AUTH,
+        sqlite3.SQLITE_INTERRUPT,
+        sqlite3.SQLITE_MISMATCH,
+        sqlite3.SQLITE_TOOBIG,
+    }
+)
+_MAX_VALUE_BYTES = 16 * 1024 * 1024
+
+
+def text(output: str, _task: Task | None = None) -> str | None:
+    """Return text without differences in case, spacing and a final period, or None if it is blank.
+
+    >>> text("  New   York. ") == text("NEW YORK")
+    True
+    """
+    words = unicodedata.normalize("NFC", _require_text(output, "text").casefold()).split()
+    return " ".join(words).removesuffix(".") or None
+
+
+def number(output: float | Decimal | str, _task: Task | None = None) -> Fraction | None:
+    """Return the exact value of a number, or of the only number in an English text.
+
+    Currencies and other words are ignored, so request the unit as a field of its own. Return None
+    for a text with no number, several numbers or a formula.
+
+    >>> number("It costs $1,200.50.") == number(1200.5), number("75 %") == number("3/4")
+    (True, True)
+    >>> number("3 or 4") is None
+    True
+    """
+    is_number = isinstance(output, int | float | Decimal | Fraction)
+    written = " ".join((str(output) if is_number else _require_text(output, "number")).split())
+    found = _NUMBER.search(written := written.lower())
+    if found is None or not _PROSE.fullmatch(written[: found.start()] + written[found.end() :]):
+        return None
+    value = Fraction(found["digits"].replace(",", "")) / int(found["divisor"] or 1)
+    return (-value if found["minus"] else value) * _SCALES.get(found["scale"], 1)
+
+
+def fields(*names: str, **keys: Key) -> Key:
+    """Return a key that compares selected fields of a dict or a typed output.
+
+    The other fields of the committed output come from one voter, and no vote confirms them. An
+    output that lacks a selected field is unusable. Fields that are None agree with each other.
+
+    Args:
+        *names: The fields that must be equal.
+        **keys: Further fields, each with the sync key that compares it.
+
+    Raises:
+        InvalidPipeline: No field is selected, or an argument is invalid.
+
+    >>> fields("country", city=text)({"country": "NO", "city": "OSLO", "why": "..."}, None)
+    {'country': 'NO', 'city': 'oslo'}
+    """
+    is_valid = all(isinstance(name, str) for name in names) and all(map(callable, keys.values()))
+    if not is_valid or not (names or keys):
+        raise InvalidPipeline(
+            f"keys.fields must be given field names or keys, got {names!r} and {keys!r}. Write "
+            "keys.fields('country', city=keys.text), for example."
+        )
+    return partial(_selected, {**dict.fromkeys(names), **keys})
+
+
+def _selected(keys: dict[str, Key | None], output: object, task: Task) -> dict[str, object] | None:
+    values = fields_of(output) or {}
+    if missing := [name for name in keys if name not in values]:
+        raise LookupError(f"keys.fields: the output has no field {missing[0]!r}")
+    found = {
+        name: values[name] if key is None or values[name] is None else key(values[name], task)
+        for name, key in keys.items()
+    }
+    return None if any(found[name] is None and values[name] is not None for name in keys) else found
+
+
+def sql_rows(
+    database: _Path | Callable[[Task], _Path],
+    *,
+    ordered: bool = False,
+    max_rows: int = 100_000,
+    max_instructions: int = 100_000_000,
+) -> Key:
+    """Return a key that runs the output as a read-only SQLite query, and compares the rows.
+
+    The names and order of columns are ignored, and floats are rounded to 12 significant digits.
+    Repeated rows count. A query that is invalid, writes or exceeds a limit is unusable. A database
+    that cannot be read fails the run.
+
+    Args:
+        database: The path of the database on each worker, or a function of the task to that path.
+        ordered: Whether the order of rows must agree too.
+        max_rows: The limit on the rows of a result.
+        max_instructions: The limit on SQLite's virtual machine instructions. Unlike a timeout, it
+            gives the same result on a busy machine. The default takes a few seconds.
+    """
+    return partial(_rows, database, ordered, max_rows, max_instructions)
+
+
+def _rows(
+    database: _Path | Callable[[Task], _Path],
+    ordered: bool,
+    max_rows: int,
+    max_instructions: int,
+    query: str,
+    task: Task,
+) -> list[tuple[bytes, ...]] | None:
+    path = Path(database(task) if callable(database) else database).resolve()
+    try:
+        with closing(sqlite3.connect(f"{path.as_uri()}?mode=ro", uri=True)) as connection:
+            connection.text_factory = bytes
+            connection.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, _MAX_VALUE_BYTES)
+            connection.set_progress_handler(lambda: 1, max_instructions)
+            connection.set_authorizer(
+                lambda action, *_: sqlite3.SQLITE_OK if action in _READS else sqlite3.SQLITE_DENY
+            )
+            cursor = connection.execute(_require_text(query, "sql_rows"))
+            rows = [_digests(row) for _, row in zip(range(max_rows + 1), cursor, strict=False)]
+    except sqlite3.Error as error:
+        # Errors without a code come from Python, for example for several statements.
+        if getattr(error, "sqlite_errorcode", sqlite3.SQLITE_ERROR) & 0xFF in _QUERY_ERRORS:
+            return None
+        raise NonRetryableError(f"keys.sql_rows cannot read {path}: {error}") from None
+    if cursor.description is None or len(rows) > max_rows:
+        return None
+    rows = list(zip(*sorted(zip(*rows, strict=True), key=sorted), strict=True))
+    return rows if ordered else sorted(rows)
+
+
+def _digests(row: Iterable[object]) -> tuple[bytes, ...]:
+    return tuple(
+        equality_digest(
+            float(f"{value:.12g}") if isinstance(value, float) and not value.is_integer() else value
+        )
+        for value in row
+    )
+
+
+def _require_text(output: object, key: str) -> str:
+    if not isinstance(output, str):
+        raise TypeError(
+            f"the output for keys.{key} must be text, got {type(output).__name__}. Select a field "
+            "with keys.fields."
+        )
+    return output

@@ -1,0 +1,124 @@
+"""Tests of the built-in keys for votes."""
+
+from __future__ import annotations
+
+import sqlite3
+from contextlib import closing
+from decimal import Decimal
+from fractions import Fraction
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from agentraft_ray import NonRetryableError, Task, keys
+
+
+@pytest.mark.parametrize(
+    ("output", "value"),
+    [
+        ("The answer is **42**.", 42),
+        ("-$5", -5),
+        ("minus 5", -5),
+        ("1e-3", "0.001"),
+        (".5", "0.5"),
+        ("2.5 million", 2_500_000),
+        (0.1, "0.1"),
+        (Decimal("1E+3"), 1000),
+        (0, 0),
+        ("x = 7", 7),
+    ],
+)
+def test_number_is_exact(output: Any, value: Any) -> None:
+    assert keys.number(output) == Fraction(value)
+
+
+@pytest.mark.parametrize(
+    "output",
+    [
+        "",
+        "1,5",
+        "0,500",
+        "√2",
+        "2π",
+        "5k",
+        "2^x",
+        "(5)",
+        "> 5",
+        "A-5",
+        "1/0",
+        "1.2.3",
+        True,
+        float("nan"),
+    ],
+)
+def test_ambiguous_number_is_unusable(output: Any) -> None:
+    assert keys.number(output) is None
+
+
+@pytest.mark.parametrize(
+    ("one", "other"), [("C", "C++"), ("-1", "1"), ("10²", "102"), ("schon", "schön")]
+)
+def test_text_keeps_meaningful_differences(one: str, other: str) -> None:
+    assert keys.text(one) != keys.text(other)
+
+
+def test_fields_distinguish_null_from_unusable_and_missing() -> None:
+    key = keys.fields(total=keys.number)
+    assert key({"total": None}, None) == {"total": None}
+    assert key({"total": "many"}, None) is None
+    with pytest.raises(LookupError, match="total"):
+        key({"sum": 1}, None)
+
+
+@pytest.fixture
+def database(tmp_path: Path) -> Path:
+    with closing(sqlite3.connect(path := tmp_path / "shop #1.db")) as connection:
+        connection.executescript(
+            "create table t(a, b); insert into t values (1, 4), (2, 3), (2, 3)"
+        )
+    return path
+
+
+@pytest.mark.parametrize(
+    ("query", "agrees"),
+    [
+        ("select b, a * 1.0 as c from t order by b;", True),
+        ("select distinct * from t", False),
+        ("values (4, 1), (2, 3), (2, 3)", False),
+        ("select a || '', b from t", False),
+    ],
+)
+def test_queries_agree_by_their_rows(database: Path, query: str, agrees: bool) -> None:
+    key, task = keys.sql_rows(lambda task: task.goal), Task(str(database))
+    assert key(query, task) is not None
+    assert (key(query, task) == key("select * from t", task)) == agrees
+
+
+def test_order_of_rows_can_be_required(database: Path) -> None:
+    key = keys.sql_rows(database, ordered=True)
+    assert key("select a from t order by a", None) != key("select a from t order by b", None)
+
+
+@pytest.mark.parametrize(
+    "query",
+    [
+        "",
+        "select c from t",
+        "select 1; select 2",
+        "delete from t",
+        "pragma user_version",
+        "attach ':memory:' as m",
+        "select * from t",
+        "select sum(t.a) from t, t u, t v, t w, t x, t y",
+    ],
+)
+def test_invalid_writing_or_large_query_is_unusable(database: Path, query: str) -> None:
+    key = keys.sql_rows(database, max_rows=2, max_instructions=500)
+    assert key(query, None) is None
+    assert key("select count(*) from t", None) == key("select 3", None) is not None
+
+
+def test_missing_database_is_no_disagreement(tmp_path: Path) -> None:
+    with pytest.raises(NonRetryableError, match="cannot read"):
+        keys.sql_rows(tmp_path / "missing.db")("select 1", None)
