@@ -408,12 +408,16 @@ def raised(run: Run, attempt: Attempt, event: StepRaised) -> None:
 def _on_harmless_outage(run: Run, attempt: Attempt, sample: int, event: StepRaised) -> None:
     """Handle a repeatable call that failed because a service was unavailable.
 
-    The failure uses no retry and does not count as an attempt in the budget.
+    The failure uses no retry. It counts in the budget only if the request may have been processed.
     """
     run.late = run.late + event.cost
     calls.forget_causes(run, attempt, event.causes)
-    if run.policies.budget is not None:
-        run.record_late_costs(unmade=((attempt.step, attempt.number, sample),))
+    if run.policies.budget is not None and event.outage is not None:
+        execution = ((attempt.step, attempt.number, sample),)
+        if event.outage.is_harmless:
+            run.record_late_costs(unmade=execution)
+        else:
+            run.record_late_costs(given_up=execution)
     outage.note(run, attempt, event)
     if not attempt.spec.votes:
         outage.wait(run, attempt)

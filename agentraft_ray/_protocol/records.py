@@ -118,7 +118,7 @@ class Certificate(_Value, frozen=True):
             see `verdict_in`.
         trace: The digest of the step's trace, or b"" if the step made no calls.
         sample: If the step votes, the first sample that returned the output. The trace holds the
-            calls of that sample.
+            calls of that sample. It is -1 if the voters did not agree.
         tally: The votes on the output, if the step votes.
     """
 

@@ -473,7 +473,7 @@ def _undecided_reason(certificate: Certificate) -> str:
     remarks = certificate.remarks or Remarks()
     if certificate.is_disagreement:
         summary, remarks_text = "the voters did not agree", remarks.reasoning
-    elif certificate.kind == "reject" and certificate.tally is not None:
+    elif certificate.kind == "reject" and certificate.tally is not None and not certificate.cached:
         summary = f"{certificate.verifier} rejected the chosen output"
         remarks_text = remarks.reasoning or remarks.hint
     elif certificate.kind == "reject":

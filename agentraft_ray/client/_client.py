@@ -492,6 +492,7 @@ class Client:
         by: str = "",
         note: str = "",
         wait_id: str = "",
+        command_id: str = "",
     ) -> None:
         """Choose the output of a vote that waits for review.
 
@@ -505,18 +506,21 @@ class Client:
             by: The reviewer's name, for the log.
             note: A comment for the log.
             wait_id: The `WaitView.id` of the wait that was reviewed, or "" for the current wait.
+            command_id: An id that makes the request safe to repeat.
 
         Raises:
             AgentRaftError: There is no such candidate, or the wait has ended.
         """
         await require_run(self.logs, check_run_id(run_id))
         state = (await self._current(run_id)).state
+        if command_id in state.commands:
+            return
         if wait_id and (step, wait_id) not in {(wait.step, wait.id) for wait in waits_of(state)}:
             raise AgentRaftError(
                 f"run {run_id}: the wait {wait_id} has ended. Review the run again."
             )
         await self._decide(
-            run_id, "pick", step, by, note, "", "", candidate_digest(state, step, candidate)
+            run_id, "pick", step, by, note, "", command_id, candidate_digest(state, step, candidate)
         )
 
     async def awaited(self, run_id: str, step: str, digest: str = "") -> tuple[Any, str | None]:

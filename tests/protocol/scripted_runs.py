@@ -294,6 +294,12 @@ def vote() -> ScriptedRun:
     return run.returns("a").returns("b").raises("malformed").returns("a").returns("a").passes()
 
 
+def picked_candidate() -> ScriptedRun:
+    spec = StepSpec("only", (), max_retries=1, max_errors=2, voters=(("a", "b"), ("x", "y")))
+    run = ScriptedRun(only=spec).returns("1").returns("2").returns("3").raises("malformed")
+    return run.receives_command("pick", 0, "2").passes()
+
+
 def late_reply_cost() -> ScriptedRun:
     run = ScriptedRun(slow=StepSpec("slow", (), timeout_s=4.0), last=None)
     late = run._next(RunStep).call
@@ -315,7 +321,9 @@ def drain_and_resume() -> ScriptedRun:
 
 def repeated_output() -> ScriptedRun:
     run = ScriptedRun(date=None).returns("2 May").rejects()
-    return run.returns("2 May").answers(None).receives_command("approve", 0, "2 May")
+    return (
+        run.returns("2 May").answers(None).returns("2 May").receives_command("approve", 0, "2 May")
+    )
 
 
 def manual_retry() -> ScriptedRun:
@@ -368,6 +376,7 @@ SCRIPTED: dict[str, Callable[[], ScriptedRun]] = {
         breaker_wait,
         verifier_wait,
         vote,
+        picked_candidate,
         late_reply_cost,
         cancellation,
         drain_and_resume,

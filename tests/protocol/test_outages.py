@@ -174,7 +174,7 @@ def test_vote_keeps_its_samples_across_outage() -> None:
     hit_outage(run)
     assert run.machine.attempts[0].phase is Phase.OUTAGE
     wait_for_retry(run)
-    assert [command.sample for command in run.open if isinstance(command, RunStep)] == [2]
+    assert [command.sample for command in run.open if isinstance(command, RunStep)] == [1]
     run.returns("one").passes()
     assert run.machine.state.finished is not None
 

@@ -253,12 +253,13 @@ async def test_samples_that_raise_or_do_not_encode_are_discarded() -> None:
     assert (await run([Step("vote", answer, vote=Vote(margin=2, max_samples=8))])).output == "fine"
 
 
-async def test_samples_that_never_agree_fail_the_attempt() -> None:
+async def test_samples_that_never_agree_wait_for_review() -> None:
     async def answer(ctx: StepContext) -> int:
         return ctx.sample
 
     result = await run([Step("vote", answer, vote=Vote(margin=2, max_samples=6), max_retries=0)])
-    assert "6 samples" in (result.error or "")
+    assert result.status == "waiting"
+    assert "5 candidates" in (result.error or "")
 
 
 # --- deep rollback ---

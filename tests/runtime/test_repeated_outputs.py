@@ -78,13 +78,17 @@ def dates(
     ), attempts
 
 
-async def test_first_repeated_output_waits_for_approval() -> None:
+async def test_repeated_output_waits_for_approval_after_the_last_attempt() -> None:
     coordinator, attempts = dates(editor())
     waiting = await coordinator.run(Task("t", id="r"))
-    assert (waiting.status, waiting.waiting_for, attempts) == ("waiting", (WAIT_REASON,), [0, 1])
+    assert (waiting.status, waiting.waiting_for, attempts) == (
+        "waiting",
+        (WAIT_REASON,),
+        [*range(6)],
+    )
     await coordinator.approve("r", "date", by="ann")
     result = await coordinator.resume("r")
-    assert (result.output, attempts) == ("See you on 2 May.", [0, 1])
+    assert (result.output, attempts) == ("See you on 2 May.", [*range(6)])
     verdict = result.steps[0].verification
     assert verdict is not None
     assert (verdict.kind, verdict.verifier, verdict.cached) == (VerdictKind.REJECT, "editor", True)
@@ -98,20 +102,20 @@ async def test_denied_output_is_not_sent_for_approval_again() -> None:
     assert (result.status, result.error_kind, attempts) == (
         "failed",
         "MaxRetriesExceeded",
-        [0, 1, 2, 3],
+        [0, 1, 2, 3, 4],  # The note gets one more attempt.
     )
 
 
 async def test_returning_to_earlier_rejected_output_waits_for_approval() -> None:
     coordinator, attempts = dates(editor(), lambda ctx: ("2 May", "3 May")[ctx.attempt % 2])
     waiting = await coordinator.run(Task("t", id="r"))
-    assert (waiting.waiting_for, attempts) == ((WAIT_REASON,), [0, 1, 2])
+    assert (waiting.waiting_for, attempts) == ((WAIT_REASON,), [*range(6)])
 
 
 async def test_repeated_vote_winner_waits_for_approval() -> None:
     coordinator, attempts = dates(editor(), vote=Vote(margin=2))
     assert (await coordinator.run(Task("t", id="r"))).waiting_for == (WAIT_REASON,)
-    assert attempts == [0, 0, 1, 1]
+    assert attempts == sorted([*range(6)] * 2)
 
 
 async def test_background_run_continues_after_repeated_output_is_approved() -> None:
@@ -169,7 +173,7 @@ async def test_output_repeated_after_subjective_composite_rejection_awaits_human
 ) -> None:
     coordinator, attempts = dates(verifier)
     waiting = await coordinator.run(Task("t"))
-    assert (waiting.status, attempts) == ("waiting", [0, 1])
+    assert (waiting.status, attempts) == ("waiting", [*range(6)])
     assert "editor" in waiting.waiting_for[0]
 
 
@@ -187,7 +191,7 @@ async def test_higher_tier_verifies_repeated_output_before_human_is_asked() -> N
                 "year is missing)"
             ),
         ),
-        [0, 1],
+        [*range(6)],
     )
 
 
@@ -207,11 +211,11 @@ async def test_repeated_rejected_output_fails_run_when_on_undecided_is_fail(
     assert (result.status, result.error_kind, result.steps[0].attempts) == (
         "failed",
         "OutputUndecided",
-        2,
+        6,
     )
     assert (result.steps[0].status, result.steps[0].error) == (
         "failed",
-        "INCOMPLETE: the year is missing",
+        "INCOMPLETE: the same output was rejected before: the year is missing",
     )
     with pytest.raises(OutputUndecided, match=r"'date'.*editor"):
         result.raise_for_error()

@@ -151,7 +151,7 @@ async def test_step_verifier_works_with_tiers_votes_budgets_and_repeats() -> Non
 
 async def test_pipeline_verifier_cannot_overrule_step_verifier() -> None:
     result = await run(Step("letter", lambda ctx: "the same", verifier=wants("thanks")))
-    assert (result.status, result.steps[0].attempts) == ("waiting", 2)
+    assert (result.status, result.steps[0].attempts) == ("waiting", 3)
 
 
 async def test_exception_in_second_opinion_counts_as_verifier_failure() -> None:

@@ -73,7 +73,7 @@ class Voters:
 
 async def tally_of(coordinator: Any) -> Any:
     assert not (await coordinator.client.audit("run")).problems
-    return (await coordinator.client.view("run")).steps[0].verdict.tally
+    return (await coordinator.client.view("run")).steps_shown[0].verdict.tally
 
 
 async def pick(coordinator: Any, output: str) -> Any:
@@ -194,7 +194,8 @@ async def test_denial_ends_the_run_and_a_retry_starts_at_the_first_stage() -> No
 async def test_fork_votes_again_with_other_voters() -> None:
     voters = Voters(**SPLIT)
     await voters.wrap().run(TASK)
-    assert (await voters.wrap(["b", "x"]).fork("run", "count")).output == "2"
+    coordinator = voters.wrap(["b", "x"])
+    assert (await coordinator.resume(await coordinator.fork("run", "count"))).output == "2"
 
 
 async def test_finished_samples_survive_their_coordinator() -> None:

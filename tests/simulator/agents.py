@@ -83,7 +83,7 @@ class Agents:
         others = ("run",) if self.have_children and "." not in run else ()  # children start no runs
         kinds = (
             ("call",)
-            if log.spec(command.step).vote_margin
+            if log.spec(command.step).votes
             else ("call", "call", "effect", *people, *others)
         )
         acts = []
@@ -203,10 +203,7 @@ class Agent:
         journal = self.world.checkers.logs[self.run].journal(self.command.step)
         expected = journal.outermost()
         # Other samples are recording concurrently.
-        if (
-            self.command.sample
-            or self.world.checkers.logs[self.run].spec(self.command.step).vote_margin
-        ):
+        if self.command.sample or self.world.checkers.logs[self.run].spec(self.command.step).votes:
             entries, expected = (
                 [item for item in found if item[0] in own_paths] for found in (entries, expected)
             )

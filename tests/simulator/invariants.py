@@ -21,12 +21,13 @@ from agentraft_ray._protocol.records import (
     RunFinished,
     RunParked,
     RunReopened,
+    SampleRecorded,
     StepCommitted,
     SuspectCleared,
     WaitKind,
 )
 from tests.simulator.log_model import LogModel
-from tests.simulator.scenario import MAX_STEP_TOKENS, output_needs_approval
+from tests.simulator.scenario import MAX_STEP_TOKENS, key_of, output_needs_approval
 from tests.simulator.tally import Execution, Tally
 
 __all__ = ["EXECUTION_INVARIANTS", "RECORD_INVARIANTS"]
@@ -79,7 +80,8 @@ def rejection_is_certified(log: LogModel, record: Record, tally: Tally) -> str |
     if not isinstance(record, AttemptRejected):
         return None
     certificate = record.certificate
-    if certificate.kind != "reject":
+    may_abstain = log.retries_left(certificate.step, after=1)
+    if certificate.kind != "reject" and not (certificate.kind == "abstain" and may_abstain):
         return f"step {certificate.step} is rejected by a verdict of kind {certificate.kind}"
     if certificate.verifier == "memory":
         known = (certificate.step, certificate.inputs, certificate.output) in log.judges
@@ -103,11 +105,11 @@ def proposal_is_valid(log: LogModel, record: Record, tally: Tally) -> str | None
     """Check that a proposed output came from this attempt and the parents' current outputs."""
     if not isinstance(record, OutputProposed):
         return None
-    if record.certificate is not None:
+    if record.certificate is not None and record.certificate.verifier != "vote":
         return _check_certificate(log, record.certificate, tally) or _check_output_was_returned(
             log, record.certificate, tally
         )
-    returned = tally.outputs_of(log.run, record.step, record.lineage, record.attempt, record.inputs)
+    returned = _returned(log, record, tally, is_candidate=record.certificate is not None)
     return (
         None
         if record.output.digest in returned
@@ -129,16 +131,59 @@ def repeated_output_needs_another_verifier(
 
 
 def repeated_output_goes_to_a_human(log: LogModel, record: Record, tally: Tally) -> str | None:
-    """Check that a repeated output goes to a human, unless its rejection is a fact or has blame."""
+    """Check that a last, repeated output goes to a human, unless it is a fact or has blame."""
     if not isinstance(record, AttemptRejected) or record.is_fact or record.blame >= 0:
         return None
     certificate = record.certificate
     key = (certificate.step, certificate.inputs, certificate.output)
     return (
         f"step {certificate.step} repeats a rejected output, but no human is asked"
-        if key in log.judges and key not in log.facts
+        if key in log.judges
+        and key not in log.facts
+        and not log.retries_left(certificate.step, after=1)
         else None
     )
+
+
+def sample_was_drawn(log: LogModel, record: Record, tally: Tally) -> str | None:
+    """Check that a sample is recorded as its voter returned it, and that an outage is no sample."""
+    if not isinstance(record, SampleRecorded):
+        return None
+    output = None if record.output is None else record.output.digest
+    is_real = any(
+        (item.step, item.attempt, item.sample, item.voter, item.output)
+        == (record.step, record.attempt, record.sample, record.voter, output)
+        and not item.found_away
+        for item in tally.executed(log.run)
+    )
+    has_key = record.key == (output and key_of(log.spec(record.step), output))
+    return None if is_real and has_key else f"no voter returned {record}"
+
+
+def vote_is_followed(log: LogModel, record: Record, tally: Tally) -> str | None:
+    """Check that only a winner or a pick is committed, and that only a lost stage is given up."""
+    if isinstance(record, StepCommitted) and log.spec(step := record.certificate.step).votes:
+        allowed = (
+            {log.picks[step]}
+            if step in log.picks
+            else log.winners(step, record.certificate.attempt)
+        )
+        return None if record.output.digest in allowed else f"step {step} commits a losing output"
+    if (isinstance(record, AttemptFailed) and record.cause == "no_majority") or (
+        isinstance(record, OutputProposed) and getattr(record.certificate, "verifier", "") == "vote"
+    ):
+        left = len(log.voters(record.step)) - len(log.samples[record.step, record.attempt])
+        if log.winners(record.step, record.attempt, left):
+            return f"step {record.step} gives up a stage that can be won"
+    return None
+
+
+def undecided_only_at_the_end(log: LogModel, record: Record, tally: Tally) -> str | None:
+    """Check that an output without a pass reaches a human only after the last attempt."""
+    if not isinstance(record, OutputProposed) or record.certificate is None:
+        return None
+    is_due = record.step in log.picks or not log.retries_left(record.step, after=1)
+    return None if is_due or record.certificate.passed else f"step {record.step} has attempts left"
 
 
 def committed_once(log: LogModel, record: Record, tally: Tally) -> str | None:
@@ -215,7 +260,14 @@ def command_was_sent(log: LogModel, record: Record, tally: Tally) -> str | None:
     taken = (record.kind, record.step, record.lineage, record.output, record.by)
     if taken != (given.kind, given.step, given.lineage, given.output, given.by):
         return f"command {record.id} was sent as {given} but recorded as {record}"
-    if record.applied and record.kind not in {"answer", "approve", "deny", "cancel", "wake"}:
+    if record.applied and record.kind not in {
+        "answer",
+        "approve",
+        "deny",
+        "pick",
+        "cancel",
+        "wake",
+    }:
         return f"a command of kind {record.kind!r} had an effect"
     return None
 
@@ -234,7 +286,10 @@ def retries_are_bounded(log: LogModel, record: Record, tally: Tally) -> str | No
 
 
 def waiting_costs_no_retries(log: LogModel, record: Record, tally: Tally) -> str | None:
-    """Check that harmless outages use no retry, and only a probe's rejection is exempt too."""
+    """Check that harmless outages use no retry, and that only some rejections are exempt too.
+
+    These follow a probe, the denial of an undecided output, or a stage that blames another step.
+    """
     if (
         isinstance(record, AttemptFailed)
         and record.outage is not None
@@ -243,6 +298,10 @@ def waiting_costs_no_retries(log: LogModel, record: Record, tally: Tally) -> str
         return f"step {record.step} uses a retry for a harmless outage"
     if isinstance(record, AttemptRejected) and record.is_free:
         certificate = record.certificate
+        waiting = getattr(log.proposals.get(certificate.step), "certificate", None)
+        is_denied = waiting is not None and not waiting.passed
+        if is_denied or (log.spec(certificate.step).voters and record.blame >= 0):
+            return None
         name = f"{log.run}/{certificate.step}/{certificate.lineage}/{certificate.attempt}"
         return (
             None
@@ -409,11 +468,16 @@ def _check_suspect_verdict(
     return _check_same_verdict(certificate, found)
 
 
+def _returned(
+    log: LogModel, about: Certificate | OutputProposed, tally: Tally, is_candidate: bool = False
+) -> set[bytes]:
+    if is_candidate or about.step in log.picks:
+        return tally.candidates_of(log.run, about.step, about.lineage, about.inputs)
+    return tally.outputs_of(log.run, about.step, about.lineage, about.attempt, about.inputs)
+
+
 def _check_output_was_returned(log: LogModel, certificate: Certificate, tally: Tally) -> str | None:
-    returned = tally.outputs_of(
-        log.run, certificate.step, certificate.lineage, certificate.attempt, certificate.inputs
-    )
-    if certificate.output in returned:
+    if certificate.output in _returned(log, certificate, tally):
         return None
     return (
         f"step {certificate.step}: attempt {certificate.attempt} of lineage {certificate.lineage} "
@@ -430,6 +494,9 @@ RECORD_INVARIANTS: tuple[RecordInvariant, ...] = (
     proposal_is_valid,
     repeated_output_needs_another_verifier,
     repeated_output_goes_to_a_human,
+    sample_was_drawn,
+    vote_is_followed,
+    undecided_only_at_the_end,
     committed_once,
     rollback_is_complete,
     clearing_is_certified,
@@ -475,12 +542,8 @@ def runs_only_open_attempts(log: LogModel, new: Execution, tally: Tally) -> Iter
 
 def repeats_are_bounded(log: LogModel, new: Execution, tally: Tally) -> Iterator[str]:
     """Check the limits on lost workers, on samples and on claims without progress."""
-    policies, spec = log.plan.policies, log.spec(new.step)
+    policies = log.plan.policies
     all_of_mine = [item for item in tally.executed(log.run) if item.token == new.token]
-    away = sum(
-        item.hit_outage and (item.step, item.attempt) == (new.step, new.attempt)
-        for item in all_of_mine
-    )
     again = 0
     for execution in all_of_mine:
         if (execution.step, execution.attempt, execution.sample) == (
@@ -489,14 +552,20 @@ def repeats_are_bounded(log: LogModel, new: Execution, tally: Tally) -> Iterator
             new.sample,
         ):
             # An answer to a question restarts the step.
-            again = 0 if execution.has_asked else again + (not execution.hit_outage)
+            again = (
+                0
+                if execution.has_asked
+                else again + (not execution.hit_outage and not execution.found_away)
+            )
     if again > policies.max_worker_losses:
         yield (
             f"step {new.step}: sample {new.sample} of attempt {new.attempt} starts {again + 1} "
             "times under one owner"
         )
-    if new.sample >= max(1, spec.max_samples) + away:
-        yield f"step {new.step}: sample {new.sample} exceeds the limit of {spec.max_samples}"
+    if log.voters(new.step)[new.sample : new.sample + 1] != (new.voter,):
+        yield f"step {new.step}: sample {new.sample} by {new.voter!r} is not in its stage"
+    if new.sample in log.samples.get((new.step, new.attempt), ()):
+        yield f"step {new.step}: sample {new.sample} runs again after it was recorded"
     if log.claims > policies.max_claims:
         yield f"the run continues after {log.claims} claims without progress"
 

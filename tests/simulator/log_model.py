@@ -30,6 +30,7 @@ from agentraft_ray._protocol.records import (
     RunParked,
     RunReopened,
     RunResumed,
+    SampleRecorded,
     StepCommitted,
     SuspectCleared,
     Wait,
@@ -119,6 +120,8 @@ class LogModel:
         self.rollbacks = 0
         self.approvals: set[tuple[int, int, bytes]] = set()
         self.proposals: dict[int, OutputProposed] = {}
+        self.samples: dict[tuple[int, int], dict[int, SampleRecorded]] = {}  # by (step, attempt)
+        self.picks: dict[int, bytes] = {}
         self.commands: set[str] = set()
         self.journals: dict[int, JournalModel] = {}
         self.questions: dict[int, set[bytes]] = {}  # step -> ids of its unanswered questions
@@ -191,9 +194,32 @@ class LogModel:
             parent in self.commits for parent in self.parents[step]
         )
 
-    def retries_left(self, step: int) -> bool:
+    def voters(self, step: int) -> tuple[str, ...]:
+        """Return the voter of each possible sample of the open attempt."""
+        spec, stage = self.spec(step), self.rejections[step, self.lineage[step]]
+        return (
+            spec.voters[min(stage, spec.max_retries)]
+            if spec.voters
+            else ("",) * max(1, spec.max_samples)
+        )
+
+    def winners(self, step: int, attempt: int, further_votes: int = 0) -> set[bytes]:
+        """Return the outputs that lead the open attempt's vote, or would with further votes."""
+        size, samples = len(self.voters(step)), self.samples.get((step, attempt), {}).values()
+        margin = min(self.spec(step).vote_margin or size, size)
+        votes = Counter(item.key for item in samples if item.key is not None)
+        return {
+            item.output.digest
+            for item in samples
+            if item.output is not None
+            and item.key is not None
+            and votes[item.key] + further_votes
+            >= margin + max((n for key, n in votes.items() if key != item.key), default=0)
+        }
+
+    def retries_left(self, step: int, after: int = 0) -> bool:
         key = (step, self.lineage[step])
-        spec, rejections, errors = self.spec(step), self.rejections[key], self.errors[key]
+        spec, rejections, errors = self.spec(step), self.rejections[key] + after, self.errors[key]
         if spec.max_errors is None:
             return rejections + errors <= spec.max_retries
         return rejections <= spec.max_retries and errors <= spec.max_errors
@@ -254,6 +280,8 @@ class LogModel:
                 self.started += 1
             case CostBooked():
                 self.started -= len(record.unmade)
+            case SampleRecorded():
+                self.samples.setdefault((record.step, record.attempt), {})[record.sample] = record
             case OutputProposed():
                 self.proposals[record.step] = record
             case CallRecorded():
@@ -278,7 +306,8 @@ class LogModel:
             case AttemptFailed():
                 self._close(record.step, record.attempt)
                 self.accusers.add(record.step)
-                self.errors[record.step, record.lineage] += 1
+                counter = self.rejections if record.cause == "no_majority" else self.errors
+                counter[record.step, record.lineage] += 1
             case RolledBack():
                 self.rollbacks += 1
                 affected = {record.suspect} | self.dependents(record.suspect)
@@ -290,6 +319,7 @@ class LogModel:
                     self.lineage[step] += 1
                     self.commits.pop(step, None)
                     self.proposals.pop(step, None)
+                    self.picks.pop(step, None)
                     self.accusers.discard(step)
             case SuspectCleared():
                 self.accusers.discard(record.accuser)
@@ -300,6 +330,8 @@ class LogModel:
                     self.questions.get(record.step, set()).discard(record.output)
                     self.answers.setdefault(record.output, []).append(record.note)
                     self.journal(record.step).answers[record.output] = record.note
+                if record.applied and record.kind == "pick":
+                    self.picks[record.step] = record.output
                 if record.applied and record.kind == "approve":
                     self.approvals.add((record.step, record.lineage, record.output))
             case RunFinished():
@@ -334,15 +366,21 @@ class LogModel:
             )
         if record.is_fresh:
             self.journals, self.questions = {}, {}
+            self.samples = {
+                key: item for key, item in self.samples.items() if key[0] in self.proposals
+            }
         for step in record.steps:
             self.journal(step).rewind()
             self.questions.pop(step, None)
             self.proposals.pop(step, None)
+            self.picks.pop(step, None)
             self.rejections[step, self.lineage[step]] = self.errors[step, self.lineage[step]] = 0
             self.judges = {key: judge for key, judge in self.judges.items() if key[0] != step}
             self.facts = {key for key in self.facts if key[0] != step}
 
     def _add_rejection(self, step: int, record: AttemptRejected | RolledBack) -> None:
+        if record.certificate.kind != "reject":
+            return
         key = (step, record.certificate.inputs, record.certificate.output)
         self.judges[key] = record.certificate.verifier
         if record.is_fact:
@@ -352,4 +390,5 @@ class LogModel:
         self.closed.setdefault(step, []).append(attempt)
         self.questions.pop(step, None)
         self.proposals.pop(step, None)
+        self.picks.pop(step, None)
         self.accusers.discard(step)

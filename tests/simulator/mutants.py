@@ -88,6 +88,12 @@ def acts_before_the_append(take_appends: Any) -> Any:
     return take_and_act
 
 
+def counts_outages_as_votes(wait: Any) -> Any:
+    return lambda run, attempt, *rest: (dispatch._record_sample if attempt.spec.votes else wait)(
+        run, attempt, *rest
+    )
+
+
 def reuses_the_epoch(token: Any) -> Any:
     return lambda epoch, owner: token(max(1, epoch - 1), owner)
 
@@ -707,6 +713,16 @@ BUGS: dict[str, Bug] = {
     "human_asked_about_a_running_effect": planted(
         (calls, "_reply_if_already_started", hides_running_effects)
     ),
+    "samples_lost_with_their_owner": planted((_APPLY, OwnerClaimed, forgets("polls"))),
+    "one_vote_wins": planted(
+        (StepSpec, "stage", lambda stage: lambda *args: stage(*args)._replace(margin=1))
+    ),
+    "first_stage_repeats": planted(
+        (StepSpec, "stage", lambda stage: lambda spec, _: stage(spec, 0))
+    ),
+    "outage_is_a_vote": planted((dispatch, "_on_harmless_outage", counts_outages_as_votes)),
+    "disagreement_is_approved": planted((Certificate, "is_disagreement", lambda _: False)),
+    "attempts_left_unused": planted((RunState, "is_last_attempt", always(True))),
     "parent_not_woken": planted((commands, "_take_wake", always(None))),
     "effects_undone_by_a_rejection": planted((_APPLY, AttemptRejected, forgets("effects"))),
     "effects_undone_by_a_rollback": planted((_APPLY, RolledBack, forgets("effects"))),

@@ -131,7 +131,9 @@ class Operators:
         if world.chance("late_command"):
             self._send_invalid_command(log)
         for step, proposal in log.proposals.items():
-            if proposal.certificate is not None:
+            if proposal.certificate is not None and proposal.certificate.verifier == "vote":
+                self._pick(log, step, proposal.output.digest)
+            elif proposal.certificate is not None:
                 self._decide(log, step, proposal.output.digest)
         for step, questions in log.questions.items() if is_asking else ():
             for question in sorted(questions):
@@ -186,6 +188,24 @@ class Operators:
                 output,
                 partial(getattr(self._client, kind), log.run, log.name(step), digest=subject),
             )
+
+    def _pick(self, log: LogModel, step: int, output: bytes) -> None:
+        """Pick a candidate, or send a denial or an approval, which must have no effect."""
+        if not self._is_due(log, step, output):
+            return
+        rng = self.world.rng
+
+        async def pick() -> None:
+            candidate = rng.choice(await self._client.candidates(log.run, log.name(step)))
+            await self._client.pick(
+                log.run, log.name(step), candidate.id, by=_BY, command_id=self._new_id()
+            )
+
+        if not self.world.healed and rng.random() < 0.3:
+            kind = rng.choice(("approve", "deny"))
+            self._push(log.run, kind=kind, step=step, lineage=log.lineage[step], output=output)
+        else:
+            self._spawn(self._waking_on_error(log.run, pick))
 
     def _answer(self, log: LogModel, step: int, question: bytes) -> int:
         """Answer a question, sometimes twice. Return the number of answers."""

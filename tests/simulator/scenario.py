@@ -111,7 +111,7 @@ def _shuffled(rng: Random, steps: list[StepSpec]) -> list[StepSpec]:
 
 def _draw_step(rng: Random, name: str, parents: tuple[int, ...]) -> StepSpec:
     vote_margin = rng.choice((0, 0, 0, 0, 0, 1, 2))
-    return StepSpec(
+    spec = StepSpec(
         name,
         parents,
         goal=f"the goal of {name}",
@@ -122,6 +122,25 @@ def _draw_step(rng: Random, name: str, parents: tuple[int, ...]) -> StepSpec:
         approve_before=rng.random() < 0.08,
         vote_margin=vote_margin,
         max_samples=vote_margin * 4,
+    )
+    if not vote_margin or spec.max_errors is None:
+        return spec
+    # Separate random numbers leave the rest of a seed's scenario independent of its stages.
+    rng = Random(repr(spec))
+    voters = [
+        tuple(rng.sample("abcde", rng.choice((1, 1, 2, 3, 4)))) for _ in range(spec.max_retries + 1)
+    ]
+    return msgspec.structs.replace(
+        spec, voters=tuple(voters), vote_margin=rng.choice((0, 0, 2)), max_samples=0
+    )
+
+
+def key_of(spec: StepSpec, output: bytes) -> bytes | None:
+    """Return the key of an output's digest. In stages, different outputs often agree."""
+    return (
+        (None, b"x", b"x", b"y", b"y", output, output, output)[output[1] % 8]
+        if spec.voters
+        else output
     )
 
 

@@ -36,7 +36,7 @@ from agentraft_ray.taxonomy import (
 )
 from tests.simulator.agents import Agent
 from tests.simulator.log_model import digest_of
-from tests.simulator.scenario import MAX_STEP_TOKENS, VERDICT_TOKENS, output_needs_approval
+from tests.simulator.scenario import MAX_STEP_TOKENS, VERDICT_TOKENS, key_of, output_needs_approval
 from tests.simulator.tally import Execution, Judgement
 
 if TYPE_CHECKING:
@@ -106,7 +106,7 @@ class Services:
     ) -> Execution:
         """Record the start of an execution. `what` is its step, lineage, attempt and sample."""
         world, call = self.world, command.call
-        new = Execution(run, *what, call.token, inputs, asked_at)
+        new = Execution(run, *what, call.token, inputs, asked_at, voter=command.voter)
         world.checkers.executing(new, node.was_frozen)
         world.tally.executed(run).append(new)
         new.tokens = MAX_STEP_TOKENS - world.rng.choice((0, 0, 0, 1, MAX_STEP_TOKENS))
@@ -156,7 +156,7 @@ class Services:
     def found_away(self, call: Call, began: Sequence[Execution], outage: Outage) -> StepRaised:
         """Return the event for a step that found its service unavailable."""
         for new in began:
-            new.hit_outage = outage.is_harmless
+            new.hit_outage, new.found_away = outage.is_harmless, True
         cost = Cost(sum(new.tokens for new in began), 0.0, 0.0)
         return StepRaised(call, FailureCause.RAISED, "it is away", cost, outage=outage)
 
@@ -168,7 +168,14 @@ class Services:
         elif self.world.chance("step_raises"):
             self.post(node, run, self.raised(command.call, cost), command.step)
         else:
-            self.post(node, run, StepReturned(command.call, self.work(new), cost), command.step)
+            self.post(node, run, self.returned(command.call, new, cost), command.step)
+
+    def returned(self, call: Call, new: Execution, cost: Cost) -> StepReturned:
+        """Return the event for a step that returns an output."""
+        data = self.work(new)
+        return StepReturned(
+            call, data, cost, key_of(self.world.checkers.logs[new.run].spec(new.step), digest(data))
+        )
 
     def work(self, new: Execution) -> bytes:
         """Return an encoded output, whose text tells the verifiers whether it is good."""

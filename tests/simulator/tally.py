@@ -48,6 +48,8 @@ class Execution:
     running: bool = True
     hit_outage: bool = False
     has_asked: bool = False
+    found_away: bool = False  # Unlike `hit_outage`, also if the request may have been processed.
+    voter: str = ""
 
 
 @dataclass(slots=True)
@@ -128,6 +130,11 @@ class Tally:
             if execution.output is not None
             and (execution.step, execution.lineage, execution.attempt, execution.inputs) == key
         }
+
+    def candidates_of(self, run: str, step: int, lineage: int, inputs: bytes) -> set[bytes]:
+        """Return the digests of the outputs that any attempt returned for these inputs."""
+        attempts = {execution.attempt for execution in self.executed(run)}
+        return {item for n in attempts for item in self.outputs_of(run, step, lineage, n, inputs)}
 
     def tokens_spent(self, run: str, besides: Execution) -> int:
         """Return the tokens used by all executions except `besides`, plus one verdict per attempt.

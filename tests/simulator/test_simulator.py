@@ -67,6 +67,7 @@ def test_smoke_seeds_cover_all_faults_records_and_outcomes(
         "run succeeded",
         "run failed",
         "run cancelled",
+        "command pick",
         "child succeeded",
         "child failed",
         "breaker open",
