@@ -406,6 +406,14 @@ def _check_certificate(log: LogModel, certificate: Certificate, tally: Tally) ->
         return f"step {step}: the verdict's inputs do not match the parents' current commits"
     if certificate.parents != tuple(log.commits[parent].position for parent in log.parents[step]):
         return f"step {step}: the verdict has the wrong parent positions {certificate.parents}"
+    # A reviewer may pick a candidate that was denied earlier.
+    if (
+        certificate.cached
+        and certificate.kind == "reject"
+        and certificate.verifier.startswith("human:")
+    ):
+        is_known = (step, certificate.inputs, certificate.output) in log.facts
+        return None if is_known else f"step {step}: no reviewer denied this output"
     found = tally.judgements.get(certificate.prompt)
     if found is None:
         return f"step {step}: no verifier gave verdict {certificate.prompt!r}"
