@@ -169,9 +169,9 @@ class CoordinatorRecorder:
         )
         return reply
 
-    async def child_result(self, pipeline: Pipeline, run_id: str) -> RunResult:
+    async def child_result(self, run_id: str) -> RunResult:
         """Return the result of an existing child run."""
-        return await self._children().result(pipeline, run_id)
+        return await self._children().result(run_id)
 
     async def _request(self, method: str, key: bytes | int) -> bytes:
         return await retry(
@@ -369,7 +369,7 @@ class WorkerActor(RequestActor):
             deployment = request.client_queue.client.partition(":")[0].rpartition("/")[0]
             wrap = import_object(self._wrap)
             known = self._child_runs[compiled.identity] = ChildRuns(
-                lambda pipeline: wrap(deployment, pipeline, compiled)
+                lambda pipeline: wrap(deployment, pipeline, compiled), compiled.pipeline
             )
         return known
 

@@ -77,6 +77,19 @@ def replay_for(run: Run, attempt: Attempt) -> Replay:
         for name, child in state.started_children.items()
         if child.step in (attempt.step, None)
     )
+    unclaimed = tuple(
+        KnownEffect(
+            name,
+            effect.position,
+            b"",
+            effect.is_over,
+            effect.has_failed,
+            effect.former_step or run.plan.name(step),
+            is_acknowledged=True,
+        )
+        for name, step in state.unclaimed.items()
+        if step != attempt.step and (effect := state.effects.get(name)) is not None
+    )
     return Replay(
         entries,
         effects,
@@ -88,6 +101,7 @@ def replay_for(run: Run, attempt: Attempt) -> Replay:
         () if journal is None else tuple(journal.clarifications().items()),
         state.history(attempt.step).last_rejection if run.policies.keep_rejected else None,
         (limits, budget.spent(run)) if (limits := budget.limits_spending(run)) else None,
+        unclaimed,
     )
 
 

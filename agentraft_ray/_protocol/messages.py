@@ -380,6 +380,7 @@ class Replay(msgspec.Struct, frozen=True, array_like=True, gc=False):
         clarifications: The items of `Journal.clarifications`.
         rejection: The step's latest rejection, if the run keeps rejected outputs.
         budget: The run's limits and its spending so far, if tokens or dollars are limited.
+        unclaimed: The effects of other steps in `RunState.unclaimed`. `former_step` is always set.
     """
 
     entries: tuple[ReplayEntry, ...] = ()
@@ -392,6 +393,7 @@ class Replay(msgspec.Struct, frozen=True, array_like=True, gc=False):
     clarifications: tuple[tuple[bytes, str], ...] = ()
     rejection: LastRejection | None = None
     budget: tuple[BudgetSpec, Cost] | None = None
+    unclaimed: tuple[KnownEffect, ...] = ()
 
 
 class RunStep(_Event, frozen=True):

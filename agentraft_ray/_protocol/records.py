@@ -350,6 +350,7 @@ class CallDetails(_Value, frozen=True):
         digests: The `comparison_digest` of each validated argument and default before redaction,
             or None if they are not known.
         digest_key: The key of those digests.
+        entities: The lease keys of an effect inside another effect, whose confirmation frees them.
     """
 
     kind: TraceKind
@@ -362,6 +363,7 @@ class CallDetails(_Value, frozen=True):
     actions: Payload | None = None
     digests: dict[str, bytes] | None = None
     digest_key: bytes = b""
+    entities: tuple[bytes, ...] = ()
 
 
 class GuardVerdict(_Value, frozen=True):

@@ -206,6 +206,7 @@ class RunState:
         "trace",
         "trace_edits",
         "traced_epochs",
+        "unclaimed",
         "waits_since",
         "was_reopened",
     )
@@ -248,6 +249,8 @@ class RunState:
         self.booked: dict[int, Cost] = {}
         # Effects by id. They outlive rejections and rollbacks.
         self.effects: dict[bytes, Effect] = {}
+        # The step of each effect that was copied from another run, until it requests that effect.
+        self.unclaimed: dict[bytes, int] = {}
         # The positions of the executions of effects that ended without being performed.
         self.not_performed: tuple[int, ...] = ()
         # Child runs by id, including failed ones.
@@ -651,6 +654,8 @@ class RunState:
         entry = entry_of(record, self.index)
         self._note_replaced_entries(record)
         self.has_generated |= record.is_generated
+        if record.kind == "effect" and record.stage != "waived":
+            self._note_claim(record)
         if is_effect and record.stage not in ("reused", "waived"):
             self._effect_called(record, entry)
         elif is_effect and record.stage == "reused":
@@ -666,6 +671,12 @@ class RunState:
             self._charge_part(record.step, record.attempt, record.cost)
         if not record.is_inherited:
             self._progress(record.at)
+
+    def _note_claim(self, record: CallRecorded) -> None:
+        if not record.path and record.lineage != ORPHANED:
+            self.unclaimed[record.id] = record.step
+        elif self.unclaimed.get(record.id) == record.step:
+            del self.unclaimed[record.id]
 
     def _note_replaced_entries(self, record: CallRecorded) -> None:
         journal = self.journals.get(record.step)

@@ -126,11 +126,12 @@ class _Wrapped:
 class ChildRuns:
     """A runner that starts and follows the child runs of one process's steps.
 
-    `wrap` creates a coordinator for a pipeline, and may block.
+    `wrap` creates a coordinator for a pipeline, and may block. `parent` contains those steps.
     """
 
-    def __init__(self, wrap: Callable[[Pipeline], _Coordinator]) -> None:
+    def __init__(self, wrap: Callable[[Pipeline], _Coordinator], parent: Pipeline) -> None:
         self._wrap = wrap
+        self._parent = parent
         # Keyed by the id of the pipeline, least recently used first.
         self._coordinators: dict[int, _Wrapped] = {}
         self._running: dict[str, asyncio.Future[RunResult]] = {}
@@ -169,14 +170,14 @@ class ChildRuns:
                 return await self._follow(wrapped, task, run_id, budget, "resume")
             return result
 
-    async def result(self, pipeline: Pipeline, run_id: str) -> RunResult:
-        """Return the state of any run, read through the coordinator of `pipeline`.
+    async def result(self, run_id: str) -> RunResult:
+        """Return the state of any run, even if its pipeline no longer exists.
 
         Raises:
             RunNotFound: The run does not exist.
             RunExpired: Its log has expired.
         """
-        with self._wrapped(pipeline).in_use() as wrapped:
+        with self._wrapped(self._parent).in_use() as wrapped:
             coordinator = await asyncio.shield(wrapped.coordinator)
             return await coordinator.connection.call(coordinator.client.result(run_id))
 

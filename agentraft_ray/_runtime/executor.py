@@ -144,9 +144,9 @@ class LocalRecorder:
         """Perform an operation on the entity leases of a call."""
         return await self._manager.leases.handle(self._run.run_id, self._call, request)
 
-    async def child_result(self, pipeline: Pipeline, run_id: str) -> RunResult:
+    async def child_result(self, run_id: str) -> RunResult:
         """Return the current result of an earlier child run."""
-        return await self._run.hosted.children.result(pipeline, run_id)
+        return await self._run.hosted.children.result(run_id)
 
 
 class LocalExecutor:

@@ -376,7 +376,7 @@ def pipeline_factory(
         runner = StepRunner(
             StepThreads(compiled.limits.max_step_threads), compiled.limits.max_payload_bytes
         )
-        return LocalPipeline(compiled, breakers, runner, ChildRuns(child))
+        return LocalPipeline(compiled, breakers, runner, ChildRuns(child, compiled.pipeline))
 
     return make_pipeline
 

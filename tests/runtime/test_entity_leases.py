@@ -482,3 +482,43 @@ async def test_keyed_effect_that_raised_is_not_reported_as_blocked(
         await coordinator.answer("a", answer)
         result = await coordinator.resume("a")
     assert (result.success, [effect.status for effect in result.effects]) == (True, [status])
+
+
+@pytest.mark.parametrize("in_fork", [False, True])
+@pytest.mark.parametrize("error", [TimeoutError, KeyError])
+async def test_confirmed_effect_frees_the_entities_inside_it(
+    error: type[Exception], in_fork: bool
+) -> None:
+    shop = Shop()
+    shop.before_paying.append(raising(error()))
+
+    async def nested(ctx: StepContext) -> str:
+        await ctx.once("outer", lambda: ctx.once("middle", lambda: shop.refund("A", 5)))
+        return "done"
+
+    async with shop.open(nested) as first, shop.open() as second:
+        run_id = (await first.run(ticket("holder"))).run_id
+        assert_waits_for(await second.run(ticket("waiter")), run_id)
+        if in_fork:
+            await first.resume(run_id := await first.fork(run_id, "support"))
+        else:
+            await first.retry(run_id)
+        await first.answer(run_id, "yes")
+        assert (await first.resume(run_id)).success
+        assert (await second.resume("waiter")).output == "paid"
+
+
+async def test_question_names_the_wait_that_interrupted_an_effect() -> None:
+    shop = Shop()
+    shop.before_paying.append(raising(TimeoutError()))
+
+    async def nested(ctx: StepContext) -> str:
+        return await ctx.once("outer", lambda: shop.refund("A", 5))
+
+    async with shop.open() as first, shop.open(nested) as second:
+        await first.run(ticket("holder"))
+        await second.run(ticket("waiter"))
+        await second.release("waiter")
+        assert "did not finish" in (await second.resume("waiter")).waiting_for[0]
+        await second.answer("waiter", "no")
+        assert (await second.resume("waiter")).output == "paid"

@@ -35,7 +35,7 @@ from agentraft_ray._protocol.records import (
 )
 from agentraft_ray._runtime.child_runs import ChildMode, child_record_id
 from agentraft_ray._runtime.child_runs import child_id as child_run_id
-from agentraft_ray._runtime.entities.messages import LeaseOperation
+from agentraft_ray._runtime.entities.messages import LeaseOperation, LeaseRequest
 from agentraft_ray._runtime.journal.call import CallOutcome, StepCall
 from agentraft_ray._runtime.journal.delivery import IDLE_TICK_S
 from agentraft_ray._runtime.journal.execution import Backoff, Execution, Pause
@@ -80,6 +80,10 @@ __all__ = [
 
 _MAX_NAME_CHARS = 200
 _MAX_LIST_CHARS = 1_000
+_SUSPENDED = (
+    "its function did not finish, because a call inside it had to wait; 'no' runs the function "
+    "again without repeating its recorded calls, and 'yes' skips the rest"
+)
 _POLL_S = 0.1  # the interval between checks on an effect that another call is running
 
 
@@ -161,8 +165,8 @@ async def _wait_while_active(execution: Execution, is_needed: Callable[[], bool]
 class _ChildHistory:
     """A tracker of whether a re-executed step requests the same child runs as before.
 
-    Effects are deduplicated only within one run. If the step starts a different child in place of
-    an earlier child, the new child may repeat the earlier child's effects.
+    Effects are deduplicated only within one run. If the step starts an effect or a different child
+    in place of an earlier child, it may repeat the earlier child's effects.
     """
 
     def __init__(self, execution: Execution, known: Sequence[KnownChild]) -> None:
@@ -207,36 +211,44 @@ class _ChildHistory:
         self._requested.add(child_id)
         self._unrequested.pop(child_id, None)
 
-    def may_replace(self, child_id: bytes) -> bool:
-        """Return True if this child run may be a replacement for an earlier child of the step.
+    def is_known(self, child_id: bytes) -> bool:
+        """Return True if the child run started before this execution."""
+        return child_id in self._known
 
-        That is the case if the child is new and the step has not requested all its earlier children
+    def may_replace(self, call_id: bytes) -> bool:
+        """Return True if a child run or new effect may replace an earlier child of the step.
+
+        That is the case if the call is new and the step has not requested all its earlier children
         again.
         """
-        return bool(self._unrequested) and child_id not in self._known
+        return bool(self._unrequested) and call_id not in self._known
 
-    async def check(self, scope: Scope, pipeline: Pipeline) -> None:
-        """Ask a human before a new child replaces an earlier child that has performed effects.
+    async def check(self, scope: Scope, action: str, covers: Callable[[bytes], bool]) -> None:
+        """Ask a human before a new `action` replaces an earlier child that has performed effects.
 
+        `covers` returns True for an effect whose outcome stands for the child runs inside it.
         This must run on the host's event loop.
 
         Raises:
             NonRetryableError: A human chose to fail the step.
         """
-        effects = {}
+        effects, outers = {}, {}
         for child in list(self._unrequested.values()):
-            if child.id in self._unrequested and (text := await self._effects_of(child, pipeline)):
+            if child.id in self._unrequested and (text := await self._effects_of(child)):
                 effects[child.id] = text
-        await _wait_while_active(
-            self._execution, lambda: not self._unrequested.keys().isdisjoint(effects)
-        )
-        skipped = sorted(self._unrequested.keys() & effects.keys())
+                outers[child.id] = (await self._execution.read(child.position)).outer
+
+        def missing() -> list[bytes]:
+            return [key for key in effects if key in self._unrequested and not covers(outers[key])]
+
+        await _wait_while_active(self._execution, lambda: bool(missing()))
+        skipped = sorted(missing())
         if not skipped:
             return
         names = abbreviated("; ".join(effects[entry] for entry in skipped), _MAX_LIST_CHARS)
         text = (
-            f"A new child run would replace an earlier one, and may repeat its effects: {names}. "
-            "Continue anyway?"
+            f"A new {action} would replace an earlier child run, and may repeat its effects: "
+            f"{names}. Continue anyway?"
         )
         question_id = digest_of_parts(b"replaced", *skipped)[:16]
         if (
@@ -246,23 +258,23 @@ class _ChildHistory:
             == "fail"
         ):
             raise NonRetryableError(
-                "a reviewer stopped the step, because its new child run could repeat the effects "
+                f"a reviewer stopped the step, because its new {action} could repeat the effects "
                 f"of an earlier child run ({names})"
             )
 
-    async def _effects_of(self, child: KnownChild, pipeline: Pipeline) -> str:
+    async def _effects_of(self, child: KnownChild) -> str:
         """Describe the effects that a child run has performed or may perform, or return ""."""
         if child.id not in self._effects:
-            self._effects[child.id] = await self._read_effects(child, pipeline)
+            self._effects[child.id] = await self._read_effects(child)
         return self._effects[child.id]
 
-    async def _read_effects(self, child: KnownChild, pipeline: Pipeline) -> str:
+    async def _read_effects(self, child: KnownChild) -> str:
         record = await self._execution.read(child.position)
         has_actions = record.details is not None and record.details.actions is not None
         if record.stage == "ended" and not has_actions:
             return ""
         try:
-            result = await self._execution.recorder.child_result(pipeline, record.name)
+            result = await self._execution.recorder.child_result(record.name)
         except (RunNotFound, RunExpired) as error:
             was_never_created = isinstance(error, RunNotFound) and not has_actions
             return "" if was_never_created else f"{record.name} has expired"
@@ -272,6 +284,13 @@ class _ChildHistory:
                 f"{', '.join(dict.fromkeys(repr(effect.name) for effect in result.effects))}"
             )
         return f"{record.name} is still running" if result.status == "running" else ""
+
+
+def _by_former_step(effects: Sequence[KnownEffect]) -> dict[str, dict[bytes, KnownEffect]]:
+    steps: dict[str, dict[bytes, KnownEffect]] = {}
+    for effect in effects:
+        steps.setdefault(effect.former_step, {})[effect.id] = effect
+    return steps
 
 
 class EffectHistory:
@@ -289,11 +308,9 @@ class EffectHistory:
         children: The history of the step's child runs.
     """
 
-    def __init__(
-        self, execution: Execution, known: Sequence[KnownEffect], children: Sequence[KnownChild]
-    ) -> None:
+    def __init__(self, execution: Execution, replay: Replay) -> None:
         self._execution = execution
-        self.children = _ChildHistory(execution, children)
+        self.children = _ChildHistory(execution, replay.children)
         self.ids = EffectIds(execution.host.ctx.step_name, execution.limits.max_step_calls)
         self.fence = LineageFence(execution)
         self.earlier: list[KnownEffect] = []
@@ -309,7 +326,9 @@ class EffectHistory:
         # The other effects matter only if the step starts a new effect.
         self._unseen: dict[bytes, KnownEffect] = {}
         self._within: defaultdict[bytes, list[KnownEffect]] = defaultdict(list)
-        for effect in known:
+        self._inner: defaultdict[bytes, dict[bytes, KnownEffect]] = defaultdict(dict)
+        self._unclaimed = _by_former_step(replay.unclaimed)
+        for effect in replay.effects:
             self._add(effect)
 
     def inherit(self, replay: Replay) -> None:
@@ -319,9 +338,11 @@ class EffectHistory:
                 self._add(effect)
         for child in replay.children:
             self.children.inherit(child)
+        self._unclaimed = _by_former_step(replay.unclaimed)
 
     def _add(self, effect: KnownEffect) -> None:
         self.ids.add(effect)
+        self._inner[effect.outer][effect.id] = effect
         if not effect.is_over:
             self._unfinished.append(effect)
         elif not effect.has_failed:
@@ -341,6 +362,8 @@ class EffectHistory:
         """Return the id of a call of a declared effect. This must run on the host's event loop."""
         ids, path = self.ids, scope.path
         ids.release_retried(scope, self._execution.failed_paths)
+        if self._unclaimed and not ids.is_known(ids.find(key, path)):
+            await self._check_moved(scope, key)
 
         def belongs_to_another_call() -> bool:
             found = ids.find(key, path)
@@ -350,6 +373,46 @@ class EffectHistory:
         effect_id = ids.find(key, path)
         ids.hold(effect_id, path)
         return effect_id
+
+    async def _check_moved(self, scope: Scope, key: EffectKey) -> None:
+        """Ask a human if a new call is an action that another step has not requested again."""
+        for step, effects in self._unclaimed.items():
+            ordinals = range(len(effects) if key.is_repeatable else 1)
+            equal = [effects[found] for found in key.ids_in(step, ordinals) if found in effects]
+            if not equal:
+                continue
+            record = await self._execution.read(equal[0].position)
+            question = Question(
+                f"Step {step!r} requested {record.name!r} before the fork, and now this step does. "
+                "Is it the same action? If not, it runs again.",
+                ("yes", "no"),
+            )
+            question_id = digest_of_parts(b"moved", record.id)[:16]
+            if await request_answer(self._execution, scope, question_id, question) == "yes":
+                for effect in equal:
+                    self.ids.add(effect)
+                return
+
+    async def free_entities_inside(self, outer: bytes) -> None:
+        """Release the entities of the unknown effects inside an effect that a human has confirmed.
+
+        This must run on the host's event loop.
+        """
+        execution, ctx = self._execution, self._execution.host.ctx
+        for effect in self._inner.pop(outer, {}).values():
+            await self.free_entities_inside(effect.id)
+            if effect.id in self.succeeded or effect.id in self.started:
+                continue
+            details = (await execution.read(effect.position)).details
+            if details is not None and details.entities:
+                lineage = ctx.keys_of or ctx.run_id
+                request = LeaseRequest(
+                    "resolve", -1, details.entities, True, effect.id, lineage, b"", details.name
+                )
+                try:
+                    await execution.recorder.lease(request)
+                except Exception as error:  # noqa: BLE001 - step code must not mistake this for a failure of its call
+                    await execution.abort_with(error)
 
     def enclosing_effect(self, scope: Scope) -> bytes:
         """Return the id of the effect whose function makes the call `scope`, or b""."""
@@ -430,9 +493,9 @@ class EffectHistory:
 
     def unseen(self) -> list[KnownEffect]:
         """Return the effects outside the journal that were neither requested again nor shown."""
-        return [item for item in list(self._unseen.values()) if not self._covers(item.outer)]
+        return [item for item in list(self._unseen.values()) if not self.covers(item.outer)]
 
-    def _covers(self, outer: bytes) -> bool:
+    def covers(self, outer: bytes) -> bool:
         """Return True if the outcome of an effect stands for the effects inside it."""
         return outer in self.succeeded or (outer in self._requested and outer not in self.started)
 
@@ -535,9 +598,16 @@ class _RunOnce(StepCall):
         if self.history.note_request(self.effect.id):
             is_new = self._starts_new_effect()
             await self.bridge.on_host(self.history.check(self.scope, may_wait=True, is_new=is_new))
+            if is_new and self.history.children.may_replace(self.effect.id):
+                action = "effect" if self.is_effect else "child run"
+                await self.bridge.on_host(
+                    self.history.children.check(self.scope, action, self.history.covers)
+                )
 
     def _starts_new_effect(self) -> bool:
-        return self.is_effect and not self.history.ids.is_known(self.effect.id)
+        """Return True if this call is a new effect, or a new child run, which may have effects."""
+        known = self.history.ids if self.is_effect else self.history.children
+        return not known.is_known(self.effect.id)
 
     async def reuse(self, record: CallRecorded, *, is_repeat: bool = False) -> CallOutcome:
         """Give the step the recorded outcome of this call instead of running it again.
@@ -731,7 +801,8 @@ class EffectCall(_RunOnce):
             return await self.reuse(record)
         if effect.is_idempotent:
             return None
-        reason = "" if record.error is None else f" ({record.error.message})"
+        error = record.error.message if record.error else record.details and record.details.error
+        reason = f" ({error})" if error else ""
         question = Question(
             f"The effect {name!r} started, but has no recorded result{reason}. Has it happened?",
             ("yes", "no"),
@@ -744,6 +815,7 @@ class EffectCall(_RunOnce):
         if answer == "no":
             self._is_disproved = True
             return None
+        await self.bridge.on_host(self.history.free_entities_inside(effect.id))
         self.bridge.soon(partial(self.history.note_end, self.event("ended")))
         outcome = CallOutcome(encode_output(effect.lost_result))
         await self.deliver(self.event("ended", outcome, restarts=reply.position))
@@ -791,6 +863,8 @@ class EffectCall(_RunOnce):
                 if not isinstance(error, GeneratorExit):
                     if is_void:
                         await self._end_lease("withdraw")
+                    elif execution.was_suspended_in(scope):
+                        self.details = self.details and replace(self.details, error=_SUSPENDED)
                     event = self.event(stage)
                     bridge.soon(lambda: execution.write_later(event))
                 raise
@@ -915,10 +989,6 @@ class ChildCall(_RunOnce):
         await self.bridge.on_host(self.history.fence.enter(self.history.inherit))
         await self.check_divergence()
         execution, bridge = self.execution, self.bridge
-        if self.history.children.may_replace(self.effect.id):
-            await bridge.on_host(
-                self.history.children.check(self.scope, self._intercepted_pipeline())
-            )
         reply = await bridge.on_host(execution.request(self.event("began")))
         # A fork shares the ids of child runs with its origin.
         mode: ChildMode = (

@@ -85,7 +85,7 @@ class Recorder(Protocol):
     ) -> RunResult:
         """Run a child until it finishes or waits; see `ChildRuns.run`."""
 
-    async def child_result(self, pipeline: Pipeline, run_id: str) -> RunResult:
+    async def child_result(self, run_id: str) -> RunResult:
         """Return the state of an earlier child; see `ChildRuns.result`."""
 
 
@@ -229,6 +229,7 @@ class Execution:
         self._open: dict[Scope, int] = {}
         self._running: set[Scope] = set()  # calls whose function is running
         self._paused: dict[Scope, Pause] = {}
+        self._suspended: tuple[Scope, ...] = ()  # the calls for which the step was suspended
         # The futures of calls that are queued behind other calls.
         self._turns: dict[Scope, asyncio.Future[None]] = {}
         self._waits: set[asyncio.Future[None]] = set()
@@ -764,6 +765,10 @@ class Execution:
         finally:
             del self._paused[scope]
 
+    def was_suspended_in(self, scope: Scope) -> bool:
+        """Return True if the step was suspended while a call inside `scope` was waiting."""
+        return any(scope in call.lineage() for call in self._suspended)
+
     def _warn_not_suspended(self) -> None:
         if not self._running.isdisjoint(self._innermost_calls() - self._paused.keys()):
             ctx = self.host.ctx
@@ -860,7 +865,7 @@ class Execution:
         if self._writer is not None:
             self._consider_suspending()
             return
-        pauses = list(self._paused.values())
+        self._suspended, pauses = tuple(self._paused), list(self._paused.values())
         waits = [pause for pause in pauses if pause.error is None]
         due = min(
             (pause.children_due for pause in waits if pause.children_due is not None), default=None

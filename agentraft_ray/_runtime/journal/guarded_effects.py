@@ -113,6 +113,8 @@ class GuardedEffectCall(EffectCall):
                     )
         except InvalidConfig as error:
             await self.bridge.on_host(execution.abort_with(NonRetryableError(str(error))))
+        if self._is_named and self.scope.is_in_effect:
+            self.details = self.details and replace(self.details, entities=self._keys)
         return await super().produce()
 
     async def perform(self) -> CallOutcome:
@@ -166,7 +168,9 @@ class GuardedEffectCall(EffectCall):
         """
         if self._may_be_blocked:
             self._may_be_blocked = False
-            if self._starts_new_effect() and self.history.unseen():
+            if self._starts_new_effect() and (
+                self.history.unseen() or self.history.children.may_replace(self.effect.id)
+            ):
                 raise StartOver
 
     async def _look_up(self, restarts: int) -> CallAcknowledged:

@@ -121,7 +121,7 @@ class StepJournal:
         self._children = children
         self._restriction = restriction
         self._ctx = execution.host.ctx
-        self._history = EffectHistory(execution, replay.effects, replay.children)
+        self._history = EffectHistory(execution, replay)
         self._gate = Gate(execution, replay)
         self._finished: dict[Scope, dict[bytes, CallOutcome]] = {}
         self._effect_keys: dict[Scope, EffectKey | None] = {}

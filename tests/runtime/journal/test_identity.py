@@ -243,3 +243,51 @@ async def test_request_for_an_unknown_effect_covers_the_effects_inside_it() -> N
     [question] = (await run_and_fork(version(), [version("mail")])).waiting_for
     assert "Has it happened?" in question
     assert "skips" not in question
+
+
+@pytest.mark.parametrize("name", ["a", "renamed"])
+@pytest.mark.parametrize("into_child", [False, True])
+async def test_move_between_parent_and_child_needs_an_answer(name: str, into_child: bool) -> None:
+    service = Service()
+    steps = [acting("a", service, "on"), delegating("a", acting("act", service, "on"))]
+    first, second = steps if into_child else reversed(steps)
+    result = await run_and_fork(first, [replace(second, name=name)])
+    assert (result.status, service.calls) == ("waiting", ["on"])
+
+
+async def test_receipt_covers_the_child_runs_inside_it() -> None:
+    service = Service()
+    delegate = delegating("a", acting("act", service, "on")).fn
+
+    async def step(ctx: StepContext) -> str:
+        await ctx.once("outer", lambda: ctx.once("middle", lambda: delegate(ctx)))
+        return await ctx.once("new", service, "new") if ctx.keys_of else "done"
+
+    assert (await run_and_fork(Step("a", step), [Step("a", step)])).output == "new 2"
+
+
+@pytest.mark.parametrize("is_earlier", [False, True])
+@pytest.mark.parametrize("repeatable", [False, True])
+@pytest.mark.parametrize("answer", ["yes", "no"])
+async def test_move_to_another_step_needs_an_answer(
+    answer: str, repeatable: bool, is_earlier: bool
+) -> None:
+    service, store = Service(), InMemoryCheckpointStore()
+    first = acting("a", service, "on", "?", "on", repeatable=repeatable)
+    await run_with_answers(coordinator_for(first, store=store), "yes")
+    before = len(service.calls)
+    steps = [Step("a", lambda ctx: "ready"), replace(first, name="b")][:: -1 if is_earlier else 1]
+    async with coordinator_for(*steps, store=store) as coordinator:
+        fork = await coordinator.fork(TASK.id, steps[0].name)
+        assert "same action" in (await coordinator.resume(fork)).waiting_for[0]
+        for _ in range(2):
+            await coordinator.answer(fork, answer)
+            result = await coordinator.resume(fork)
+        assert not (await coordinator.client.audit(fork)).problems
+    assert (result.status, len(service.calls)) == ("succeeded", before * (1 + (answer == "no")))
+
+
+async def test_equal_call_of_an_added_step_is_a_new_action() -> None:
+    service = Service()
+    steps = [acting(name, service, "on") for name in "ab"]
+    assert (await run_and_fork(steps[0], steps, steps)).output == ["on 2"]
