@@ -88,7 +88,12 @@ def replay_for(run: Run, attempt: Attempt) -> Replay:
             is_acknowledged=True,
         )
         for name, step in state.unclaimed.items()
-        if step != attempt.step and (effect := state.effects.get(name)) is not None
+        if step != attempt.step and (effect := state.effects.get(name)) and not effect.is_child
+    )
+    unclaimed_children = tuple(
+        KnownChild(name, child.position, b"", child.former_step or run.plan.name(step))
+        for name, step in state.unclaimed.items()
+        if step != attempt.step and (child := state.started_children.get(name))
     )
     return Replay(
         entries,
@@ -102,6 +107,7 @@ def replay_for(run: Run, attempt: Attempt) -> Replay:
         state.history(attempt.step).last_rejection if run.policies.keep_rejected else None,
         (limits, budget.spent(run)) if (limits := budget.limits_spending(run)) else None,
         unclaimed,
+        unclaimed_children,
     )
 
 

@@ -381,6 +381,7 @@ class Replay(msgspec.Struct, frozen=True, array_like=True, gc=False):
         rejection: The step's latest rejection, if the run keeps rejected outputs.
         budget: The run's limits and its spending so far, if tokens or dollars are limited.
         unclaimed: The effects of other steps in `RunState.unclaimed`. `former_step` is always set.
+        unclaimed_children: The same for child runs.
     """
 
     entries: tuple[ReplayEntry, ...] = ()
@@ -394,6 +395,7 @@ class Replay(msgspec.Struct, frozen=True, array_like=True, gc=False):
     rejection: LastRejection | None = None
     budget: tuple[BudgetSpec, Cost] | None = None
     unclaimed: tuple[KnownEffect, ...] = ()
+    unclaimed_children: tuple[KnownChild, ...] = ()
 
 
 class RunStep(_Event, frozen=True):

@@ -249,7 +249,7 @@ class RunState:
         self.booked: dict[int, Cost] = {}
         # Effects by id. They outlive rejections and rollbacks.
         self.effects: dict[bytes, Effect] = {}
-        # The step of each effect that was copied from another run, until it requests that effect.
+        # The step of each effect or child that was copied from another run, until it is requested.
         self.unclaimed: dict[bytes, int] = {}
         # The positions of the executions of effects that ended without being performed.
         self.not_performed: tuple[int, ...] = ()
@@ -654,12 +654,13 @@ class RunState:
         entry = entry_of(record, self.index)
         self._note_replaced_entries(record)
         self.has_generated |= record.is_generated
-        if record.kind == "effect" and record.stage != "waived":
-            self._note_claim(record)
+        self._note_claim(record)
         if is_effect and record.stage not in ("reused", "waived"):
             self._effect_called(record, entry)
         elif is_effect and record.stage == "reused":
             self._adopt(record.id, record.step)
+        elif record.stage in ("waived", "shown"):
+            self._add_to_trace(record.id, record.step)
         elif record.question is not None:
             self.questions.setdefault(record.step, {})[record.id] = record.question
         elif record.kind == "question":  # a cancelled question needs no answer
@@ -673,6 +674,8 @@ class RunState:
             self._progress(record.at)
 
     def _note_claim(self, record: CallRecorded) -> None:
+        if record.kind not in ("effect", "run") or record.stage == "waived":
+            return
         if not record.path and record.lineage != ORPHANED:
             self.unclaimed[record.id] = record.step
         elif self.unclaimed.get(record.id) == record.step:
@@ -701,7 +704,20 @@ class RunState:
             if (child := self.started_children.get(effect_id)) is not None:
                 self.started_children[effect_id] = child._replace(step=step)
             for inner in [name for name, other in self.effects.items() if other.outer == effect_id]:
+                self._add_to_trace(inner, step)
                 self._adopt(inner, step)
+
+    def _add_to_trace(self, effect_id: bytes, step: int) -> None:
+        """Add the effect of a removed step to the trace of `step`, so that its rules see it."""
+        effect = self.effects.get(effect_id)
+        if effect is None or effect.step is not None:
+            return
+        for entries in list(self.step_effects.values()):
+            if (entry := entries.get(effect_id)) is not None and entry.position == effect.position:
+                own = {**self.step_effects.get(step, {}), effect_id: entry}
+                self.step_effects[step] = dict(sorted(own.items(), key=lambda it: it[1].position))
+                self._note_trace_edit(step, 0)
+                return
 
     def _checked(self, record: CallRecorded, check: GuardCheck) -> None:
         if record.kind == "effect" and not check.allows(record.arguments):

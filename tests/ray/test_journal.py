@@ -161,3 +161,17 @@ async def test_guard_blocks_asks_human_and_records_effects(
         assert [(call.rule, call.arguments) for call in item.blocked] == [
             ("limit", {"amount": 150})
         ]
+
+
+async def moved_refund(ctx: StepContext) -> Any:
+    return await (refund(ctx) if ctx.keys_of else ctx.run(REFUND, Task("Refund")))
+
+
+async def test_effect_that_replaces_a_child_needs_an_answer(cluster: Cluster) -> None:
+    pipeline = Pipeline([moved_refund], "journal-moved")
+    async with wrap(pipeline, verifier=RulesVerifier(), cluster=cluster) as coordinator:
+        origin = await coordinator.run(Task("Refund"))
+        fork = await coordinator.fork(origin.run_id, "moved_refund")
+        assert "performed 'refund'" in (await coordinator.resume(fork)).waiting_for[0]
+        await coordinator.answer(fork, "continue")
+        assert (await coordinator.resume(fork)).success

@@ -169,8 +169,10 @@ class _ChildHistory:
     in place of an earlier child, it may repeat the earlier child's effects.
     """
 
-    def __init__(self, execution: Execution, known: Sequence[KnownChild]) -> None:
+    def __init__(self, execution: Execution, replay: Replay) -> None:
+        known = replay.children
         self._execution = execution
+        self._unclaimed = replay.unclaimed_children
         self._known = {child.id: child.former_step for child in known}
         self._former_steps = dict.fromkeys(filter(None, self._known.values()))
         self._unrequested = {child.id: child for child in known}
@@ -194,11 +196,21 @@ class _ChildHistory:
         """Return the name of the removed step that an id is derived from, or ""."""
         return self._known.get(child_id, "")
 
-    def inherit(self, child: KnownChild) -> None:
-        """Add a child run that another run of the lineage has started."""
-        if child.id not in self._known:
-            self._known[child.id] = child.former_step
-            if child.id not in self._requested:
+    def inherit(self, replay: Replay) -> None:
+        """Add the child runs that other runs of the lineage have started."""
+        self._unclaimed = replay.unclaimed_children
+        for child in replay.children:
+            if child.id not in self._known:
+                self._known[child.id] = child.former_step
+                if child.id not in self._requested:
+                    self._unrequested[child.id] = child
+
+    def note_new(self, path: bytes) -> None:
+        """Note that the new child at `path` may replace an equal child of another step."""
+        ctx = self._execution.host.ctx
+        for child in self._unclaimed:
+            run_id = child_run_id(ctx.keys_of or ctx.run_id, child.former_step.encode(), path)
+            if child_record_id(run_id) == child.id:
                 self._unrequested[child.id] = child
 
     def note_replay(self, path: bytes) -> None:
@@ -310,7 +322,7 @@ class EffectHistory:
 
     def __init__(self, execution: Execution, replay: Replay) -> None:
         self._execution = execution
-        self.children = _ChildHistory(execution, replay.children)
+        self.children = _ChildHistory(execution, replay)
         self.ids = EffectIds(execution.host.ctx.step_name, execution.limits.max_step_calls)
         self.fence = LineageFence(execution)
         self.earlier: list[KnownEffect] = []
@@ -336,8 +348,7 @@ class EffectHistory:
         for effect in replay.effects:
             if not effect.path and not self.ids.is_known(effect.id):
                 self._add(effect)
-        for child in replay.children:
-            self.children.inherit(child)
+        self.children.inherit(replay)
         self._unclaimed = _by_former_step(replay.unclaimed)
 
     def _add(self, effect: KnownEffect) -> None:
@@ -987,6 +998,8 @@ class ChildCall(_RunOnce):
     async def produce(self) -> CallOutcome:
         """Start, resume or retry the child run, or reuse its result if it has already finished."""
         await self.bridge.on_host(self.history.fence.enter(self.history.inherit))
+        if self._starts_new_effect():
+            self.history.children.note_new(self.scope.path)
         await self.check_divergence()
         execution, bridge = self.execution, self.bridge
         reply = await bridge.on_host(execution.request(self.event("began")))

@@ -291,3 +291,44 @@ async def test_equal_call_of_an_added_step_is_a_new_action() -> None:
     service = Service()
     steps = [acting(name, service, "on") for name in "ab"]
     assert (await run_and_fork(steps[0], steps, steps)).output == ["on 2"]
+
+
+@pytest.mark.parametrize("route", ["shown", "waived", "covered"])
+async def test_rules_see_the_effects_of_a_removed_step(route: str) -> None:
+    service, guard, store = Service(), Guard(), InMemoryCheckpointStore()
+
+    @guard.effect
+    async def pay(amount: int) -> str:
+        return await service("pay")
+
+    guard.before(pay, name="once")(lambda trace: not trace.results("pay"))
+
+    async def before(ctx: StepContext) -> str:
+        return await (ctx.once("outer", lambda: pay(1)) if route == "covered" else pay(1))
+
+    async def after(ctx: StepContext) -> str:
+        if route == "shown":
+            await AgentRun(ctx, "agent").next_turn().hint()
+        elif route == "covered":
+            await before(ctx)
+        with contextlib.suppress(ActionBlocked):
+            return await pay(2)
+        return "blocked"
+
+    await run_with_answers(coordinator_for(before, store=store))
+    async with coordinator_for(Step("new", lambda ctx: "ready"), after, store=store) as coordinator:
+        fork = await coordinator.fork(TASK.id, "new")
+        if route == "waived":
+            await coordinator.resume(fork)
+            await coordinator.answer(fork, "continue")
+        assert (await coordinator.resume(fork)).output == "blocked"
+        assert not (await coordinator.client.audit(fork)).problems
+
+
+@pytest.mark.parametrize("failures", [0, 1])
+async def test_child_that_moves_to_another_step_needs_an_answer(failures: int) -> None:
+    service = Service(check=[NonRetryableError("bug")] * failures)
+    child = acting("act", service, "on"), Step("check", lambda ctx: service("check"))
+    first, moved = (replace(delegating(name, *child), max_retries=0) for name in "ab")
+    result = await run_and_fork(first, [Step("a", lambda ctx: "ready"), moved])
+    assert (result.status, service.calls.count("on")) == ("waiting", 1)
