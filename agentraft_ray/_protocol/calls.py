@@ -77,6 +77,24 @@ def replay_for(run: Run, attempt: Attempt) -> Replay:
         for name, child in state.started_children.items()
         if child.step in (attempt.step, None)
     )
+    unclaimed = tuple(
+        KnownEffect(
+            name,
+            effect.position,
+            b"",
+            effect.is_over,
+            effect.has_failed,
+            effect.former_step or run.plan.name(step),
+            is_acknowledged=True,
+        )
+        for name, step in state.unclaimed.items()
+        if step != attempt.step and (effect := state.effects.get(name)) and not effect.is_child
+    )
+    unclaimed_children = tuple(
+        KnownChild(name, child.position, b"", child.former_step or run.plan.name(step))
+        for name, step in state.unclaimed.items()
+        if step != attempt.step and (child := state.started_children.get(name))
+    )
     return Replay(
         entries,
         effects,
@@ -89,6 +107,8 @@ def replay_for(run: Run, attempt: Attempt) -> Replay:
         state.history(attempt.step).last_rejection if run.policies.keep_rejected else None,
         (limits, budget.spent(run)) if (limits := budget.limits_spending(run)) else None,
         attempt.spec.may_act(state.history(attempt.step).rejections),
+        unclaimed,
+        unclaimed_children,
     )
 
 

@@ -243,3 +243,92 @@ async def test_request_for_an_unknown_effect_covers_the_effects_inside_it() -> N
     [question] = (await run_and_fork(version(), [version("mail")])).waiting_for
     assert "Has it happened?" in question
     assert "skips" not in question
+
+
+@pytest.mark.parametrize("name", ["a", "renamed"])
+@pytest.mark.parametrize("into_child", [False, True])
+async def test_move_between_parent_and_child_needs_an_answer(name: str, into_child: bool) -> None:
+    service = Service()
+    steps = [acting("a", service, "on"), delegating("a", acting("act", service, "on"))]
+    first, second = steps if into_child else reversed(steps)
+    result = await run_and_fork(first, [replace(second, name=name)])
+    assert (result.status, service.calls) == ("waiting", ["on"])
+
+
+async def test_receipt_covers_the_child_runs_inside_it() -> None:
+    service = Service()
+    delegate = delegating("a", acting("act", service, "on")).fn
+
+    async def step(ctx: StepContext) -> str:
+        await ctx.once("outer", lambda: ctx.once("middle", lambda: delegate(ctx)))
+        return await ctx.once("new", service, "new") if ctx.keys_of else "done"
+
+    assert (await run_and_fork(Step("a", step), [Step("a", step)])).output == "new 2"
+
+
+@pytest.mark.parametrize("is_earlier", [False, True])
+@pytest.mark.parametrize("repeatable", [False, True])
+@pytest.mark.parametrize("answer", ["yes", "no"])
+async def test_move_to_another_step_needs_an_answer(
+    answer: str, repeatable: bool, is_earlier: bool
+) -> None:
+    service, store = Service(), InMemoryCheckpointStore()
+    first = acting("a", service, "on", "?", "on", repeatable=repeatable)
+    await run_with_answers(coordinator_for(first, store=store), "yes")
+    before = len(service.calls)
+    steps = [Step("a", lambda ctx: "ready"), replace(first, name="b")][:: -1 if is_earlier else 1]
+    async with coordinator_for(*steps, store=store) as coordinator:
+        fork = await coordinator.fork(TASK.id, steps[0].name)
+        assert "same action" in (await coordinator.resume(fork)).waiting_for[0]
+        for _ in range(2):
+            await coordinator.answer(fork, answer)
+            result = await coordinator.resume(fork)
+        assert not (await coordinator.client.audit(fork)).problems
+    assert (result.status, len(service.calls)) == ("succeeded", before * (1 + (answer == "no")))
+
+
+async def test_equal_call_of_an_added_step_is_a_new_action() -> None:
+    service = Service()
+    steps = [acting(name, service, "on") for name in "ab"]
+    assert (await run_and_fork(steps[0], steps, steps)).output == ["on 2"]
+
+
+@pytest.mark.parametrize("route", ["shown", "waived", "covered"])
+async def test_rules_see_the_effects_of_a_removed_step(route: str) -> None:
+    service, guard, store = Service(), Guard(), InMemoryCheckpointStore()
+
+    @guard.effect
+    async def pay(amount: int) -> str:
+        return await service("pay")
+
+    guard.before(pay, name="once")(lambda trace: not trace.results("pay"))
+
+    async def before(ctx: StepContext) -> str:
+        return await (ctx.once("outer", lambda: pay(1)) if route == "covered" else pay(1))
+
+    async def after(ctx: StepContext) -> str:
+        if route == "shown":
+            await AgentRun(ctx, "agent").next_turn().hint()
+        elif route == "covered":
+            await before(ctx)
+        with contextlib.suppress(ActionBlocked):
+            return await pay(2)
+        return "blocked"
+
+    await run_with_answers(coordinator_for(before, store=store))
+    async with coordinator_for(Step("new", lambda ctx: "ready"), after, store=store) as coordinator:
+        fork = await coordinator.fork(TASK.id, "new")
+        if route == "waived":
+            await coordinator.resume(fork)
+            await coordinator.answer(fork, "continue")
+        assert (await coordinator.resume(fork)).output == "blocked"
+        assert not (await coordinator.client.audit(fork)).problems
+
+
+@pytest.mark.parametrize("failures", [0, 1])
+async def test_child_that_moves_to_another_step_needs_an_answer(failures: int) -> None:
+    service = Service(check=[NonRetryableError("bug")] * failures)
+    child = acting("act", service, "on"), Step("check", lambda ctx: service("check"))
+    first, moved = (replace(delegating(name, *child), max_retries=0) for name in "ab")
+    result = await run_and_fork(first, [Step("a", lambda ctx: "ready"), moved])
+    assert (result.status, service.calls.count("on")) == ("waiting", 1)
