@@ -66,7 +66,7 @@ test-release: $(DEV) ## Test the wheel: its size, the newest dependencies and a 
 programs: kubernetes-programs ## Install the optional programs of the tests (needs apt and micromamba)
 	@.ci/programs
 
-test-agents: $(DEV) ## Test the CrewAI, Google ADK and LlamaIndex adapters in .venv-agents
+test-agents: $(DEV) ## Test the CrewAI, Google ADK and LlamaIndex recipes in .venv-agents
 	@$(RUN) benchmarks.environments agents
 	@.venv-agents/bin/python -m pytest tests/agents/apart $(ARGS)
 

@@ -15,6 +15,7 @@ from agentraft_ray._util.exports import exports
 if TYPE_CHECKING:
     from agentraft_ray._providers.callers import allow_incomplete
     from agentraft_ray.agents._llm.step import llm
+    from agentraft_ray.agents._recorded.step import recorded
     from agentraft_ray.breaker import BreakerState, CircuitBreaker
     from agentraft_ray.checkpoint.base import Checkpoint, CheckpointStore
     from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
@@ -61,6 +62,7 @@ else:
             "coordinator._wrap": "wrap",
             "_providers.callers": "allow_incomplete",
             "agents._llm.step": "llm",
+            "agents._recorded.step": "recorded",
             "breaker": "BreakerState CircuitBreaker",
             "checkpoint.base": "Checkpoint CheckpointStore",
             "checkpoint.memory": "InMemoryCheckpointStore",
@@ -134,6 +136,7 @@ __all__ = [
     "__version__",
     "allow_incomplete",
     "llm",
+    "recorded",
     "step",
     "wrap",
 ]

@@ -30,7 +30,8 @@ class TracedCall:
             previous model call, each as ``{"role": ..., "content": text, "origin": ...}``. The
             origin is "task", "human", "hint", or "pipeline" for text that code or a model composed.
             Tool results and earlier responses are not repeated, because they are calls of their
-            own. For a question it is ``{"question": text}``, with the origin "human" unless the
+            own; only `recorded` lists tool results here, with the role "tool".
+            For a question it is ``{"question": text}``, with the origin "human" unless the
             answer is the default or approves a tool call.
         result: The result as plain data, or None. For an agent's model call this is ``{"content":
             text, "tool_calls": [{"name": ..., "arguments": {...}}]}``. For a question it is the

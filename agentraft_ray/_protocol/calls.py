@@ -88,6 +88,7 @@ def replay_for(run: Run, attempt: Attempt) -> Replay:
         () if journal is None else tuple(journal.clarifications().items()),
         state.history(attempt.step).last_rejection if run.policies.keep_rejected else None,
         (limits, budget.spent(run)) if (limits := budget.limits_spending(run)) else None,
+        state.history(attempt.step).rejected_calls,
     )
 
 

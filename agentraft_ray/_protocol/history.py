@@ -28,6 +28,7 @@ class StepHistory:
         rejected: The records that rejected an output, keyed by (inputs digest, output digest,
             `Trace.evidence`). The evidence is None for a human's rejection.
         rejected_by: The verifier of the latest rejection.
+        rejected_calls: The log positions of the traced calls behind the latest rejection.
         outage: The service that was unavailable when the last attempt failed.
         free_since: The time of the first rejection that used no retry, or 0. A rollback or
             manual retry resets it.
@@ -56,6 +57,7 @@ class StepHistory:
         "outage",
         "rejected",
         "rejected_by",
+        "rejected_calls",
         "rejections",
         "traceback",
     )
@@ -71,6 +73,7 @@ class StepHistory:
         self.feedback: tuple[int, str] | None = None
         self.cause = ""
         self.rejected_by = ""
+        self.rejected_calls: tuple[int, ...] = ()
         self.last_rejection: LastRejection | None = None
         self.message = ""
         self.evidence: tuple[str, ...] = ()
@@ -102,6 +105,7 @@ class StepHistory:
         same too. A human's rejection applies regardless of the calls.
         """
         certificate = record.certificate
+        self.rejected_calls = trace.positions
         self.last_rejection = LastRejection(
             certificate.output,
             dict(record.removed)[record.suspect] if isinstance(record, RolledBack) else -1,

@@ -79,6 +79,8 @@ class Journal:
             self.acknowledged.add(record.id)
         if record.stage == "void":
             self.effects.pop(record.path, None)
+        elif record.stage == "discarded":
+            self.outcomes.pop(record.path, None)
         elif record.stage == "waived":
             for path in [path for path, use in self.effects.items() if use.id == record.id]:
                 del self.effects[path]

@@ -380,6 +380,7 @@ class Replay(msgspec.Struct, frozen=True, array_like=True, gc=False):
         clarifications: The items of `Journal.clarifications`.
         rejection: The step's latest rejection, if the run keeps rejected outputs.
         budget: The run's limits and its spending so far, if tokens or dollars are limited.
+        rejected_calls: The log positions of the traced calls behind the latest rejection.
     """
 
     entries: tuple[ReplayEntry, ...] = ()
@@ -392,6 +393,7 @@ class Replay(msgspec.Struct, frozen=True, array_like=True, gc=False):
     clarifications: tuple[tuple[bytes, str], ...] = ()
     rejection: LastRejection | None = None
     budget: tuple[BudgetSpec, Cost] | None = None
+    rejected_calls: tuple[int, ...] = ()
 
 
 class RunStep(_Event, frozen=True):

@@ -292,7 +292,7 @@ A child run is an effect whose `name` is the child's run id.
 """
 
 CallStage = Literal[
-    "began", "ended", "cancelled", "interrupted", "void", "reused", "waived", "shown"
+    "began", "ended", "cancelled", "interrupted", "void", "reused", "waived", "shown", "discarded"
 ]
 """The event that a `CallRecorded` describes.
 
@@ -305,6 +305,7 @@ CallStage = Literal[
 - ``reused``: the step received the result of an effect that had already happened.
 - ``waived``: a human allowed the step to continue without requesting this effect again.
 - ``shown``: the step's model was told about the earlier effect `id`. The kind is "call".
+- ``discarded``: the step no longer makes the call at `path`, so its outcome leaves the journal.
 """
 
 ORPHANED = -1

@@ -673,7 +673,7 @@ class RunState:
             record.is_delivered and journal is not None and record.path in journal.outcomes
         )
         # The removal of an outcome can uncover any earlier effect.
-        if is_replaced or record.stage == "waived":
+        if is_replaced or record.stage in ("waived", "discarded"):
             self._note_trace_edit(record.step, 0)
         elif (earlier := self.step_effects.get(record.step, {}).get(record.id)) is not None:
             self._note_trace_edit(record.step, earlier.position)

@@ -330,6 +330,8 @@ def _code_of(fn: Any) -> tuple[Any, ...]:
         return _code_of(fn.func), *(
             value for value in (*fn.args, *fn.keywords.values()) if isinstance(value, str)
         )
+    if (inner := getattr(fn, "recorded_function", None)) is not None:
+        return _code_of(inner)
     bound = list(getattr(fn, "__defaults__", None) or ())
     for cell in getattr(fn, "__closure__", None) or ():
         with contextlib.suppress(ValueError):  # The closure variable has no value yet.

@@ -25,9 +25,15 @@ import msgspec
 from agentraft_ray._protocol.messages import Replay, RunStep, StepAsked, StepRaised, StepReturned
 from agentraft_ray._protocol.records import Payload, TaskRecord
 from agentraft_ray._providers.hooks import install_hooks
-from agentraft_ray._providers.hooks.exchange import CallPermit, Exchange, current_meter
+from agentraft_ray._providers.hooks.exchange import (
+    CallPermit,
+    Exchange,
+    ModelRequest,
+    current_meter,
+)
 from agentraft_ray._providers.limited_calls import count_tokens, current_limits
 from agentraft_ray._providers.permits import Permits
+from agentraft_ray._providers.responses import ModelResponse
 from agentraft_ray._runtime.child_runs import ChildDefinitions
 from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline, StepFunction
 from agentraft_ray._runtime.journal.bridges import AttemptOver, HostLoop
@@ -210,6 +216,15 @@ class RunningStep:
 
     async def admit(self, exchange: Exchange) -> CallPermit | None:
         """Return the permit for an SDK call. This implements `CallMeter`."""
+        meter = self._open_meter()
+        return None if meter is None else await meter.admit(exchange)
+
+    def replayed(self, request: ModelRequest, response: ModelResponse) -> None:
+        """Note a response from the journal. This implements `CallMeter`."""
+        if (meter := self._open_meter()) is not None:
+            meter.replayed(request, response)
+
+    def _open_meter(self) -> StepMeter | None:
         is_budgeted = self._replay.budget is not None
         with _changing:
             if self._is_closed:
@@ -219,7 +234,7 @@ class RunningStep:
             meter = self._meter = self._meter or StepMeter(
                 self._ctx, self._loop, self.journal if is_budgeted else None
             )
-        return await meter.admit(exchange)
+        return meter
 
     def metered(self, report: Cost) -> list[Cost]:
         """Return the costs of the metered calls that a report of step code repeats."""

@@ -19,21 +19,15 @@ if TYPE_CHECKING:
     from agentraft_ray.agents._langgraph.agent import langgraph
     from agentraft_ray.agents._openai.agent import openai_agents
     from agentraft_ray.agents._pydantic_ai.agent import pydantic_ai
+    from agentraft_ray.agents._recorded.smolagents import smolagents
     from agentraft_ray.agents._strands.agent import strands
-    from agentraft_ray.agents._whole.adk_agent import adk
-    from agentraft_ray.agents._whole.crewai_agent import crewai
-    from agentraft_ray.agents._whole.llama_index_agent import llama_index
-    from agentraft_ray.agents._whole.smolagents_agent import smolagents
     from agentraft_ray.agents.mcp_tools import mcp_tool
 
 __all__ = [
     "TESTED_RELEASES",
     "File",
-    "adk",
-    "crewai",
     "current_step",
     "langgraph",
-    "llama_index",
     "mcp_tool",
     "openai_agents",
     "prompt_of",
@@ -57,14 +51,11 @@ class TestedReleases(NamedTuple):
 
 
 TESTED_RELEASES = {
-    "adk": TestedReleases("_whole.adk_agent", "google-adk", "2.17", "2.18"),
-    "crewai": TestedReleases("_whole.crewai_agent", "crewai", "1.15", "1.16"),
     "langgraph": TestedReleases("_langgraph.agent", "langgraph", "1.3", "1.4"),
-    "llama_index": TestedReleases("_whole.llama_index_agent", "llama-index-core", "0.14", "0.15"),
     "mcp_tool": TestedReleases("mcp_tools", "mcp", "2.1", "2.4"),
     "openai_agents": TestedReleases("_openai.agent", "openai-agents", "0.28", "0.29"),
     "pydantic_ai": TestedReleases("_pydantic_ai.agent", "pydantic-ai-slim", "2.75", "2.76"),
-    "smolagents": TestedReleases("_whole.smolagents_agent", "smolagents", "1.26", "1.27"),
+    "smolagents": TestedReleases("_recorded.smolagents", "smolagents", "1.26", "1.27"),
     "strands": TestedReleases("_strands.agent", "strands-agents", "1.70", "1.71"),
 }
 

@@ -49,7 +49,7 @@ def hosted_tool_problem(read_only: Collection[str], *settings: object) -> str | 
     return (
         f"Tools that the model's provider runs must be read-only, got {names}, whose actions a "
         "retry would repeat. Connect to them from the agent, as MCP or function tools. If they "
-        f"change nothing, pass read_only={names} to the adapter."
+        f"change nothing, pass read_only={names} to the adapter or to recorded()."
     )
 
 

@@ -22,10 +22,11 @@ __all__ = [
     "tool_trace",
 ]
 
-Message = tuple[Literal["system", "user", "human", "assistant"], str]
+Message = tuple[Literal["system", "user", "human", "assistant", "tool"], str]
 """The role and text of a message. The text of an assistant's message is not read.
 
-The role "human" marks a user message that a person is known to have written.
+The role "human" marks a user message that a person is known to have written. The role "tool" is
+for the result of a tool whose call may not be in the trace.
 """
 
 Response = tuple[str, Iterable[tuple[str, Any]]]

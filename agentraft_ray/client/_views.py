@@ -725,6 +725,7 @@ _STAGES = {
     "interrupted": "was interrupted, and may have happened",
     "void": "did not happen",
     "reused": "has already happened; its result was reused",
+    "discarded": "was discarded, because its request changed",
     "shown": "was shown to the model as an earlier effect",
     "waived": "was skipped, with a reviewer's approval",
 }

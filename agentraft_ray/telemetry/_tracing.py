@@ -210,7 +210,12 @@ class RunTrace:
                     )
                 case AttemptFailed():
                     self._end_attempt(record.step, "failed", record.cost, record.cause)
-                case CallRecorded() if record.stage not in ("began", "reused", "waived", "shown"):
+                case CallRecorded() if record.stage in (
+                    "cancelled",
+                    "ended",
+                    "interrupted",
+                    "void",
+                ):
                     self._called(record)
                 case RolledBack():
                     self._rolled_back(record)

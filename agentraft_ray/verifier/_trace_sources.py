@@ -66,7 +66,8 @@ def sources_in(calls: Sequence[TracedCall]) -> Iterator[tuple[str, Any]]:
     generated: list[Any] = []
     for call in calls:
         for role, text in messages_of(call):
-            yield role, _without(without_hints(text), _texts_in(generated))
+            shown = _VERDICT.sub(r"\1", text) if role == "tool" else text
+            yield role, _without(without_hints(shown), _texts_in(generated))
         if call.kind == "model" or call.is_generated:
             generated.append(call.result)
             continue
@@ -90,12 +91,12 @@ def sources_in(calls: Sequence[TracedCall]) -> Iterator[tuple[str, Any]]:
 
 
 def messages_of(call: TracedCall) -> Iterator[tuple[str, str]]:
-    """Yield ``(role, text)`` for each new system and user message of a model call."""
+    """Yield ``(role, text)`` for each new system, user and tool message of a model call."""
     messages = call.arguments.get("messages") if call.kind == "model" else None
     for message in messages if isinstance(messages, (list, tuple)) else ():
         if (
             isinstance(message, Mapping)
-            and message.get("role") in ("system", "user")
+            and message.get("role") in ("system", "user", "tool")
             and isinstance(message.get("content"), str)
         ):
             yield message["role"], message["content"]

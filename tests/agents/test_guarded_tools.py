@@ -711,11 +711,6 @@ async def test_mcp_tool_is_guarded_by_name(framework: str) -> None:
             assert (await run_with("add", lambda: True)).success
 
 
-def test_whole_agent_adapter_rejects_a_guard() -> None:
-    with pytest.raises(InvalidConfig, match=r"smolagents\(\) does not support guard="):
-        agents.smolagents(lambda: None, guard=Guard())  # type: ignore[arg-type]
-
-
 @pytest.mark.parametrize(
     ("on_undecided", "line"),
     [("ask", "is waiting for answer:support"), ("fail", "OutputUndecided (step='support')")],

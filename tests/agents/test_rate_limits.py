@@ -27,12 +27,10 @@ from agentraft_ray import (
     RulesVerifier,
     RunResult,
     Step,
-    StepContext,
     Task,
     wrap,
 )
 from agentraft_ray.agents import langgraph, openai_agents, pydantic_ai, strands
-from agentraft_ray.agents._whole.whole_agent import attempt_of
 from agentraft_ray.pipeline import StepFunction
 from agentraft_ray.testing.model_server import ModelServer, Reply
 from tests.rate_limits import Granted
@@ -155,14 +153,3 @@ async def test_blocking_call_in_an_async_langgraph_node_is_rejected(
 
     assert "must not block the event loop" in str((await run(graph_of(node), "openai")).error)
     assert not server.requests
-
-
-async def test_whole_agent_step_logs_that_it_is_not_limited(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
-    async def whole(ctx: StepContext) -> str:
-        with attempt_of(ctx):
-            return "Hello."
-
-    await run(whole, "openai")
-    assert "does not apply to the model calls of step 'agent'" in caplog.text

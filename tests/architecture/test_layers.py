@@ -115,8 +115,8 @@ RAY_LAYERS = {"actors", "cluster"}
 # Each framework is imported only by its adapter, which is loaded on demand.
 AGENT_FRAMEWORKS = set(
     (
-        "agents crewai google langchain_core langgraph llama_index mcp openai pydantic_ai "
-        "pydantic_core smolagents strands workflows"
+        "agents google langchain_core langgraph mcp openai pydantic_ai "
+        "pydantic_core smolagents strands"
     ).split()
 )
 
@@ -186,6 +186,7 @@ SDK = {
 }
 OURS = {
     "allow_incomplete",
+    "recorded",
     "llm",
     "Budget",
     "Cost",
@@ -370,7 +371,6 @@ def test_third_party_imports_are_declared_in_pyproject() -> None:
         "agents",
         "pydantic_ai",
         "pydantic_core",
-        "llama_index",
         "strands",  # strands-agents
         "yaml",  # pyyaml
         "httpx2",  # required by openai

@@ -103,9 +103,9 @@ def test_images_have_the_tested_versions() -> None:
 def test_uncommon_packages_are_documented() -> None:
     known = set(
         """
-        accelerate aiohttp anthropic babel boto3 click crewai cryptography duckdb fastapi google-adk
+        accelerate aiohttp anthropic babel boto3 click cryptography duckdb fastapi
         google-genai hiredis httpx hypothesis jinja2 jsonschema jsonschema-specifications langchain
-        langchain-core langchain-openai langgraph llama-index-core matplotlib mcp
+        langchain-core langchain-openai langgraph matplotlib mcp
         mkdocstrings-python msgspec mypy numpy openai openai-agents opentelemetry-api
         opentelemetry-exporter-otlp-proto-http opentelemetry-sdk pandas peft pint pyarrow pydantic
         pydantic-ai-slim pydantic-settings pyright pytest pytest-asyncio pytest-rerunfailures

@@ -36,6 +36,9 @@ class Tape:
         data: WireData = json.loads(self.stored)
         return data
 
+    def bypassed(self, path: str) -> None:
+        pass
+
 
 @each(SDKS)
 async def test_recorder_changes_a_request_and_replays_it(sdk: Sdk, server: ModelServer) -> None:

@@ -67,12 +67,15 @@ class ModelRecorder(Protocol):
         `await send(body)` makes the call with `request.body` or a changed copy, and returns the
         whole response. The call is signed, retried and metered as usual. It raises the SDK's
         errors, and `OutputRejected` for an incomplete response. Data that is returned without
-        `send` costs nothing. If `request.wire` is None, return None or raise an exception.
+        `send` costs nothing. If `request.wire` is None, only embeddings can be supplied.
 
         The recorder runs in the caller's task or thread, and its exceptions reach the caller.
         Unless `request.is_async`, it must block instead of suspending, as `send` then does; see
         `run_blocking`.
         """
+
+    def bypassed(self, path: str, /) -> None:
+        """Handle a model request that httpx is about to send. It may not come from an SDK."""
 
 
 class CallPermit(Protocol):
@@ -99,6 +102,9 @@ class CallMeter(Protocol):
 
     async def admit(self, exchange: Exchange) -> CallPermit | None:
         """Wait until the limits allow a call. This suspends only if the request is async."""
+
+    def replayed(self, request: ModelRequest, response: ModelResponse) -> None:
+        """Note a response that a recorder has supplied without a call."""
 
 
 current_meter: ContextVar[CallMeter | None] = ContextVar("agentraft_meter", default=None)

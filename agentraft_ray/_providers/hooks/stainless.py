@@ -53,6 +53,11 @@ _PAID: dict[str, Wire | None] = {
 _AWS_STREAM = "/invoke-with-response-stream"
 # The clients for Bedrock and Vertex AI rewrite the path. Any other request fetches credentials.
 _SENT_PATHS = (*_PAID, "/invoke", _AWS_STREAM, ":rawPredict", ":streamRawPredict")
+_CONVERSATION_PATHS = (
+    *(path for path, wire in _PAID.items() if wire),
+    *("/api/chat", "/converse", "/converse-stream", "/invoke", _AWS_STREAM),
+    *(":generateContent", ":streamGenerateContent"),
+)
 
 _target: ContextVar[Exchange | WireData | None] = ContextVar("agentraft_httpx", default=None)
 """The exchange that receives the response of the running call, or the response to supply."""
@@ -178,7 +183,17 @@ def hook_httpx(httpx: ModuleType) -> None:
 
 def _target_of(request: Any) -> Exchange | WireData | None:
     target = _target.get()
+    if target is None and (recorder := inherited(current_recorder)) and _is_for_model(request):
+        recorder.bypassed(request.url.path)
     return target if target is not None and request.url.path.endswith(_SENT_PATHS) else None
+
+
+def _is_for_model(request: Any) -> bool:
+    if request.method != "POST" or not request.url.path.endswith(_CONVERSATION_PATHS):
+        return False
+    # Other services have such paths too. A streamed upload has no content yet.
+    body = decoded(getattr(request, "_content", b""))
+    return "contents" in body or "model" in body or request.url.path.startswith("/model/")
 
 
 @contextmanager

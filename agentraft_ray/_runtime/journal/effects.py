@@ -9,7 +9,7 @@ import asyncio
 import contextlib
 import dataclasses
 from collections import defaultdict
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -76,6 +76,7 @@ __all__ = [
     "GuardedAction",
     "StartOver",
     "request_answer",
+    "wait_while_active",
 ]
 
 _MAX_NAME_CHARS = 200
@@ -148,7 +149,7 @@ async def request_answer(
     return reply.answer
 
 
-async def _wait_while_active(execution: Execution, is_needed: Callable[[], bool]) -> None:
+async def wait_while_active(execution: Execution, is_needed: Callable[[], bool]) -> None:
     """Wait until `is_needed` returns False or the step becomes idle."""
     idle_s = 0.0
     while is_needed() and idle_s < execution.idle_limit_s():
@@ -227,7 +228,7 @@ class _ChildHistory:
         for child in list(self._unrequested.values()):
             if child.id in self._unrequested and (text := await self._effects_of(child, pipeline)):
                 effects[child.id] = text
-        await _wait_while_active(
+        await wait_while_active(
             self._execution, lambda: not self._unrequested.keys().isdisjoint(effects)
         )
         skipped = sorted(self._unrequested.keys() & effects.keys())
@@ -287,6 +288,8 @@ class EffectHistory:
         fence: The right of the run to start effects.
         ids: The ids of the calls of declared effects.
         children: The history of the step's child runs.
+        waived: The ids of the effects that a human has let this execution skip.
+        preconditions: Further checks before a new effect or child run, on the host's event loop.
     """
 
     def __init__(
@@ -299,6 +302,8 @@ class EffectHistory:
         self.earlier: list[KnownEffect] = []
         self.succeeded: set[bytes] = set()
         self.started: dict[bytes, Scope] = {}
+        self.waived: set[bytes] = set()
+        self.preconditions: list[Callable[[Scope], Coroutine[Any, Any, None]]] = []
         self._unfinished: list[KnownEffect] = []
         # The declared and the full name of each effect that raised an error about a lost response.
         self._lost: dict[bytes, tuple[str, str]] = {}
@@ -346,7 +351,7 @@ class EffectHistory:
             found = ids.find(key, path)
             return found in self._unrequested and not ids.is_journaled(found, path)
 
-        await _wait_while_active(self._execution, belongs_to_another_call)
+        await wait_while_active(self._execution, belongs_to_another_call)
         effect_id = ids.find(key, path)
         ids.hold(effect_id, path)
         return effect_id
@@ -456,7 +461,7 @@ class EffectHistory:
             ]
 
         if may_wait:
-            await _wait_while_active(execution, lambda: bool(missing()))
+            await wait_while_active(execution, lambda: bool(missing()))
         skipped = missing()
         if not skipped:
             return
@@ -480,6 +485,7 @@ class EffectHistory:
             )
         for record in records:
             if self._unrequested.pop(record.id, None) or self._unseen.pop(record.id, None):
+                self.waived.add(record.id)
                 await execution.request(
                     InnerCall(record.id, "effect", "waived", record.name, record.arguments)
                 )
@@ -535,6 +541,8 @@ class _RunOnce(StepCall):
         if self.history.note_request(self.effect.id):
             is_new = self._starts_new_effect()
             await self.bridge.on_host(self.history.check(self.scope, may_wait=True, is_new=is_new))
+            for check in self.history.preconditions if is_new or not self.is_effect else ():
+                await self.bridge.on_host(check(self.scope))
 
     def _starts_new_effect(self) -> bool:
         return self.is_effect and not self.history.ids.is_known(self.effect.id)

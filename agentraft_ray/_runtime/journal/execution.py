@@ -412,6 +412,14 @@ class Execution:
             ]
         )
 
+    def discard(self, record: CallRecorded) -> None:
+        """Remove an outcome that the step will not request. Runs on the host's event loop."""
+        if self._entries.pop(record.path, None) is not None:
+            self._order.exempt([record.path])
+            self.write_later(
+                InnerCall(b"", "call", "discarded", record.public_name, b"", path=record.path)
+            )
+
     async def read(self, position: int) -> CallRecorded:
         """Return the record at a log position. Runs on the host's event loop."""
         record = await self.recorder.recorded(position)

@@ -105,6 +105,7 @@ class StepJournal:
 
     Attributes:
         feedback: The attempt number and hint of the step's latest rejection, or None.
+        history: The effects that the step has requested before.
     """
 
     def __init__(
@@ -116,12 +117,13 @@ class StepJournal:
         restriction: str = "",
     ) -> None:
         self.execution = execution
+        self.replay = replay
         self.feedback = replay.feedback
         self._root = root
         self._children = children
         self._restriction = restriction
         self._ctx = execution.host.ctx
-        self._history = EffectHistory(execution, replay.effects, replay.children)
+        self.history = EffectHistory(execution, replay.effects, replay.children)
         self._gate = Gate(execution, replay)
         self._finished: dict[Scope, dict[bytes, CallOutcome]] = {}
         self._effect_keys: dict[Scope, EffectKey | None] = {}
@@ -309,7 +311,7 @@ class StepJournal:
             or enclosing.is_repeatable
             or enclosing.name == name
         ):
-            ids = (item for item, scope in list(self._history.started.items()) if scope is outer)
+            ids = (item for item, scope in list(self.history.started.items()) if scope is outer)
             return dataclasses.replace(key, arguments=digest_of_parts(identity, *ids))
         return key
 
@@ -323,7 +325,7 @@ class StepJournal:
         self._check_unrestricted(f"run pipeline {pipeline.name!r}")
         arguments = digest_of_arguments((task.goal, task.inputs), pipeline.name)
         scope = self.scope.child(b"run", fingerprint_of_child(pipeline), arguments)
-        run_id = self._history.children.run_id_at(scope.path)
+        run_id = self.history.children.run_id_at(scope.path)
         self._children.check(run_id, pipeline)
         trace = TraceSpec(
             "child_run", pipeline.name, lambda: {"goal": task.goal, "inputs": task.inputs}
@@ -342,14 +344,14 @@ class StepJournal:
                 f"returns must be a type that a step can return, got {returns!r:.100}: "
                 f"{expected.unkept}"
             )
-        self._history.children.note_request(effect.id)
+        self.history.children.note_request(effect.id)
         kind = functools.partial(
             ChildCall,
             pipeline=pipeline,
             task=task,
             expected=expected,
             effect=effect,
-            history=self._history,
+            history=self.history,
         )
         return self._start(kind, scope, spec)
 
@@ -399,7 +401,7 @@ class StepJournal:
             else functools.partial(GuardedEffectCall, action=effect.action, gate=self._gate)
         )
         return self._start(
-            functools.partial(kind, effect=effect, history=self._history), scope, spec
+            functools.partial(kind, effect=effect, history=self.history), scope, spec
         )
 
     def question(
@@ -462,7 +464,7 @@ class StepJournal:
         Use this if an agent framework needs that outcome first, then restarts its own code
         and only then requests the earlier outcomes.
         """
-        self._history.note_replay(within.path)
+        self.history.note_replay(within.path)
         return self.execution.host.enter(
             lambda bridge: bridge.on_host(self.execution.skip_to(path, within.path))
         )
@@ -476,7 +478,7 @@ class StepJournal:
 
     def has_succeeded(self, key: EffectKey) -> bool:
         """Return True if a call will not run, because an equal call has been performed."""
-        return not key.is_repeatable and self._history.ids.find(key, b"") in self._history.succeeded
+        return not key.is_repeatable and self.history.ids.find(key, b"") in self.history.succeeded
 
     @property
     def has_earlier_effects(self) -> bool:
@@ -484,18 +486,18 @@ class StepJournal:
 
         A rollback, a fork or a retry with ``fresh=True`` removes effects from the journal.
         """
-        return bool(self._history.earlier)
+        return bool(self.history.earlier)
 
     async def earlier_effects(self, bridge: Bridge) -> list[CallRecorded]:
         """Return the latest record of each effect that was removed from the step's journal."""
         return [
             await bridge.on_host(self.execution.read(effect.position))
-            for effect in self._history.earlier
+            for effect in self.history.earlier
         ]
 
     def note_shown(self, effects: Sequence[CallRecorded]) -> None:
         """Record that the step's model is told about these results of `earlier_effects`."""
-        self.execution.host.loop.call_soon_threadsafe(self._history.note_shown, effects)
+        self.execution.host.loop.call_soon_threadsafe(self.history.note_shown, effects)
 
     async def check_output(self) -> None:
         """Require a human's decision if the step returns without requesting an earlier effect.
@@ -503,7 +505,7 @@ class StepJournal:
         This must run on the host's event loop. See `EffectHistory.check`.
         """
         with self.execution.opened(Bridge(self.execution.host), self._root):
-            await self._history.check(self._root, may_wait=False)
+            await self.history.check(self._root, may_wait=False)
 
     def _start(self, kind: Callable[..., StepCall], scope: Scope, spec: CallSpec) -> Any:
         execution = self.execution
@@ -524,7 +526,7 @@ class StepJournal:
             )
             raise NonRetryableError(message)
         execution.note_call()
-        covers_effect = execution.is_recorded(scope.path) and self._history.note_replay(scope.path)
+        covers_effect = execution.is_recorded(scope.path) and self.history.note_replay(scope.path)
 
         def result(bridge: Bridge) -> Any:
             call = kind(execution, bridge, scope, spec, self._finished)

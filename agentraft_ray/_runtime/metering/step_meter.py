@@ -17,7 +17,7 @@ from agentraft_ray._providers.callers import (
     is_incomplete_allowed,
 )
 from agentraft_ray._providers.estimates import lost_output_tokens, output_tokens_of, tokens_in
-from agentraft_ray._providers.hooks.exchange import Exchange, decoded
+from agentraft_ray._providers.hooks.exchange import Exchange, ModelRequest, decoded
 from agentraft_ray._providers.limited_calls import LimitedCall, model_names
 from agentraft_ray._providers.prices import load_catalogue, usd_of, warn_estimated, warn_unpriced
 from agentraft_ray._providers.responses import ModelResponse, ModelUsage, StopReason
@@ -77,6 +77,11 @@ class StepMeter:
             raise
         self.open.add(permit)
         return permit
+
+    def replayed(self, request: ModelRequest, response: ModelResponse) -> None:
+        """Note a free response, which step code may report again or fail to continue."""
+        del self.paused[-1:]
+        _Permit(self, Exchange(request)).replay(response)
 
     def note_direct(self, cost: Cost, usage: ModelUsage) -> None:
         """Remember a charge that step code may report again."""
@@ -214,6 +219,11 @@ class _Permit:
         else:
             self._meter.adapters.append(self._adapter)
             self._adapter.on_close(book)
+
+    def replay(self, response: ModelResponse) -> None:
+        if response.usage is not None:
+            self._meter.note_direct(self._cost(response.usage), response.usage)
+        self.check(response, is_abandoned=False)
 
     def release(self) -> None:
         self._meter.open.discard(self)

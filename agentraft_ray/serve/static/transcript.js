@@ -8,7 +8,7 @@ const PAGE_CALLS = 500;
 const LONG_LIST_CALLS = 60; // the browser lays out only the visible rows of a longer list
 const MAX_INDENT = 6;
 const KINDS = { model: "Model", tool: "Tool", effect: "Effect", question: "Question", child_run: "Child run" };
-const ROLES = new Map([["system", "System"], ["user", "User"], ["assistant", "Assistant"]]);
+const ROLES = new Map([["system", "System"], ["user", "User"], ["assistant", "Assistant"], ["tool", "Tool"]]);
 const OUTCOMES = { pass: "Passed", block: "Blocked by", error: "Error in", abstain: "No verdict from", unavailable: "Could not run", approved: "Approved by a human for", refused: "Refused by a human for" };
 
 const objects = (rule) => ["block", "error", "abstain", "refused"].includes(rule.outcome);

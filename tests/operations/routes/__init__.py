@@ -29,6 +29,7 @@ WAYS = {
     "langgraph": (*_AGENT_WAYS, "graph node"),
     "openai_agents": _AGENT_WAYS,
     "pydantic_ai": _AGENT_WAYS,
+    "recorded": ("tool", "inside a tool", "thread pool", "sub-agent"),
     "strands": _AGENT_WAYS,
 }
 ROUTES = tuple(f"{framework}/{way}" for framework, ways in WAYS.items() for way in ways)

@@ -14,7 +14,7 @@ from tests.operations.bank import Refund
 from tests.operations.routes import Tool
 
 
-def _result_of(agent: Agent, error: Exception) -> str:
+def result_of(agent: Agent, error: Exception) -> str:
     for cause in (error, error.__cause__):
         if isinstance(cause, ActionBlocked | EffectRepeated):
             return str(cause)
@@ -32,7 +32,7 @@ async def work(agent: Agent, request: Callable[[str, Refund], Awaitable[str | No
         try:
             results[call_id] = await request(f"{refund} {ordinal}", refund) or "carried out"
         except Exception as error:
-            results[call_id] = _result_of(agent, error)
+            results[call_id] = result_of(agent, error)
 
     while refunds := agent.next_refunds(results):
         await asyncio.gather(*map(call, refunds, refunds.values()))
@@ -68,7 +68,7 @@ def step(way: str, agent: Agent, tool: Tool) -> StepFunction:
                 try:
                     results[call_id] = tool.function(*refund) or "carried out"
                 except Exception as error:
-                    results[call_id] = _result_of(agent, error)
+                    results[call_id] = result_of(agent, error)
         return reply()
 
     async def parent(ctx: StepContext) -> str:

@@ -1,0 +1,1 @@
+"""Trace and replay at the level of the providers' SDKs; see `recorded`."""

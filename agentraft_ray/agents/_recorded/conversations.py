@@ -1,0 +1,166 @@
+"""The conversations that the model requests of one execution form."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from itertools import accumulate
+from typing import Any
+
+from agentraft_ray._providers.hooks import WireData
+from agentraft_ray._providers.responses import ModelResponse
+from agentraft_ray.agents._recorded.clocks import without_clock
+from agentraft_ray.agents._recorded.prompts import Hint, Prompt, as_text, digest_of
+from agentraft_ray.agents.transcript import by_name
+
+
+@dataclass(eq=False, slots=True)
+class Position:
+    """The place of one request in its conversation.
+
+    Attributes:
+        previous: The request whose response this request continues, or None.
+        start: The index of the first message that `previous` did not have.
+        history: The digest of the messages, without system prompts.
+        system: The digest of the system prompts.
+        keys: The digests by which a later execution finds the call, most specific first.
+        is_opening: Whether the request starts a conversation, or a further branch of one.
+        is_in_first: Whether the request belongs to the execution's first conversation.
+        hints: The hints that the conversation has received.
+        shared: The keys that a concurrent request had too.
+        may_replace: Whether the request may be a changed form of a recorded call.
+        path: The journal path of the call.
+        marks: The hashes of the values in the response, which the next request repeats.
+        is_continued: Whether a request that continues this one has been answered.
+    """
+
+    previous: Position | None
+    start: int
+    history: bytes
+    system: bytes
+    keys: tuple[bytes, ...]
+    is_opening: bool
+    is_in_first: bool
+    hints: list[Hint]
+    shared: set[bytes] = field(default_factory=set)
+    may_replace: bool = False
+    path: bytes = b""
+    marks: frozenset[int] = frozenset()
+    is_continued: bool = False
+
+
+class Conversations:
+    """A tracker that links each request to the response that it continues. It is thread-safe."""
+
+    def __init__(self) -> None:
+        self._began = time.time()
+        self._lock = threading.Lock()
+        self._by_history: defaultdict[bytes, list[Position]] = defaultdict(list)
+        self._by_id: dict[str, Position] = {}
+        self._in_flight: set[Position] = set()
+
+    @contextmanager
+    def entered(self, prompt: Prompt, scope: bytes) -> Iterator[Position]:
+        """Yield the position of a request that is in flight, inside the call at path `scope`."""
+        said = (
+            self._digest([message for message in item if message[0] != "system"])
+            for item in prompt.messages
+        )
+        histories = list(accumulate(said, digest_of, initial=digest_of(prompt.previous_id)))
+        system = self._digest(prompt.instructions, prompt.texts("system"))
+        with self._lock:
+            previous, start = self._previous(prompt, histories, system)
+            is_first = not self._by_history and not self._in_flight
+            position = Position(
+                previous,
+                start,
+                histories[-1],
+                system,
+                self._keys(prompt, scope, previous, system),
+                is_opening=previous is None
+                or previous.is_continued
+                or any(other.previous is previous for other in self._in_flight),
+                is_in_first=is_first if previous is None else previous.is_in_first,
+                hints=[] if previous is None else list(previous.hints),
+            )
+            for other in self._in_flight:
+                if common := set(position.keys).intersection(other.keys):
+                    position.shared, other.shared = position.shared | common, other.shared | common
+            self._in_flight.add(position)
+        try:
+            yield position
+        finally:
+            with self._lock:
+                self._in_flight.remove(position)
+
+    def answered(self, position: Position, data: WireData, response: ModelResponse) -> None:
+        """Note a response, which later requests may continue."""
+        position.marks = frozenset(_marks((data, response.text, response.tool_calls)))
+        first = data[0] if isinstance(data, list) and data else data
+        with self._lock:
+            self._by_history[position.history].append(position)
+            if position.previous is not None:
+                position.previous.is_continued = True
+            if isinstance(first, Mapping):
+                for part in (first, first.get("response"), first.get("message")):
+                    if isinstance(part, Mapping) and part.get("id"):
+                        self._by_id[part["id"]] = position
+
+    def _previous(
+        self, prompt: Prompt, histories: list[bytes], system: bytes
+    ) -> tuple[Position | None, int]:
+        if prompt.previous_id:
+            return self._by_id.get(prompt.previous_id), 0
+        starts = reversed(range(1, len(prompt.items)))
+        start = next((count for count in starts if histories[count] in self._by_history), 0)
+        if not start or not prompt.texts("assistant", start=start):
+            return None, 0
+        marks = set(_marks(prompt.items[start:]))
+        scores = {
+            earlier: (
+                len(marks & earlier.marks),
+                earlier.system == system,
+                not earlier.is_continued,
+            )
+            for earlier in self._by_history[histories[start]]
+        }
+        highest = max(scores.values())
+        best = [earlier for earlier, score in scores.items() if score == highest]
+        is_clear = len({earlier.marks for earlier in best}) == 1
+        return (best[0], start) if is_clear else (None, 0)
+
+    def _keys(
+        self, prompt: Prompt, scope: bytes, previous: Position | None, system: bytes
+    ) -> tuple[bytes, ...]:
+        request = prompt.request
+        if previous is None:
+            pairs = zip(prompt.items, prompt.messages, strict=True)
+            opening = [item for item, messages in pairs if messages[0][0] != "system"]
+            place = self._digest(opening or prompt.body, prompt.tools, prompt.previous_id)
+        else:
+            place = previous.path
+        place = digest_of(place, scope, request.wire, request.is_streamed)
+        return (
+            self._digest(place, request.model, prompt.body),
+            digest_of(place, request.model, system),
+            place,
+        )
+
+    def _digest(self, *values: Any) -> bytes:
+        return digest_of(without_clock(as_text(values), self._began))
+
+
+def _marks(value: Any) -> Iterator[int]:
+    """Yield the hash of each text and object in a value. Tool arguments may be either."""
+    if isinstance(value, str):
+        yield hash(as_text(by_name(value.strip())))
+    elif isinstance(value, Mapping):
+        yield hash(as_text(value))
+        yield from _marks(list(value.values()))
+    elif isinstance(value, list | tuple):
+        for item in value:
+            yield from _marks(item)

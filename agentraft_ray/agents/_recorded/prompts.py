@@ -1,0 +1,158 @@
+"""The messages of a model request, in any wire format."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from agentraft_ray._providers.hooks.exchange import ModelRequest, decoded
+from agentraft_ray._providers.responses.values import Json
+from agentraft_ray._util.identity import digest
+from agentraft_ray.agents.transcript import Message, text_of
+
+_MESSAGE_FIELDS = ("messages", "contents", "input", "prompt", "inputText", "message")
+_SYSTEM_FIELDS = ("system", "instructions", "systemInstruction")
+
+
+class Hint(NamedTuple):
+    """The feedback on the rejected `attempt`, which follows the first `after` messages."""
+
+    after: int
+    attempt: int
+    text: str
+
+
+def digest_of(*values: Any) -> bytes:
+    """Return a digest of request data that is the same in every process."""
+    return digest(as_text(values).encode())[:16]
+
+
+def as_text(value: Any) -> str:
+    """Return request data as canonical JSON, with digests in place of bytes."""
+
+    def convert(item: object) -> object:
+        if isinstance(item, bytes | bytearray):
+            return digest(bytes(item)).hex()
+        return dict(item) if isinstance(item, Mapping) else str(item)
+
+    return json.dumps(value, sort_keys=True, default=convert)
+
+
+class Prompt:
+    """A view of a request.
+
+    Attributes:
+        body: The request's JSON data, which InvokeModel wraps in its parameters.
+        items: The messages in the provider's format.
+        messages: The roles and texts in each of `items`.
+        instructions: The system prompts outside `items`.
+        previous_id: The id of the stored response that the request continues, or None.
+    """
+
+    def __init__(self, request: ModelRequest) -> None:
+        self.request = request
+        is_wrapped = request.wire == "invoke_model"
+        body = self.body = decoded(request.body.get("body", "")) if is_wrapped else request.body
+        self._field = next((name for name in _MESSAGE_FIELDS if name in body), "")
+        given = body.get(self._field) or ()
+        self.items: list[Json] = [
+            item if isinstance(item, Mapping) else {"role": "user", "content": item}
+            for item in (given if isinstance(given, list | tuple) else [given])
+        ]
+        self.messages = [list(_messages_in(item)) for item in self.items]
+        self.instructions = [_text(body[name]) for name in _SYSTEM_FIELDS if body.get(name)]
+        self.previous_id = _previous_id(body)
+
+    def texts(self, *roles: str, start: int = 0) -> list[str]:
+        """Return the texts with these roles, from the message at index `start` on."""
+        return [text for item in self.messages[start:] for role, text in item if role in roles]
+
+    @property
+    def tools(self) -> list[str]:
+        """The sorted names of the tools."""
+        return sorted(_names_in(self.body.get("tools") or self.body.get("toolConfig")))
+
+    @property
+    def hint_position(self) -> int | None:
+        """The number of messages before a new hint, or None if the request cannot take a hint."""
+        if self.request.wire == "invoke_model" and self._field != "messages":
+            return None
+        # A final assistant message is the start of the reply.
+        ends = (n for n, item in enumerate(self.messages, 1) if item[-1][0] in ("user", "tool"))
+        return max(ends, default=None)
+
+    def with_hints(self, hints: Sequence[Hint]) -> Json:
+        """Return the body to send."""
+        if not hints:
+            return self.request.body
+        items, wire = list(self.items), self.request.wire
+        for hint in reversed(hints):
+            items[hint.after - 1 : hint.after] = self._followed_by(items[hint.after - 1], hint.text)
+        body = {**self.body, self._field: items}
+        return {**self.request.body, "body": json.dumps(body)} if wire == "invoke_model" else body
+
+    def _followed_by(self, item: Json, text: str) -> list[Json]:
+        if self.request.wire == "gemini":
+            return [item, {"role": "user", "parts": [{"text": text}]}]
+        if item.get("role") != "user":
+            return [item, {"role": "user", "content": text}]
+        # Bedrock and many chat templates require alternating roles.
+        content = item["content"]
+        if isinstance(content, str):
+            return [{**item, "content": f"{content}\n\n{text}"}]
+        block = {"text": text}
+        if any("type" in other for other in content):
+            block["type"] = "input_text" if self.request.wire == "openai_responses" else "text"
+        return [{**item, "content": [*content, block]}]
+
+
+def _previous_id(body: Json) -> str | None:
+    thread = body.get("thread")
+    if isinstance(thread, Mapping):
+        return thread.get("previous_message_id")
+    return body.get("previous_response_id")
+
+
+def _messages_in(item: Json) -> Iterator[Message]:
+    role = item.get("role") or item.get("type") or "user"
+    content = item.get("content") or item.get("parts") or item.get("output") or ""
+    if role in ("system", "developer"):
+        yield "system", _text(content)
+    elif role in ("tool", "function") or role.endswith("_output"):
+        yield "tool", _text(content)
+    elif role == "user":
+        for block in content if isinstance(content, list | tuple) else ():
+            if isinstance(block, Mapping) and (result := _tool_result(block)):
+                yield "tool", result
+        yield "user", _text(content)
+    else:
+        yield "assistant", ""
+
+
+def _tool_result(block: Json) -> str:
+    if block.get("type") == "tool_result":
+        return _text(block.get("content"))
+    if result := block.get("toolResult"):
+        return _text(
+            [_json(part["json"]) if "json" in part else part for part in result["content"]]
+        )
+    if result := block.get("functionResponse"):
+        return _json(result.get("response"))
+    return ""
+
+
+def _json(value: Any) -> str:
+    return json.dumps(value, ensure_ascii=False, default=str)
+
+
+def _text(content: Any) -> str:
+    return text_of(content.get("parts") if isinstance(content, Mapping) else content)
+
+
+def _names_in(tools: Any) -> Iterator[str]:
+    if isinstance(tools, Mapping):
+        yield from [str(tools["name"])] if "name" in tools else _names_in(list(tools.values()))
+    elif isinstance(tools, list | tuple):
+        for tool in tools:
+            yield from _names_in(tool)

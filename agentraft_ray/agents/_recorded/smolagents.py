@@ -1,0 +1,32 @@
+"""A recorded step that runs an agent of smolagents."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from smolagents import AgentText, MultiStepAgent
+
+from agentraft_ray.agents._prompts import Prompt, prompt_of
+from agentraft_ray.agents._recorded.step import recorded
+from agentraft_ray.agents.adapter import step_function
+from agentraft_ray.errors import NonRetryableError
+from agentraft_ray.pipeline import StepContext, StepFunction
+
+
+def smolagents(make: Callable[[], MultiStepAgent], prompt: Prompt = prompt_of) -> StepFunction:
+    """Return a `recorded` step that runs an agent, and fails if the agent reaches `max_steps`.
+
+    Args:
+        make: Creates the agent for each execution.
+        prompt: Builds the agent's task from the step context.
+    """
+
+    def run(ctx: StepContext) -> Any:
+        result = make().run(prompt(ctx), return_full_result=True)
+        if result.state != "success":
+            raise NonRetryableError("The agent reached its step limit. Raise max_steps.")
+        output = result.output
+        return str.__str__(output.to_raw()) if isinstance(output, AgentText) else output
+
+    return step_function(recorded(run), "an agent of smolagents")

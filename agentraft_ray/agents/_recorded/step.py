@@ -1,0 +1,83 @@
+"""The wrapper that records the SDK calls of a step function."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+from collections.abc import Awaitable, Callable, Collection
+from typing import Any, TypeVar, cast
+
+from agentraft_ray._providers.hooks import current_recorder
+from agentraft_ray._util.blocking import is_async, run_blocking
+from agentraft_ray._util.running_step import assigned
+from agentraft_ray._values.annotations import is_routine
+from agentraft_ray.agents._hosted_tools import read_only_names
+from agentraft_ray.agents._recorded.recorder import StepRecorder
+from agentraft_ray.agents.adapter import within
+from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.pipeline import Step, StepContext
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+
+def recorded(fn: F, *, read_only: Collection[str] = ()) -> F:
+    """Return a step function whose model calls are traced, and replayed after an interruption.
+
+    This covers the openai, anthropic, boto3 and google-genai SDKs, and any framework that uses
+    them. Declare each tool that changes something with `Guard.effect`, because all other tools run
+    again in a replay. A stream is read to its end before `fn` receives its first event.
+
+    Args:
+        fn: A sync or async step function.
+        read_only: The names of the hosted tools that change nothing.
+
+    Raises:
+        InvalidConfig: `fn` is not a function, or `read_only` is not a collection of names.
+    """
+    if isinstance(fn, Step) or not callable(fn):
+        raise InvalidConfig(
+            f"fn must be a step function, got {type(fn).__name__}. Write "
+            "Step(name, recorded(function))."
+        )
+    names = read_only_names(read_only)
+
+    async def async_step(ctx: StepContext) -> Any:
+        if _is_recording():
+            return await fn(ctx)
+        return await _awaiting(ctx, StepRecorder(ctx, names), lambda: fn(ctx))
+
+    def sync_step(ctx: StepContext) -> Any:
+        if _is_recording():
+            return fn(ctx)
+        recorder = StepRecorder(ctx, names)
+        with within(ctx), assigned(current_recorder, recorder):
+            output = fn(ctx)
+        if inspect.isawaitable(output):
+            return _awaiting(ctx, recorder, lambda: output)
+        run_blocking(recorder.finish())
+        return output
+
+    inner: Callable[..., Any] = fn
+    while isinstance(inner, functools.partial):
+        inner = inner.func
+    step = functools.wraps(inner if is_routine(inner) else type(inner).__call__)(
+        async_step if is_async(fn) else sync_step
+    )
+    vars(step)["__signature__"] = inspect.signature(fn)
+    vars(step)["recorded_function"] = fn  # All wrappers share their code; see `ChildDefinitions`.
+    return cast("F", step)
+
+
+def _is_recording() -> bool:
+    """Return True if another recorded function of the same step is the caller."""
+    recorder = current_recorder.get()
+    return isinstance(recorder, StepRecorder) and recorder.is_responsible()
+
+
+async def _awaiting(
+    ctx: StepContext, recorder: StepRecorder, start: Callable[[], Awaitable[Any]]
+) -> Any:
+    with within(ctx), assigned(current_recorder, recorder):
+        output = await start()
+    await recorder.finish()
+    return output

@@ -1,1 +1,0 @@
-"""Adapters that run an agent as a whole, without recording its calls."""
