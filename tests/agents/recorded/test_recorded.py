@@ -16,6 +16,7 @@ import openai
 import pytest
 
 from agentraft_ray import Budget, MockVerifier, Pipeline, Step, StepContext, Task, recorded
+from agentraft_ray._util.blocking import in_thread
 from agentraft_ray.evaluation import Fault, evaluate
 from agentraft_ray.testing.model_server import Reply
 from agentraft_ray.testing.replay import _Watcher
@@ -243,17 +244,21 @@ async def test_output_type_is_kept(shop: Shop, caplog: pytest.LogCaptureFixture)
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("make", "outputs"), [(loops.chat, ["Kept order-1."]), (loops.async_responses, [])]
+    ("make", "outputs"), [(loops.chat, ["Reply: Kept order-1."]), (loops.async_responses, [])]
 )
 async def test_evaluation_counts_only_faults_that_arrive(
     shop: Shop, make: Any, outputs: list[str]
 ) -> None:
     loop, seen = make(shop), list[str]()
+
+    async def support(_: StepContext) -> str:
+        return f"Reply: {await in_thread(loop, GOAL)}"
+
     fault = Fault(
         "kept", lambda text, _: text.replace("Refunded", "Kept"), sites=("model_response",)
     )
     report = await evaluate(
-        Pipeline([Step("support", recorded(lambda _: loop(GOAL)))]),
+        Pipeline([recorded(support)]),
         [Task(GOAL)],
         faults=[fault],
         verifier=MockVerifier(fn=lambda request: seen.append(request.output)),
