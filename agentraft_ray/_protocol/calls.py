@@ -109,6 +109,7 @@ def replay_for(run: Run, attempt: Attempt) -> Replay:
         attempt.spec.may_act(state.history(attempt.step).rejections),
         unclaimed,
         unclaimed_children,
+        state.history(attempt.step).rejected_calls,
     )
 
 

@@ -387,6 +387,7 @@ class Replay(msgspec.Struct, frozen=True, array_like=True, gc=False):
         may_act: False if several samples share the journal, and therefore cannot have effects.
         unclaimed: The effects of other steps in `RunState.unclaimed`. `former_step` is always set.
         unclaimed_children: The same for child runs.
+        rejected_calls: The log positions of the traced calls behind the latest rejection.
     """
 
     entries: tuple[ReplayEntry, ...] = ()
@@ -402,6 +403,7 @@ class Replay(msgspec.Struct, frozen=True, array_like=True, gc=False):
     may_act: bool = True
     unclaimed: tuple[KnownEffect, ...] = ()
     unclaimed_children: tuple[KnownChild, ...] = ()
+    rejected_calls: tuple[int, ...] = ()
 
 
 class RunStep(_Event, frozen=True):

@@ -470,6 +470,10 @@ class Guard:
     def lease_keys(self, name: str, arguments: Mapping[str, Any]) -> tuple[tuple[bytes, ...], bool]:
         """Return the keys of the leases that a call needs, and whether they are named entities.
 
+        Args:
+            name: The name of the effect.
+            arguments: The call's arguments, by parameter name.
+
         Raises:
             InvalidConfig: The effect's `entity` does not fit the arguments.
         """

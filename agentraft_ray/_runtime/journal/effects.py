@@ -9,7 +9,7 @@ import asyncio
 import contextlib
 import dataclasses
 from collections import defaultdict
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -76,6 +76,7 @@ __all__ = [
     "GuardedAction",
     "StartOver",
     "request_answer",
+    "wait_while_active",
 ]
 
 _MAX_NAME_CHARS = 200
@@ -152,7 +153,7 @@ async def request_answer(
     return reply.answer
 
 
-async def _wait_while_active(execution: Execution, is_needed: Callable[[], bool]) -> None:
+async def wait_while_active(execution: Execution, is_needed: Callable[[], bool]) -> None:
     """Wait until `is_needed` returns False or the step becomes idle."""
     idle_s = 0.0
     while is_needed() and idle_s < execution.idle_limit_s():
@@ -253,7 +254,7 @@ class _ChildHistory:
         def missing() -> list[bytes]:
             return [key for key in effects if key in self._unrequested and not covers(outers[key])]
 
-        await _wait_while_active(self._execution, lambda: bool(missing()))
+        await wait_while_active(self._execution, lambda: bool(missing()))
         skipped = sorted(missing())
         if not skipped:
             return
@@ -318,6 +319,8 @@ class EffectHistory:
         fence: The right of the run to start effects.
         ids: The ids of the calls of declared effects.
         children: The history of the step's child runs.
+        waived: The ids of the effects that a human has let this execution skip.
+        preconditions: Further checks before a new effect or child run, on the host's event loop.
     """
 
     def __init__(self, execution: Execution, replay: Replay) -> None:
@@ -328,6 +331,8 @@ class EffectHistory:
         self.earlier: list[KnownEffect] = []
         self.succeeded: set[bytes] = set()
         self.started: dict[bytes, Scope] = {}
+        self.waived: set[bytes] = set()
+        self.preconditions: list[Callable[[Scope], Coroutine[Any, Any, None]]] = []
         self._unfinished: list[KnownEffect] = []
         # The declared and the full name of each effect that raised an error about a lost response.
         self._lost: dict[bytes, tuple[str, str]] = {}
@@ -380,7 +385,7 @@ class EffectHistory:
             found = ids.find(key, path)
             return found in self._unrequested and not ids.is_journaled(found, path)
 
-        await _wait_while_active(self._execution, belongs_to_another_call)
+        await wait_while_active(self._execution, belongs_to_another_call)
         effect_id = ids.find(key, path)
         ids.hold(effect_id, path)
         return effect_id
@@ -530,7 +535,7 @@ class EffectHistory:
             ]
 
         if may_wait:
-            await _wait_while_active(execution, lambda: bool(missing()))
+            await wait_while_active(execution, lambda: bool(missing()))
         skipped = missing()
         if not skipped:
             return
@@ -554,6 +559,7 @@ class EffectHistory:
             )
         for record in records:
             if self._unrequested.pop(record.id, None) or self._unseen.pop(record.id, None):
+                self.waived.add(record.id)
                 await execution.request(
                     InnerCall(record.id, "effect", "waived", record.name, record.arguments)
                 )
@@ -614,6 +620,8 @@ class _RunOnce(StepCall):
                 await self.bridge.on_host(
                     self.history.children.check(self.scope, action, self.history.covers)
                 )
+            for check in self.history.preconditions if is_new else ():
+                await self.bridge.on_host(check(self.scope))
 
     def _starts_new_effect(self) -> bool:
         """Return True if this call is a new effect, or a new child run, which may have effects."""
