@@ -214,8 +214,10 @@ class OutputRejected(AgentRaftError):
         error_type: ErrorType = ErrorType.FORMAT,
         **fields: object,
     ) -> None:
+        # The journal records each attribute separately, and omits `fields` if it is large.
+        self.hint, self.error_type = str(hint or message), ErrorType(error_type)
         super().__init__(
-            message, hint=hint or message, output=output, error_type=error_type, **fields
+            message, hint=self.hint, output=output, error_type=self.error_type, **fields
         )
 
 

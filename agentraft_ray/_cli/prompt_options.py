@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import json
+import os
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -56,6 +57,7 @@ def prompt_options(command: Command) -> Command:
 
 
 def _job(prompt: Path, schema: Path | None, options: dict[str, Any]) -> PromptJob:
+    from agentraft_ray._providers import base_url_in  # noqa: PLC0415
     from agentraft_ray.agents._llm.step import llm  # noqa: PLC0415 - slow import
     from agentraft_ray.agents._llm.template import names_in  # noqa: PLC0415
 
@@ -66,6 +68,9 @@ def _job(prompt: Path, schema: Path | None, options: dict[str, Any]) -> PromptJo
         raise InvalidConfig(
             f"--prompt must be UTF-8 text, and --schema must be a JSON object: {error}"
         ) from None
-    pipeline = Pipeline([Step("answer", llm(template, output=output, **options))], name="prompt")
+    # A cluster's workers may lack the variable, and would send the rows to the provider instead.
+    options.setdefault("base_url", base_url_in(options["model"].partition(":")[0], os.environ))
+    step = Step("answer", llm(template, output=output, **options), may_be_empty=schema is not None)
+    pipeline = Pipeline([step], name="prompt")
     goal = None if "goal" in names_in(template) else _GOAL
     return PromptJob(pipeline, goal, ascii((template, output, options["model"])))

@@ -358,7 +358,7 @@ def raised(run: Run, attempt: Attempt, event: StepRaised) -> None:
         if attempt.outage_since:
             outage.ended(run, attempt)
         attempt.payload = run.state.payload_of(event.rejected[0])
-        verification.reject(run, attempt, event.rejected[1])
+        verification.reject(run, attempt, event.rejected[1], event.causes)
         return
     if event.outage is not None:
         outage.open_breaker(

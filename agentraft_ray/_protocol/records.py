@@ -248,6 +248,7 @@ class AttemptRejected(_Record, frozen=True, tag="rejected.1"):
         blame: The position of an earlier step that the verifier suspects, or -1.
         is_fact: Whether the rejection is objective, rather than a verifier's opinion.
         is_free: Whether the rejection uses no retry, because the attempt was a breaker probe.
+        causes: The paths of the calls whose response was incomplete. The retry replays other calls.
     """
 
     certificate: Certificate
@@ -259,6 +260,7 @@ class AttemptRejected(_Record, frozen=True, tag="rejected.1"):
     at: float
     is_fact: bool = False
     is_free: bool = False
+    causes: tuple[bytes, ...] = ()
 
 
 class AttemptFailed(_Record, frozen=True, tag="failed.1"):

@@ -556,7 +556,11 @@ class RunState:
         self._count_verdict(certificate)
         history = self.histories.setdefault(step, StepHistory())
         history.add_rejection(record, self.trace_of(step, certificate.sample))
-        self._rewind_journal(step)
+        journal = self.journals.get(step)
+        if record.causes and journal is not None and journal.has_progressed:
+            journal.forget(record.causes, self.index)
+        else:
+            self._rewind_journal(step)
         history.feedback, history.cause = (
             (certificate.attempt, record.hint) if record.hint else None,
             "",

@@ -204,7 +204,9 @@ def commit(run: Run, attempt: Attempt, certificate: Certificate) -> None:
     run.persist(StepCommitted(certificate, run.stored(attempt.payload), attempt.cost, run.now))
 
 
-def reject(run: Run, attempt: Attempt, result: VerificationResult) -> None:
+def reject(
+    run: Run, attempt: Attempt, result: VerificationResult, causes: tuple[bytes, ...] = ()
+) -> None:
     assert attempt.payload is not None
     certificate = _certify_attempt(run, attempt, result, remarks=False)
     if run.policies.keep_rejected:
@@ -223,6 +225,7 @@ def reject(run: Run, attempt: Attempt, result: VerificationResult) -> None:
             run.now,
             result.is_fact,
             is_free,
+            causes,
         )
     )
 

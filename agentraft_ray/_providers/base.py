@@ -15,7 +15,13 @@ from urllib.parse import urlsplit
 
 from agentraft_ray._providers.limited_calls import model_names
 from agentraft_ray._providers.models import ModelTraits
-from agentraft_ray._providers.responses import ModelUsage, StopReason, Wire, interpret
+from agentraft_ray._providers.responses import (
+    ModelResponse,
+    ModelUsage,
+    StopReason,
+    Wire,
+    interpret,
+)
 from agentraft_ray._util.outages import outage_of, retry_after_s
 from agentraft_ray._util.tracebacks import brief
 from agentraft_ray.errors import ErrorType, VerifierUnavailable
@@ -138,6 +144,7 @@ class Completion:
         service_tier: The tier that served the request, if reported.
         has_thinking: Whether the reply contained reasoning.
         fingerprint: OpenAI's ``system_fingerprint``, which identifies the server software.
+        response: The interpreted response, if a built-in client received it.
     """
 
     text: str
@@ -154,6 +161,7 @@ class Completion:
     # Some servers return reasoning without counting it in `tokens_reasoning`.
     has_thinking: bool = False
     fingerprint: str = ""
+    response: ModelResponse | None = field(default=None, compare=False, repr=False)
 
 
 def completion_of(wire: Wire, body: Mapping[str, Any]) -> Completion:
@@ -176,6 +184,7 @@ def completion_of(wire: Wire, body: Mapping[str, Any]) -> Completion:
         service_tier=usage.service_tier,
         has_thinking=response.has_thinking,
         fingerprint=body.get("system_fingerprint") or "",
+        response=response,
     )
 
 

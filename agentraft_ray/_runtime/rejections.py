@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from agentraft_ray._protocol.history import STEP_VERIFIER
+from agentraft_ray._providers.responses.values import IncompleteResponse
 from agentraft_ray._runtime.journal.failures import explicit_causes
 from agentraft_ray._runtime.sanitize import checked_verdict, described
 from agentraft_ray._util.tracebacks import brief, without_secrets
@@ -41,8 +42,9 @@ def rejection_in(
     causes = list(explicit_causes(error))
     for cause in causes:
         if isinstance(cause, OutputRejected):
-            return _encoded(cause.output), _verdict(
-                ErrorType(cause.error_type), cause.hint, str(cause)
+            # A replayed exception lacks the fields that were too large to record.
+            return _encoded(getattr(cause, "output", None)), _verdict(
+                ErrorType(cause.error_type), getattr(cause, "hint", str(cause)), str(cause)
             )
     found = _parse_error(causes, follows_reply=reply is not None) if has_generated else None
     if found is None:
@@ -51,6 +53,11 @@ def rejection_in(
     hint = f"The output does not have the required form. {brief(found, MAX_HINT_CHARS)}"
     output = _NO_OUTPUT if reply is None else _encoded(decode_output(reply))
     return output, _verdict(ErrorType.FORMAT, without_secrets(hint), described(error))
+
+
+def is_incomplete(error: BaseException) -> bool:
+    """Return True if an exception rejects only one response, and not the calls before it."""
+    return any(isinstance(cause, IncompleteResponse) for cause in explicit_causes(error))
 
 
 def _parse_error(causes: Sequence[BaseException], *, follows_reply: bool) -> BaseException | None:

@@ -22,6 +22,7 @@ from typing import Any, Protocol, Self, TypeVar
 
 import msgspec
 
+from agentraft_ray._protocol.journal import WHOLE_STEP
 from agentraft_ray._protocol.messages import Replay, RunStep, StepAsked, StepRaised, StepReturned
 from agentraft_ray._protocol.records import Payload, TaskRecord
 from agentraft_ray._providers.hooks import install_hooks
@@ -40,7 +41,7 @@ from agentraft_ray._runtime.metering.step_meter import StepMeter
 from agentraft_ray._runtime.outputs import AncestorOutputs, PastType, StoredOutputs, task_copy
 from agentraft_ray._runtime.priority import enqueue
 from agentraft_ray._runtime.rate_limits import process_permits
-from agentraft_ray._runtime.rejections import rejection_in
+from agentraft_ray._runtime.rejections import is_incomplete, rejection_in
 from agentraft_ray._runtime.sanitize import described, plain_text, summary_if_quoting, traceback_of
 from agentraft_ray._runtime.step_threads import StepThreads
 from agentraft_ray._util.blocking import default_executor
@@ -48,6 +49,7 @@ from agentraft_ray._util.in_evaluation import in_evaluation
 from agentraft_ray._util.loop_watchdog import WatchedLoop
 from agentraft_ray._util.running_step import propagate_to_thread_pools, running_step
 from agentraft_ray._util.tracebacks import at_work
+from agentraft_ray._values.codec import encode_output
 from agentraft_ray.errors import AgentRaftError, ErrorType, NonRetryableError, OutputNotEncodable
 from agentraft_ray.pipeline import Rejection, StepContext
 from agentraft_ray.taxonomy import FREE, Cost, FailureCause
@@ -99,6 +101,7 @@ class RunningStep:
         "_thread",
         "_timer",
         "call",
+        "has_finished",
         "is_async",
         "timeout_s",
     )
@@ -137,7 +140,7 @@ class RunningStep:
         self._thread: int | None = None
         self._journal: StepJournal | None = None
         self._meter: StepMeter | None = None
-        self._is_closed = False
+        self._is_closed = self.has_finished = False
         self._interceptor: Interceptor | None = None
 
     def __deepcopy__(self, memo: object) -> Self:
@@ -203,6 +206,7 @@ class RunningStep:
             current_meter.reset(metered)
             if evaluated is not None:
                 in_evaluation.reset(evaluated)
+        self.has_finished = True
         if self._journal is not None:
             await self._journal.execution.flush()
             self._release_journal()
@@ -217,9 +221,12 @@ class RunningStep:
                     raise AttemptOver
                 return None
             meter = self._meter = self._meter or StepMeter(
-                self._ctx, self._loop, self.journal if is_budgeted else None
+                self._ctx, self._loop, self.journal if is_budgeted else None, self._outcomes
             )
         return await meter.admit(exchange)
+
+    def _outcomes(self) -> int:
+        return 0 if (journal := self._journal) is None else journal.execution.outcomes
 
     def metered(self, report: Cost) -> list[Cost]:
         """Return the costs of the metered calls that a report of step code repeats."""
@@ -470,15 +477,27 @@ class RunningStep:
             else execution.outage_in(error)
         )
         if error is not None and cause is FailureCause.RAISED and outage is None:
-            # A step without recorded calls may have called a model directly.
+            # A step without recorded calls may have reported a call of another client.
             is_direct = ctx.cost.tokens > 0 and not (execution and execution.deliveries)
             has_generated = is_direct or bool(execution and execution.has_generated)
-            rejected = rejection_in(
-                error, execution.reply if execution else None, has_generated=has_generated
-            )
+            reply = execution.reply if execution else None
+            if self._meter is not None and (text := self._meter.latest_reply()) is not None:
+                reply, has_generated = encode_output(text.encode(errors="replace").decode()), True
+            rejected = rejection_in(error, reply, has_generated=has_generated)
             if rejected is not None and len(rejected[0]) <= self._runner.max_bytes:
+                calls = (
+                    execution.causes_of(error, is_outage=False)
+                    if execution and is_incomplete(error)
+                    else ()
+                )
                 return StepRaised(
-                    self.call, cause, message, self.bill(), traceback=traceback, rejected=rejected
+                    self.call,
+                    cause,
+                    message,
+                    self.bill(),
+                    traceback=traceback,
+                    rejected=rejected,
+                    causes=() if WHOLE_STEP in calls else calls,
                 )
         about = {"run_id": ctx.run_id, "step": ctx.step_name, "attempt": ctx.attempt}
         logged = None if error is None else summary_if_quoting(error)

@@ -1,4 +1,4 @@
-"""The step that the calling code belongs to, and its propagation to thread pools."""
+"""The step that the calling code belongs to, and its propagation to threads."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import traceback
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import Context, ContextVar, copy_context
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 
 T = TypeVar("T")
 
@@ -27,6 +27,9 @@ class _StepInfo(Protocol):
 
 running_step: ContextVar[_StepInfo | None] = ContextVar("agentraft_running_step", default=None)
 """The context of the step that is running in the current task or thread."""
+
+starts_shared_threads: ContextVar[bool] = ContextVar("agentraft_shared_threads", default=False)
+"""Whether new threads belong to a pool whose jobs have their own contexts."""
 
 _thread = threading.local()
 _installing = threading.Lock()
@@ -66,11 +69,43 @@ def blocked_submitter() -> Context | None:
     return None if context is None else context.copy()
 
 
+class ThreadOrigin(NamedTuple):
+    """The step code that started a thread, directly or through other threads.
+
+    The thread does not run in `context`, because it may outlive the step and serve other runs.
+    """
+
+    context: Context
+    may_block_loop: bool
+
+
+def thread_origin() -> ThreadOrigin | None:
+    """Return the origin of this thread, or None unless step code started it."""
+    return getattr(threading.current_thread(), "_agentraft_origin", None)
+
+
+def _noting_origin(start: Callable[[threading.Thread], None]) -> Callable[..., None]:
+    @functools.wraps(start)
+    def wrapper(thread: threading.Thread) -> None:
+        if (submitter := blocked_submitter()) is not None:
+            origin: ThreadOrigin | None = ThreadOrigin(submitter, True)
+        elif running_step.get() is not None:
+            origin = ThreadOrigin(copy_context(), has_event_loop())
+        else:
+            origin = thread_origin()
+        if origin is not None and not starts_shared_threads.get():
+            vars(thread)["_agentraft_origin"] = origin
+        start(thread)
+
+    return wrapper
+
+
 def propagate_to_thread_pools(make_executor: Callable[[], ThreadPoolExecutor]) -> None:
     """Make the jobs that a step submits to any `ThreadPoolExecutor` inherit its context.
 
     A step's jobs for a loop's default executor run in the result of `make_executor`. Otherwise,
     effects that wait for their turn could occupy all threads while a rule needs a thread.
+    Other threads that a step starts get a `thread_origin`.
     """
     with _installing:
         if _installed.is_set():
@@ -85,6 +120,7 @@ def propagate_to_thread_pools(make_executor: Callable[[], ThreadPoolExecutor]) -
             return submit(pool, *args, **kwargs)
 
         ThreadPoolExecutor.submit = wrapper  # type: ignore[method-assign]
+        threading.Thread.start = _noting_origin(threading.Thread.start)  # type: ignore[method-assign]
 
 
 def _is_default(pool: object) -> bool:
@@ -108,8 +144,11 @@ def inheriting_step(submit: Callable[..., Future[Any]]) -> Callable[..., Future[
         # because the journal needs the event loop.
         job = functools.partial(fn, *args, **kwargs)
         if blocked_submitter() is not None or (has_event_loop() and not _is_awaited()):
-            return submit(pool, _run_outside_step, copy_context(), job)
-        return submit(pool, copy_context().run, job)
+            job = functools.partial(_run_outside_step, copy_context(), job)
+        else:
+            job = functools.partial(copy_context().run, job)
+        with assigned(starts_shared_threads, True):
+            return submit(pool, job)
 
     return wrapper
 

@@ -19,6 +19,7 @@ from queue import Empty, SimpleQueue
 from typing import Any, NamedTuple, ParamSpec, TypeVar
 from weakref import WeakSet
 
+from agentraft_ray._util.running_step import assigned, starts_shared_threads
 from agentraft_ray._util.throttled_log import ThrottledWarning
 from agentraft_ray._util.tracebacks import described
 
@@ -173,7 +174,8 @@ class ThreadPool(concurrent.futures.ThreadPoolExecutor):
             target=self._serve, args=(inbox,), name=self._name, daemon=True
         )
         try:
-            inbox.thread.start()
+            with assigned(starts_shared_threads, True):
+                inbox.thread.start()
         except RuntimeError:
             if not self._run_without_new_thread(job):
                 raise

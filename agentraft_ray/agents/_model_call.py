@@ -10,6 +10,7 @@ import itertools
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
+from typing import NoReturn
 
 from agentraft_ray._providers.hooks import install_hooks
 from agentraft_ray._providers.hooks.exchange import Exchange, current_exchanges
@@ -19,6 +20,8 @@ from agentraft_ray._util.running_step import assigned
 from agentraft_ray.agents.adapter import AgentUnfinished
 
 __all__ = ["CheckedModelCall"]
+
+_UNPARSABLE = (StopReason.TRUNCATED, StopReason.FILTERED, StopReason.MALFORMED)
 
 
 class CheckedModelCall:
@@ -41,7 +44,7 @@ class CheckedModelCall:
 
     @contextmanager
     def sending(self) -> Iterator[None]:
-        """Observe the requests of one try. Raises AgentUnfinished for an outage in a response."""
+        """Observe the requests of one try. Raises AgentUnfinished if a response caused an error."""
         install_hooks()
         self._exchanges = []
         self.provider_tools.clear()
@@ -50,9 +53,10 @@ class CheckedModelCall:
                 yield
         except Exception as error:
             for response in self.received()[-1:]:
-                # The framework's exception may have lost the provider's error code.
-                if response.error and outage_of(response.error) and not outage_of(error):
-                    raise AgentUnfinished(response.problem(self._model)) from response.error
+                # The framework's exception may have lost the provider's error code or stop reason.
+                is_outage = response.error and outage_of(response.error)
+                if (is_outage or response.stop in _UNPARSABLE) and not outage_of(error):
+                    self._reject(response)
             raise
 
     def received(self, model: str | None = None) -> list[ModelResponse]:
@@ -91,5 +95,10 @@ class CheckedModelCall:
         if response.reason in handled:
             response = replace(response, reason="stop", guardrail=None)
         if not response.is_complete or (self._checks_arguments and response.unreadable_call):
-            raise AgentUnfinished(response.problem(self._model)) from response.error
+            self._reject(response)
         self.provider_tools += response.provider_tools
+
+    def _reject(self, response: ModelResponse) -> NoReturn:
+        # Without a stop reason the transport failed, so the model needs no feedback.
+        cause = response.failure(self._model) if response.reason else response.error
+        raise AgentUnfinished(response.problem(self._model)) from cause

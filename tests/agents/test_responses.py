@@ -73,8 +73,18 @@ def guardrail(action: str) -> dict[str, Any]:
 
 @on()
 async def test_unknown_stop_reason_runs_no_tool(agent: Scripted) -> None:
-    result = await agent.run({**SEND, "stop": "out_of_ink"}, ANSWER)
+    result = await agent.run({**SEND, "stop": "out_of_ink"})
     assert (result.success, agent.sent) == (False, [])
+
+
+@on()
+async def test_cut_off_turn_gets_feedback(agent: Scripted) -> None:
+    stops = {"openai_chat": "length", "openai_responses": "max_output_tokens"}
+    cut_off = {"text": "High", "stop": stops.get(agent.wire, "max_tokens")}
+    result = await agent.run(SEND, cut_off, ANSWER)
+    assert (result.output, agent.sent) == (ANSWER["text"], ["B7"]), result.error
+    assert ["cut off" in str(request) for request in agent.requests] == [False, False, True]
+    assert result.cost.tokens == 450
 
 
 @on(modes=(True,))
@@ -106,7 +116,7 @@ async def test_masked_turns_continue(agent: Scripted) -> None:
 
 @on("converse")
 async def test_blocked_turn_runs_no_tool(agent: Scripted) -> None:
-    result = await agent.run(SEND | guardrail("BLOCKED"), ANSWER)
+    result = await agent.run(SEND | guardrail("BLOCKED"))
     assert (result.success, agent.sent) == (False, [])
 
 

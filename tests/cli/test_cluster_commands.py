@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import shutil
@@ -17,6 +18,7 @@ from typing import Any
 
 import pytest
 
+from agentraft_ray.testing.model_server import ModelServer, Reply
 from tests.lean_ray import lean_ray
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.server]
@@ -108,6 +110,29 @@ def run_through_server(directory: Path, run_id: str) -> None:
             server.communicate(timeout=WAIT_S)
 
 
+def run_prompt(directory: Path) -> None:
+    """Run a prompt on the cluster, whose workers lack the command's environment."""
+    schema = {"type": "object", "properties": {"row": {"type": "string"}}, "required": ["row"]}
+    (directory / "schema.json").write_text(json.dumps(schema))
+    (directory / "prompt.txt").write_text("{goal}")
+    command = "batch run rows.csv --prompt prompt.txt --schema schema.json --model openai:small"
+
+    def script(request: Any) -> Reply:
+        stop = "stop" if "cut off" in request.user else "length"
+        return Reply(verdict={"row": request.user.split()[0]}, stop=stop)
+
+    async def run() -> Any:
+        async with ModelServer(script) as server:
+            with pytest.MonkeyPatch.context() as patch:
+                patch.setenv("OPENAI_BASE_URL", server.base_url("openai"))
+                arguments = (*command.split(), "--cluster", "-o", "rows.jsonl")
+                return await asyncio.to_thread(call, directory, *arguments)
+
+    assert asyncio.run(run())["cost"]["tokens"] == 4 * 150
+    lines = (directory / "rows.jsonl").read_text().splitlines()
+    assert [json.loads(line)["output"] for line in lines] == [{"row": "first"}, {"row": "second"}]
+
+
 def test_cluster_starts_reports_status_runs_pipeline_and_stops(directory: Path) -> None:
     (directory / "tiny.py").write_text(
         "from agentraft_ray import Pipeline, Step\n\nsay = Pipeline([Step('say', lambda ctx: "
@@ -148,6 +173,7 @@ def test_cluster_starts_reports_status_runs_pipeline_and_stops(directory: Path) 
             )["succeeded"]
             == 2
         )
+        run_prompt(directory)
         assert call(directory, "cluster", "up", code=2) is None, "the cluster is already running"
         if find_spec("uvicorn") is not None:
             run_through_server(directory, "two")

@@ -56,3 +56,12 @@ def test_retry_with_a_corrected_prompt(
     assert len(model.requests) == 2
     for wrong in ((*PROMPT[:2], "in.csv"), (*PROMPT, "a:b", "in.csv", "--name", "x"), PROMPT):
         agentraft("batch", "run", *wrong, code=2)
+
+
+def test_schema_may_allow_an_empty_reply(
+    agentraft: Agentraft, project: Path, model: ModelServer
+) -> None:
+    model.script = lambda _: Reply(verdict={"value": []})
+    (project / "schema.json").write_text('{"type": "array", "items": {"type": "string"}}')
+    (project / "prompt.txt").write_text("List the cities in {net}")
+    agentraft("batch", "run", *PROMPT, "in.csv", code=0)

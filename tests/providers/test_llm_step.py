@@ -185,6 +185,23 @@ async def test_long_prompt_is_not_retried(server: ModelServer) -> None:
     assert (result.error_kind, len(server.requests)) == ("NonRetryableError", 1)
 
 
+async def test_rate_limit_inside_a_response_uses_no_retry(server: ModelServer) -> None:
+    busy = Reply(text="", fields={"error": {"code": "rate_limit_exceeded", "message": "Busy"}})
+    result = await run(server, busy, Reply(verdict=BREMEN), max_retries=0)
+    assert result.output == Address(**BREMEN), result.error
+
+
+async def test_unknown_stop_reason_is_named(server: ModelServer) -> None:
+    result = await run(server, Reply(verdict=BREMEN, stop="out_of_ink"), max_retries=0)
+    assert "out_of_ink" in str(result.error)
+
+
+@pytest.mark.parametrize(("output", "expected"), [(str, "12"), (int, 12)])
+async def test_reasoning_is_removed(server: ModelServer, output: Any, expected: Any) -> None:
+    replies = Reply(text="<think>It is 11"), Reply(text="<think>It is not 11.</think>\n12")
+    assert (await run(server, *replies, output=output)).output == expected
+
+
 CONTEXT = StepContext(
     Task("Ship", {"Price ($)": 1.5, "note": "{goal}", "both": 1}),
     {"to": Address(**BREMEN), "both": 2},

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import contextvars
 import io
 import json
 import sys
@@ -21,6 +22,7 @@ from urllib3 import HTTPResponse
 
 from agentraft_ray import (
     Budget,
+    Cost,
     LLMVerifier,
     Pipeline,
     Price,
@@ -33,6 +35,7 @@ from agentraft_ray import (
     allow_incomplete,
     wrap,
 )
+from agentraft_ray._providers.hooks import exchange
 from agentraft_ray._runtime.metering import step_meter
 from agentraft_ray._runtime.rate_limits import process_permits
 from agentraft_ray.testing.model_server import PASS, ModelServer, Reply
@@ -220,6 +223,102 @@ async def test_thread_pool_is_metered(is_async: bool, blocking: Any) -> None:
 
     result = await run(on_loop if is_async else work, budget=Budget(tokens=1000))
     assert (result.output, result.cost.tokens) == (3, 450)
+
+
+def in_new_thread(fn: Any, *args: Any) -> None:
+    thread = threading.Thread(target=fn, args=args)
+    thread.start()
+    thread.join()
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+async def test_bare_threads_obey_the_budget(is_async: bool, blocking: Any) -> None:
+    def loop() -> None:
+        for _ in range(6):
+            with contextlib.suppress(BaseException):
+                blocking()
+
+    def work(_: StepContext) -> None:
+        in_new_thread(blocking)
+        in_new_thread(in_new_thread, loop)
+
+    async def on_loop(ctx: StepContext) -> None:
+        work(ctx)
+
+    result = await run(on_loop if is_async else work, budget=Budget(tokens=400))
+    assert (result.cost.tokens, result.error_kind) == (450, "BudgetExhausted")
+
+
+async def test_bare_thread_is_rate_limited(blocking: Any, granted: Granted) -> None:
+    def pooled() -> None:
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(blocking).result()
+
+    await run(lambda _: in_new_thread(pooled) or "Done.", rate_limits=ONE)
+    assert granted.ended == [(("openai",), 150)]
+
+
+async def test_cut_off_reply_in_a_bare_thread_rejects_the_step(server: ModelServer) -> None:
+    def work(_: StepContext) -> list[str]:
+        def ask() -> None:
+            with contextlib.suppress(Exception):  # Python would print the error and continue.
+                answers.append(asyncio.run(CHAT.ask(server)))
+
+        answers = ["Soon."]
+        in_new_thread(ask)
+        return answers
+
+    reply_with(server, Reply(text="At", stop="length"))
+    assert (await run(work, 1)).output == ["Soon.", "At noon."]
+
+
+async def test_thread_may_outlive_its_step(blocking: Any, caplog: pytest.LogCaptureFixture) -> None:
+    exchange._warn_outlived.cache_clear()
+    ended, replies = threading.Event(), []
+    thread = threading.Thread(target=lambda: replies.append(ended.wait() and blocking()))
+    await run(lambda _: thread.start() or "Started.", budget=Budget(tokens=400))
+    ended.set()
+    thread.join()
+    assert len(replies) == 1
+    assert "are not metered" in caplog.text
+
+
+async def test_step_does_not_pay_for_other_jobs_of_a_pool(blocking: Any) -> None:
+    def work(_: StepContext) -> str:
+        pool.submit(blocking).result()
+        contextvars.Context().run(pool.submit, blocking).result()
+        return "Done."
+
+    with ThreadPoolExecutor(1) as pool:
+        assert (await run(work)).cost.tokens == 150
+
+
+@pytest.mark.parametrize("parse", [json.loads, int])
+async def test_direct_reply_can_be_repaired(parse: Any, server: ModelServer) -> None:
+    async def work(ctx: StepContext) -> Any:
+        await ctx.call(lambda: "page", name="fetch")
+        return [parse(await CHAT.ask(server)), ctx.rejection and ctx.rejection.output]
+
+    reply_with(server, Reply(text="twelve"), Reply(text="12"))
+    assert (await run(work, 1, keep_rejected=True)).output == [12, "twelve"]
+
+
+@pytest.mark.parametrize(
+    "budget", [Budget(tokens=1000, reserve=Cost(300)), Budget(usd=1.2, reserve=Cost(usd=0.36))]
+)
+async def test_batch_reserve_stops_a_row(budget: Budget, create: Any, server: ModelServer) -> None:
+    async def work(ctx: StepContext) -> str:
+        for _ in range(ctx.task.inputs["calls"]):
+            await create()
+        return "Done."
+
+    rows, prices = [{"calls": 2}, {"calls": 12}], {"m": Price(input=1000, output=2000)}
+    async with wrap(
+        Pipeline([work]), store="memory", verifier=RulesVerifier(), prices=prices
+    ) as coordinator:
+        batch = coordinator.batch(rows, name="b", goal="Ask", budget=budget)
+        status = await batch.aio.run()
+    assert (status.succeeded, status.cost.tokens, len(server.requests)) == (1, 7 * 150, 7)
 
 
 @pytest.mark.parametrize("is_async", [False, True])

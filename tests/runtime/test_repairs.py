@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from agentraft_ray import ErrorType, Step, StepContext, VerificationResult
-from agentraft_ray.errors import OutputRejected
+from agentraft_ray.errors import CallFailed, OutputRejected
 from agentraft_ray.pipeline import Rejection
 from agentraft_ray.verifier import CallableVerifier
 from tests.runtime.journal.helpers import (
@@ -99,3 +99,19 @@ async def test_rolled_back_output_can_be_read() -> None:
 async def test_rejection_needs_kept_outputs_from_the_first_attempt() -> None:
     result = await run_with_answers(coordinator_for(Step("write", lambda ctx: ctx.rejection)))
     assert "keep_rejected=True" in str(result.error)
+
+
+async def test_rejection_of_a_long_reply_is_replayed() -> None:
+    def ask() -> str:
+        raise OutputRejected("Too long.", hint="Be brief.", output="a" * 100_000)
+
+    async def write(ctx: StepContext) -> str:
+        if ctx.hint:
+            return ctx.hint
+        try:
+            return await ctx.call(ask, name="model")
+        except CallFailed:
+            await ctx.ask("Continue?")
+            raise
+
+    assert (await run_with_answers(coordinator_for(write), "yes")).output == "Be brief."

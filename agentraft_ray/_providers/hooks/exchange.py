@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import functools
 import json
+import logging
 import threading
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, nullcontext
-from contextvars import ContextVar
+from contextvars import ContextVar, copy_context
 from dataclasses import dataclass, replace
 from typing import Any, Protocol, TypeVar
 
@@ -21,7 +23,7 @@ from agentraft_ray._providers.responses import (
 )
 from agentraft_ray._providers.responses.values import Json
 from agentraft_ray._util.outages import outage_of
-from agentraft_ray._util.running_step import blocked_submitter
+from agentraft_ray._util.running_step import blocked_submitter, thread_origin
 
 T = TypeVar("T")
 
@@ -95,7 +97,13 @@ class CallPermit(Protocol):
 
 
 class CallMeter(Protocol):
-    """The account of a running step."""
+    """The account of a running step.
+
+    Attributes:
+        has_finished: Whether the step has returned or raised, as opposed to running or stopped.
+    """
+
+    has_finished: bool
 
     async def admit(self, exchange: Exchange) -> CallPermit | None:
         """Wait until the limits allow a call. This suspends only if the request is async."""
@@ -110,11 +118,26 @@ current_exchanges: ContextVar[list[Exchange] | None] = ContextVar(
 
 
 def inherited(variable: ContextVar[T | None]) -> T | None:
-    """Return a variable's value, also in a thread pool job that async code has submitted."""
-    value = variable.get()
-    if value is None and (submitter := blocked_submitter()) is not None:
+    """Return a variable's value, also in a step's thread that does not run in its context."""
+    if variable in (own := copy_context()) or current_meter in own:
+        return variable.get()
+    if (submitter := blocked_submitter()) is not None:
         return submitter.get(variable)
-    return value
+    if (origin := thread_origin()) is None or (meter := origin.context.get(current_meter)) is None:
+        return None
+    if meter.has_finished:
+        _warn_outlived()
+        return None
+    return origin.context.get(variable)
+
+
+@functools.cache
+def _warn_outlived() -> None:
+    logging.getLogger("agentraft_ray").warning(
+        "The thread %r has outlived the step that started it, so its model calls are not metered. "
+        "To share threads between steps, use a ThreadPoolExecutor.",
+        threading.current_thread().name,
+    )
 
 
 def is_observed() -> bool:

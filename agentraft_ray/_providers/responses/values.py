@@ -8,11 +8,12 @@ from dataclasses import dataclass
 from typing import Any, Literal, NamedTuple, Protocol
 
 from agentraft_ray._providers.responses.stops import TOOL_STOPS, StopReason, stop_of
-from agentraft_ray.errors import AgentRaftError
+from agentraft_ray.errors import AgentRaftError, ErrorType, OutputRejected
 
 __all__ = [
     "Assembler",
     "Guardrail",
+    "IncompleteResponse",
     "Json",
     "ModelResponse",
     "ModelUsage",
@@ -149,6 +150,10 @@ class ResponseError(AgentRaftError):
     """An error that a provider reported after HTTP status 200. `outage_of` reads its `code`."""
 
 
+class IncompleteResponse(OutputRejected):
+    """A response is cut off or malformed. The retry keeps the calls that preceded the request."""
+
+
 def error_in(body: Json) -> ResponseError | None:
     """Return the error under the key "error" of a response or event, or None."""
     error = body.get("error")
@@ -234,6 +239,16 @@ class ModelResponse:
                 "valid JSON object. If this repeats, simplify the tool or change the model."
             )
         return None
+
+    def failure(self, model: str, remedy: str = "") -> AgentRaftError:
+        """Return the exception for a response with a `problem`. `remedy` ends its message."""
+        is_malformed = self.is_complete or self.stop is StopReason.MALFORMED
+        return self.error or IncompleteResponse(
+            f"{self.problem(model)} {remedy}".strip(),
+            hint=self.hint or "",
+            output=self.text,
+            error_type=ErrorType.FORMAT if is_malformed else ErrorType.INCOMPLETE,
+        )
 
 
 class Assembler(Protocol):

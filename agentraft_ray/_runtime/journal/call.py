@@ -182,6 +182,7 @@ class StepCall:
             self._finished.pop(scope, None)
         if outcome.outage is None:
             siblings[scope.path] = outcome
+        execution.outcomes += 1
         execution.has_generated = scope.is_generated and type(self) is StepCall
         execution.reply = outcome.data if execution.has_generated and not outcome.error else None
         return self._unwrap(outcome)

@@ -184,6 +184,7 @@ class Execution:
     Attributes:
         arguments: The encoder for the arguments of calls.
         deliveries: A counter that increases whenever a call succeeds or is replayed.
+        outcomes: The number of results and errors that step code has received from calls.
         has_generated: Whether the latest outcome that step code received came from a model.
         reply: That outcome, encoded, if it is a result.
         pause: The reason why the step was suspended, or None.
@@ -209,7 +210,7 @@ class Execution:
         self.is_closed = False
         self.is_budget_spent = False
         self.budget = StepBudget(self, replay.budget)
-        self.deliveries = 0
+        self.deliveries = self.outcomes = 0
         self.has_generated = False
         self.reply: bytes | None = None
         self.pause: Pause | None = None
@@ -802,9 +803,11 @@ class Execution:
         def ask() -> None:
             if not self.is_closed:
                 self._enqueue(question).done.add_done_callback(lambda _: self._owner.suspend())
-                self.pause, self.is_interrupted = Pause(), True
+                self.pause = Pause()
                 self.close()
 
+        # A step that blocks the event loop may return before `ask` runs.
+        self.is_interrupted |= not self.is_closed
         if has_event_loop() and asyncio.get_running_loop() is self.host.loop:
             ask()
         else:

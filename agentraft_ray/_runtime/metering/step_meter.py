@@ -17,7 +17,7 @@ from agentraft_ray._providers.callers import (
     is_incomplete_allowed,
 )
 from agentraft_ray._providers.estimates import lost_output_tokens, output_tokens_of, tokens_in
-from agentraft_ray._providers.hooks.exchange import Exchange, decoded
+from agentraft_ray._providers.hooks.exchange import Exchange, current_meter, decoded
 from agentraft_ray._providers.limited_calls import LimitedCall, model_names
 from agentraft_ray._providers.prices import load_catalogue, usd_of, warn_estimated, warn_unpriced
 from agentraft_ray._providers.responses import ModelResponse, ModelUsage, StopReason
@@ -26,8 +26,8 @@ from agentraft_ray._runtime.journal.bridges import AttemptOver
 from agentraft_ray._runtime.journal.step_journal import StepJournal
 from agentraft_ray._runtime.metering.reports import Unreported
 from agentraft_ray._util.outages import outage_of
-from agentraft_ray._util.running_step import blocked_submitter, has_event_loop
-from agentraft_ray.errors import NonRetryableError, OutputRejected
+from agentraft_ray._util.running_step import blocked_submitter, has_event_loop, thread_origin
+from agentraft_ray.errors import NonRetryableError
 from agentraft_ray.pipeline import StepContext
 from agentraft_ray.taxonomy import Cost
 
@@ -42,11 +42,12 @@ class StepMeter:
         ctx: The context to charge.
         loop: The host's event loop.
         budgeted: The step's journal, or None unless tokens or dollars are limited.
+        outcomes: Returns the number of recorded calls that have ended.
 
     Attributes:
         adapters: The calls of adapters that may have pending charges.
         open: The calls in flight.
-        rejection: The error for an incomplete stream that the step stopped reading.
+        rejection: The error for an incomplete response that could not be raised in the step.
         paused: The errors for the paused turns that the step has not continued.
     """
 
@@ -55,7 +56,10 @@ class StepMeter:
         ctx: StepContext,
         loop: asyncio.AbstractEventLoop,
         budgeted: StepJournal | None,
+        outcomes: Callable[[], int],
     ) -> None:
+        self._outcomes = outcomes
+        self._reply: tuple[str | None, int] = (None, 0)
         self.ctx, self.loop, self.budgeted = ctx, loop, budgeted
         self.adapters = list[AdapterCall]()
         self.open: set[_Permit] = set()
@@ -82,6 +86,15 @@ class StepMeter:
         """Remember a charge that step code may report again."""
         with self._lock:
             self._unreported.add(cost, usage)
+
+    def note_reply(self, response: ModelResponse) -> None:
+        """Remember the response to a direct call, which step code may fail to parse."""
+        self._reply = (None if response.tool_calls else response.text, self._outcomes())
+
+    def latest_reply(self) -> str | None:
+        """Return the answer to the latest direct call, unless a recorded call has ended since."""
+        text, outcomes = self._reply
+        return text if outcomes == self._outcomes() else None
 
     def claim(self, report: Cost) -> list[Cost]:
         """Return the metered costs that a report of step code repeats."""
@@ -123,13 +136,16 @@ class _Permit:
         self.exchange, self.caller = exchange, _caller()
         self._meter, self._request = meter, exchange.request
         request, submitter = exchange.request, blocked_submitter()
-        self._can_wait = submitter is None and (request.is_async or not has_event_loop())
+        origin = thread_origin() if submitter is None and current_meter.get() is None else None
+        self._is_in_bare_thread = origin is not None
+        is_blocking = submitter is not None or (origin is not None and origin.may_block_loop)
+        self._can_wait = not is_blocking and (request.is_async or not has_event_loop())
         # A stream may end in another context.
-        self._context = submitter or contextvars.copy_context()
+        self._context = origin.context.copy() if origin else submitter or contextvars.copy_context()
         self._adapter = self._context.get(current_adapter_call)
         # A framework polls for a background response, and its adapter then charges the usage.
         self._is_polled = self._adapter is not None and bool(request.body.get("background"))
-        self._is_checked = self._adapter is None and not (
+        self._is_checked = not (
             is_incomplete_allowed.get() or self._context.get(is_incomplete_allowed)
         )
         names = model_names(request.provider, request.model, request.base_url)
@@ -227,17 +243,20 @@ class _Permit:
             self._meter.budgeted.execution.budget.release(self._quote)
 
     def check(self, response: ModelResponse, *, is_abandoned: bool) -> None:
-        if response.is_complete or not self._is_checked or not self._is_answer(response):
+        if self._adapter is not None or not self._is_answer(response):
             return
-        error = response.error or OutputRejected(
-            f"{response.problem(self._request.model)} If the step handles this itself, make the "
-            "call inside `with allow_incomplete():`.",
-            hint=response.hint or "",
-            output=response.text,
+        self._meter.note_reply(response)
+        if response.is_complete or not self._is_checked:
+            return
+        error = response.failure(
+            self._request.model,
+            "If the step handles this itself, make the call inside `with allow_incomplete():`.",
         )
         if response.stop is StopReason.PAUSED:
             self._meter.paused.append(error)
         elif not is_abandoned:
+            if self._is_in_bare_thread:  # Its exceptions do not reach the step.
+                self._meter.rejection = error
             raise error
         elif response.reason and response.error is None:
             self._meter.rejection = error

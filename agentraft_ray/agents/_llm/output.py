@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from agentraft_ray._providers.base import ReplyFormat
+from agentraft_ray._providers.responses.reasoning import without_reasoning
 from agentraft_ray._values.content import data_of
 from agentraft_ray.agents._llm.schemas import annotation_of, closed_object, schema_of, strict_form
 from agentraft_ray.errors import OutputRejected
@@ -43,6 +44,11 @@ class OutputFormat:
 
     def parse(self, reply: str) -> Any:
         """Return a reply's data, which the runtime converts to the type. Raises OutputRejected."""
+        # A prompt for text may request other tags, such as <analysis>.
+        if self.instructions or reply.lstrip().startswith("<think>"):
+            if (answer := without_reasoning(reply)) is None:
+                raise OutputRejected("The reply has reasoning, but no answer.", output=reply)
+            reply = answer.lstrip()
         if not self.instructions:
             return reply
         try:

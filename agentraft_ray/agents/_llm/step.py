@@ -21,7 +21,7 @@ from agentraft_ray._util.blocking import in_thread
 from agentraft_ray.agents._llm.output import OutputFormat
 from agentraft_ray.agents._llm.template import check_template, render
 from agentraft_ray.agents.adapter import correction
-from agentraft_ray.errors import ErrorType, InvalidConfig, NonRetryableError, OutputRejected
+from agentraft_ray.errors import InvalidConfig, NonRetryableError
 from agentraft_ray.pipeline import StepContext
 
 Prompt = str | Callable[[StepContext], str | Awaitable[str]]
@@ -135,12 +135,5 @@ async def _reply(config: ProviderConfig, system: str, prompt: str) -> str:
         raise NonRetryableError(
             f"the prompt and reply must fit the model's context: {reply.detail}"
         )
-    if reply.stop is StopReason.TRUNCATED:
-        raise OutputRejected(
-            f"the reply was cut off at max_tokens={config.max_tokens}",
-            hint=f"The reply was cut off after {config.max_tokens} tokens. Give a shorter answer.",
-            output=text,
-            error_type=ErrorType.INCOMPLETE,
-        )
-    message = f"The reply is incomplete ({reply.detail or reply.stop.value})."
-    raise OutputRejected(message, output=text, error_type=ErrorType.INCOMPLETE)
+    assert reply.response is not None
+    raise replace(reply.response, text=text).failure(config.model)

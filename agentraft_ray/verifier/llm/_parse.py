@@ -10,6 +10,7 @@ import re
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
+from agentraft_ray._providers.responses.reasoning import without_reasoning
 from agentraft_ray._values.content import strict_json
 from agentraft_ray.errors import ErrorType
 
@@ -32,17 +33,8 @@ _VERDICTS = {
     **dict.fromkeys(("FAIL", "FAILED", "REJECT", "REJECTED"), ErrorType.GOAL_DRIFT),
 }
 
-# Tags that open a model's reasoning, such as <think>, [THINK], ◁think▷, <seed:think> and
-# <|begin_of_thought|>. Some models use channels instead.
-_THINKING = re.compile(
-    r"\s*([<\[◁]\|?(?:\w{1,12}:|begin_of_)?(?:think|thought|reason|analysis|reflection|"
-    r"scratchpad)\w{0,8}\|?[>\]▷])",
-    re.IGNORECASE,
-)
 _THINKING_ENDS = re.compile(r"[<\[◁]/(?:\w{1,12}:)?think(?:ing)?[>\]▷]", re.IGNORECASE)
-_CHANNEL = re.compile(r"\s*(?:<\|start\|>\w{0,20})?<\|channel\|>")
-_ANSWER_CHANNEL = "<|channel|>final<|message|>"
-_CONTROL = re.compile(r"<\|(?:return|end|im_end|eot_id|endoftext)\|>\s*\Z")
+
 
 _BRACES_AND_QUOTES = re.compile(r'[{}"\\]')
 _ESCAPED_ASCII = re.compile(r"\\u00([0-7][0-9a-fA-F])")
@@ -208,11 +200,7 @@ def _answer(reply: str) -> str | None:
 
     Verdicts that the model only considers while reasoning do not count.
     """
-    if _CHANNEL.match(reply):
-        _, is_there, answer = reply.rpartition(_ANSWER_CHANNEL)
-        return _CONTROL.sub("", answer) if is_there else None
-    opening = _THINKING.match(reply)
-    if opening is None:
+    if (answer := without_reasoning(reply)) == reply:
         # The server may have put the opening tag into the prompt. A closing tag after a verdict
         # does not count, because the model may be quoting the output.
         end = _THINKING_ENDS.search(reply)
@@ -221,10 +209,7 @@ def _answer(reply: str) -> str | None:
             if end is None or _VERDICT_KEY.search(_unescaped(reply[: end.start()]))
             else reply[end.end() :]
         )
-    tag = opening[1]
-    closing = tag.replace("begin", "end") if "begin" in tag else f"{tag[0]}/{tag[1:]}"
-    end = re.compile(re.escape(closing), re.IGNORECASE).search(reply, opening.end())
-    return reply[end.end() :] if end else None
+    return answer
 
 
 def _rejection_in_words(text: str) -> Judgement | None:

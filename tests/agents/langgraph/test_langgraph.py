@@ -441,8 +441,8 @@ async def test_cut_off_response_is_charged_and_repeated(provider: Provider, stop
             create_agent(provider.model("main", calls("look_up", {"key": "a"}), DONE), [look_up])
         )
     )
-    assert (result.output, actions, result.cost.tokens) == ("Done.", ["a"], 3 * TOKENS)
-    assert provider.requests[1] == provider.requests[2]
+    assert (result.output, actions, result.cost.tokens) == ("Better.", ["a"], 3 * TOKENS)
+    assert "your reply" in str(provider.requests[2]).lower()
 
 
 def events(*texts: str, stop: str | None) -> Reply:

@@ -731,7 +731,10 @@ async def test_cut_off_response_is_charged_and_repeated(
         3,
         1,
     )
-    assert backend.requests[1] == backend.requests[2]
+    if stop is None:
+        assert backend.requests[1] == backend.requests[2]
+    else:
+        assert "your reply" in str(backend.requests[2]).lower()
     if (api, stop) == ("responses", None) and on_stream:  # That stream costs an estimate.
         assert 1024 < result.cost.tokens - 2 * TOKENS < 1100
     else:

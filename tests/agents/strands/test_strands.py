@@ -239,7 +239,8 @@ async def test_cut_off_response_is_repeated(provider: Provider, api: str, stop: 
     provider.faults[2] = Says("Do", stop=stop)
     result = await run(strands(lambda: agent_of(model)))
     assert (result.output, actions) == ("Done.", ["a"])
-    assert provider.requests[1:] == [provider.requests[1]] * 2
+    _, cut_off, retry = provider.requests
+    assert "your reply" in str(retry).lower() if stop else retry == cut_off
     lost = result.cost.tokens - 2 * TOKENS
     assert lost == TOKENS if stop else 1024 < lost < 1100  # A cut stream costs an estimate.
 
