@@ -18,10 +18,22 @@ from agentraft_ray._providers.responses import ModelResponse, ProviderTool, Stop
 from agentraft_ray._util.outages import outage_of
 from agentraft_ray._util.running_step import assigned
 from agentraft_ray.agents.adapter import AgentUnfinished
+from agentraft_ray.errors import OutputRejected
 
-__all__ = ["CheckedModelCall"]
+__all__ = ["CheckedModelCall", "feedback_if"]
 
 _UNPARSABLE = (StopReason.TRUNCATED, StopReason.FILTERED, StopReason.MALFORMED)
+
+
+@contextmanager
+def feedback_if(is_main: bool) -> Iterator[None]:
+    """Make a sub-agent's incomplete response a plain error, because hints go to the main agent."""
+    try:
+        yield
+    except AgentUnfinished as error:
+        if not is_main and isinstance(error.__cause__, OutputRejected):
+            error.__cause__ = None
+        raise
 
 
 class CheckedModelCall:

@@ -45,6 +45,7 @@ from agentraft_ray._values.content import fields_of
 from agentraft_ray.agents._arguments import Schema, normalized, with_declared_types
 from agentraft_ray.agents._hosted_tools import hosted_tool_problem
 from agentraft_ray.agents._locks import SubAgentLocks, ToolLock
+from agentraft_ray.agents._model_call import feedback_if
 from agentraft_ray.agents.adapter import describe_rejection, running_step
 from agentraft_ray.agents.transcript import ConversationRecorder, ModelView, by_name, tool_trace
 from agentraft_ray.errors import CallFailed, InvalidConfig, NonRetryableError, PayloadTooLarge
@@ -576,9 +577,12 @@ class Turn:
             if view is None
             else self._run.transcript.model_trace(label(name), view)
         )
-        spec = CallSpec(
-            name=trace.name, fn=_as_async(request), waits_for_outage=waits_for_outage, trace=trace
-        )
+
+        async def send() -> T:
+            with feedback_if(self._run._is_main):
+                return await request()
+
+        spec = CallSpec(name=trace.name, fn=send, waits_for_outage=waits_for_outage, trace=trace)
         try:
             response: T = await self._invoke(self._scope.child(b"model"), spec)
         except BaseException:

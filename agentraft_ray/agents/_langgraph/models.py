@@ -33,7 +33,7 @@ from agentraft_ray._runtime.journal.call import CallSpec
 from agentraft_ray.agents._langgraph import private
 from agentraft_ray.agents._langgraph.run import Frame, Original, has_event_loop, resolved
 from agentraft_ray.agents._langgraph.values import fingerprint
-from agentraft_ray.agents._model_call import CheckedModelCall
+from agentraft_ray.agents._model_call import CheckedModelCall, feedback_if
 from agentraft_ray.agents.agent_run import label
 from agentraft_ray.agents.costs import ModelUsage, charge
 from agentraft_ray.agents.transcript import Message, ModelView, Response, text_of
@@ -145,7 +145,7 @@ async def _call(
     call = CheckedModelCall(name)
 
     async def checked() -> tuple[Any, list[AIMessage]]:
-        with adapter_call((private.provider_of(model), name)):
+        with adapter_call((private.provider_of(model), name)), feedback_if(frame.receives_hints):
             return await _checked(frame, model, request, call, may_pause=may_pause)
 
     # A sync call on an event loop cannot be journaled, so only the enclosing node is recorded.

@@ -68,7 +68,8 @@ def llm(
         InvalidConfig: An argument is invalid, or the template has no placeholder.
 
     >>> from agentraft_ray import Step
-    >>> step = Step("cities", llm("Cities in: {text}", output=list[str], model="openai:MODEL"))
+    >>> cities = llm("Cities in: {text}", output=list[str], model="openai:MODEL")
+    >>> step = Step("cities", cities, may_be_empty=True)
     """
     provider, _, name = str(model).partition(":")
     if provider not in PROVIDERS or not name:

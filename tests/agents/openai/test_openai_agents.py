@@ -731,7 +731,7 @@ async def test_cut_off_response_is_charged_and_repeated(
         3,
         1,
     )
-    if stop is None:
+    if stop is None and (api != "responses" or on_stream):  # The response has no status.
         assert backend.requests[1] == backend.requests[2]
     else:
         assert "your reply" in str(backend.requests[2]).lower()
