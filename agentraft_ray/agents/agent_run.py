@@ -504,6 +504,7 @@ class Turn:
         self._is_first = is_first
         self._approved: set[int] = set()
         self._model_failures = 0
+        self._receives_hints = False
 
     async def hint(self) -> str | None:
         """Return a user message to append before this turn's model call, or None.
@@ -511,6 +512,7 @@ class Turn:
         The message carries the hint of a rejection, and lists the effects that remain after a
         rollback or fork. Call this once per turn.
         """
+        self._receives_hints = self._run._is_main
         hints: list[str] = []
         while (
             hint := await self._next_hint(tells_effects=self._is_first and not hints)
@@ -579,7 +581,7 @@ class Turn:
         )
 
         async def send() -> T:
-            with feedback_if(self._run._is_main):
+            with feedback_if(self._receives_hints):
                 return await request()
 
         spec = CallSpec(name=trace.name, fn=send, waits_for_outage=waits_for_outage, trace=trace)
