@@ -387,7 +387,9 @@ def raised(run: Run, attempt: Attempt, event: StepRaised) -> None:
         if attempt.outage_since:
             outage.ended(run, attempt)
         attempt.payload = run.state.payload_of(event.rejected[0])
-        verification.reject(run, attempt, event.rejected[1])
+        # The next voter must not replay this voter's calls.
+        causes = () if attempt.spec.voters else event.causes
+        verification.reject(run, attempt, event.rejected[1], causes)
         return
     if event.outage is not None:
         outage.open_breaker(

@@ -609,7 +609,11 @@ class RunState:
         self._note_finding(certificate, record.reasoning or record.hint)
         if step in self.polls:
             self.polls[step].picked = None
-        self._rewind_journal(step)
+        journal = self.journals.get(step)
+        if record.causes and journal is not None and journal.has_progressed:
+            journal.forget(record.causes, self.index)
+        else:
+            self._rewind_journal(step)
         history.feedback, history.cause = (
             (certificate.attempt, record.hint) if record.hint else None,
             "",

@@ -250,7 +250,12 @@ def commit(run: Run, attempt: Attempt, certificate: Certificate) -> None:
 
 
 def reject(
-    run: Run, attempt: Attempt, result: VerificationResult, *, is_free: bool = False
+    run: Run,
+    attempt: Attempt,
+    result: VerificationResult,
+    causes: tuple[bytes, ...] = (),
+    *,
+    is_free: bool = False,
 ) -> None:
     assert attempt.payload is not None
     certificate = _certify_attempt(run, attempt, result, remarks=False)
@@ -271,6 +276,7 @@ def reject(
             run.now,
             result.is_fact,
             is_free,
+            causes,
         )
     )
 
