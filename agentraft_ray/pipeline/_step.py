@@ -206,6 +206,10 @@ class Step:
                 f"step {self.name!r}: max_retries must not be set with Vote(voters=), because "
                 "stages replace retries. Repeat a stage instead."
             )
+        if inspect.isfunction(self.fn) and (
+            check := vars(self.fn).get("check_voters")
+        ):  # see `llm`
+            check([name for stage in (self.vote.stages if self.vote else ()) for name in stage])
         self.criticality = Criticality(self.criticality)
         if isinstance(self.after, str):
             self.after = (self.after,)

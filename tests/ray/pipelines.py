@@ -20,6 +20,7 @@ from agentraft_ray import (
     Verifier,
     VerifyInput,
     Vote,
+    keys,
 )
 
 
@@ -124,6 +125,14 @@ async def vote(ctx: StepContext) -> str:
 
 
 VOTING = Pipeline([Step("vote", vote, vote=Vote(margin=2))], name="voting")
+
+
+def name_voter(ctx: StepContext) -> str:
+    return f"{ctx.voter}{' ' * 70_000}"  # Large outputs are stored outside the log.
+
+
+_STAGES = Vote(voters=[["one", "ONE", "two"], ["three", "four"]], key=keys.text)
+STAGED = Pipeline([Step("vote", name_voter, vote=_STAGES)], name="staged")
 
 
 # --- Placement and isolation ---

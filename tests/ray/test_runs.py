@@ -38,6 +38,7 @@ from tests.ray.pipelines import (
     GRUMBLING,
     QUICKSTART,
     SHARING,
+    STAGED,
     VOTING,
     executions_of,
 )
@@ -193,6 +194,16 @@ async def test_rejected_output_is_retried_on_cluster(cluster: Cluster, tmp_path:
 @pytest.mark.smoke
 async def test_vote_returns_majority_sample(cluster: Cluster) -> None:
     assert (await wrap(VOTING, cluster=cluster).run(Task("vote"))).output == "yes"
+
+
+@pytest.mark.smoke
+async def test_stages_end_with_a_pick(cluster: Cluster) -> None:
+    coordinator = wrap(STAGED, cluster=cluster)
+    assert (await coordinator.run(Task("vote", id="staged"))).status == "waiting"
+    best, *others = await coordinator.candidates("staged", "vote")
+    assert (set(best.voters), len(others)) == ({"one", "ONE"}, 3)
+    await coordinator.pick("staged", "vote", best.id)
+    assert (await coordinator.resume("staged")).output.strip() == "one"
 
 
 async def test_hooks_are_called_in_order_on_callers_loop(cluster: Cluster, tmp_path: Path) -> None:

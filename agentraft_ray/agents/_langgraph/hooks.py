@@ -24,7 +24,7 @@ from agentraft_ray._util.blocking import run_blocking
 from agentraft_ray._util.running_step import blocked_submitter
 from agentraft_ray.agents._langgraph import private
 from agentraft_ray.agents._langgraph.graphs import start_graph
-from agentraft_ray.agents._langgraph.models import generate, stream
+from agentraft_ray.agents._langgraph.models import generate, stream, voter_model
 from agentraft_ray.agents._langgraph.run import Frame, Original, current_frame
 from agentraft_ray.agents._langgraph.tools import dispatch_tool_call, run_tool
 
@@ -89,6 +89,7 @@ async def _generate(
     *args: Any,
     **options: Any,
 ) -> Any:
+    model = voter_model(frame, model)
     frame.run.agent.check_hosted_tools(vars(model), options)
     return await generate(
         frame,
@@ -109,6 +110,7 @@ async def _stream(
     *args: Any,
     **options: Any,
 ) -> Any:
+    model = voter_model(frame, model)
     frame.run.agent.check_hosted_tools(vars(model), options)
     return await stream(
         frame,

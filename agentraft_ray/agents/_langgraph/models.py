@@ -34,6 +34,7 @@ from agentraft_ray.agents._langgraph import private
 from agentraft_ray.agents._langgraph.run import Frame, Original, has_event_loop, resolved
 from agentraft_ray.agents._langgraph.values import fingerprint
 from agentraft_ray.agents._model_call import CheckedModelCall, feedback_if
+from agentraft_ray.agents._voters import new_name
 from agentraft_ray.agents.agent_run import label
 from agentraft_ray.agents.costs import ModelUsage, charge
 from agentraft_ray.agents.transcript import Message, ModelView, Response, text_of
@@ -370,6 +371,18 @@ def _charge_failure(model: BaseChatModel, error: Exception) -> None:
                 "service_tier": completion.service_tier,
             },
         )
+
+
+def voter_model(frame: Frame, model: BaseChatModel) -> BaseChatModel:
+    """Return the model, or a copy that calls the voter. The models of sub-agents are kept."""
+    voter = frame.run.agent.ctx.voter if frame.receives_hints else None
+    name = new_name(
+        model, _name_of(model), voter, "Select it by current_step().voter in the graph."
+    )
+    if name is None:
+        return model
+    fields = type(model).model_fields.keys() & {"model_name", "model", "model_id"}
+    return model.model_copy(update=dict.fromkeys(fields, name))
 
 
 def _name_of(model: BaseChatModel) -> str:

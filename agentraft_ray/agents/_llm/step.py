@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import os
 import sys
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -18,8 +18,10 @@ from agentraft_ray._providers import (
     generate,
 )
 from agentraft_ray._util.blocking import in_thread
+from agentraft_ray._util.identity import digest
 from agentraft_ray.agents._llm.output import OutputFormat
 from agentraft_ray.agents._llm.template import check_template, render
+from agentraft_ray.agents._voters import split_voter
 from agentraft_ray.agents.adapter import correction
 from agentraft_ray.errors import InvalidConfig, NonRetryableError
 from agentraft_ray.pipeline import StepContext
@@ -32,13 +34,13 @@ _MAX_CONNECTIONS = 1_000  # The batch's concurrency and the rate limits are the 
 def llm(
     prompt: Prompt,
     *,
-    model: str,
+    model: str | None = None,
     output: object = str,
     system: str = "",
     max_tokens: int = 4096,
     temperature: float | None = None,
-    base_url: str | None = None,
-    api_key: str | None = None,
+    base_url: str | Mapping[str, str] | None = None,
+    api_key: str | Mapping[str, str] | None = None,
     region: str | None = None,
     timeout_s: float = 600.0,
 ) -> Callable[[StepContext], Awaitable[Any]]:
@@ -54,13 +56,15 @@ def llm(
             ``{name}`` is an input of the task, the output of an earlier step, or the task's
             ``goal``, and ``{name.field}`` is a field. Values other than text are written as JSON.
         model: ``provider:name``, where the provider is bedrock, openai, anthropic or gemini.
+            With `Vote(voters=)`, each sample calls its voter instead.
         output: `str`, a type such as a dataclass, a pydantic model or ``list[int]``, or a JSON
             Schema. The provider's structured output is used if it can express the type.
         system: The system prompt. It is not a template.
         max_tokens: The limit on the reply's tokens, including reasoning.
         temperature: The sampling temperature, for models that accept one.
-        base_url: The URL of a compatible server. Defaults to the SDK's environment variable.
-        api_key: The provider's key. Defaults to the SDK's credentials.
+        base_url: The URL of a compatible server, or a dict of URLs by model or provider.
+            Defaults to the SDK's environment variable.
+        api_key: The provider's key, or such a dict. Defaults to the SDK's credentials.
         region: The AWS region, for Bedrock.
         timeout_s: The time limit of one request.
 
@@ -71,12 +75,6 @@ def llm(
     >>> cities = llm("Cities in: {text}", output=list[str], model="openai:MODEL")
     >>> step = Step("cities", cities, may_be_empty=True)
     """
-    provider, _, name = str(model).partition(":")
-    if provider not in PROVIDERS or not name:
-        raise InvalidConfig(
-            f"model must be 'provider:name' with one of {', '.join(PROVIDERS)}, got {model!r}. "
-            "For a compatible server, use 'openai:name' with base_url."
-        )
     if type(max_tokens) is not int or max_tokens < 1:
         raise InvalidConfig(f"max_tokens must be a positive integer, got {max_tokens!r}.")
     if isinstance(prompt, str):
@@ -85,26 +83,56 @@ def llm(
         raise InvalidConfig(f"prompt must be a string or a function, got {type(prompt).__name__}.")
     form = OutputFormat(output)
     limits = ProviderLimits(call_timeout_s=timeout_s, max_connections=_MAX_CONNECTIONS)
-    config = ProviderConfig(
-        provider,
-        name,
-        api_key,
-        region,
-        base_url,
-        temperature,
-        max_tokens,
-        limits,
-        reply=form.request,
-    )
     instructions = _paragraphs(system, form.instructions)
 
-    async def ask(system: str, prompt: str) -> str:
-        return await _reply(config, system, prompt)
+    def config_of(model: str | None) -> ProviderConfig:
+        provider, name = split_voter(str(model))
+        if not provider:
+            raise InvalidConfig(
+                f"model must be 'provider:name' with one of {', '.join(PROVIDERS)}, got {model!r}. "
+                "Pass model= or Vote(voters=). For a compatible server, use 'openai:name' with "
+                "base_url."
+            )
+        key, url = (
+            value.get(str(model), value.get(provider)) if isinstance(value, Mapping) else value
+            for value in (api_key, base_url)
+        )
+        return ProviderConfig(
+            provider, name, key, region, url, temperature, max_tokens, limits, reply=form.request
+        )
+
+    def check_voters(voters: Sequence[str]) -> None:
+        providers = {
+            config_of(name).provider
+            for name in [*voters, *([model] if model or not voters else [])]
+        }
+        if len(providers) > 1 and (isinstance(api_key, str) or isinstance(base_url, str)):
+            raise InvalidConfig(
+                "api_key and base_url must be dicts by provider for several providers, "
+                f"got one value for {', '.join(sorted(providers))}."
+            )
 
     async def step(ctx: StepContext) -> Any:
-        text = _paragraphs(await _text_of(prompt, ctx), correction(ctx))
-        return form.parse(await ctx.call(ask, instructions, text, name=model, kind="model"))
+        config = config_of(name := ctx.voter or model)
 
+        async def ask(system: str, prompt: str) -> str:
+            return await _reply(config, system, prompt)
+
+        text = _paragraphs(await _text_of(prompt, ctx), correction(ctx))
+        return form.parse(await ctx.call(ask, instructions, text, name=name, kind="model"))
+
+    if model is not None:
+        check_voters(())
+    settings = (
+        prompt if isinstance(prompt, str) else None,
+        instructions,
+        form.request.schema_json,
+        model,
+        max_tokens,
+        temperature,
+    )
+    # A prompt that is a function has no static text, so the digest omits it.
+    vars(step).update(check_voters=check_voters, prompt_digest=digest(ascii(settings).encode()))
     step.__annotations__["return"] = form.annotation
     # A cluster looks for the pipeline in the modules of its steps.
     step.__module__ = sys._getframe(1).f_globals.get("__name__", __name__)

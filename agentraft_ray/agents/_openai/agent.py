@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import copy
 import functools
 import operator
 from collections.abc import Callable, Collection
@@ -34,6 +35,7 @@ from agentraft_ray.agents._openai.run import (
 )
 from agentraft_ray.agents._prompts import File, Prompt, prompt_parts
 from agentraft_ray.agents._state import AgentState
+from agentraft_ray.agents._voters import new_name
 from agentraft_ray.agents.adapter import awaited, step_function
 from agentraft_ray.agents.agent_run import AgentRun, check_guard, check_tool_names, other_tools
 from agentraft_ray.errors import InvalidConfig, NonRetryableError
@@ -142,6 +144,8 @@ def openai_agents(
             journal.note_tools(await _known_tools(reachable, guard, state.value))
         # A fixed group id also keeps the prompt cache key stable on replay.
         own_config = replace(config, group_id=config.group_id or ctx.run_id)
+        if ctx.voter:
+            own_config.model = _voter(config.model or agent.model, ctx.voter)
         live_trace = (
             own_config if not config.tracing_disabled and await _is_replay(journal) else None
         )
@@ -165,6 +169,15 @@ def openai_agents(
         _output_type(agent) if returns is None else returns,
         undeclared,
     )
+
+
+def _voter(own: Any, voter: str) -> Any:
+    """Return the voter on the client of the agent's model, or its name for the model provider."""
+    if own is None or isinstance(own, str):
+        return voter.removeprefix("openai:")
+    model = copy.copy(own)
+    model.model = new_name(own, "", voter, "Name the model, and set RunConfig.model_provider.")
+    return model
 
 
 async def _final_output(

@@ -30,6 +30,7 @@ from agentraft_ray.agents._pydantic_ai.capability import (
 )
 from agentraft_ray.agents._pydantic_ai.outputs import annotation_of, possible_outputs
 from agentraft_ray.agents._state import AgentState
+from agentraft_ray.agents._voters import can_call, split_voter
 from agentraft_ray.agents.adapter import awaited, step_function
 from agentraft_ray.agents.agent_run import AgentRun, check_guard, check_tool_names, other_tools
 from agentraft_ray.errors import InvalidConfig, NonRetryableError
@@ -179,7 +180,7 @@ def pydantic_ai(
                     conversation_id=None if history else ctx.attempt_key,
                     output_type=output_type,
                     instructions=instructions,
-                    model=model,
+                    model=_voter(model or agent.model, ctx.voter) if ctx.voter else model,
                     model_settings=model_settings,
                     usage_limits=usage_limits,
                     retries=retries,
@@ -216,6 +217,14 @@ def _user_prompt(prompt: Any) -> str | Sequence[UserContent] | None:
         for part in prompt
     ]
     return parts[0] if len(parts) == 1 and isinstance(parts[0], str) else parts
+
+
+def _voter(own: Any, voter: str) -> Model | str:
+    """Return the voter on the client of the agent's model, or else its name."""
+    if not can_call(own, voter):
+        return voter
+    model: Model = type(own)(split_voter(voter)[1], provider=own.provider, settings=own.settings)
+    return model
 
 
 async def _load_history(source: _History | None, ctx: StepContext) -> _Messages | None:

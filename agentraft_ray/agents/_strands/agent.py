@@ -37,7 +37,7 @@ from agentraft_ray.agents._hosted_tools import read_only_names
 from agentraft_ray.agents._prompts import File, Prompt, prompt_parts
 from agentraft_ray.agents._state import AgentState, takes_context
 from agentraft_ray.agents._strands.conversation import Conversation, StrandsSettings, Team
-from agentraft_ray.agents._strands.models import was_blocked
+from agentraft_ray.agents._strands.models import voter_model, was_blocked
 from agentraft_ray.agents._strands.private import ModelProxy
 from agentraft_ray.agents.adapter import awaited, running_step, step_function
 from agentraft_ray.agents.agent_run import check_guard, check_tool_names
@@ -158,6 +158,7 @@ def strands(
         token = _team.set(team)
         try:
             team.appoint(await user_threads.run(factory, *[ctx] * needs_context))
+            team.leader.model = voter_model(team.leader.model, ctx.voter)
             values = AgentState.create(
                 dict if invocation_state is None else invocation_state, ctx, "invocation_state"
             )

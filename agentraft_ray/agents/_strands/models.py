@@ -16,6 +16,7 @@ from agentraft_ray._providers.responses.stops import StopReason, stop_of
 from agentraft_ray._util.outages import outage_of
 from agentraft_ray.agents._model_call import CheckedModelCall
 from agentraft_ray.agents._strands import private
+from agentraft_ray.agents._voters import new_name
 from agentraft_ray.agents.costs import ModelUsage, charge
 from agentraft_ray.agents.transcript import Message, ModelView, Response, text_of
 
@@ -263,6 +264,17 @@ def _strands_module(model: Any) -> str:
         "model",
     )
     return "" if name == "model" else name
+
+
+def voter_model(model: Any, voter: str | None) -> Any:
+    """Return the model, or a copy that calls the voter."""
+    name = voter and new_name(
+        model, _model_id(model), voter, "Build it from ctx.voter in make_agent."
+    )
+    if name:
+        model = copy.copy(model)
+        model.config = {**model.config, "model_id": name}
+    return model
 
 
 def _model_id(model: Any) -> str:

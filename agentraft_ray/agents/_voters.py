@@ -1,0 +1,49 @@
+"""The selection of a framework's model by `StepContext.voter`."""
+
+from __future__ import annotations
+
+from agentraft_ray._providers import PROVIDERS
+from agentraft_ray.errors import NonRetryableError
+
+# The classes whose requests select the model by its name. Others may ignore a new name, for example
+# in favor of a deployment.
+_PROVIDER_OF_CLASS = {
+    "AnthropicModel": "anthropic",
+    "BedrockConverseModel": "bedrock",
+    "BedrockModel": "bedrock",
+    "ChatAnthropic": "anthropic",
+    "ChatBedrockConverse": "bedrock",
+    "ChatOpenAI": "openai",
+    "OpenAIChatCompletionsModel": "openai",
+    "OpenAIChatModel": "openai",
+    "OpenAIModel": "openai",
+    "OpenAIResponsesModel": "openai",
+}
+
+
+def split_voter(voter: str) -> tuple[str, str]:
+    """Return a voter's provider, or "" if it names none, and its model."""
+    provider, _, name = voter.partition(":")
+    return (provider, name) if provider in PROVIDERS and name else ("", voter)
+
+
+def can_call(model: object, voter: str) -> bool:
+    """Return True if a copy of a framework's model with the voter's name calls that voter."""
+    provider = _PROVIDER_OF_CLASS.get(type(model).__name__)
+    return provider is not None and split_voter(voter)[0] in ("", provider)
+
+
+def new_name(model: object, name: str, voter: str | None, advice: str) -> str | None:
+    """Return the name that a copy of `model` needs, or None if `model` is already the voter.
+
+    Raises:
+        NonRetryableError: The model's client cannot call the voter.
+    """
+    if voter is None or voter == name or voter.endswith(f":{name}"):
+        return None
+    if not can_call(model, voter):
+        raise NonRetryableError(
+            f"the agent's model must be the voter {voter!r}, got {type(model).__name__} "
+            f"{name!r}. {advice}"
+        )
+    return split_voter(voter)[1]

@@ -1,0 +1,33 @@
+"""Tests of `agentraft pick`."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from tests.cli.conftest import CommandResult
+
+pytestmark = pytest.mark.server
+
+CITIES = """
+from agentraft_ray import Pipeline, Step, Vote
+
+step = Step("find", lambda ctx: {"city": ctx.voter.title()}, vote=Vote(voters=["oslo", "bergen"]))
+pipeline = Pipeline([step], name="cities")
+"""
+
+
+def test_pick_continues_a_disagreement(
+    agentraft: Callable[..., CommandResult], project: Path
+) -> None:
+    (project / "cities.py").write_text(CITIES)
+    agentraft("run", "cities:pipeline", "--goal", "Find it", "--id", "city", code=3)
+    assert "agentraft pick city" in agentraft("show", "city").out
+    assert "agentraft pick city" in agentraft("approve", "city", code=None).err
+    assert '| {"city": "Bergen"}' in agentraft("pick", "city").out
+    _, second = json.loads(agentraft("pick", "city", "--json").out)["candidates"]
+    agentraft("pick", "city", second["id"])
+    assert "Bergen" in agentraft("resume", "city").out
