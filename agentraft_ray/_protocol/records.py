@@ -53,9 +53,9 @@ __all__ = [
     "RunReopened",
     "RunResumed",
     "SampleRecorded",
+    "StageTally",
     "StepCommitted",
     "SuspectCleared",
-    "Tally",
     "TaskRecord",
     "Wait",
     "WaitKind",
@@ -89,7 +89,7 @@ class Remarks(_Value, frozen=True):
     evidence: tuple[str, ...] = ()
 
 
-class Tally(_Value, frozen=True):
+class StageTally(_Value, frozen=True):
     """The votes of a stage on one output. See `TallyView` for the fields."""
 
     stage: int
@@ -143,7 +143,7 @@ class Certificate(_Value, frozen=True):
     remarks: Remarks | None = None
     trace: bytes = b""
     sample: int = 0
-    tally: Tally | None = None
+    tally: StageTally | None = None
 
     @property
     def is_disagreement(self) -> bool:

@@ -44,9 +44,9 @@ from agentraft_ray._protocol.records import (
     RunReopened,
     RunResumed,
     SampleRecorded,
+    StageTally,
     StepCommitted,
     SuspectCleared,
-    Tally,
     TaskRecord,
     Wait,
     decode_record,
@@ -410,7 +410,7 @@ class RunState:
         """Return the stage of a voting step's open attempt."""
         return self.plan.step(step).stage(self.history(step).rejections)
 
-    def tally(self, step: int, output: bytes) -> Tally | None:
+    def tally(self, step: int, output: bytes) -> StageTally | None:
         """Return the open attempt's votes on an output, or None if the step has no samples."""
         poll = self.polls.get(step)
         if poll is None or not self.plan.step(step).votes:  # A fork may have removed the vote.

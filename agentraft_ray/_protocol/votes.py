@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from agentraft_ray._protocol.plan import Stage
-from agentraft_ray._protocol.records import Payload, SampleRecorded, Tally
+from agentraft_ray._protocol.records import Payload, SampleRecorded, StageTally
 from agentraft_ray._protocol.trace import TraceEntry
 
 __all__ = ["Candidate", "Poll", "Standing", "standing"]
@@ -111,14 +111,14 @@ class Poll:
             distinct.setdefault(_answer(candidate.first), candidate)
         return sorted(distinct.values(), key=lambda candidate: bool(candidate.finding))
 
-    def tally(self, attempt: int, stage: Stage, output: bytes) -> Tally:
+    def tally(self, attempt: int, stage: Stage, output: bytes) -> StageTally:
         """Return the votes of a stage on an output."""
         drawn = self.drawn(attempt, stage)
         winner = standing([record.key for record in drawn], len(stage.voters), stage.margin).winner
         known = self.outputs.get(output)
         has_won = winner is not None and known is not None and drawn[winner].output == known.output
         key = drawn[winner or 0].key if has_won else known and known.first.key
-        return Tally(
+        return StageTally(
             stage.number,
             tuple(record.name for record in drawn if key and record.key == key),
             tuple(record.name for record in drawn if record.key not in (None, key)),

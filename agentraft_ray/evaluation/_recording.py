@@ -23,6 +23,7 @@ from agentraft_ray._protocol.records import (
     Payload,
     Record,
     RunAdmitted,
+    SampleRecorded,
     StepCommitted,
     encode_record,
 )
@@ -221,16 +222,19 @@ class Recording:
         """
         admitted, shared = self.records[0], self.records[1:cut]
         assert isinstance(admitted, RunAdmitted)
-        # The attempt at the cut starts again, and must not be charged twice.
-        if admitted.plan.policies.budget is not None:
-            reserved = self.state_at(cut).reservations
-            shared = [
-                NOTHING
-                if isinstance(entry, AttemptStarted)
-                and (entry.step, entry.attempt, entry.sample) in reserved
-                else entry
-                for entry in shared
-            ]
+        # The attempt at the cut starts again with all its samples, and must not be charged twice.
+        at_cut = self.state_at(cut)
+
+        def is_repeated(entry: Record) -> bool:
+            if isinstance(entry, AttemptStarted):
+                return (entry.step, entry.attempt, entry.sample) in at_cut.reservations
+            return (
+                isinstance(entry, SampleRecorded)
+                and entry.step in at_cut.polls.keys() - at_cut.proposed.keys()
+                and entry.attempt == at_cut.history(entry.step).attempt
+            )
+
+        shared = [NOTHING if is_repeated(entry) else entry for entry in shared]
         state, now = RunState(self.run_id), time.time()
         first = replace(admitted, at=now, forked_from=(self.run_id, cut), trace="")
         state.apply(first, stored := encode_record(first))

@@ -345,7 +345,7 @@ SETTINGS: dict[str, dict[str, Runs | Reaches | ShownBy]] = {
             "actors/test_providers.py", "test_run_reports_waiting_when_verifier_stays_rate_limited"
         ),
         "prices": ShownBy(
-            "ray/test_prices.py", "test_custom_prices_apply_on_workers_and_in_child_runs"
+            "ray/test_prices.py", "test_prices_and_budgets_apply_on_workers_and_in_child_runs"
         ),
         "rate_limits": ShownBy(
             "actors/test_rate_limits.py", "test_workers_and_verifiers_share_a_limit"

@@ -973,7 +973,8 @@ def test_reasons_and_rejected_outputs_are_shown(agentraft: Agentraft, project: P
         assert part in shown.out, part
     document = agentraft("show", "letters-1", "--outputs", "--json").document
     assert [(item["step"], item["value"]) for item in document["rejected"]] == [
-        ("letter", "We pay 5% interest.")
+        ("letter", "We pay 5% interest."),
+        ("pay", 20000),
     ]
     assert "no interest was agreed" in agentraft("tail", "letters-1", "--no-follow").out
 

@@ -492,7 +492,7 @@ async def test_approved_abstention_is_not_counted_as_pass(
     for record, _ in await client.logs.records("r"):
         scores.note(record)
     [score] = scores.scores()
-    assert (score.judged, score.abstained) == (1, 1)
+    assert (score.judged, score.abstained) == (3, 3)
 
 
 async def test_audit_detects_modified_blob(
@@ -712,6 +712,7 @@ async def test_verdicts_of_retried_run_count_once(
         Pipeline([Step("a", lambda ctx: "bad")]),
         store=store,
         verifier=judge,
+        max_retries=1,
         on_undecided="fail",
         limits=QUICK,
     )

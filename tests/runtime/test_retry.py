@@ -173,7 +173,7 @@ async def test_cancelled_run_can_be_retried() -> None:
 
 
 async def test_undecided_output_of_failed_run_can_be_approved_or_denied() -> None:
-    answers = iter(["draft", "final"])
+    answers = iter(["draft", "draft", "draft", "final"])
     judge = CallableVerifier(lambda request: VerificationResult.abstain("taste"), "critic")
     store = InMemoryCheckpointStore()
     pipeline = Pipeline(

@@ -15,7 +15,7 @@ from agentraft_ray._runtime.journal.call import CallSpec
 from agentraft_ray._runtime.journal.recording import TraceSpec
 from agentraft_ray._runtime.journal.scopes import Scope
 from agentraft_ray._util.blocking import run_blocking
-from agentraft_ray._util.running_step import blocked_submitter, has_event_loop
+from agentraft_ray._util.running_step import blocked_submitter, has_event_loop, thread_origin
 from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray.agents._recorded.conversations import Conversations, Position
 from agentraft_ray.agents._recorded.matching import CONTINUING, OPENING, Matcher, StoredCall
@@ -206,6 +206,8 @@ class StepRecorder:
 
 def _in_caller(read: Callable[[], T]) -> T:
     submitter = blocked_submitter()
+    if submitter is None and current_meter.get() is None and (origin := thread_origin()):
+        submitter = origin.context.copy()
     return read() if submitter is None else submitter.run(read)
 
 
@@ -221,6 +223,8 @@ def _problem_with(request: ModelRequest) -> str | None:
             "a call that may block the event loop. Use an async client or asyncio.to_thread(), "
             "define the step with `def`"
         )
+    if current_meter.get() is None:
+        return "a call in a plain threading.Thread. Use a ThreadPoolExecutor"
     if request.wire is None and "embed" not in request.operation.lower():
         return f"the operation {request.operation}. Move it to another step"
     for option in ("background", "conversation"):

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import functools
 import json
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import Any
@@ -196,6 +197,23 @@ async def test_blocking_call_in_async_code_fails(shop: Shop, in_pool: bool) -> N
         return "Done."
 
     assert "asyncio.to_thread()" in str((await shop.run(recorded(step))).error)
+
+
+async def test_call_in_a_plain_thread_fails(shop: Shop) -> None:
+    loop = loops.chat(shop)
+
+    def work() -> None:
+        with contextlib.suppress(Exception):
+            loop(GOAL)
+
+    def step(_: StepContext) -> str:
+        thread = threading.Thread(target=work)
+        thread.start()
+        thread.join()
+        return "Done."
+
+    assert "ThreadPoolExecutor" in str((await shop.run(recorded(step))).error)
+    assert not shop.sent
 
 
 async def test_ctx_call_covers_another_client(shop: Shop) -> None:

@@ -139,7 +139,7 @@ def test_repeated_rejected_output_escalates_to_human(
     counts = local_counts(
         Scenario(1, FaultConfig(p_fail, repeats=1.0), recall, fpr, max_retries=3), 1, 0, 1
     )
-    assert (counts["parked"], counts["generations"], counts["verdicts"]) == (1, 2, 1)
+    assert (counts["parked"], counts["generations"], counts["verdicts"]) == (1, 4, 1)
 
 
 async def test_rejections_record_error_type_and_hint() -> None:
