@@ -148,12 +148,14 @@ def _distribution_at(scenario: Scenario, rate: float) -> StepDistribution:
 def _distribution_of_repeats(scenario: Scenario) -> StepDistribution:
     """Return the outcome distribution of a step that returns the same output on every attempt.
 
-    The output is verified once. If it is rejected, the first retry escalates to a human.
+    The output is verified once. If it is rejected, the last retry escalates to a human.
     """
     once = _distribution_at(replace(scenario, max_retries=0), scenario.fault.p_fail)
     if not scenario.max_retries:
         return once
-    return once._replace(failed=0.0, parked=once.failed, generations=1 + once.failed)
+    return once._replace(
+        failed=0.0, parked=once.failed, generations=1 + scenario.max_retries * once.failed
+    )
 
 
 def predictions_of(scenario: Scenario) -> tuple[Prediction, ...]:
