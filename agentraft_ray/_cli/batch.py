@@ -195,6 +195,7 @@ def _execution_options(command: Command) -> Command:
 @click.argument("rows", metavar="[INPUT]", required=False)
 @click.option("--name", help="The name under which the batch is stored. Optional with --prompt.")
 @click.option("--id-column", help="The column that identifies a row (default: the whole row).")
+@click.option("--answer-column", help="A column of known answers, which the pipeline never sees.")
 @click.option("--goal", help='The goal of every row (default: the column "goal").')
 @_execution_options
 def run(
@@ -202,6 +203,7 @@ def run(
     rows: str | None,
     name: str | None,
     id_column: str | None,
+    answer_column: str | None,
     goal: str | None,
     **options: Any,
 ) -> int:
@@ -232,6 +234,7 @@ def run(
         lambda opened, progress: opened.run(progress=progress),
         rows=rows,
         id_column=id_column,
+        answer_column=answer_column,
         goal=goal,
     )
 

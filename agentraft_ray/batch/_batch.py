@@ -415,6 +415,18 @@ class AsyncBatch:
                 f"{settings.id_column!r}. Changing it would run every row again. Use another "
                 "batch name."
             )
+        column = settings.answer_column
+        if stored is not None and stored.size and column != stored.settings.answer_column:
+            raise InvalidConfig(
+                f"answer_column must stay {stored.settings.answer_column!r} for batch "
+                f"{self.name!r}, got {column!r}. Its steps may have seen that column. Use another "
+                "batch name."
+            )
+        if column and column in (settings.id_column, "goal" if settings.goal is None else None):
+            raise InvalidConfig(
+                f"answer_column must differ from the id and goal columns, which steps see, got "
+                f"{column!r}."
+            )
         return settings
 
     def _configure(self, head: Head, runner: CoordinatorPort) -> None:
@@ -572,6 +584,7 @@ class AsyncBatch:
             run_id=run_id,
             input_changed=entry.input_changed,
             inputs=inputs,
+            answer=None if entry.answer is None else decode_output(entry.answer),
         )
 
     async def _output(self, table: BatchTable, entry: Entry) -> Any:

@@ -593,12 +593,16 @@ async def _register(rows: Sequence[InputRow], transaction: Transaction) -> list[
             status,
             row.cause,
             row.reason,
+            answer=row.answer,
         )
         if old is None:
             transaction.add(entry)
         else:
             if old.has_run or old.status == "cancelled":
-                entry = replace(old, input_changed=old.has_run and old.content != row.content)
+                is_changed = old.has_run and old.content != row.content
+                # The result of a changed row belongs to the earlier content, and so to its answer.
+                answer = old.answer if is_changed else row.answer
+                entry = replace(old, input_changed=is_changed, answer=answer)
             transaction.put(entry)
         entries.append(entry)
     return entries

@@ -85,6 +85,7 @@ class InputRow:
     task: Task | None
     cause: str = ""
     reason: str = ""
+    answer: bytes | None = None
 
 
 def key_of(salt: bytes, row_id: str, occurrence: int = 0) -> str:
@@ -179,6 +180,7 @@ class RowReader:
         """Report a misspelled column before it fails every row."""
         wanted = {
             "id_column": self._settings.id_column,
+            "answer_column": self._settings.answer_column,
             "goal": "goal" if self._settings.goal is None else None,
         }
         for setting, column in wanted.items():
@@ -198,7 +200,11 @@ class RowReader:
                     for name in record
                 }
                 if names:
-                    fix = "Pass goal=" if setting == "goal" else "Correct the id column"
+                    fix = (
+                        "Pass goal="
+                        if setting == "goal"
+                        else f"Correct the {setting.replace('_', ' ')}"
+                    )
                     raise InvalidConfig(
                         f"The rows must have a column {column!r}, got {list(names)!r:.500}. {fix}."
                     )
@@ -212,7 +218,8 @@ class RowReader:
 
     def _row(self, record: Any, salt: bytes) -> InputRow:
         row_id, task, problem = None, None, ("", "")
-        column = self._settings.id_column
+        column, answer = self._settings.id_column, None
+        record, known = _split(record, self._settings.answer_column)
         try:
             if isinstance(record, _Unreadable):
                 problem, data = (
@@ -225,6 +232,7 @@ class RowReader:
                 task = Task(_checked_goal(task.goal), task.inputs, row_id or "")
                 stored = task_record(task, self._limits)
                 data = _SORTED.encode([stored.goal, _canonical(decode_output(stored.inputs))])
+                answer = None if known is None else encode_output(known, TASK_INPUTS)
         except AgentRaftError as error:
             problem, data = error_text(error), _stable_text(record).encode(errors="replace")
         content = digest_of_parts(salt, data)[:12]
@@ -252,6 +260,7 @@ class RowReader:
             content,
             None if problem[0] else task,
             *problem,
+            answer,
         )
 
     def _task(self, record: Any) -> Task:
@@ -269,6 +278,18 @@ class RowReader:
         count: int = 0 if found is None else found[0]
         self._seen.execute("INSERT OR REPLACE INTO seen VALUES (?, ?)", (key, count + 1))
         return count
+
+
+def _split(record: Any, answer_column: str | None) -> tuple[Any, Any]:
+    """Return a copy of a record without its known answer, and the answer. Blank text is None."""
+    if answer_column is None or not isinstance(record, Task | Mapping):
+        return record, None
+    cells = dict(record.inputs if isinstance(record, Task) else record)
+    answer = _cell(cells.pop(answer_column, None))
+    return (
+        Task(record.goal, cells, record.id) if isinstance(record, Task) else cells,
+        None if isinstance(answer, str) and not answer.strip() else answer,
+    )
 
 
 def _checked_goal(goal: object) -> str:

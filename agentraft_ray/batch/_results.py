@@ -47,6 +47,7 @@ class BatchRow:
         input_changed: Whether the latest input has different content under this id. The result
             belongs to the earlier content.
         inputs: The inputs of the row's task, if they were requested and its log still exists.
+        answer: The row's value in `answer_column`, or None if it has no known answer.
     """
 
     id: str | None
@@ -61,6 +62,7 @@ class BatchRow:
     run_id: str | None = None
     input_changed: bool = False
     inputs: Any = field(default=None, repr=False)
+    answer: Any = field(default=None, repr=False)
 
     def to_dict(self) -> dict[str, Any]:
         """Return the row as plain data for JSON."""
@@ -69,6 +71,7 @@ class BatchRow:
             "effects": [effect.to_dict() for effect in self.effects],
             "output": output_as_json(self.output),
             "inputs": output_as_json(self.inputs),
+            "answer": output_as_json(self.answer),
         }
 
 

@@ -126,6 +126,7 @@ class BatchSettings(msgspec.Struct, frozen=True):
     max_concurrency: int = 100
     max_failure_rate: float = 0.5
     canary: int = 0
+    answer_column: str | None = None
 
 
 def checked_settings(*, budget: Budget | None, **given: str | float | None) -> dict[str, Any]:
@@ -135,6 +136,7 @@ def checked_settings(*, budget: Budget | None, **given: str | float | None) -> d
     """
     rules: dict[str, tuple[str, Callable[[Any], bool]]] = {
         "id_column": ("a column name", lambda value: isinstance(value, str) and value != ""),
+        "answer_column": ("a column name", lambda value: isinstance(value, str) and value != ""),
         "goal": ("a string", lambda value: isinstance(value, str)),
         "max_concurrency": ("a positive integer", lambda value: type(value) is int and value > 0),
         "max_failure_rate": (
@@ -239,6 +241,7 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
         score: The highest score that a verifier gave to an attempt, by which an audit stratifies
             its sample.
         needs_decision: Whether only a human's decision can continue the run.
+        answer: The encoded known answer, or None.
     """
 
     position: int
@@ -262,6 +265,7 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
     needs_decision: bool = False
     input_changed: bool = False
     redo: Redo | None = None
+    answer: bytes | None = None
 
     @property
     def held(self) -> Amount:

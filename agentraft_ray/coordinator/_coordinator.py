@@ -234,6 +234,7 @@ class Coordinator:
         *,
         name: str,
         id_column: str | None = None,
+        answer_column: str | None = None,
         goal: str | None = None,
         budget: Budget | None = None,
         max_concurrency: int | None = None,
@@ -252,6 +253,8 @@ class Coordinator:
             name: The name of the batch: up to 64 letters, digits, `_` and `-`.
             id_column: The column that identifies a row. By default a `Task` is identified by its
                 id, and any other row by its content.
+            answer_column: The column with the known right output of the last step. It is removed
+                from the task, so steps and verifiers never see it. Cells may be empty.
             goal: The goal of every row. By default it is read from the column "goal".
             budget: The `tokens` and `usd` that all rows together may spend, over all restarts and
                 retries. `reserve` is the most that one attempt can cost. `Budget()` removes it.
@@ -266,6 +269,7 @@ class Coordinator:
         """
         settings = checked_settings(
             id_column=id_column,
+            answer_column=answer_column,
             goal=goal,
             budget=budget,
             max_concurrency=max_concurrency,

@@ -1,0 +1,85 @@
+"""The comparison of an output with a known answer."""
+
+from __future__ import annotations
+
+import contextlib
+import inspect
+import json
+from collections.abc import Awaitable, Callable
+from decimal import Decimal, InvalidOperation
+from typing import Any
+
+from agentraft_ray._runtime.compiled_pipeline import StepFunction
+from agentraft_ray._util.blocking import user_threads
+from agentraft_ray._values.comparison import UNKNOWN, comparison_digest, equality_digest
+from agentraft_ray._values.content import fields_of
+from agentraft_ray.errors import NonRetryableError, OutputMismatch
+from agentraft_ray.pipeline import Task
+
+__all__ = ["Compare", "matches_answer"]
+
+Compare = Callable[[Any, Any], bool | Awaitable[bool | None] | None]
+"""A function of an output and a known answer: True if the output is right, None if unknown."""
+
+
+async def matches_answer(
+    output: Any, answer: Any, step: StepFunction, task: Task, compare: Compare | None = None
+) -> bool | None:
+    """Return whether a step's output is right, or None if the answer is missing or unusable.
+
+    `compare` receives the answer as it was read. By default, the answer is converted to the form of
+    an output, and compared by the step's `Vote.key`, or else by value.
+
+    Raises:
+        NonRetryableError: The key cannot be computed here, for example without its database.
+    """
+    if answer is None:
+        return None
+    if compare is not None:
+        verdict = await _call(compare, output, answer)
+        return None if verdict is None else bool(verdict)
+    readings, typed = _readings(answer, output), []
+    for reading in readings:
+        with contextlib.suppress(OutputMismatch):
+            typed.append(step.output_type.validate(reading, "The known answer"))
+    if step.key is not None:
+        for reading in (*typed, *readings):
+            if (expected := await _key_digest(step.key, reading, task)) is not None:
+                return expected == await _key_digest(step.key, output, task)
+        return None
+    found = comparison_digest(b"", output)
+    is_record = step.output_type.has_classes and fields_of(output) is not None
+    if found == UNKNOWN or (is_record and not typed):
+        return None
+    return any(comparison_digest(b"", reading) == found for reading in (*typed, *readings))
+
+
+def _readings(answer: Any, output: Any) -> list[Any]:
+    """Return the values that a cell may stand for, because its type depends on the file format."""
+    if isinstance(output, str):
+        if isinstance(answer, float) and answer.is_integer():
+            return [str(int(answer)), str(answer)]
+        return [str(answer), answer] if isinstance(answer, int | float | Decimal) else [answer]
+    if not isinstance(answer, str):
+        return [answer]
+    word = answer.strip().lower()
+    with contextlib.suppress(ValueError, RecursionError):
+        return [json.loads(word if word in ("true", "false") else answer), answer]
+    with contextlib.suppress(InvalidOperation):
+        return [Decimal(word), answer]
+    return [answer]
+
+
+async def _key_digest(key: Callable[[Any, Any], object], value: Any, task: Task) -> bytes | None:
+    try:
+        found = await _call(key, value, task)
+    except NonRetryableError:
+        raise
+    except Exception:  # noqa: BLE001 - as in a vote, the value is unusable
+        return None
+    return None if found is None else equality_digest(found)
+
+
+async def _call(fn: Callable[[Any, Any], object], *args: Any) -> object:
+    result = await user_threads.run(fn, *args)
+    return await result if inspect.isawaitable(result) else result

@@ -1,0 +1,76 @@
+"""The column of known answers."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from agentraft_ray import Step, StepContext, Task, keys
+from agentraft_ray._runtime.compiled_pipeline import StepFunction
+from agentraft_ray._values.output_type import OutputType
+from agentraft_ray.batch._answers import matches_answer
+from agentraft_ray.errors import InvalidConfig
+from tests.batch.shop import Reply, batch_of, coordinator_of, tickets
+
+
+async def columns(ctx: StepContext) -> list[str]:
+    return list(ctx.task.inputs)
+
+
+@pytest.mark.parametrize("as_tasks", [False, True])
+async def test_steps_never_see_the_answers(as_tasks: bool) -> None:
+    rows: list[Any] = [{"id": id_, "expected": cell} for id_, cell in enumerate([0, "", "c"])]
+    rows = [Task("Answer", row) for row in rows] if as_tasks else rows
+    async with coordinator_of(Step("columns", columns)) as coordinator:
+        await batch_of(coordinator, rows[:1], answer_column="expected").run()
+        batch = batch_of(coordinator, rows)
+        await batch.run()
+        await batch.fork("columns", ids=[0])
+        found = await batch.rows()
+    assert [row.output for row in found] == [["id"]] * 3
+    assert [row.answer for row in found] == [0, None, "c"]
+
+
+async def test_answer_can_be_corrected_unless_the_row_has_changed() -> None:
+    async with coordinator_of(Step("columns", columns)) as coordinator:
+        await batch_of(coordinator, tickets(2, expected=1), answer_column="expected").run()
+        batch = batch_of(coordinator, [{"id": 0, "expected": 2}, {"id": 1, "expected": 2, "x": 1}])
+        await batch.run()
+        assert [(row.answer, row.attempts) for row in await batch.rows()] == [(2, 1), (1, 1)]
+
+
+async def test_answer_column_that_steps_could_see_is_rejected() -> None:
+    rows = tickets(1, expected=1)
+    async with coordinator_of(Step("columns", columns)) as coordinator:
+        for column, message in (("expectd", "Correct the answer column"), ("id", "must differ")):
+            with pytest.raises(InvalidConfig, match=message):
+                await batch_of(coordinator, rows, answer_column=column).run()
+        await batch_of(coordinator, rows).run()
+        with pytest.raises(InvalidConfig, match="must stay None"):
+            await batch_of(coordinator, rows, answer_column="expected").run()
+
+
+@pytest.mark.parametrize(
+    ("output", "answer", "key", "expected"),
+    [
+        (7, "7.0", None, True),
+        (7, "8", None, False),
+        (0.5, ".50", None, True),
+        ("7", 7.0, None, True),
+        ("07", "7", None, False),
+        (False, "FALSE", None, True),
+        (Reply("a", 1), '{"amount": 1, "text": "a"}', None, True),
+        (Reply("a", 1), {"amount": 2, "text": "a"}, None, False),
+        (Reply("a", 1), "a", None, None),
+        (Reply("a", 1), '{"amount": 1}', keys.fields("amount"), True),
+        (Reply("a", 1), '{"amount": 1, "text": "b"}', lambda reply, _: reply.amount, True),
+        ("It is $1,200.", 1200, keys.number, True),
+        ("3 or 4", "3", keys.number, False),
+        ("3 or 4", "unknown", keys.number, None),
+    ],
+)
+async def test_comparison(output: Any, answer: Any, key: Any, expected: bool | None) -> None:
+    step = StepFunction(columns, OutputType.of_annotation(type(output)), True, key)
+    assert await matches_answer(output, answer, step, Task("")) is expected
+    assert await matches_answer(output, answer, step, Task(""), lambda *_: True)
