@@ -132,7 +132,17 @@ _PERFORMANCE = Suite(
 )
 SUITES = Suite(
     "Run a benchmark. Add --quick for a first look.",
-    {"faults": _FAULTS, "chaos": _CHAOS, "verifiers": _VERIFIERS, "performance": _PERFORMANCE},
+    {
+        "faults": _FAULTS,
+        "chaos": _CHAOS,
+        "verifiers": _VERIFIERS,
+        "consensus": Entry(
+            "consensus.command:main",
+            "How many wrong results of real models does a vote stop?",
+            ("bench",),
+        ),
+        "performance": _PERFORMANCE,
+    },
 )
 
 

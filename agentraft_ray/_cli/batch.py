@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from agentraft_ray._cli.batch_audit import audit_command
+from agentraft_ray._cli.batch_definition import last_definition
 from agentraft_ray._cli.options import (
     Command,
     RunOptions,
@@ -47,13 +48,11 @@ from agentraft_ray._util.display import cost_text
 from agentraft_ray._util.terminal import ProgressLine
 from agentraft_ray.batch import ROW_STATUSES, AsyncBatch, BatchStatus, RowFilter, list_batches
 from agentraft_ray.batch._display import progress_text
-from agentraft_ray.batch._table import BatchTable
 from agentraft_ray.errors import BatchNotFound, InvalidConfig
 from agentraft_ray.pipeline import Pipeline
 
 if TYPE_CHECKING:
     from agentraft_ray._runtime.compiled_pipeline import RunSettings
-    from agentraft_ray._runtime.definitions import Definition
     from agentraft_ray.client import Client
     from agentraft_ray.cluster._settings import ClusterSettings
     from agentraft_ray.coordinator._coordinator import Coordinator
@@ -438,7 +437,9 @@ class _Job:
         if pipeline and self._prompt:
             raise click.UsageError("Pass either a pipeline or --prompt.")
         try:
-            last = _with_client(self._deployment, self._last_definition, follows=True)
+            last = _with_client(
+                self._deployment, lambda client: last_definition(client, self._name), follows=True
+            )
         except BatchNotFound:
             if not pipeline and not self._prompt:
                 raise
@@ -460,21 +461,6 @@ class _Job:
                 "--pipeline MODULE:PIPELINE, or --prompt with its options."
             )
         return last.pipeline, self._verifier or last.verifier, self._settings.over(last.settings)
-
-    async def _last_definition(self, client: Client) -> Definition | None:
-        """Return the settings of the batch's last run, and its import paths if they are known."""
-        from agentraft_ray._runtime.definitions import Definition, definition_in  # noqa: PLC0415
-        from agentraft_ray.actors.rpc.messages import decode  # noqa: PLC0415
-
-        head = await BatchTable(client.logs, self._name).head()
-        if not head.definition:
-            return None
-        own: Definition = decode(head.definition, Definition)
-        # All pipelines with this fingerprint share one stored definition. It exists only if their
-        # verifier can be imported.
-        if (shared := await definition_in(client.store, head.fingerprint)) is None:
-            return Definition("", own.verifier, own.settings)
-        return Definition(own.pipeline, own.verifier or shared.verifier, own.settings)
 
 
 class _FirstWarnings(logging.Handler):

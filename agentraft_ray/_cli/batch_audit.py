@@ -3,20 +3,26 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 import textwrap
 from collections.abc import Iterator, Sequence
 from contextlib import AsyncExitStack, contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
+from agentraft_ray._cli.batch_definition import last_definition
 from agentraft_ray._cli.options import client_of, json_option, store_options
-from agentraft_ray._cli.output import OK, Printer, count
+from agentraft_ray._cli.output import OK, Printer, count, only_results_on_stdout
+from agentraft_ray._util.import_paths import import_object
+from agentraft_ray._util.terminal import ProgressLine
+from agentraft_ray.errors import InvalidConfig
 
 if TYPE_CHECKING:
+    from agentraft_ray.client import Client
     from agentraft_ray.cluster._settings import ClusterSettings
-    from agentraft_ray.evaluation import AuditItem, BatchAudit
+    from agentraft_ray.evaluation import AuditItem, VoteAudit
     from agentraft_ray.evaluation._sampling import Judgment
     from agentraft_ray.verifier.calibration import LabelledCase
 
@@ -56,6 +62,24 @@ _KEYS: dict[str, Judgment] = {"r": "right", "w": "wrong", "u": "unsure"}
     type=click.IntRange(0),
     help="The seed of a new sample (default: the previous sample's seed, or 0).",
 )
+@click.option(
+    "--all-voters",
+    is_flag=True,
+    help="Run every voter on a uniform sample, for an error bound. Enables the next options.",
+)
+@click.option("--step", help="The step to certify (default: the only step with voters).")
+@click.option("--size", type=click.IntRange(1), help="The number of rows (default: 500).")
+@click.option("--group-column", help="Sample at most one row for each value of this column.")
+@click.option(
+    "--threshold",
+    "thresholds",
+    type=float,
+    multiple=True,
+    help="A verifier score to try as the limit. May be repeated.",
+)
+@click.option("--compare", metavar="MODULE:NAME", help="A function of an output and its answer.")
+@click.option("--pipeline", metavar="MODULE:NAME", help="The pipeline (default: the batch's).")
+@click.option("--verifier", metavar="MODULE:NAME", help="The verifier (default: the batch's).")
 @json_option
 @store_options
 def audit_command(
@@ -67,6 +91,7 @@ def audit_command(
     seed: int | None,
     printer: Printer,
     deployment: ClusterSettings,
+    **voting: Any,
 ) -> int:
     """Measure how many outputs of a batch are wrong, by labelling a random sample.
 
@@ -79,47 +104,97 @@ def audit_command(
       agentraft batch audit november
       agentraft batch audit november --count 0               # only the estimate
       agentraft batch audit november --cases cases.jsonl
+      agentraft batch audit november --all-voters --size 500
     """  # noqa: D301
-    with _open_audit(deployment, name) as (runner, audit):
-        runner.run(audit.draw(seed=seed, again=redraw))
+    from agentraft_ray.evaluation import BatchAudit  # noqa: PLC0415 - slow import
+
+    all_voters = voting.pop("all_voters")
+    if all_voters and (cases or seed is not None):
+        raise click.UsageError("--cases and --seed cannot be combined with --all-voters.")
+    if not all_voters and any(voting.values()):
+        raise click.UsageError("The options of an error bound's sample require --all-voters.")
+    with _open_client(deployment) as (runner, client):
+        audit: BatchAudit | VoteAudit
+        if all_voters:
+            with only_results_on_stdout():
+                audit = runner.run(_run_voters(client, name, again=redraw, **voting))
+        else:
+            audit = BatchAudit(client, name)
+            runner.run(audit.draw(seed=seed, again=redraw))
         for run_id, label in labels:
             runner.run(audit.label(run_id, label))
-        if cases is not None:
+        if cases is not None and isinstance(audit, BatchAudit):
             _save_cases(printer, cases, runner.run(audit.cases()))
         if printer.as_json:
-            printer.document(
-                {
-                    "estimate": runner.run(audit.estimate()),
-                    "unlabelled": runner.run(audit.unlabelled(limit)),
-                }
+            found = (
+                {"estimate": runner.run(audit.estimate())} if isinstance(audit, BatchAudit) else {}
             )
+            printer.document({**found, "unlabelled": runner.run(audit.unlabelled(limit))})
             return OK
         for _ in range(0 if labels or cases else limit):
             items = runner.run(audit.unlabelled())
             if not items or (answer := _ask(printer, items[0])) is None:
                 break
             runner.run(audit.label(items[0].run_id, answer))
-        printer.line(str(runner.run(audit.estimate())))
+        if isinstance(audit, BatchAudit):
+            printer.line(str(runner.run(audit.estimate())))
+        elif left := len(runner.run(audit.unlabelled(None))):
+            printer.line(f"{count(left, 'output')} left to label. Repeat the command to continue.")
+        else:
+            printer.line(
+                f"The sample is labelled. Next: agentraft verifier calibrate --batch {name} "
+                "--max-error-rate 0.05 --out bound.json"
+            )
     return OK
 
 
+async def _run_voters(
+    client: Client,
+    name: str,
+    *,
+    pipeline: str | None,
+    verifier: str | None,
+    compare: str | None,
+    thresholds: tuple[float, ...],
+    **sample: Any,
+) -> VoteAudit:
+    """Load the batch's pipeline, and draw or continue the sample for an error bound."""
+    from agentraft_ray.cluster._pipeline_references import load_reference  # noqa: PLC0415
+    from agentraft_ray.coordinator._wrap import coordinator_of  # noqa: PLC0415
+    from agentraft_ray.evaluation import VoteAudit  # noqa: PLC0415 - slow import
+
+    # A console script does not have the working directory on its path.
+    sys.path.insert(0, str(Path.cwd()))
+    last = await last_definition(client, name)
+    if last is None or not (pipeline := pipeline or last.pipeline):
+        raise InvalidConfig(
+            f"The store has no import path for the pipeline of batch {name!r}. Pass --pipeline "
+            "MODULE:NAME, and --verifier if it has one."
+        )
+    compiled = load_reference(pipeline, verifier or last.verifier, last.settings).compiled
+    audit, line = VoteAudit(client, name), ProgressLine()
+    await audit.draw(
+        coordinator_of(compiled, client.store, client.logs.cipher),
+        compare=import_object(compare) if compare else None,
+        thresholds=thresholds or None,
+        progress=lambda done, total: (line.end if done == total else line.update)(
+            f"{done:,}/{total:,} rows", done, total
+        ),
+        **sample,
+    )
+    return audit
+
+
 @contextmanager
-def _open_audit(
-    deployment: ClusterSettings, name: str
-) -> Iterator[tuple[asyncio.Runner, BatchAudit]]:
-    """Yield an audit and its event loop.
+def _open_client(deployment: ClusterSettings) -> Iterator[tuple[asyncio.Runner, Client]]:
+    """Yield a client and its event loop.
 
     The loop does not run during a prompt, so that Ctrl-C can interrupt the prompt.
     """
-    from agentraft_ray.evaluation import BatchAudit  # noqa: PLC0415 - slow import
-
     with asyncio.Runner() as runner:
         stack = AsyncExitStack()
         try:
-            yield (
-                runner,
-                BatchAudit(runner.run(stack.enter_async_context(client_of(deployment))), name),
-            )
+            yield runner, runner.run(stack.enter_async_context(client_of(deployment)))
         finally:
             runner.run(stack.aclose())
 

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from agentraft_ray._cli.options import client_of, store_options
-from agentraft_ray._cli.output import OK, echo, file_errors
-from agentraft_ray._training.calibrate import calibrate
+from agentraft_ray._cli.output import FAILED, OK, echo, file_errors
+from agentraft_ray._training.calibrate import calibrate, check_writable
 from agentraft_ray._training.cases import label_case, replay, review, show_cases
 from agentraft_ray._training.finetune import Settings
 from agentraft_ray._training.guard_replay import replay_chats
@@ -160,13 +160,24 @@ def label_command(cases: Path, run: str, step: str, label: str, attempt: int | N
 
 @verifier_group.command("calibrate", epilog=_KEY_HELP)
 @click.argument("files", type=_PATH, nargs=-1)
-@click.option("--verifier", "reference", required=True, metavar="MODULE:NAME", help=_VERIFIER_HELP)
+@click.option("--verifier", "reference", metavar="MODULE:NAME", help=_VERIFIER_HELP)
 @click.option(
     "--max-false-alarm-rate",
     type=float,
     metavar="RATE",
     help="The fraction of correct outputs that may be stopped (default: only measure).",
 )
+@click.option(
+    "--max-error-rate",
+    type=float,
+    metavar="RATE",
+    help="Certify that at most this fraction of shipped results is wrong. Requires --batch.",
+)
+@click.option("--batch", metavar="NAME", help="A batch that was audited with --all-voters.")
+@click.option(
+    "--review-cost", default=10.0, help="A review's cost in calls of the strongest model."
+)
+@click.option("--plot", type=_PATH, help="Plot the policies in this .svg, .png or .pdf file.")
 @click.option("--out", type=_PATH, help="Write the calibration to this file.")
 @click.option("--pipeline", metavar="NAME", help="Use only the cases of this pipeline.")
 @click.option(
@@ -181,17 +192,37 @@ def label_command(cases: Path, run: str, step: str, label: str, attempt: int | N
 @file_errors()
 def calibrate_command(
     files: tuple[Path, ...], runs: str | None, deployment: ClusterSettings, **options: Any
-) -> None:
-    """Measure a verifier, and set a threshold for each step.
+) -> int:
+    """Set a verifier's thresholds, or certify an error bound.
 
     FILES contain labelled cases. The default is the approved and denied outputs in the store.
+    With --max-error-rate, the exit code is 1 if no policy can be certified.
 
     \b
     Examples:
       agentraft verifier calibrate cases.jsonl --verifier app:verifier \\
           --max-false-alarm-rate 0.1 --out calibration.json
+      agentraft verifier calibrate --batch november --max-error-rate 0.05 \\
+          --out bound.json --plot bound.svg
     """  # noqa: D301
-    given = click.get_current_context().params
+    context = click.get_current_context()
+    given = context.params
+    passed = {
+        name
+        for name in given
+        if context.get_parameter_source(name) is click.core.ParameterSource.COMMANDLINE
+    }
+    bound = {name: options.pop(name) for name in ("batch", "max_error_rate", "review_cost", "plot")}
+    if passed & {*bound}:
+        if files or runs or passed & {*options} - {"out"} or {"batch", "max_error_rate"} - passed:
+            raise InvalidConfig(
+                "An error bound requires --max-error-rate and --batch, without cases or verifier "
+                "options. Cases and review decisions are not a uniform sample. Run `agentraft "
+                "batch audit NAME --all-voters` first."
+            )
+        return asyncio.run(_certify(deployment, options["out"], **bound))
+    if options["reference"] is None:
+        raise click.UsageError("Pass --verifier, or --batch and --max-error-rate.")
     if files and (runs or given["store"] or given["directory"]):
         raise InvalidConfig(
             "calibrate reads either files of cases or a store, got both. Remove --runs, --store "
@@ -203,6 +234,35 @@ def calibrate_command(
         else asyncio.run(_logged_cases(deployment, runs))
     )
     calibrate(cases, **options)
+    return OK
+
+
+async def _certify(
+    deployment: ClusterSettings,
+    out: Path | None,
+    *,
+    batch: str,
+    max_error_rate: float,
+    review_cost: float,
+    plot: Path | None,
+) -> int:
+    from agentraft_ray.evaluation import VoteAudit  # noqa: PLC0415 - slow import
+
+    check_writable("--out", out)
+    check_writable("--plot", plot)
+    if plot and plot.suffix not in (".svg", ".png", ".pdf"):
+        raise InvalidConfig(f"--plot must be a .svg, .png or .pdf file, got {plot}.")
+    async with client_of(deployment) as client:
+        report = await VoteAudit(client, batch).calibrate(max_error_rate, review_cost=review_cost)
+    echo(str(report))
+    if out and report.bound:
+        report.bound.save(out)
+        echo(f"Add calibration={str(out)!r} to the step's Vote.")
+    elif out:
+        echo(f"{out} was not written.")
+    if plot:
+        report.plot(plot)
+    return OK if report.bound else FAILED
 
 
 @verifier_group.command("train")

@@ -26,6 +26,7 @@ from agentraft_ray._providers.permits import Permits
 from agentraft_ray._runtime.journal.interception import current_interceptor
 from agentraft_ray._runtime.outputs import output_types
 from agentraft_ray._runtime.sanitize import checked_verdict
+from agentraft_ray._runtime.step_digests import changed_parts
 from agentraft_ray._util.identity import digest_of_parts, is_batch_run
 from agentraft_ray._util.import_paths import import_object
 from agentraft_ray._values.output_type import OutputType
@@ -257,6 +258,7 @@ def compile_pipeline(
     if settings.require_calibration is not None:
         _check_calibrations(high, settings.require_calibration)
     _check_outputs(pipeline)
+    _check_bounds(pipeline, verifier)
     policy = BreakerPolicy(
         failure_threshold=settings.failure_threshold, cooldown_s=settings.cooldown_seconds
     )
@@ -286,7 +288,32 @@ def _redact_of(settings: RunSettings) -> Redact | None:
     return cast("Redact | None", redact)
 
 
+def _check_bounds(pipeline: Pipeline, verifier: Verifier) -> None:
+    for step in pipeline.block:
+        bound = step.vote and step.vote.bound
+        if bound and (changed := changed_parts(bound.digests, step, verifier)):
+            raise InvalidConfig(
+                f"The error bound of step {step.name!r} is void, because these parts have changed: "
+                f"{changed}. Undo the change, or remove calibration= and certify the step again."
+            )
+
+
 def _verifier_of(step: Step, general: Verifier) -> Verifier:
+    verifier, bound = _combined(step, general), step.vote and step.vote.bound
+    if bound is None or bound.threshold is None:
+        return verifier
+    from agentraft_ray.verifier.calibration._verifier import ScoreLimit  # noqa: PLC0415 - slow import
+
+    return ScoreLimit(verifier, bound.threshold, bound.version)
+
+
+def _own_identity(step: Step) -> str:
+    """Return the identity of the checks that a step adds to the pipeline's verifier, or ""."""
+    own, bound = step.verifier.identity if step.verifier else "", step.vote and step.vote.bound
+    return own if bound is None or bound.threshold is None else f"{own}(score<={bound.threshold})"
+
+
+def _combined(step: Step, general: Verifier) -> Verifier:
     own = step.verifier
     if own is None:
         return general
@@ -349,7 +376,7 @@ def plan_of_pipeline(pipeline: Pipeline, verifier: Verifier, settings: RunSettin
                 stages,
             )
         )
-    has_own = any(step.verifier is not None for step in pipeline.block)
+    own = tuple(map(_own_identity, pipeline.block))
     policies = Policies(
         verifier.identity,
         retry.base_delay,
@@ -370,11 +397,7 @@ def plan_of_pipeline(pipeline: Pipeline, verifier: Verifier, settings: RunSettin
         host_times_steps=True,
         verifier_hold_s=_VERIFIER_HOLD_S,
         keep_rejected=settings.keep_rejected,
-        step_verifiers=tuple(
-            step.verifier.identity if step.verifier else "" for step in pipeline.block
-        )
-        if has_own
-        else (),
+        step_verifiers=own if any(own) else (),
         on_undecided=on_undecided,
         outage_timeout_s=settings.outage_timeout_s,
         redacts=settings.redact is not None,

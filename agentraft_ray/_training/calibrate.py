@@ -32,8 +32,7 @@ def calibrate(
 ) -> None:
     """Measure the verifier at the import path `reference`, and print and save its calibration."""
     # Check the path before paying for any verdict.
-    if out and (out.is_dir() or not os.access(out.parent, os.W_OK)):
-        raise InvalidConfig(f"--out must be a file in a writable directory, got {out}.")
+    check_writable("--out", out)
     # Console scripts do not have the working directory on sys.path.
     sys.path.insert(0, str(Path.cwd()))
     verifier = verifier_at(reference)
@@ -52,6 +51,12 @@ def calibrate(
     if out:
         calibration.save(out)
         print(f"Use it with CalibratedVerifier(verifier, {str(out)!r}).")
+
+
+def check_writable(option: str, path: Path | None) -> None:
+    """Raise InvalidConfig if an option names a file that cannot be written."""
+    if path and (path.is_dir() or not os.access(path.parent, os.W_OK)):
+        raise InvalidConfig(f"{option} must be a file in a writable directory, got {path}.")
 
 
 def _selected(

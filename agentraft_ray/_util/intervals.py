@@ -252,6 +252,15 @@ def _quantile(level: float, mean: float, variance: float) -> float:
     return _beta_quantile(level, mean * size, (1 - mean) * size) if size > 0 else float(level > 0.5)
 
 
+def binomial_cdf(count: int, size: int, rate: float) -> float:
+    """Return the probability of at most `count` events in `size` independent trials.
+
+    >>> round(binomial_cdf(1, 3, 0.5), 9)
+    0.5
+    """
+    return 1.0 if count >= size else _beta_cdf(1 - rate, size - count, count + 1)
+
+
 def _beta_quantile(level: float, a: float, b: float) -> float:
     low, high = 0.0, 1.0
     for _ in range(32):

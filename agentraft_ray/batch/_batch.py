@@ -38,6 +38,7 @@ from agentraft_ray._util.retries import retry
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray.batch._coordinator_port import CoordinatorPort
 from agentraft_ray.batch._display import batch_html
+from agentraft_ray.batch._drift import warn_about_drift
 from agentraft_ray.batch._driver import BatchDriver
 from agentraft_ray.batch._export import Exporter, check_destination, input_urls
 from agentraft_ray.batch._input import BatchInput, RowReader, key_of, text_of_id
@@ -226,6 +227,7 @@ class AsyncBatch:
         try:
             async with self._driving(table, source, is_whole=True) as (runner, head, reader):
                 await BatchDriver(runner, table, head, on_head).run(reader)
+                await warn_about_drift(self._client.logs, table, runner.compiled)
         except asyncio.CancelledError:
             with contextlib.suppress(StoreError, BatchNotFound):
                 await self._refresh(table, ["running"])

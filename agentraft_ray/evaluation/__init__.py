@@ -2,6 +2,9 @@
 
 from agentraft_ray._util.intervals import Estimate
 from agentraft_ray.evaluation._batch_audit import AuditItem, BatchAudit
+from agentraft_ray.evaluation._bound.audit import VoteAudit
+from agentraft_ray.evaluation._bound.certification import PolicyOutcomes
+from agentraft_ray.evaluation._bound.report import BoundReport, PolicyResult
 from agentraft_ray.evaluation._engine import evaluate
 from agentraft_ray.evaluation._faults import (
     NOT_APPLICABLE,
@@ -22,6 +25,7 @@ __all__ = [
     "AuditEstimate",
     "AuditItem",
     "BatchAudit",
+    "BoundReport",
     "Comparison",
     "Disruption",
     "Estimate",
@@ -30,6 +34,9 @@ __all__ = [
     "Fault",
     "FaultContext",
     "FaultSite",
+    "PolicyOutcomes",
+    "PolicyResult",
     "Trial",
+    "VoteAudit",
     "evaluate",
 ]

@@ -26,9 +26,10 @@ from agentraft_ray.evaluation._sampling import (
 )
 from agentraft_ray.taxonomy import ErrorType
 from agentraft_ray.verifier._prompt import compact, request_text
+from agentraft_ray.verifier.base import VerifyInput
 from agentraft_ray.verifier.calibration._cases import PERSON, LabelledCase
 
-__all__ = ["AuditItem", "BatchAudit"]
+__all__ = ["AuditItem", "BatchAudit", "check_label", "given_text"]
 
 _SAMPLE, _LABELS = "audit", "audit.labels"
 _MAX_GIVEN_CHARS = 100_000
@@ -51,6 +52,19 @@ class AuditItem:
     given: str
     effects: tuple[str, ...]
     output: str
+
+
+def check_label(label: Judgment) -> None:
+    """Raise InvalidConfig if a label is invalid."""
+    if label not in get_args(Judgment):
+        raise InvalidConfig(
+            f"a label must be one of {', '.join(get_args(Judgment))}, got {label!r:.50}."
+        )
+
+
+def given_text(request: VerifyInput) -> str:
+    """Return the text of `AuditItem.given`."""
+    return request_text(request, _MAX_GIVEN_CHARS)
 
 
 class _Sample(msgspec.Struct, frozen=True):
@@ -150,10 +164,7 @@ class BatchAudit:
         Raises:
             InvalidConfig: The label is invalid, or the run is not in the sample.
         """
-        if label not in get_args(Judgment):
-            raise InvalidConfig(
-                f"a label must be one of {', '.join(get_args(Judgment))}, got {label!r:.50}."
-            )
+        check_label(label)
 
         async def store(transaction: Transaction) -> None:
             sample, labels = await self._read()
@@ -216,7 +227,7 @@ class BatchAudit:
                 f"{effect.name} {compact(dict(effect.arguments))}: {effect.status}"
                 for effect in effects
             )
-            given = request_text(case.request, _MAX_GIVEN_CHARS)
+            given = given_text(case.request)
             return AuditItem(
                 run_id=run_id, given=given, effects=lines, output=compact(case.request.output)
             )

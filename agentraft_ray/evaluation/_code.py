@@ -7,13 +7,12 @@ steps. A file is read once for each import, so its digest always describes the r
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator, Mapping
 from importlib.machinery import PathFinder
 from pathlib import Path
-from types import CodeType, FunctionType
-from typing import Any
+from types import FunctionType
 
 from agentraft_ray._runtime.definitions import application_modules, step_modules
+from agentraft_ray._util.code_parts import code_parts
 from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray._util.import_paths import module_name
 from agentraft_ray.pipeline import Pipeline
@@ -24,7 +23,6 @@ Code = dict[str, bytes]
 """Code digests, keyed by the name of a module or of a notebook's function or class."""
 
 _DIGEST_BYTES = 8
-_SCALARS = (str, bytes, int, float)
 # The module's spec, which each import replaces, and its digest.
 _imported: dict[str, tuple[object, bytes | None]] = {}
 
@@ -56,7 +54,7 @@ def notebook_digests() -> Code:
             parts = [
                 repr(part).encode()
                 for function in functions
-                for part in _parts(function.__code__, namespace)
+                for part in code_parts(function.__code__, namespace)
             ]
             found[f"__main__.{name}"] = digest_of_parts(*parts)[:_DIGEST_BYTES]
     return found
@@ -102,17 +100,3 @@ def _file_digest(file: str) -> bytes | None:
         )
     except OSError:
         return None
-
-
-def _parts(code: CodeType, namespace: Mapping[str, Any]) -> Iterator[object]:
-    """Yield a function's instructions, constants and global scalars, but no line numbers."""
-    yield code.co_code
-    yield from (
-        (name, value if type(value := namespace.get(name)) in _SCALARS else None)
-        for name in code.co_names
-    )
-    for constant in code.co_consts:
-        if isinstance(constant, CodeType):
-            yield from _parts(constant, namespace)
-        else:
-            yield sorted(map(repr, constant)) if isinstance(constant, frozenset) else constant

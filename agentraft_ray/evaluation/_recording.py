@@ -265,7 +265,10 @@ class Recording:
 
     def output(self, step: int) -> bytes:
         """Return the encoded output of a committed step."""
-        payload = self.commit(step).output
+        return self.data(self.commit(step).output)
+
+    def data(self, payload: Payload) -> bytes:
+        """Return the content of a payload, which may be stored as a blob."""
         return self._logs.blobs[payload.digest] if payload.data is None else payload.data
 
     def trace(self, step: int) -> tuple[TracedCall, ...]:

@@ -4,6 +4,7 @@ This package defines and validates them. The `_runtime` package executes them.
 """
 
 from agentraft_ray.pipeline._context import StepContext
+from agentraft_ray.pipeline._error_bound import ErrorBound
 from agentraft_ray.pipeline._operations import CallOptions
 from agentraft_ray.pipeline._pipeline import Pipeline
 from agentraft_ray.pipeline._rejection import Rejection
@@ -22,6 +23,7 @@ from agentraft_ray.pipeline._task import Task
 __all__ = [
     "CallOptions",
     "Criticality",
+    "ErrorBound",
     "Pipeline",
     "Rejection",
     "Step",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import os
 import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -12,6 +13,7 @@ from typing import Any, Literal, TypedDict, Unpack, cast, overload
 
 from agentraft_ray.errors import InvalidPipeline
 from agentraft_ray.pipeline._context import StepContext
+from agentraft_ray.pipeline._error_bound import ErrorBound
 from agentraft_ray.pipeline._operations import AnyVerifier
 from agentraft_ray.pipeline._sync_context import SyncStepContext
 
@@ -57,6 +59,8 @@ class Vote:
         margin: The lead over every other key that wins. By default, a stage must be unanimous, as
             must a stage with at most this many voters.
         max_samples: The limit on an attempt's samples if there are no `voters`.
+        calibration: An `ErrorBound` or the path of its file. The step then uses the certified
+            stages and threshold. `wrap` rejects it if the step has changed since it was measured.
 
     Raises:
         InvalidPipeline: A field is invalid, or there are neither `voters` nor a `margin`.
@@ -69,6 +73,7 @@ class Vote:
     key: Callable[[Any, Any], object] | None = None
     margin: int | None = None
     max_samples: int = 32
+    calibration: ErrorBound | str | os.PathLike[str] | None = None
 
     def __post_init__(self) -> None:
         stages = [self.voters] if _is_stage(self.voters) else self.voters
@@ -78,6 +83,14 @@ class Vote:
                 f"{self.voters!r:.200}. Write voters=[['mini', 'flash'], ['large']], for example."
             )
         object.__setattr__(self, "voters", tuple(map(tuple, stages)))
+        if isinstance(self.calibration, str | os.PathLike):
+            object.__setattr__(self, "calibration", ErrorBound.load(self.calibration))
+        if self.calibration is not None and self.bound is None:
+            raise InvalidPipeline(
+                "Vote.calibration must be an ErrorBound or a path, got "
+                f"{type(self.calibration).__name__}. Run `agentraft verifier calibrate "
+                "--max-error-rate`."
+            )
         if self.key is not None and not _accepts(self.key, 2):
             raise InvalidPipeline(
                 f"Vote.key must be a function of the output and the task, got {self.key!r:.200}."
@@ -96,8 +109,13 @@ class Vote:
 
     @property
     def stages(self) -> tuple[tuple[str, ...], ...]:
-        """The voters of each stage."""
-        return tuple(map(tuple, self.voters))
+        """The voters of each stage that runs."""
+        return self.bound.stages if self.bound else tuple(map(tuple, self.voters))
+
+    @property
+    def bound(self) -> ErrorBound | None:
+        """The loaded `calibration`, or None."""
+        return self.calibration if isinstance(self.calibration, ErrorBound) else None
 
 
 def _is_stage(names: object) -> bool:

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import io
+import json
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -46,3 +49,51 @@ def test_labels_are_kept_between_commands(
     assert "0/3" in report
     assert "0/1" in report
     assert "no batch" in agentraft("batch", "audit", "unknown", code=None).err
+
+
+VOTING = """
+import os
+from dataclasses import dataclass
+from agentraft_ray import Pipeline, Step, Vote
+
+WEAK = {"mini", "nano", "pico"}
+
+@dataclass
+class Sum:
+    value: int
+
+def double(ctx) -> Sum:
+    return Sum(2 * ctx.task.inputs["n"] + (ctx.voter in WEAK))
+
+vote = Vote(voters=[["mini"], ["large"]], calibration=os.environ.get("BOUND"))
+pipeline = Pipeline([Step("double", double, vote=vote)])
+"""
+
+
+@pytest.mark.slow
+def test_error_bound_applies_in_another_process(
+    agentraft: Agentraft, project: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (project / "voting.py").write_text(VOTING)
+    rows = [{"goal": "Double", "n": n, "sum": {"value": 2 * n} if n else None} for n in range(20)]
+    (project / "sums.jsonl").write_text("\n".join(map(json.dumps, rows)))
+    agentraft("batch", "run", "voting:pipeline", "sums.jsonl", "--name=sums", "--answer-column=sum")
+    calibrate = ("verifier", "calibrate", "--out", "bound.json", "--max-error-rate")
+    assert "not a uniform sample" in agentraft(*calibrate, "0.4", code=2).err
+
+    audit = ("batch", "audit", "sums", "--all-voters")
+    assert len(agentraft(*audit, "--json").document["unlabelled"]) == 2
+    monkeypatch.setattr("sys.stdin", io.StringIO("u\nu\n"))
+    assert "The sample is labelled" in agentraft(*audit).out
+    assert "No policy" in agentraft(*calibrate, "0.01", "--batch=sums", code=1).out
+    assert not (project / "bound.json").exists()
+    shown = agentraft(*calibrate, "0.4", "--batch=sums", "--plot=bound.svg").out
+    assert "under: large (strongest model alone)" in shown
+    assert "cheapest model alone" in (project / "bound.svg").read_text()
+
+    monkeypatch.setenv("BOUND", "bound.json")
+    program = (
+        "from agentraft_ray import Task, wrap; from voting import pipeline\n"
+        "print(wrap(pipeline, store='memory').run_sync(Task('Double', {'n': 4})).output)"
+    )
+    assert subprocess.check_output([sys.executable, "-c", program]).strip() == b"Sum(value=8)"

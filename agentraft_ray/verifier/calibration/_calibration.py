@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import re
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
@@ -12,8 +11,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Self
 
-import msgspec
-
+from agentraft_ray._util.calibration_files import load_calibration, save_calibration, version_of
 from agentraft_ray._util.display import price_text
 from agentraft_ray._util.intervals import Proportion
 from agentraft_ray.errors import InvalidConfig
@@ -159,7 +157,7 @@ class Calibration:
     @cached_property
     def version(self) -> str:
         """A digest of the calibration, which is logged with the verdicts that use it."""
-        return hashlib.sha256(msgspec.json.encode(self, order="sorted")).hexdigest()[:12]
+        return version_of(self)
 
     def flaw(self, wanted: FreshCalibration, step: str, now: float) -> str | None:
         """Check the calibration of a step against a requirement.
@@ -209,15 +207,7 @@ class Calibration:
 
     def save(self, path: Path | str) -> None:
         """Write the calibration to a JSON file, atomically. The file contains no outputs."""
-        target = Path(path).resolve()
-        partial = target.with_name(f"{target.name}.partial")
-        partial.write_bytes(
-            msgspec.json.format(
-                msgspec.json.encode({"version": self.version, **msgspec.to_builtins(self)})
-            )
-            + b"\n"
-        )
-        partial.replace(target)
+        save_calibration(self, path)
 
     @classmethod
     def load(cls, path: Path | str) -> Self:
@@ -226,20 +216,7 @@ class Calibration:
         Raises:
             InvalidConfig: The file is unreadable, is not a calibration, or was edited.
         """
-        try:
-            contents = msgspec.json.decode(Path(path).read_bytes())
-            found = msgspec.convert(contents, cls)
-        except (OSError, msgspec.MsgspecError) as error:
-            raise InvalidConfig(
-                f"Cannot read {path} as a calibration file: {error}. Create one with `agentraft "
-                "verifier calibrate`."
-            ) from error
-        if contents.get("version") != found.version:
-            raise InvalidConfig(
-                f"{path} was edited: its contents do not match its version. Run `agentraft "
-                "verifier calibrate` again."
-            )
-        return found
+        return load_calibration(cls, path)
 
 
 def _checked_rate(verifier: Verifier, rate: float | None) -> float | None:

@@ -1,7 +1,8 @@
-"""`CalibratedVerifier`: applies the thresholds of a calibration."""
+"""Verifiers that apply the thresholds of a calibration or an error bound."""
 
 from __future__ import annotations
 
+from abc import abstractmethod
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -24,10 +25,54 @@ from agentraft_ray.verifier.calibration._conformal import score_of
 if TYPE_CHECKING:
     from agentraft_ray.verifier._engine_settings import EngineSettings
 
-__all__ = ["CalibratedVerifier"]
+__all__ = ["CalibratedVerifier", "ScoreLimit"]
 
 
-class CalibratedVerifier(Verifier):
+class _Adjusted(Verifier):
+    """A verifier that adjusts the verdicts of another verifier."""
+
+    verifier: Verifier
+
+    @settable
+    def name(self) -> str:
+        """The name of the wrapped verifier."""
+        return self.verifier.name
+
+    @property
+    def has_score(self) -> bool:
+        """Whether this verifier can be calibrated. False, because it already is."""
+        return False
+
+    def uses_model(self, criticality: Criticality) -> bool:
+        return self.verifier.uses_model(criticality)
+
+    def is_cheap(self, criticality: Criticality) -> bool:
+        return self.verifier.is_cheap(criticality)
+
+    def missing(self) -> tuple[str, ...]:
+        return self.verifier.missing()
+
+    def engines(self) -> tuple[EngineSettings, ...]:
+        return self.verifier.engines()
+
+    @nonblocking
+    async def verify(self, request: VerifyInput) -> VerificationResult:
+        return self._apply(await ask(self.verifier, request, bounded=False), request)
+
+    def verify_now(self, request: VerifyInput) -> VerificationResult | None:
+        verdict = ask_now(self.verifier, request)
+        return None if verdict is None else self._apply(verdict, request)
+
+    async def second_opinion(
+        self, request: VerifyInput, previous: str
+    ) -> VerificationResult | None:
+        return await self.verifier.second_opinion(request, previous)
+
+    @abstractmethod
+    def _apply(self, verdict: VerificationResult, request: VerifyInput) -> VerificationResult: ...
+
+
+class CalibratedVerifier(_Adjusted):
     """A verifier that passes an output if its score is within the calibrated threshold.
 
     The threshold can be stricter or more lenient than the verifier's own. It never overrides a
@@ -65,11 +110,6 @@ class CalibratedVerifier(Verifier):
                 "calibrate` again."
             )
 
-    @settable
-    def name(self) -> str:
-        """The name of the wrapped verifier."""
-        return self.verifier.name
-
     @property
     def identity(self) -> str:
         """The wrapped verifier's identity, the calibration's version and the error type."""
@@ -77,67 +117,67 @@ class CalibratedVerifier(Verifier):
             f"calibrated({self.verifier.identity}, {self.calibration.version}, {self._error_type})"
         )
 
-    @property
-    def has_score(self) -> bool:
-        """Whether this verifier can be calibrated. False, because it already is."""
-        return False
-
-    def uses_model(self, criticality: Criticality) -> bool:
-        return self.verifier.uses_model(criticality)
-
-    def is_cheap(self, criticality: Criticality) -> bool:
-        return self.verifier.is_cheap(criticality)
-
     def calibrations(self, criticality: Criticality) -> tuple[CalibrationSummary | None, ...]:
         return (self.calibration,)
-
-    def missing(self) -> tuple[str, ...]:
-        return self.verifier.missing()
-
-    def engines(self) -> tuple[EngineSettings, ...]:
-        return self.verifier.engines()
-
-    @nonblocking
-    async def verify(self, request: VerifyInput) -> VerificationResult:
-        return self._apply(await ask(self.verifier, request, bounded=False), request)
-
-    def verify_now(self, request: VerifyInput) -> VerificationResult | None:
-        verdict = ask_now(self.verifier, request)
-        return None if verdict is None else self._apply(verdict, request)
-
-    async def second_opinion(
-        self, request: VerifyInput, previous: str
-    ) -> VerificationResult | None:
-        return await self.verifier.second_opinion(request, previous)
 
     def _apply(self, verdict: VerificationResult, request: VerifyInput) -> VerificationResult:
         step = self.calibration.step(request.step.name)
         if step is None:
             return verdict
-        verdict, score = replace(verdict, calibration=self.calibration.version), score_of(verdict)
-        if step.threshold is None or verdict.passed == (score <= step.threshold):
+        verdict = replace(verdict, calibration=self.calibration.version)
+        return _at_threshold(verdict, step.threshold, self._error_type)
+
+
+class ScoreLimit(_Adjusted):
+    """A verifier that also rejects the passed outputs whose score is above a certified threshold.
+
+    It never overrides a rejection, so it also applies to tiers and panels.
+    """
+
+    def __init__(self, verifier: Verifier, threshold: float, version: str) -> None:
+        self.verifier, self._threshold, self._version = verifier, threshold, version
+
+    @property
+    def identity(self) -> str:
+        return f"limited({self.verifier.identity}, {self._threshold})"
+
+    def calibrations(self, criticality: Criticality) -> tuple[CalibrationSummary | None, ...]:
+        return self.verifier.calibrations(criticality)
+
+    def _apply(self, verdict: VerificationResult, request: VerifyInput) -> VerificationResult:
+        if not verdict.passed:
             return verdict
-        reasoning = (
-            f"The score {score:.3g} is {'above' if verdict.passed else 'within'} the calibrated "
-            f"threshold {step.threshold:.3g}."
-        )
-        verdict = replace(verdict, reasoning=f"{reasoning} {verdict.reasoning}".rstrip())
-        if verdict.passed:
-            hint = verdict.hint or CORRECTION_HINTS.get(self._error_type)
-            return replace(
-                verdict,
-                passed=False,
-                kind=VerdictKind.REJECT,
-                error_type=self._error_type,
-                confidence=score,
-                hint=hint,
-            )
+        verdict = replace(verdict, calibration=self._version, blame=None)
+        return _at_threshold(verdict, self._threshold, ErrorType.HALLUCINATION)
+
+
+def _at_threshold(
+    verdict: VerificationResult, threshold: float | None, error_type: ErrorType
+) -> VerificationResult:
+    score = score_of(verdict)
+    if threshold is None or verdict.passed == (score <= threshold):
+        return verdict
+    reasoning = (
+        f"The score {score:.3g} is {'above' if verdict.passed else 'within'} the calibrated "
+        f"threshold {threshold:.3g}."
+    )
+    verdict = replace(verdict, reasoning=f"{reasoning} {verdict.reasoning}".rstrip())
+    if verdict.passed:
+        hint = verdict.hint or CORRECTION_HINTS.get(error_type)
         return replace(
             verdict,
-            passed=True,
-            kind=VerdictKind.PASS,
-            error_type=ErrorType.NONE,
-            confidence=1 - score,
-            hint=None,
-            blame=None,
+            passed=False,
+            kind=VerdictKind.REJECT,
+            error_type=error_type,
+            confidence=score,
+            hint=hint,
         )
+    return replace(
+        verdict,
+        passed=True,
+        kind=VerdictKind.PASS,
+        error_type=ErrorType.NONE,
+        confidence=1 - score,
+        hint=None,
+        blame=None,
+    )

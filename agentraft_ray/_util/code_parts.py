@@ -1,0 +1,148 @@
+"""Descriptions of the application's functions that change when their code or constants change."""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
+from functools import partial
+from string import Template
+from types import CodeType, FunctionType, MethodType, ModuleType
+from typing import Any
+
+__all__ = ["Reachable", "code_parts", "nested_code"]
+
+_SCALARS = (str, bytes, int, float)
+_MUTABLE = (list, dict, set, int)
+_OURS = "agentraft_ray"
+
+
+def code_parts(code: CodeType, namespace: Mapping[str, Any]) -> Iterator[object]:
+    """Yield a function's instructions, constants and global scalars, but no line numbers."""
+    yield code.co_code
+    yield from (
+        (name, value if type(value := namespace.get(name)) in _SCALARS else None)
+        for name in code.co_names
+    )
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from code_parts(constant, namespace)
+        else:
+            yield sorted(map(repr, constant)) if isinstance(constant, frozenset) else constant
+
+
+def nested_code(code: CodeType) -> Iterator[CodeType]:
+    """Yield a function's code, and the code of the functions that are defined in it."""
+    yield code
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from nested_code(constant)
+
+
+def _package(module: object) -> str:
+    return str(module).partition(".")[0]
+
+
+class Reachable:
+    """The application's code and constants that a function or object refers to.
+
+    Containers and integers under a private lower-case name, such as ``_cache``, are state and do
+    not count. Neither do files and the objects of other libraries.
+
+    Args:
+        root: The function or object.
+        home: A module of the application, whose package counts even if it is installed.
+
+    Attributes:
+        parts: Values whose `repr` is equal in all processes of one Python version.
+        functions: The application's functions.
+    """
+
+    def __init__(self, root: object, home: str) -> None:
+        self.parts: list[object] = []
+        self.functions: list[FunctionType] = []
+        self._home = _package(home)
+        self._seen: dict[tuple[int, bool], object] = {}
+        self._add([root], is_constant=True)
+
+    def _is_application(self, module: object) -> bool:
+        file = getattr(sys.modules.get(str(module)), "__file__", None) or ""
+        if (package := _package(module)) == _OURS or package in sys.stdlib_module_names:
+            return False
+        return package == self._home or not re.search("(site|dist)-packages", file)
+
+    def _add(self, values: Iterable[object], *, is_constant: bool) -> None:
+        for value in list(values):
+            if value is None or isinstance(value, _SCALARS):
+                self.parts += [value] * is_constant
+            elif isinstance(value, tuple):  # Equal tuples are not always the same object.
+                self._add(value, is_constant=is_constant)
+            elif (id(value), is_constant) not in self._seen:
+                self._seen[id(value), is_constant] = value
+                self._add_object(value, is_constant=is_constant)
+
+    def _add_object(self, value: object, *, is_constant: bool) -> None:
+        inner: Iterable[object] = ()
+        match value:
+            case FunctionType():
+                self._add_function(value, is_constant=is_constant)
+            case partial():
+                inner = value.func, value.args, value.keywords
+            case MethodType():
+                inner = value.__func__, value.__self__
+            case re.Pattern(pattern=text) | Template(template=text):
+                inner = [text]
+            case dict() | list():
+                inner = value.items() if isinstance(value, dict) else value
+            case set() | frozenset():
+                inner = sorted(repr(item) for item in value if isinstance(item, _SCALARS))
+            case property():
+                inner = [value.fget]
+            case type() if self._is_application(value.__module__):
+                self._add_attributes(value)
+                inner = value.__bases__
+            case _ if self._is_application(type(value).__module__):
+                inner = [type(value)]
+                self._add_attributes(value)
+            case _ if _package(type(value).__module__) == _OURS:
+                self._add(getattr(value, "__dict__", {}).values(), is_constant=False)
+            case _ if callable(value) or isinstance(value, classmethod):
+                inner = [getattr(value, "__wrapped__", None)]
+        self._add(inner, is_constant=is_constant)
+
+    def _add_attributes(self, owner: object) -> None:
+        slots = getattr(type(owner), "__slots__", ())
+        found = {name: getattr(owner, name, None) for name in slots}
+        self._add_variables(sorted({**found, **getattr(owner, "__dict__", {})}.items()))
+
+    def _add_variables(self, variables: Iterable[tuple[str, object]]) -> None:
+        for name, value in variables:
+            is_state = name[0] == "_" and name.islower() and isinstance(value, _MUTABLE)
+            is_special = name.startswith("__") and name != "__call__"
+            if value is not None and not is_state and not is_special:
+                self._add([value], is_constant=True)
+
+    def _add_function(self, function: FunctionType, *, is_constant: bool) -> None:
+        code, variables = function.__code__, {}
+        for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
+            with suppress(ValueError):  # The variable has no value yet.
+                variables[name] = cell.cell_contents
+        if not self._is_application(function.__globals__.get("__name__")):
+            if prompt := vars(function).get("prompt_digest"):  # see `llm`
+                self.parts.append(prompt)
+            self.parts += [function.__name__] * is_constant
+            self._add(variables.values(), is_constant=False)
+            return
+        self.functions.append(function)
+        self.parts += code_parts(code, {})
+        self._add([function.__defaults__, function.__kwdefaults__], is_constant=True)
+        names = sorted({name for part in nested_code(code) for name in part.co_names})
+        found = [*variables.items(), *((name, function.__globals__.get(name)) for name in names)]
+        modules = set()
+        for _, value in found:
+            is_new_module = isinstance(value, ModuleType) and value not in modules
+            if is_new_module and self._is_application(value.__name__):
+                modules.add(value)
+                found += [(name, vars(value).get(name)) for name in names]
+        self._add_variables(found)

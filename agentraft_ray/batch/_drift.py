@@ -1,0 +1,64 @@
+"""The warning for a batch whose review share differs from that of an error bound's sample."""
+
+from __future__ import annotations
+
+import logging
+import random
+from contextlib import suppress
+
+from agentraft_ray._protocol.records import (
+    AttemptFailed,
+    OutputProposed,
+    RunAdmitted,
+    StepCommitted,
+)
+from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline
+from agentraft_ray._runtime.run_log import RunLogs
+from agentraft_ray._util.intervals import Proportion
+from agentraft_ray.batch._table import BatchTable
+from agentraft_ray.errors import RunExpired, RunNotFound
+
+__all__ = ["warn_about_drift"]
+
+_log = logging.getLogger("agentraft_ray")
+
+_MAX_ROWS = 500
+
+
+async def warn_about_drift(logs: RunLogs, table: BatchTable, compiled: CompiledPipeline) -> None:
+    """Log a warning for each certified step if the 95 % intervals of both shares are disjoint."""
+    steps = enumerate(compiled.pipeline.block)
+    bounds = {at: step.vote.bound for at, step in steps if step.vote and step.vote.bound}
+    if not bounds:
+        return
+    size, rows = (await table.head()).size, []
+    positions = random.Random(0).sample(range(size), min(size, _MAX_ROWS))  # noqa: S311
+    for entry in await table.entries(positions):
+        with suppress(RunExpired, RunNotFound):
+            rows.append(await _shipped(logs, table.run_id(entry), compiled.plan.fingerprint))
+    for step, bound in bounds.items():
+        shipped = [row[step] for row in rows if step in row]
+        share = Proportion(shipped.count(False), len(shipped))
+        if shipped and (share.low > bound.review.high or share.high < bound.review.low):
+            _log.warning(
+                "The error bound of step %r may not hold for batch %s: its review share is %s, but "
+                "was %s in the certified sample. Audit this batch, and calibrate again.",
+                compiled.plan.name(step),
+                table.name,
+                share,
+                bound.review,
+            )
+
+
+async def _shipped(logs: RunLogs, run_id: str, fingerprint: bytes) -> dict[int, bool]:
+    """Return whether each step that has ended shipped a result before any human decision."""
+    found: dict[int, bool] = {}
+    is_current = True
+    async for state, record in logs.replay(run_id):
+        if isinstance(record, RunAdmitted):
+            is_current = record.fingerprint == fingerprint
+        elif isinstance(record, OutputProposed | StepCommitted) and record.certificate:
+            found.setdefault(record.certificate.step, record.certificate.passed)
+        elif isinstance(record, AttemptFailed) and state.exhausted(record.step):
+            found.setdefault(record.step, False)
+    return found if is_current else {}

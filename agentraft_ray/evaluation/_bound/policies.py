@@ -1,0 +1,198 @@
+"""The candidate policies of a vote, and their replay on recorded samples."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import msgspec
+
+from agentraft_ray._protocol.votes import standing
+from agentraft_ray.errors import InvalidConfig
+
+__all__ = [
+    "THRESHOLDS",
+    "Draw",
+    "Policy",
+    "Replayed",
+    "Seat",
+    "baselines",
+    "candidates",
+    "replay",
+    "seats_of",
+]
+
+THRESHOLDS = (0.001, 0.01, 0.02, 0.05, 0.1, 0.15, 0.2, 0.3, 0.4)
+"""The default score thresholds. Candidates must not depend on the sample."""
+
+
+class Seat(NamedTuple):
+    """A voter's place in the declared stages, and the number of its earlier attempts."""
+
+    number: int
+    voter: str
+    retry: int
+
+
+_Stages = tuple[tuple[Seat, ...], ...]
+
+
+class Policy(NamedTuple):
+    """The stages of a vote, and the highest score that passes."""
+
+    stages: _Stages
+    threshold: float | None = None
+
+
+class Draw(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The sample of one seat on one row, and its verdict.
+
+    Attributes:
+        output: The digest of the output.
+        evidence: The digest of the calls behind the output.
+        key: The digest of the output's key, or None if the sample is unusable.
+        score: The verifier's score if it passed the output, or else None.
+        verdict: The kind of verdict if no score passes, or "" if there is no verdict.
+        blames: Whether the verdict blames an earlier step.
+        failure: The error, if the sample ends the whole run.
+    """
+
+    output: bytes = b""
+    evidence: bytes = b""
+    key: bytes | None = None
+    score: float | None = None
+    verdict: str = ""
+    blames: bool = False
+    failure: str = ""
+    usd: float | None = 0.0
+    verdict_usd: float | None = 0.0
+
+
+class Replayed(NamedTuple):
+    """The result of a policy on one row.
+
+    Attributes:
+        output: The digest of the shipped output, or None.
+        is_known: False if the run would continue with a rollback or hint that was not recorded.
+        calls: The number of samples.
+        usd: The known cost of samples and verdicts.
+    """
+
+    output: bytes | None
+    is_known: bool
+    calls: int
+    usd: float
+
+
+def seats_of(voters: Sequence[Sequence[str]]) -> _Stages:
+    """Return the seats of all stages.
+
+    Raises:
+        InvalidConfig: A voter's hint would depend on the other voters of a policy.
+    """
+    stages, numbers, earlier = [], itertools.count(), set[str]()
+    for names, equal in itertools.groupby(voters):
+        for retry, _ in enumerate(equal):
+            if (repeated := earlier & {*names}) and not (retry and len(names) == 1):
+                raise InvalidConfig(
+                    f"A voter of a certified step must be in one stage, got {min(repeated)!r} in "
+                    "several. For retries, repeat a stage with one voter: [['a'], ['a'], ['b']]."
+                )
+            stages.append(tuple(Seat(next(numbers), name, retry) for name in names))
+            earlier |= {*names}
+    return tuple(stages)
+
+
+def baselines(declared: _Stages) -> dict[str, Policy]:
+    """Return the policies that every report includes. Voters are listed from cheap to strong."""
+    strongest = [stage for stage in declared if not stage[0].retry][-1][-1:]
+    return {
+        "cheapest model alone": Policy((declared[0][:1],)),
+        "strongest model alone": Policy((strongest,)),
+        "as declared": Policy(declared),
+    }
+
+
+def candidates(declared: _Stages, thresholds: Sequence[float]) -> list[list[tuple[Policy, float]]]:
+    """Return sequences of policies from strict to lenient, each with its share of the risk."""
+    first, *later = (stage for stage in declared if not stage[0].retry)
+    named = baselines(declared)
+    strongest = named["strongest model alone"].stages
+    panels = [first[:size] for size in range(len(first), 0, -1)]
+    everyone = [(tuple(itertools.chain(first, *later)),)]
+    orders: list[list[_Stages]] = [[*everyone, *((panel,) for panel in panels)]]
+    orders += [
+        [last, *((panel, *last) for panel in panels if later)]
+        for last in (tuple(later), strongest)
+        if last
+    ]
+    if len(declared) > 1 + bool(later):
+        orders.append([declared[:count] for count in range(1, len(declared) + 1)])
+    distinct = list(dict.fromkeys(tuple(dict.fromkeys(order)) for order in orders))
+    # A sequence that begins another sequence would only use up risk.
+    distinct = [one for one in distinct if sum(two[: len(one)] == one for two in distinct) == 1]
+    share = (0.5 if thresholds else 1) / len(distinct)
+    found = [
+        [(Policy(stages), 0.0 if at else share) for at, stages in enumerate(order)]
+        for order in distinct
+    ]
+    # A strict threshold may ship too little to be certified, so each has a share of its own.
+    scored = dict.fromkeys(named.values() if thresholds else ())
+    return found + [
+        [
+            (Policy(policy.stages, float(threshold)), 0.5 / len(scored) / len(thresholds))
+            for threshold in sorted(thresholds)
+        ]
+        for policy in scored
+    ]
+
+
+def replay(policy: Policy, margin: int | None, draws: Sequence[Draw]) -> Replayed:
+    """Return the result of a policy on a row's samples, as `_protocol.dispatch` would reach it."""
+    used: list[Draw] = []
+    verified: list[Draw] = []
+    rejected: dict[tuple[bytes, bytes], str] = {}  # The voter of each rejected output.
+    hint_from = ""  # The voter on whose output the current hint depends.
+
+    def result(output: bytes | None = None, *, is_known: bool = True) -> Replayed:
+        usd = sum(draw.usd or 0 for draw in used) + sum(draw.verdict_usd or 0 for draw in verified)
+        return Replayed(output, is_known, len(used), usd)
+
+    for stage in policy.stages:
+        if stage[0].retry and hint_from not in ("", stage[0].voter):
+            return result(is_known=False)
+        needs_candidate = stage is policy.stages[-1] and not any(draw.key for draw in used)
+        drawn, winner = _poll([draws[seat.number] for seat in stage], margin, needs_candidate)
+        used += drawn
+        if any(draw.failure for draw in drawn):
+            break
+        if winner is None:
+            hint_from = stage[0].voter if len(stage) == 1 and drawn[0].verdict else hint_from
+            continue
+        draw = drawn[winner]
+        if hint_from := rejected.get((draw.output, draw.evidence), ""):
+            continue
+        verified.append(draw)
+        if draw.score is not None and (policy.threshold is None or draw.score <= policy.threshold):
+            return result(draw.output)
+        if draw.blames:
+            return result(is_known=False)
+        hint_from = stage[winner].voter
+        if draw.verdict == "reject":
+            rejected[draw.output, draw.evidence] = hint_from
+    return result()
+
+
+def _poll(
+    draws: list[Draw], margin: int | None, needs_candidate: bool
+) -> tuple[list[Draw], int | None]:
+    """Return the samples that a stage draws, and the index of its winner."""
+    count, size = 0, len(draws)
+    while True:
+        keys = [draw.key for draw in draws[:count]]
+        winner, wanted = standing(keys, size, min(margin or size, size))
+        wanted = wanted or (needs_candidate and count < size and not any(keys))
+        if not wanted:
+            return draws[:count], winner
+        count += wanted

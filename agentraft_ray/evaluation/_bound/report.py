@@ -1,0 +1,124 @@
+"""The report of a certification, as text and as a plot."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+
+from agentraft_ray._util.extras import importing_extra
+from agentraft_ray._util.intervals import Proportion
+from agentraft_ray._util.terminal import table_text
+from agentraft_ray.pipeline import ErrorBound
+
+__all__ = ["BoundReport", "PolicyResult"]
+
+
+@dataclass(frozen=True)
+class PolicyResult:
+    """The measurement of one policy on a sample.
+
+    Attributes:
+        name: A name such as "cheapest model alone", or "".
+        stages: The voters of each stage.
+        threshold: The highest score that passes, or None for the verifier's own verdict.
+        wrong: The wrong share of the shipped results.
+        review: The share of rows that did not ship.
+        cost: The mean cost of a row's samples and verdicts, in calls of the strongest model.
+        is_certified: Whether the policy passed its test.
+    """
+
+    name: str
+    stages: tuple[tuple[str, ...], ...]
+    threshold: float | None
+    wrong: Proportion
+    review: Proportion
+    cost: float
+    is_certified: bool = False
+
+    def __str__(self) -> str:
+        text = ", else ".join(" + ".join(stage) for stage in self.stages)
+        text += "" if self.threshold is None else f"; score at most {self.threshold:g}"
+        return f"{text} ({self.name})" if self.name else text
+
+
+@dataclass(frozen=True)
+class BoundReport:
+    """The result of `VoteAudit.calibrate`. Print it for a table of all policies.
+
+    Attributes:
+        bound: The bound for `Vote(calibration=)`, or None if no policy is certified.
+        selected: The certified policy with the lowest cost of models and reviews, or None.
+        policies: All candidates.
+        max_error_rate: The limit that was tested.
+        tries: The number of this try.
+        risk: The probability that this try certifies a policy above the limit.
+        is_priced: False if a price is unknown, so that every call costs 1.
+    """
+
+    bound: ErrorBound | None
+    selected: PolicyResult | None
+    policies: tuple[PolicyResult, ...]
+    max_error_rate: float
+    tries: int
+    risk: float
+    is_priced: bool
+
+    def _status(self, policy: PolicyResult) -> str:
+        return "selected" if policy is self.selected else "certified" * policy.is_certified
+
+    def __str__(self) -> str:
+        rows = [
+            (self._status(item), item.wrong, f"{item.review.rate:.1%}", f"{item.cost:.2f}", item)
+            for item in self.policies
+        ]
+        limit = f"{100 * self.max_error_rate:g}%"
+        lines = [
+            table_text([("", "wrong of shipped", "review", "cost", "policy"), *rows]),
+            "A call of the strongest model costs 1."
+            if self.is_priced
+            else "Every call costs 1, because prices are missing. Set them with wrap(prices=).",
+            f"Try {self.tries} on this batch has a risk of {100 * self.risk:.2g}%.",
+            f"No policy can be certified for an error rate of {limit}. Draw a larger sample, allow "
+            "more errors, or add a different model."
+            if self.bound is None
+            else f"With {self.bound.confidence:.0%} confidence, at most {limit} of the results "
+            f"that step {self.bound.step!r} ships automatically are wrong under: {self.selected}",
+        ]
+        return "\n".join(lines)
+
+    def plot(self, path: Path | str) -> None:
+        """Plot the error rate against the review share and the cost, as an SVG, PNG or PDF file.
+
+        Raises:
+            MissingExtra: The extra `report` is not installed.
+        """
+        with importing_extra("BoundReport.plot", "report"):
+            from matplotlib.figure import Figure  # noqa: PLC0415
+
+        figure = Figure(figsize=(10, 4.5), layout="constrained")
+        left, right = figure.subplots(1, 2, sharey=True)
+
+        def mark(label: str, items: list[PolicyResult], marker: str, color: str, size: int) -> None:
+            errors = [100 * (item.wrong.rate or 0) for item in items]
+            reviews = [100 * (item.review.rate or 0) for item in items]
+            style = {"marker": marker, "edgecolors": color, "facecolors": "none", "s": size}
+            left.scatter(reviews, errors, label=label, **style)
+            right.scatter([item.cost for item in items], errors, **style)
+
+        for status, color, size in (
+            ("", "gray", 20),
+            ("certified", "C0", 20),
+            ("selected", "C2", 260),
+        ):
+            items = [item for item in self.policies if self._status(item) == status]
+            mark(
+                status or "not certified", [one for one in items if one.wrong.of], "o", color, size
+            )
+        for item, marker in zip((one for one in self.policies if one.name), "vs^", strict=False):
+            mark(item.name, [item], marker, "black", 120)
+        for axes, label in ((left, "limit"), (right, None)):
+            axes.axhline(100 * self.max_error_rate, color="C3", linestyle="--", label=label)
+        left.set(xlabel="rows in review (%)", ylabel="wrong results (% of shipped)")
+        right.set(xlabel="cost (strongest model = 1)" if self.is_priced else "calls per row")
+        figure.legend(loc="outside lower center", ncols=4, frameon=False)
+        figure.savefig(path)

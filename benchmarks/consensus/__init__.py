@@ -1,0 +1,1 @@
+"""Votes and error bounds on the recorded outputs of real models."""

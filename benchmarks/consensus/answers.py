@@ -1,0 +1,86 @@
+"""The vote keys of the task sets. No key reads a label or an expected answer."""
+
+from __future__ import annotations
+
+import ast
+import contextlib
+import functools
+import json
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+from agentraft_ray import Task, keys
+from agentraft_ray.errors import InvalidConfig
+
+_TIMEOUT_S = 120
+
+
+def _stated(output: str) -> str | None:
+    """Return the last "answer" field of a reply that may be invalid JSON, or a boxed value."""
+    *before, rest = re.split(r'"answer"\s*:\s*', output)
+    if not before:
+        return next(reversed(re.findall(r"\\boxed\{([^{}]*)\}", output)), None)
+    with contextlib.suppress(ValueError):
+        value, end = json.JSONDecoder(strict=False).raw_decode(rest)
+        if re.match(r"\s*([,}]|$)", rest[end:]):
+            return str(value)
+    return rest.partition("\n")[0].strip().removeprefix('"').removesuffix('"')
+
+
+def number(output: str, _task: Task) -> object:
+    """Return the stated number, or a formula without its spaces."""
+    answer = _stated(output) or ""
+    value = keys.number(answer)
+    return ("".join(answer.split()) or None) if value is None else value
+
+
+def literal(output: str, _task: Task) -> str | None:
+    """Return the stated Python value as text. Quotes around a string are optional."""
+    value: object = _stated(output)
+    if value is None:
+        return None
+    with contextlib.suppress(ValueError, SyntaxError, TypeError):
+        while isinstance(value, str):
+            value = ast.literal_eval(value)
+    if isinstance(value, dict):
+        value = dict(sorted(value.items(), key=repr))
+    return value.strip("'\"") if isinstance(value, str) else repr(value)
+
+
+def behavior(output: str, task: Task) -> str | None:
+    """Return a digest of a program's results on probes, or None if it fails a visible test."""
+    job = json.dumps([output, task.inputs["visible_tests"], task.inputs["entry_point"]])
+    return _in_sandbox(job)
+
+
+def check_sandbox() -> None:
+    """Raise InvalidConfig unless a correct program runs in the sandbox."""
+    with contextlib.suppress(FileNotFoundError):
+        if _in_sandbox(json.dumps(["", [], ""])):
+            return
+    raise InvalidConfig(
+        "The set 'code' runs generated programs, which requires a working bwrap. Install "
+        "bubblewrap, or select other sets with --set."
+    )
+
+
+@functools.cache
+def _in_sandbox(job: str) -> str | None:
+    """Run the probe without a network, an environment, writable files or the user's files."""
+    command = ["bwrap", "--unshare-all", "--cap-drop", "ALL", "--die-with-parent", "--new-session"]
+    command += ["--clearenv", "--setenv", "PYTHONHASHSEED", "0"]
+    python, probe = Path(sys.executable).resolve(), Path(__file__).with_name("probe.py")
+    for path in ("/usr", "/lib", "/lib64", python.parents[1] / "lib", python, probe):
+        command += ["--ro-bind-try", str(path), str(path)]
+    ended = subprocess.run(  # noqa: S603
+        [*command, "--remount-ro", "/", python, "-BS", probe],
+        input=job,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.DEVNULL,
+        text=True,
+        timeout=_TIMEOUT_S,
+        check=False,
+    )
+    return None if ended.returncode else ended.stdout or None

@@ -1,0 +1,143 @@
+"""The `consensus` command: its tables, plot and requirements."""
+
+from __future__ import annotations
+
+import asyncio
+import tempfile
+import warnings
+from collections.abc import Iterator
+from dataclasses import astuple
+from pathlib import Path
+
+import click
+from matplotlib.figure import Figure
+
+from benchmarks.consensus.measure import (
+    CHEAP,
+    POLICIES,
+    SETS,
+    STAGED,
+    STRONGEST,
+    THREE,
+    Draws,
+    TaskSet,
+    Totals,
+    chains,
+)
+from benchmarks.harness import options
+from benchmarks.harness.benchmark import benchmark
+from benchmarks.harness.results import Results, check_writable
+from benchmarks.harness.terminal import table
+
+_LENGTHS = (1, 5, 10, 20)
+_LABELS = 500
+_MIN_SHIPPED = 0.9
+
+
+@benchmark(quick={"tasks": 30, "draws": 20, "runs": 5}, is_timed=False)
+@click.option("--data", type=Path, required=True, help="The folder of recorded outputs.")
+@click.option("--set", "names", type=click.Choice(SETS), multiple=True, default=SETS, help="A set.")
+@click.option("--tasks", type=options.COUNT, help="Use only this many tasks of each set.")
+@click.option("--draws", type=options.COUNT, default=200, help="Certifications for each limit.")
+@click.option("--runs", type=options.COUNT, default=200, help="Chains of each length.")
+@click.option("--plot", type=Path, default="build/consensus.svg", help="The plot of the chains.")
+def main(
+    data: Path, names: tuple[str, ...], tasks: int | None, draws: int, runs: int, plot: Path
+) -> Results:
+    """Replay the recorded outputs of real models through votes and error bounds."""
+    check_writable(plot)
+    with tempfile.TemporaryDirectory() as scratch, warnings.catch_warnings():
+        warnings.filterwarnings("ignore", module="<unknown>")  # invalid literals in outputs
+        sets = {name: TaskSet(name, data, Path(scratch), tasks) for name in dict.fromkeys(names)}
+        totals, bounds, sweep = _policies(sets), _bounds(sets, draws), _sweep(sets, runs, plot)
+    shortfalls = [
+        f"the bound of {limit:.0%} on {name} must hold in 90% of draws"
+        for name, found in bounds.items()
+        for limit, result in found.items()
+        if result.violations > draws / 10
+    ]
+    if tasks is None and len(sets) == len(SETS):
+        shortfalls += _shortfalls(totals["all"], bounds)
+    return Results({"policies": totals, "bounds": bounds, "chains": sweep}, shortfalls)
+
+
+def _policies(sets: dict[str, TaskSet]) -> dict[str, dict[str, Totals]]:
+    totals = {
+        name: {policy: asyncio.run(one.run(policy)) for policy in POLICIES}
+        for name, one in sets.items()
+    }
+    totals["all"] = {
+        policy: Totals(
+            *map(sum, zip(*(astuple(totals[name][policy]) for name in sets), strict=True))
+        )
+        for policy in POLICIES
+    }
+    rows = [
+        (
+            f"{name} ({one.tasks})",
+            policy,
+            str(one.wrong),
+            f"{one.wrong / (one.tasks - one.review):.1%}" if one.review < one.tasks else "-",
+            f"{one.review / one.tasks:.1%}",
+            f"{one.usd / found[STRONGEST].usd:.2f}",
+        )
+        for name, found in totals.items()
+        for policy, one in found.items()
+    ]
+    print(table(("set", "policy", "wrong", "of shipped", "review", "cost"), rows), flush=True)
+    return totals
+
+
+def _bounds(sets: dict[str, TaskSet], draws: int) -> dict[str, dict[float, Draws]]:
+    bounds = {name: asyncio.run(one.bounds(draws, _LABELS)) for name, one in sets.items()}
+    rows = [
+        (
+            name,
+            f"{limit:.0%}",
+            f"{one.certified}/{draws}",
+            str(one.violations),
+            f"{one.shipped:.1%}",
+            "-" if one.cost is None else f"{one.cost:.2f}",
+        )
+        for name, found in bounds.items()
+        for limit, one in found.items()
+    ]
+    print(table(("set", "limit", "certified", "violations", "shipped", "cost"), rows), flush=True)
+    return bounds
+
+
+def _sweep(sets: dict[str, TaskSet], runs: int, plot: Path) -> list[dict[str, object]]:
+    figure, rows, found = Figure(figsize=(9, 3.6), layout="constrained"), [], []
+    left, right = figure.subplots(1, 2)
+    for policy in POLICIES:
+        points = [asyncio.run(chains([*sets.values()], policy, size, runs)) for size in _LENGTHS]
+        left.plot(_LENGTHS, [100 * silent for silent, _ in points], "o-")
+        right.plot(_LENGTHS, [reviews for _, reviews in points], "o-", label=policy)
+        for size, (silent, reviews) in zip(_LENGTHS, points, strict=True):
+            rows.append((policy, str(size), f"{silent:.1%}", f"{reviews:.2f}"))
+            found.append({"policy": policy, "tasks": size, "silent": silent, "reviews": reviews})
+    left.set(xlabel="tasks per run", xticks=_LENGTHS, ylabel="runs with a silent error (%)")
+    right.set(xlabel="tasks per run", xticks=_LENGTHS, ylabel="reviews per run")
+    right.legend()
+    figure.savefig(plot)
+    print(table(("policy", "tasks", "runs with a silent error", "reviews per run"), rows))
+    print(f"plot: {plot}")
+    return found
+
+
+def _shortfalls(totals: dict[str, Totals], bounds: dict[str, dict[float, Draws]]) -> Iterator[str]:
+    for policy, other, factor in (
+        (STAGED, CHEAP, 4.5),
+        (STAGED, STRONGEST, 1.5),
+        (THREE, CHEAP, 8),
+    ):
+        if totals[policy].wrong * factor > totals[other].wrong:
+            yield f"{policy} must ship {factor} times fewer wrong results than the {other}"
+    for policy, share in ((STAGED, 0.11), (THREE, 0.36)):
+        if totals[policy].review > share * totals[policy].tasks:
+            yield f"{policy} must leave at most {share:.0%} of the tasks for review"
+    if totals[THREE].usd > totals[STRONGEST].usd / 5:
+        yield f"{THREE} must cost at most a fifth of the {STRONGEST}"
+    for name, cost in (("gsm8k", 0.35), ("crux", 0.65)):
+        if (found := bounds[name][0.05]).shipped < _MIN_SHIPPED or (found.cost or 0) > cost:
+            yield f"a bound of 5% must ship {_MIN_SHIPPED:.0%} of {name} for at most {cost}"
