@@ -7,6 +7,7 @@ import sys
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
+from pathlib import PurePath
 from string import Template
 from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
@@ -48,7 +49,7 @@ class Reachable:
     """The application's code and constants that a function or object refers to.
 
     Containers and integers under a private lower-case name, such as ``_cache``, are state and do
-    not count. Neither do files and the objects of other libraries.
+    not count.
 
     Args:
         root: The function or object.
@@ -57,11 +58,14 @@ class Reachable:
     Attributes:
         parts: Values whose `repr` is equal in all processes of one Python version.
         functions: The application's functions.
+        hidden: The names of the types whose content is missing from `parts`: paths and the objects
+            of other libraries.
     """
 
     def __init__(self, root: object, home: str) -> None:
         self.parts: list[object] = []
         self.functions: list[FunctionType] = []
+        self.hidden: set[str] = set()
         self._home = _package(home)
         self._seen: dict[tuple[int, bool], object] = {}
         self._add([root], is_constant=True)
@@ -81,6 +85,15 @@ class Reachable:
             elif (id(value), is_constant) not in self._seen:
                 self._seen[id(value), is_constant] = value
                 self._add_object(value, is_constant=is_constant)
+                if is_constant and self._is_hidden(value):
+                    self.hidden.add(type(value).__name__)
+
+    def _is_hidden(self, value: object) -> bool:
+        module = type(value).__module__
+        is_known = _package(module) in sys.stdlib_module_names or _package(module) == _OURS
+        return isinstance(value, PurePath) or not (
+            is_known or isinstance(value, type) or self._is_application(module)
+        )
 
     def _add_object(self, value: object, *, is_constant: bool) -> None:
         inner: Iterable[object] = ()

@@ -9,12 +9,14 @@ import json
 import re
 import subprocess
 import sys
+import threading
 from pathlib import Path
 
 from agentraft_ray import Task, keys
 from agentraft_ray.errors import InvalidConfig
 
 _TIMEOUT_S = 120
+_SANDBOXES = threading.Semaphore(2)  # Each may use 1 GiB.
 
 
 def _stated(output: str) -> str | None:
@@ -52,7 +54,8 @@ def literal(output: str, _task: Task) -> str | None:
 def behavior(output: str, task: Task) -> str | None:
     """Return a digest of a program's results on probes, or None if it fails a visible test."""
     job = json.dumps([output, task.inputs["visible_tests"], task.inputs["entry_point"]])
-    return _in_sandbox(job)
+    with _SANDBOXES:
+        return _in_sandbox(job)
 
 
 def check_sandbox() -> None:

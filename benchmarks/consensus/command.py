@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import tempfile
 import warnings
 from collections.abc import Iterator
@@ -46,6 +47,10 @@ def main(
 ) -> Results:
     """Replay the recorded outputs of real models through votes and error bounds."""
     check_writable(plot)
+    # Rejected outputs are expected, and the tables count them.
+    logger, handler = logging.getLogger("agentraft_ray"), logging.NullHandler()
+    logger.addHandler(handler)
+    click.get_current_context().call_on_close(lambda: logger.removeHandler(handler))
     with tempfile.TemporaryDirectory() as scratch, warnings.catch_warnings():
         warnings.filterwarnings("ignore", module="<unknown>")  # invalid literals in outputs
         sets = {name: TaskSet(name, data, Path(scratch), tasks) for name in dict.fromkeys(names)}

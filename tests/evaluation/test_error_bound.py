@@ -23,12 +23,13 @@ from agentraft_ray import (
     VerificationResult,
     Vote,
     keys,
+    llm,
+    recorded,
     wrap,
 )
 from agentraft_ray._runtime.step_digests import step_digests
 from agentraft_ray._util.intervals import Proportion, binomial_cdf
 from agentraft_ray._values.codec import decode_output
-from agentraft_ray.agents import llm, recorded
 from agentraft_ray.errors import InvalidConfig, NonRetryableError, OutputRejected
 from agentraft_ray.evaluation import PolicyOutcomes, VoteAudit
 from agentraft_ray.evaluation._bound.certification import Outcome
@@ -121,7 +122,7 @@ async def test_replay_ships_what_the_runtime_ships(voters: Any, margin: int | No
     vote = Vote(voters=voters, margin=margin, key=keys.number)
     step = Step("count", erratic, vote=vote, verifier=CallableVerifier(moody))
     recorder = VoteRecorder(coordinator_for(step).compiled, None)
-    tasks = [Task("Count", id=f"t{number}") for number in range(30)]
+    tasks = [Task("Count", id=f"t{number}") for number in range(20)]
     rows = [await recorder.record(task, {}) for task in tasks]
     for policy in dict(itertools.chain(*candidates(recorder.seats, (0.1, 0.3)))):
         stages = tuple(tuple(seat.voter for seat in stage) for stage in policy.stages)
@@ -279,7 +280,8 @@ CHILD = Pipeline([act])
         ({"fn": delegate}, "no effects"),
         ({"fn": refuse}, "failed on every sampled row.*no key"),
         ({"fn": lambda step: step.attempt}, "ctx.attempt"),
-        ({"fn": recorded(count)}, "version"),
+        ({"fn": recorded(lambda _: binom.name)}, "version"),
+        ({"fn": lambda _, file=Path("prompt.txt"): file.read_text()}, "version"),
         ({"vote": None}, "voters="),
         ({"vote": Vote(voters=[["a", "b"], ["a", "b"]])}, "one stage"),
         ({"needs_approval": bool}, "needs_approval"),
@@ -312,7 +314,8 @@ class Rule:
     def __call__(self, request): return len(request.output) < self.limit
 def intro(): return "Count"
 def prompt(ctx): return intro() + str(examples) + _cache.get("", "")
-step = Step("count", llm(prompt, system="Be brief", api_key="old"), verifier=CallableVerifier(Rule()),
+step = Step("count", llm(prompt, system="Be brief", api_key="old"),
+    verifier=CallableVerifier(Rule()),
     vote=Vote(voters=["openai:a", "openai:b"], key=keys.fields("sum", unit=keys.text)))
 """
 

@@ -200,12 +200,14 @@ def _check_step(step: Step, *, has_several_voters: bool) -> None:
         raise InvalidConfig(
             f"{subject} not have a needs_approval function. Use a verifier that abstains instead."
         )
-    if hasattr(step.fn, "defined_at") and not step.version:
+    found = Reachable(step.fn, getattr(step.fn, "__module__", ""))
+    hidden = "agent" if hasattr(step.fn, "defined_at") else ", ".join(sorted(found.hidden))
+    if hidden and not step.version:
         raise InvalidConfig(
-            f"{subject} have a version, because the prompts inside an agent framework are not "
-            "visible. Set Step(version=), and change it whenever the agent changes."
+            f"{subject} have a version, because a change inside its {hidden} cannot be detected. "
+            "Set Step(version=), and change it whenever the prompt or model changes."
         )
-    functions = Reachable(step.fn, getattr(step.fn, "__module__", "")).functions
+    functions = found.functions
     contexts = {"ctx", "context", *(functions[0].__code__.co_varnames[:1] if functions else ())}
     for function in functions if has_several_voters else ():
         for code in nested_code(function.__code__):

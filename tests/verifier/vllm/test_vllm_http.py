@@ -13,12 +13,15 @@ from typing import Any
 import pytest
 from aiohttp import web
 
+from agentraft_ray import Step, Task, Vote
 from agentraft_ray._providers.connections import ProviderConnections, VerdictScope, in_verdict_scope
 from agentraft_ray.taxonomy import FaultKind, VerdictKind
 from agentraft_ray.verifier import VLLMVerifier
 from agentraft_ray.verifier._prompt import LABELS
+from tests.evaluation.test_error_bound import audited, coordinator_for, under
 from tests.verifier.vllm.test_served_models import model
 from tests.verifier.vllm.test_vllm import request
+from tests.verifier.vllm.test_vllm import shares as label_shares
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
@@ -84,6 +87,28 @@ async def test_classifier_accepts_custom_pass_label(tmp_path: Path, good: str) -
     assert (verdict.kind, verdict.confidence) == (VerdictKind.PASS, pytest.approx(0.9)), (
         verdict.reasoning
     )
+
+
+@pytest.mark.slow
+async def test_threshold_can_be_certified(tmp_path: Path) -> None:
+    async def answer(asked: web.Request) -> web.Response:
+        right = 0.7 if "Lima" in await asked.text() else 0.93
+        entry = {"index": 0, "label": "PASS", "probs": label_shares(right)}
+        return web.json_response({"data": [entry], "usage": {"total_tokens": 5}})
+
+    async with serving(answer) as address:
+        step = Step(
+            "city",
+            lambda ctx: "Lima" if ctx.task.inputs["n"] % 2 else "Oslo",
+            vote=Vote(voters=["model"]),
+            verifier=VLLMVerifier(model(tmp_path / "judge"), base_url=address),
+        )
+        async with audited(range(40), step) as (plain, audit):
+            await audit.draw(plain, compare=lambda output, _: output == "Oslo")
+            bound = (await audit.calibrate(0.3)).bound
+        async with coordinator_for(under(step, bound)) as certified:
+            results = [await certified.run(Task("Name", {"n": number})) for number in (2, 3)]
+    assert [result.status for result in results] == ["succeeded", "waiting"]
 
 
 async def test_failed_window_cancels_other_requests(

@@ -1,0 +1,51 @@
+"""Tests of `python -m benchmarks consensus`, on invented outputs."""
+
+from __future__ import annotations
+
+import gzip
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+
+from agentraft_ray import Task
+from agentraft_ray.errors import InvalidConfig
+from benchmarks.__main__ import main
+from benchmarks.consensus import answers
+
+
+@pytest.mark.slow
+def test_results_are_counted(tmp_path: Path) -> None:
+    with gzip.open(tmp_path / "math.jsonl.gz", "wt") as file:
+        for digits in ("1111111", "2111111", "2222211", "2345678"):
+            samples = [
+                {"output": f'{{"answer": {n}}}', "wrong": n != "1", "usd": 1} for n in digits
+            ]
+            print(
+                json.dumps({"id": digits, "goal": "Add", "inputs": {}, "samples": samples}),
+                file=file,
+            )
+    paths = [f"--data={tmp_path}", f"--json={tmp_path}/out.json", f"--plot={tmp_path}/out.svg"]
+    assert main(["consensus", "--set=math", "--draws=2", "--runs=1", *paths]) == 0
+    found = json.loads((tmp_path / "out.json").read_text())
+    assert found["policies"]["all"]["staged"] == {"tasks": 4, "wrong": 1, "review": 1, "usd": 14}
+    assert found["bounds"]["math"]["0.05"]["shipped"] == 0.75
+
+
+def test_code_requires_the_sandbox(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setenv("PATH", str(tmp_path))
+    with pytest.raises(InvalidConfig, match="bubblewrap"):
+        answers.check_sandbox()
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not shutil.which("bwrap"), reason="requires bubblewrap")
+def test_sandbox_hides_files() -> None:
+    task = Task("Double", {"entry_point": "f", "visible_tests": ["assert f(2) == 4"]})
+    bodies = ("2 * n", "n + n", "n * n", f"open({__file__!r}) and 4", "open('/new', 'w') and 4")
+    first, same, other, *denied = (
+        answers.behavior(f"f = lambda n: {text}", task) for text in bodies
+    )
+    assert first == same != other
+    assert denied == [None, None]
