@@ -290,7 +290,7 @@ def _redact_of(settings: RunSettings) -> Redact | None:
 
 def _check_bounds(pipeline: Pipeline, verifier: Verifier) -> None:
     for step in pipeline.block:
-        bound = step.vote and step.vote.bound
+        bound = step.vote.bound if step.vote else None
         if bound and (changed := changed_parts(bound.digests, step, verifier)):
             raise InvalidConfig(
                 f"The error bound of step {step.name!r} is void, because these parts have changed: "
@@ -299,7 +299,7 @@ def _check_bounds(pipeline: Pipeline, verifier: Verifier) -> None:
 
 
 def _verifier_of(step: Step, general: Verifier) -> Verifier:
-    verifier, bound = _combined(step, general), step.vote and step.vote.bound
+    verifier, bound = _combined(step, general), step.vote.bound if step.vote else None
     if bound is None or bound.threshold is None:
         return verifier
     from agentraft_ray.verifier.calibration._verifier import ScoreLimit  # noqa: PLC0415 - slow import
@@ -309,7 +309,10 @@ def _verifier_of(step: Step, general: Verifier) -> Verifier:
 
 def _own_identity(step: Step) -> str:
     """Return the identity of the checks that a step adds to the pipeline's verifier, or ""."""
-    own, bound = step.verifier.identity if step.verifier else "", step.vote and step.vote.bound
+    own, bound = (
+        step.verifier.identity if step.verifier else "",
+        step.vote.bound if step.vote else None,
+    )
     return own if bound is None or bound.threshold is None else f"{own}(score<={bound.threshold})"
 
 

@@ -6,10 +6,12 @@ import re
 import sys
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
+from datetime import date, timedelta
 from functools import partial
+from numbers import Number
 from pathlib import PurePath
 from string import Template
-from types import CodeType, FunctionType, MethodType, ModuleType
+from types import CodeType, FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import Any
 
 __all__ = ["Reachable", "code_parts", "nested_code"]
@@ -78,7 +80,7 @@ class Reachable:
 
     def _add(self, values: Iterable[object], *, is_constant: bool) -> None:
         for value in list(values):
-            if value is None or isinstance(value, _SCALARS):
+            if value is None or isinstance(value, (*_SCALARS, Number, date, timedelta, range)):
                 self.parts += [value] * is_constant
             elif isinstance(value, tuple):  # Equal tuples are not always the same object.
                 self._add(value, is_constant=is_constant)
@@ -102,6 +104,7 @@ class Reachable:
                 self._add_function(value, is_constant=is_constant)
             case partial():
                 inner = value.func, value.args, value.keywords
+                is_constant |= self._is_application(getattr(value.func, "__module__", _OURS))
             case MethodType():
                 inner = value.__func__, value.__self__
             case re.Pattern(pattern=text) | Template(template=text):
@@ -115,7 +118,9 @@ class Reachable:
             case type() if self._is_application(value.__module__):
                 self._add_attributes(value)
                 inner = value.__bases__
-            case _ if self._is_application(type(value).__module__):
+            case _ if isinstance(value, SimpleNamespace) or self._is_application(
+                type(value).__module__
+            ):
                 inner = [type(value)]
                 self._add_attributes(value)
             case _ if _package(type(value).__module__) == _OURS:

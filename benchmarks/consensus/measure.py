@@ -191,7 +191,7 @@ async def chains(
 
     def step(at: int) -> Step:
         async def answer(ctx: StepContext) -> str:
-            return pool[ctx.task.inputs["tasks"][at]][0].reply(ctx, "")
+            return pool[int(ctx.task.inputs["tasks"][at])][0].reply(ctx, "")
 
         def key(output: str, run: Task) -> object:
             task, key_of_set = pool[run.inputs["tasks"][at]]

@@ -308,13 +308,15 @@ async def test_interrupted_audit_continues() -> None:
 
 
 SOURCE = """
+from decimal import Decimal
+from functools import partial
 examples, _cache = ["one"], {}
 class Rule:
-    def __init__(self): self.limit = 11
+    def __init__(self): self.limit = Decimal(11)
     def __call__(self, request): return len(request.output) < self.limit
 def intro(): return "Count"
-def prompt(ctx): return intro() + str(examples) + _cache.get("", "")
-step = Step("count", llm(prompt, system="Be brief", api_key="old"),
+def prompt(tone, ctx): return tone + intro() + str(examples) + _cache.get("", "")
+step = Step("count", llm(partial(prompt, "kind"), system="Be brief", api_key="old"),
     verifier=CallableVerifier(Rule()),
     vote=Vote(voters=["openai:a", "openai:b"], key=keys.fields("sum", unit=keys.text)))
 """
@@ -325,6 +327,7 @@ step = Step("count", llm(prompt, system="Be brief", api_key="old"),
     [
         ('"Count"', '"Add"', "prompt or code"),
         ('"one"', '"two"', "prompt or code"),
+        ("kind", "firm", "prompt or code"),
         ("brief", "exact", "prompt or code"),
         ("openai:b", "openai:c", "models"),
         ('"sum"', '"total"', "key"),

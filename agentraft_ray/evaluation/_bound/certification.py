@@ -93,15 +93,19 @@ class PolicyOutcomes:
             key=lambda result: result.cost + review_cost * (result.review.rate or 0),
             default=None,
         )
-        bound = best and ErrorBound(
-            step=self.step,
-            max_error_rate=float(max_error_rate),
-            confidence=1 - _RISK,
-            stages=best.stages,
-            threshold=best.threshold,
-            wrong=best.wrong,
-            review=best.review,
-            digests=self.digests,
+        bound = (
+            None
+            if best is None
+            else ErrorBound(
+                step=self.step,
+                max_error_rate=float(max_error_rate),
+                confidence=1 - _RISK,
+                stages=best.stages,
+                threshold=best.threshold,
+                wrong=best.wrong,
+                review=best.review,
+                digests=self.digests,
+            )
         )
         return BoundReport(
             bound, best, tuple(results.values()), max_error_rate, tries, risk, self.is_priced

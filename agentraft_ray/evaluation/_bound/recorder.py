@@ -102,7 +102,7 @@ class VoteRecorder:
         def parents(position: int) -> list[str]:
             return [pipeline.step_name(parent) for parent in pipeline.parents(position)]
 
-        ancestors, pending = set(), [self.position]
+        ancestors, pending = set[int](), [self.position]
         while pending:
             pending += (new := {*pipeline.parents(pending.pop())} - ancestors)
             ancestors |= new
