@@ -32,7 +32,7 @@ from agentraft_ray._util.intervals import Proportion, binomial_cdf
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray.errors import InvalidConfig, NonRetryableError, OutputRejected
 from agentraft_ray.evaluation import PolicyOutcomes, VoteAudit
-from agentraft_ray.evaluation._bound.certification import Outcome
+from agentraft_ray.evaluation._bound.certification import LabelledResult
 from agentraft_ray.evaluation._bound.policies import THRESHOLDS, candidates, replay, seats_of
 from agentraft_ray.evaluation._bound.recorder import VoteRecorder
 from agentraft_ray.pipeline import ErrorBound
@@ -165,7 +165,7 @@ def test_sequence_stops_at_its_first_failure(errors: Any, tries: int, certified:
         is_priced=True,
         sequences=[list(zip(policies, (1.0, 0.0), strict=True))],
         outcomes={
-            policy: [Outcome(True, row < wrong, 1) for row in range(100)]
+            policy: [LabelledResult(True, row < wrong, 1) for row in range(100)]
             for policy, wrong in zip(policies, errors, strict=True)
         },
     )

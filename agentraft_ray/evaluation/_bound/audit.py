@@ -29,7 +29,7 @@ from agentraft_ray.client._client import Client
 from agentraft_ray.coordinator._coordinator import Coordinator
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.evaluation._batch_audit import AuditItem, check_label, given_text
-from agentraft_ray.evaluation._bound.certification import REVIEW_COST, Outcome, PolicyOutcomes
+from agentraft_ray.evaluation._bound.certification import REVIEW_COST, LabelledResult, PolicyOutcomes
 from agentraft_ray.evaluation._bound.policies import (
     THRESHOLDS,
     Draw,
@@ -455,7 +455,7 @@ def _outcomes(sample: _Sample, rows: list[_Row]) -> PolicyOutcomes:
             # An unknown result counts as the worst case, which keeps the bound valid.
             is_wrong = not is_known or (output is not None and not row.is_right(output, sample))
             cost = usd / unit if is_priced else calls
-            outcomes[policy].append(Outcome(is_wrong or output is not None, is_wrong, cost))
+            outcomes[policy].append(LabelledResult(is_wrong or output is not None, is_wrong, cost))
     return PolicyOutcomes(
         step=sample.step,
         digests=sample.digests,

@@ -18,13 +18,13 @@ from agentraft_ray.evaluation._bound.policies import Policy
 from agentraft_ray.evaluation._bound.report import BoundReport, PolicyResult
 from agentraft_ray.pipeline import ErrorBound
 
-__all__ = ["REVIEW_COST", "Outcome", "PolicyOutcomes"]
+__all__ = ["REVIEW_COST", "LabelledResult", "PolicyOutcomes"]
 
 REVIEW_COST = 10.0
 _RISK = 0.1
 
 
-class Outcome(NamedTuple):
+class LabelledResult(NamedTuple):
     """The labelled result of a policy on one row."""
 
     is_shipped: bool
@@ -49,7 +49,7 @@ class PolicyOutcomes:
     digests: dict[str, str]
     sequences: list[list[tuple[Policy, float]]]
     names: dict[str, Policy]
-    outcomes: dict[Policy, list[Outcome]]
+    outcomes: dict[Policy, list[LabelledResult]]
     is_priced: bool
 
     def take(self, rows: Sequence[int]) -> PolicyOutcomes:
