@@ -29,7 +29,11 @@ from agentraft_ray.client._client import Client
 from agentraft_ray.coordinator._coordinator import Coordinator
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.evaluation._batch_audit import AuditItem, check_label, given_text
-from agentraft_ray.evaluation._bound.certification import REVIEW_COST, LabelledResult, PolicyOutcomes
+from agentraft_ray.evaluation._bound.certification import (
+    REVIEW_COST,
+    LabelledResult,
+    PolicyOutcomes,
+)
 from agentraft_ray.evaluation._bound.policies import (
     THRESHOLDS,
     Draw,
