@@ -477,15 +477,17 @@ def _await_approval(run: Run, attempt: Attempt) -> None:
 def _undecided_reason(certificate: Certificate) -> str:
     """Explain why an undecided output needs a human, including the verifier's reasoning."""
     remarks = certificate.remarks or Remarks()
+    is_generic = remarks.hint in CORRECTION_HINTS.values()
+    finding = remarks.reasoning or ("" if is_generic else remarks.hint)
     if certificate.is_disagreement:
         summary, remarks_text = "the voters did not agree", remarks.reasoning
     elif certificate.kind == "reject" and certificate.tally is not None and not certificate.cached:
         summary = f"{certificate.verifier} rejected the chosen output"
-        remarks_text = remarks.reasoning or remarks.hint
+        remarks_text = finding
     elif certificate.kind == "reject":
         summary, remarks_text = (
             f"the step returned the same output after {certificate.verifier} rejected it",
-            remarks.reasoning or remarks.hint,
+            finding,
         )
     else:
         summary, remarks_text = (

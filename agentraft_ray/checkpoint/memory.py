@@ -221,6 +221,7 @@ class LogTable:
         )
         for command_id in entry.taken:
             row.inbox.pop(command_id, None)
+            row.command_ids.add(command_id)
         if entry.committed >= 0:
             row.committed = entry.committed
         if entry.status == "finished":

@@ -158,8 +158,9 @@ def test_simulation_without_faults_finishes_every_run(monkeypatch: pytest.Monkey
         budgets = sum(
             world.seen[f"error {name}"] for name in ("BudgetExhausted", "MaxRetriesExceeded")
         )
-        # A child run asks a question, but its parent is not allowed to wait.
-        budgets += world.seen["error OutputUndecided"] * world.agents.have_children
+        # A child run asks a question, or voters disagree, but the run is not allowed to wait.
+        may_wait = world.agents.have_children or bool(world.seen["SampleRecorded"])
+        budgets += world.seen["error OutputUndecided"] * may_wait
         with_their_parents = world.seen["run cancelled"]
         assert world.seen["run succeeded"] + budgets + with_their_parents == len(world.scenarios)
         assert not with_their_parents or (budgets and world.agents.have_children)

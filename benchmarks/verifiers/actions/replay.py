@@ -26,7 +26,7 @@ from agentraft_ray import (
 from agentraft_ray._training.chats import Chat
 from agentraft_ray.agents.agent_run import AgentRun, Turn
 from agentraft_ray.agents.transcript import Message, ModelView
-from agentraft_ray.errors import AgentRaftError, CallFailed
+from agentraft_ray.errors import AgentRaftError, CallFailed, EffectNotPerformed
 from agentraft_ray.guard import RuleVerdict
 from agentraft_ray.trace import TracedCall
 from agentraft_ray.verifier import CallableVerifier, CompletionVerifier, GroundingVerifier
@@ -66,7 +66,7 @@ class Outcome(msgspec.Struct):
     writes: list[Write] = []
 
 
-class RecordedError(Exception):
+class RecordedError(EffectNotPerformed):
     """The error that a tool reported in the recording."""
 
 

@@ -244,7 +244,10 @@ local function append()
     end
     size = size + put_blobs(KEYS[at + 3], blobs)
     if m[2] == 'finished' then reopen(at) end
-    for i = 1, #taken do call('HDEL', KEYS[at + 4], taken[i]) end
+    for i = 1, #taken do
+      call('HDEL', KEYS[at + 4], taken[i])
+      call('HSETNX', KEYS[at + 5], taken[i], '')  -- A failover may have lost the push.
+    end
   end
   size = format('%d', size + push_all(log, records))
   committed = committed < 0 and m[5] or format('%d', committed)
@@ -292,7 +295,7 @@ local function push()
   local problem = foreign_among(at)
   if problem then return problem end
   local nonce = redis.call('HGET', KEYS[at + 5], e.id)
-  if nonce then return nonce == e.nonce and 1 or 0 end
+  if nonce then return (nonce == e.nonce or nonce == '') and 1 or 0 end
   if status == 'finished' then return 0 end
   if redis.call('HLEN', KEYS[at + 4]) >= INBOX_MAX then return {'full'} end
   local position = string.format('%012d', redis.call('HLEN', KEYS[at + 5]))
