@@ -45,7 +45,14 @@ from agentraft_ray._cli.run import cluster_of, resolve_invocation
 from agentraft_ray._protocol.records import abbreviated
 from agentraft_ray._util.display import cost_text
 from agentraft_ray._util.terminal import ProgressLine
-from agentraft_ray.batch import ROW_STATUSES, AsyncBatch, BatchStatus, RowFilter, list_batches
+from agentraft_ray.batch import (
+    ROW_STATUSES,
+    AsyncBatch,
+    BatchReport,
+    BatchStatus,
+    RowFilter,
+    list_batches,
+)
 from agentraft_ray.batch._display import progress_text
 from agentraft_ray.batch._table import BatchTable
 from agentraft_ray.errors import BatchNotFound, InvalidConfig
@@ -62,6 +69,7 @@ __all__ = ["batch"]
 
 T = TypeVar("T")
 _Progress = Callable[[BatchStatus], None]
+_Summary = tuple[BatchStatus, dict[str, int], BatchReport]
 
 _MAX_CAUSES = 10
 _MAX_CELL_CHARS = 300
@@ -342,13 +350,13 @@ class _Job:
                     opened.check_export(self._output), may_block_loop=False
                 )
             try:
-                (status, causes), is_interrupted = (
+                (status, causes, report), is_interrupted = (
                     coordinator.connection.block_on(self._run(opened, start), may_block_loop=False),
                     False,
                 )
             except KeyboardInterrupt:
                 try:
-                    (status, causes), is_interrupted = (
+                    (status, causes, report), is_interrupted = (
                         coordinator.connection.block_on(_summary(opened), may_block_loop=False),
                         True,
                     )
@@ -356,7 +364,7 @@ class _Job:
                     raise KeyboardInterrupt from None
         if self._line is not None:
             self._line.end(progress_text(status), status.done, status.total)
-        _print_status(self._printer, status, causes, with_advice=not is_interrupted)
+        _print_status(self._printer, status, causes, report, with_advice=not is_interrupted)
         if is_interrupted:
             rest = " Rows in progress continue while the cluster is up." if self._on_cluster else ""
             self._printer.note(f"Interrupted.{rest} {self._how_to_continue(status, source)}")
@@ -394,7 +402,7 @@ class _Job:
 
     async def _run(
         self, opened: AsyncBatch, start: Callable[[AsyncBatch, _Progress], Awaitable[BatchStatus]]
-    ) -> tuple[BatchStatus, dict[str, int]]:
+    ) -> _Summary:
         status = await start(
             opened,
             lambda status: (
@@ -405,7 +413,7 @@ class _Job:
         )
         if self._output is not None and status.state in ("finished", "waiting"):
             await opened.export(self._output)
-        return status, await opened.causes()
+        return status, await opened.causes(), await opened.report(refresh=False)
 
     @contextmanager
     def _coordinator(self, pipeline: str) -> Iterator[Coordinator]:
@@ -576,7 +584,7 @@ def status_command(name: str, wait: bool, printer: Printer, deployment: ClusterS
       agentraft batch status november --wait --json
     """  # noqa: D301
 
-    async def read(client: Client) -> tuple[BatchStatus, dict[str, int]]:
+    async def read(client: Client) -> _Summary:
         opened, line = AsyncBatch(client, name), ProgressLine()
         while wait and (status := await opened.status(refresh=False)).state == "running":
             line.update(progress_text(status), status.done, status.total)
@@ -585,8 +593,8 @@ def status_command(name: str, wait: bool, printer: Printer, deployment: ClusterS
             line.end(progress_text(status), status.done, status.total)
         return await _summary(opened)
 
-    status, causes = _with_client(deployment, read, follows=wait)
-    _print_status(printer, status, causes)
+    status, causes, report = _with_client(deployment, read, follows=wait)
+    _print_status(printer, status, causes, report)
     return _exit_code(status) if wait else OK
 
 
@@ -775,8 +783,8 @@ def _with_client(
     return asyncio.run(call())
 
 
-async def _summary(opened: AsyncBatch) -> tuple[BatchStatus, dict[str, int]]:
-    return await opened.status(), await opened.causes()
+async def _summary(opened: AsyncBatch) -> _Summary:
+    return await opened.status(), await opened.causes(), await opened.report(refresh=False)
 
 
 def _exit_code(status: BatchStatus) -> int:
@@ -798,10 +806,15 @@ def _print_count(printer: Printer, verb: str, rows: int) -> int:
 
 
 def _print_status(
-    printer: Printer, status: BatchStatus, causes: Mapping[str, int], *, with_advice: bool = True
+    printer: Printer,
+    status: BatchStatus,
+    causes: Mapping[str, int],
+    report: BatchReport,
+    *,
+    with_advice: bool = True,
 ) -> None:
     if printer.as_json:
-        printer.document(status.to_dict() | {"causes": causes})
+        printer.document(status.to_dict() | {"causes": causes, "report": report.to_dict()})
         return
     counts = ", ".join(
         f"{number:,} {name}" for name in ROW_STATUSES if (number := getattr(status, name))
@@ -819,6 +832,8 @@ def _print_status(
         )
     if len(causes) > _MAX_CAUSES:
         printer.note(f"--json lists all {len(causes):,} causes.")
+    for line in str(report).splitlines():
+        printer.line(line)
     for line in _advice(status) if with_advice else ():
         printer.note(line)
 

@@ -160,12 +160,16 @@ HUMAN = "human:"
 
 
 class TaskRecord(_Value, frozen=True, omit_defaults=True):
-    """A task's goal, encoded inputs and id, and the id of its parent run ("" for none)."""
+    """A task's goal, encoded inputs and id, and the id of its parent run ("" for none).
+
+    If `is_graded` is set, the first reply of the last step is stored even if it is rejected.
+    """
 
     goal: str
     inputs: bytes
     id: str
     parent: str = ""
+    is_graded: bool = False
 
 
 class ErrorInfo(_Value, frozen=True):

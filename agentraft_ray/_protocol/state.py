@@ -18,6 +18,7 @@ from itertools import takewhile
 from typing import Any, NamedTuple, TypeVar
 
 from agentraft_ray._protocol.history import StepHistory
+from agentraft_ray._protocol.impact import Impact
 from agentraft_ray._protocol.journal import Journal
 from agentraft_ray._protocol.plan import Plan, Stage, StepSpec, fingerprint_of, plan_of
 from agentraft_ray._protocol.records import (
@@ -183,6 +184,7 @@ class RunState:
         "has_generated",
         "head",
         "histories",
+        "impact",
         "index",
         "inherited",
         "journals",
@@ -280,6 +282,7 @@ class RunState:
         self.inherited = _NOTHING_INHERITED
         self.cost = FREE
         self.charged = FREE
+        self.impact = Impact()
         self.rollbacks = 0
         self.rejected_count = 0
         self.claims = 0
@@ -467,8 +470,10 @@ class RunState:
             self._reject_record("the first record must be the submission of the run")
         if self.finished is not None and kind is not RunReopened:
             self._reject_record("the run has already finished")
+        cost = self.cost
         try:
             _APPLY[kind](self, record)
+            self.impact.add(record, self.index, self.plan, cost, self.cost)
         except (LookupError, ArithmeticError, ValueError) as error:
             # The record has an unknown step, a malformed digest or a similar defect.
             self._reject_record(f"{type(error).__name__}: {error}")
@@ -476,6 +481,7 @@ class RunState:
         self.index += 1
         if self.forked_from is not None and self.index <= self.forked_from[1]:
             self.inherited, self.attempts_ended = (self.cost, self.charged), 0
+            self.impact.extra = FREE
 
     def _reject_record(self, why: str) -> None:
         raise LogCorrupted(

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import msgspec
 
+from agentraft_ray._protocol.impact import UNKNOWN_REPLY, FirstReply
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray.taxonomy import FREE, Cost
 
-__all__ = ["RunTotals"]
+__all__ = ["MAX_OUTPUT_BYTES", "RunTotals"]
 
-_MAX_OUTPUT_BYTES = 16 * 1024
+MAX_OUTPUT_BYTES = 16 * 1024
 
 
 class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -24,6 +25,7 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
         inherited: The parts of the cost and of `charged` that a fork shares with its origin.
         output: The encoded output, or None if there is none or it is too large to copy into the
             row.
+        accepted: See `Impact`, also for `extra` and `first_reply`.
     """
 
     log_index: int = 0
@@ -32,6 +34,9 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
     charged: Cost = FREE
     inherited: tuple[Cost, Cost] = (FREE, FREE)
     output: bytes | None = None
+    accepted: str = ""
+    extra: Cost = FREE
+    first_reply: FirstReply = UNKNOWN_REPLY
 
     @classmethod
     def of(cls, state: RunState) -> RunTotals:
@@ -42,12 +47,15 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
             state.max_score,
             state.charged,
             state.inherited,
+            accepted=state.impact.accepted,
+            extra=state.impact.extra,
+            first_reply=state.impact.first_reply,
         )
 
     def with_output(self, output: bytes | None) -> RunTotals:
         """Return the totals with the run's encoded output, or unchanged if the output is large."""
         return (
             self
-            if output is None or len(output) > _MAX_OUTPUT_BYTES
+            if output is None or len(output) > MAX_OUTPUT_BYTES
             else msgspec.structs.replace(self, output=output)
         )

@@ -259,7 +259,8 @@ def reject(
 ) -> None:
     assert attempt.payload is not None
     certificate = _certify_attempt(run, attempt, result, remarks=False)
-    if run.policies.keep_rejected:
+    is_first_reply = attempt.step == run.plan.size - 1 and run.state.impact.baseline is None
+    if run.policies.keep_rejected or (is_first_reply and run.state.task.is_graded):
         run.keep(attempt.payload)
     blamed = _blamed(run, result)
     is_counted = result.kind is VerdictKind.REJECT and not attempt.spec.voters

@@ -94,6 +94,10 @@ def run_id_of(task: Task, run_id: str | None) -> str:
     return run_id or task.id
 
 
+class GradedTask(Task):
+    """A task whose first reply is kept, so that it can be compared with a known answer."""
+
+
 def task_record(task: Task, limits: Limits) -> TaskRecord:
     """Convert a task to its stored form.
 
@@ -122,7 +126,7 @@ def task_record(task: Task, limits: Limits) -> TaskRecord:
             size_bytes=len(inputs),
             limit_bytes=limits.max_payload_bytes,
         )
-    return TaskRecord(goal, inputs, task_id, task.parent)
+    return TaskRecord(goal, inputs, task_id, task.parent, isinstance(task, GradedTask))
 
 
 def _text_of(task: Task, field: str) -> str:
@@ -152,7 +156,7 @@ def payloads_of(record: Record) -> list[Payload]:
 def blobs_of(record: Record) -> list[bytes]:
     """Return the digests of the blobs that a record refers to.
 
-    The blob of a rejected output exists only with `keep_rejected`.
+    The blob of a rejected output exists only with `keep_rejected` or for a `GradedTask`.
     """
     if isinstance(record, AttemptRejected):
         return [record.certificate.output]

@@ -2,6 +2,7 @@
 
 from agentraft_ray.batch._batch import AsyncBatch, Batch, RowFilter, list_batches
 from agentraft_ray.batch._input import BatchInput
+from agentraft_ray.batch._report import AnswerCounts, BatchReport
 from agentraft_ray.batch._results import (
     ROW_STATUSES,
     BatchRow,
@@ -13,9 +14,11 @@ from agentraft_ray.batch._results import (
 
 __all__ = [
     "ROW_STATUSES",
+    "AnswerCounts",
     "AsyncBatch",
     "Batch",
     "BatchInput",
+    "BatchReport",
     "BatchRow",
     "BatchState",
     "BatchStatus",

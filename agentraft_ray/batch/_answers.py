@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import contextlib
-import inspect
 import json
 from collections.abc import Awaitable, Callable
 from decimal import Decimal, InvalidOperation
 from typing import Any
 
 from agentraft_ray._runtime.compiled_pipeline import StepFunction
-from agentraft_ray._util.blocking import user_threads
+from agentraft_ray._util.blocking import in_thread
 from agentraft_ray._values.comparison import UNKNOWN, comparison_digest, equality_digest
 from agentraft_ray._values.content import fields_of
 from agentraft_ray.errors import NonRetryableError, OutputMismatch
@@ -36,7 +35,7 @@ async def matches_answer(
     if answer is None:
         return None
     if compare is not None:
-        verdict = await _call(compare, output, answer)
+        verdict = await in_thread(compare, output, answer)
         return None if verdict is None else bool(verdict)
     readings, typed = _readings(answer, output), []
     for reading in readings:
@@ -72,14 +71,9 @@ def _readings(answer: Any, output: Any) -> list[Any]:
 
 async def _key_digest(key: Callable[[Any, Any], object], value: Any, task: Task) -> bytes | None:
     try:
-        found = await _call(key, value, task)
+        found = await in_thread(key, value, task)
     except NonRetryableError:
         raise
     except Exception:  # noqa: BLE001 - as in a vote, the value is unusable
         return None
     return None if found is None else equality_digest(found)
-
-
-async def _call(fn: Callable[[Any, Any], object], *args: Any) -> object:
-    result = await user_threads.run(fn, *args)
-    return await result if inspect.isawaitable(result) else result

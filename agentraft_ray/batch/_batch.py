@@ -36,13 +36,16 @@ from agentraft_ray._util.blocking import runtime_threads, user_threads
 from agentraft_ray._util.extras import importing_extra, require_extra
 from agentraft_ray._util.retries import retry
 from agentraft_ray._values.codec import decode_output
+from agentraft_ray.batch._answers import Compare
 from agentraft_ray.batch._coordinator_port import CoordinatorPort
 from agentraft_ray.batch._display import batch_html
 from agentraft_ray.batch._driver import BatchDriver
 from agentraft_ray.batch._export import Exporter, check_destination, input_urls
+from agentraft_ray.batch._grading import Grader
 from agentraft_ray.batch._input import BatchInput, RowReader, key_of, text_of_id
 from agentraft_ray.batch._limits import LAST_FAILURE, pause, unpause
 from agentraft_ray.batch._outcomes import FINISHED, read_output, refresh
+from agentraft_ray.batch._report import BatchReport, report_of
 from agentraft_ray.batch._results import ROW_STATUSES, BatchRow, BatchState, BatchStatus, RowStatus
 from agentraft_ray.batch._schema import arrow_schema, arrow_table, concatenated, data_frame, merged
 from agentraft_ray.batch._table import (
@@ -533,6 +536,31 @@ class AsyncBatch:
             return dict(counts.most_common())
 
         return await self._call(count)
+
+    async def report(self, *, compare: Compare | None = None, refresh: bool = True) -> BatchReport:
+        """Return a printable summary of what verification did, from the batch's stored rows.
+
+        Rows are compared with their known answers when they end. A row that was decided or given
+        another answer since is compared now, or is unmeasured if the batch has no pipeline.
+
+        Args:
+            compare: A function ``compare(output, answer)`` that returns whether an output is right,
+                or None if that is unknown. By default, they are compared by the last step's
+                `Vote.key`, or else by value.
+            refresh: See `status`.
+
+        Raises:
+            InvalidConfig: `compare` is given, and the batch has no pipeline.
+        """
+        runner = self._runner if compare is None else self._require_runner()
+
+        async def entries(table: BatchTable) -> AsyncIterator[Entry]:
+            grader = runner and Grader(self._client, table, runner.compiled.functions[-1], compare)
+            async for chunk in self._select(table, {}, refreshes=refresh):
+                for entry in chunk:
+                    yield await grader.graded(entry) if grader else entry
+
+        return await self._call(lambda table: report_of(entries(table)))
 
     async def _select(
         self,
@@ -1107,6 +1135,7 @@ class Batch:
     status = _blocking(AsyncBatch.status)
     rows = _blocking(AsyncBatch.rows)
     causes = _blocking(AsyncBatch.causes)
+    report = _blocking(AsyncBatch.report)
     schema = _blocking(AsyncBatch.schema)
     to_arrow = _blocking(AsyncBatch.to_arrow)
     to_pandas = _blocking(AsyncBatch.to_pandas)

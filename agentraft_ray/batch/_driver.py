@@ -23,6 +23,7 @@ from agentraft_ray._protocol.records import Wait, waits_only_for_humans
 from agentraft_ray._runtime.window import OnWaiting, RunWait, RunWindow, undecided
 from agentraft_ray._util.blocking import user_threads
 from agentraft_ray.batch._coordinator_port import CoordinatorPort
+from agentraft_ray.batch._grading import Grader
 from agentraft_ray.batch._input import InputRow, RowReader
 from agentraft_ray.batch._limits import RowBudget, admit, note_end, pause
 from agentraft_ray.batch._outcomes import (
@@ -113,6 +114,7 @@ class BatchDriver:
         self._head = head
         self._on_head = on_head
         self._budget = RowBudget(head.settings, coordinator.compiled.plan)
+        self._grader = Grader(self._client, table, coordinator.compiled.functions[-1])
         self._rows: dict[int, _Work] = {}
         self._starts: dict[int, asyncio.Future[Entry | None]] = {}
         self._has_changed = asyncio.Event()
@@ -496,6 +498,7 @@ class BatchDriver:
             work.entry.position, partial(applied, work.entry, outcome, **overrides)
         )
         self._has_changed.set()
+        await self._grader.graded(work.entry, work.task)
 
     async def _record_error(self, work: _Work, error: AgentRaftError) -> None:
         """Record that a row cannot be started, resumed or retried."""
@@ -602,7 +605,8 @@ async def _register(rows: Sequence[InputRow], transaction: Transaction) -> list[
                 is_changed = old.has_run and old.content != row.content
                 # The result of a changed row belongs to the earlier content, and so to its answer.
                 answer = old.answer if is_changed else row.answer
-                entry = replace(old, input_changed=is_changed, answer=answer)
+                grades = old.grades if answer == old.answer else None
+                entry = replace(old, input_changed=is_changed, answer=answer, grades=grades)
             transaction.put(entry)
         entries.append(entry)
     return entries

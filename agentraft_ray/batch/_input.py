@@ -26,7 +26,7 @@ from pathlib import Path
 from typing import IO, Any, NamedTuple, Protocol, cast
 
 from agentraft_ray._runtime.outputs import TASK_INPUTS
-from agentraft_ray._runtime.run_log import task_record
+from agentraft_ray._runtime.run_log import GradedTask, task_record
 from agentraft_ray._util.extras import importing_extra
 from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray._util.locations import open_location
@@ -247,6 +247,8 @@ class RowReader:
                     )
                 ).hex()[:24]
                 task = Task(task.goal, task.inputs, row_id)
+        if task is not None and self._settings.answer_column is not None:
+            task = GradedTask(task.goal, task.inputs, task.id)
         identity = f"\0{content.hex()}" if row_id is None else row_id
         occurrence = self._count(key_of(salt, identity))
         if occurrence and row_id is not None:

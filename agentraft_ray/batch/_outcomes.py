@@ -119,6 +119,12 @@ def _entry_with(entry: Entry, outcome: RunOutcome) -> Entry:
         ),
         output=totals.output,
         score=totals.score,
+        accepted=totals.accepted,
+        extra=entry.earlier_extra + Amount.of(totals.extra),
+        blocked=sum(not action.is_shadow for action in result.blocked),
+        first_reply=totals.first_reply,
+        first_output=entry.first_output if totals.first_reply == entry.first_reply else None,
+        grades=entry.grades if totals.log_index == entry.log_index else None,
         needs_decision=bool(waits) and waits_only_for_humans(waits) and not outcome.has_default,
     )
 

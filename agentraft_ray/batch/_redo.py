@@ -113,6 +113,8 @@ async def _fork(
             status="running",
             generation=now.generation + 1,
             earlier=earlier,
+            earlier_extra=last.extra,
+            grades=None,
             limit=last.charged + now.held,
         )
 

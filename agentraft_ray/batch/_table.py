@@ -23,10 +23,11 @@ import secrets
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Sequence
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, Literal, NamedTuple, TypeVar
 
 import msgspec
 
+from agentraft_ray._protocol.impact import UNKNOWN_REPLY, FirstReply
 from agentraft_ray._runtime.run_log import RunLogs
 from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray.batch._results import ROW_STATUSES, PauseKind, RowStatus
@@ -43,6 +44,7 @@ __all__ = [
     "BatchTable",
     "Change",
     "Entry",
+    "Grade",
     "Head",
     "Redo",
     "StoredEffect",
@@ -52,6 +54,7 @@ __all__ = [
 ]
 
 T = TypeVar("T")
+Grade = Literal["right", "wrong", "no_result", "unmeasured"]
 
 CHUNK_ROWS = 256  # The number of rows in one read or transaction.
 _PAGE_ROWS = 1_024
@@ -242,6 +245,11 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
             its sample.
         needs_decision: Whether only a human's decision can continue the run.
         answer: The encoded known answer, or None.
+        accepted: See `Impact`, also for `extra` and `first_reply`.
+        earlier_extra: The part of `extra` that belongs to earlier generations.
+        blocked: The number of blocked calls.
+        first_output: The encoded first reply of a graded row, if it is small and not the output.
+        grades: The grades of the first reply and of the result, or None until they are determined.
     """
 
     position: int
@@ -266,6 +274,24 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
     input_changed: bool = False
     redo: Redo | None = None
     answer: bytes | None = None
+    accepted: str = ""
+    extra: Amount = NOTHING
+    earlier_extra: Amount = NOTHING
+    blocked: int = 0
+    first_reply: FirstReply = UNKNOWN_REPLY
+    first_output: bytes | None = None
+    grades: tuple[Grade, Grade] | None = None
+
+    @property
+    def is_in_review(self) -> bool:
+        """True if the row waits for a human's decision."""
+        return self.status == "waiting" and self.needs_decision
+
+    @property
+    def is_gradable(self) -> bool:
+        """True if the row has a known answer, and its run has ended or waits for a human."""
+        has_outcome = self.status in ("succeeded", "failed") or self.is_in_review
+        return self.answer is not None and self.has_run and has_outcome
 
     @property
     def held(self) -> Amount:

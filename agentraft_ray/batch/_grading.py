@@ -1,0 +1,95 @@
+"""Grades the first reply and the result of a row against its known answer.
+
+The grades are stored with the row, so that a report needs neither the pipeline nor the logs.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from dataclasses import dataclass
+
+from msgspec.structs import replace
+
+from agentraft_ray._protocol.impact import NO_REPLY
+from agentraft_ray._protocol.totals import MAX_OUTPUT_BYTES
+from agentraft_ray._runtime.compiled_pipeline import StepFunction
+from agentraft_ray._runtime.outputs import PastType
+from agentraft_ray._runtime.run_log import payloads_of
+from agentraft_ray._util.identity import digest
+from agentraft_ray._values.codec import decode_output
+from agentraft_ray.batch._answers import Compare, matches_answer
+from agentraft_ray.batch._outcomes import read_output
+from agentraft_ray.batch._table import BatchTable, Entry, Grade, Head
+from agentraft_ray.client import Client
+from agentraft_ray.errors import (
+    LogCorrupted,
+    NonRetryableError,
+    OutputNotEncodable,
+    RunExpired,
+    RunNotFound,
+)
+from agentraft_ray.pipeline import Task
+
+__all__ = ["Grader"]
+
+_UNREADABLE = (RunNotFound, RunExpired, LogCorrupted)
+_GRADES: dict[bool | None, Grade] = {True: "right", False: "wrong", None: "unmeasured"}
+
+
+@dataclass(frozen=True)
+class Grader:
+    """A grader of rows whose last step is `step`. Grades from `compare` are not stored."""
+
+    client: Client
+    table: BatchTable
+    step: StepFunction
+    compare: Compare | None = None
+
+    async def graded(self, entry: Entry, task: Task | None = None) -> Entry:
+        """Return a row with its grades, or without any if they cannot be determined here."""
+        if not entry.is_gradable or (entry.grades is not None and self.compare is None):
+            return entry
+        try:
+            task = task or await self._task(entry)
+            output = entry.output
+            if output is None and entry.status == "succeeded":
+                state = await self.client.logs.fold(self.table.run_id(entry))
+                output = await read_output(self.client, state)
+            before = after = await self._grade(output, entry, task)
+            first = None
+            if output is None or digest(output) != entry.first_reply.digest:
+                first = entry.first_output or await self._first_output(entry)
+                is_known = first is not None or entry.first_reply == NO_REPLY
+                before = await self._grade(first, entry, task) if is_known else "unmeasured"
+        except (*_UNREADABLE, NonRetryableError, OutputNotEncodable):
+            return replace(entry, grades=None)
+        kept = first if len(first or b"") <= MAX_OUTPUT_BYTES else None
+        new = replace(entry, grades=(before, after), first_output=kept)
+
+        def store(_: Head, now: Entry) -> Entry | None:
+            return new if now == entry else None
+
+        if self.compare is None:
+            await self.table.update(entry.position, store)
+        return new
+
+    async def _grade(self, data: bytes | None, entry: Entry, task: Task) -> Grade:
+        assert entry.answer is not None
+        if data is None:
+            return "no_result"
+        output, answer = PastType(self.step.output_type).decode(data), decode_output(entry.answer)
+        return _GRADES[await matches_answer(output, answer, self.step, task, self.compare)]
+
+    async def _task(self, entry: Entry) -> Task:
+        if self.step.key is None or self.compare is not None:  # Only a key reads the task.
+            return Task("")
+        stored = (await self.client.logs.first_record(self.table.run_id(entry))).task
+        return Task(stored.goal, decode_output(stored.inputs), stored.id)
+
+    async def _first_output(self, entry: Entry) -> bytes | None:
+        logs, run_id, reply = self.client.logs, self.table.run_id(entry), entry.first_reply
+        with contextlib.suppress(*_UNREADABLE):
+            if reply.digest and (record := await logs.record(run_id, reply.position)) is not None:
+                inline = next((payload.data for payload in payloads_of(record)), None)
+                return inline or await logs.blob(run_id, reply.digest)
+        return None

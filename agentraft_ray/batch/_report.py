@@ -1,0 +1,134 @@
+"""The report of what verification did in a batch."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import AsyncIterable, Iterator
+from dataclasses import asdict, astuple, dataclass
+from typing import Any
+
+from agentraft_ray._protocol.impact import AT_ONCE, BY_HUMAN
+from agentraft_ray._util.display import cost_text
+from agentraft_ray.batch._table import NOTHING, Entry
+from agentraft_ray.taxonomy import CostView
+
+__all__ = ["AnswerCounts", "BatchReport", "report_of"]
+
+
+@dataclass(frozen=True, slots=True)
+class AnswerCounts:
+    """The rows with a known answer that have ended or wait for review, by outcome.
+
+    Attributes:
+        right: The rows whose result matches the answer.
+        wrong: The rows whose result does not match it.
+        no_result: The rows that failed, were held back, or had a reply that the step could not use.
+        unmeasured: The rows whose result is unknown or cannot be compared with the answer.
+    """
+
+    right: int = 0
+    wrong: int = 0
+    no_result: int = 0
+    unmeasured: int = 0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class BatchReport:
+    """A printable summary of what verification did. Each row has exactly one outcome.
+
+    Attributes:
+        rows: The number of rows that the batch has read.
+        passed_at_once: The rows in which the first attempt of every step passed.
+        repaired: The rows that passed later, by their last repair, such as "extract: retry 1",
+            "sql: stage 2", "sql: vote" (the first voter was outvoted) or "rollback".
+        accepted_by_human: The rows in which a reviewer picked a candidate, or accepted an output
+            that had not passed.
+        unmeasured: The rows that succeeded under a version that did not record how.
+        waiting_for_review: The rows that wait for a human's decision.
+        failed: The rows that have failed.
+        unfinished: The rows that are pending, running, cancelled or waiting for a service.
+        blocked_actions: The calls that a guard blocked or a human refused in the rows' latest runs.
+        cost: The cost of all rows.
+        extra_cost: The part of `cost` for verdicts on outputs, and for all replies of a step but
+            the first. Checks inside a step, such as guards, count as part of its reply.
+        without_verification: The outcomes of the first replies (in a vote, the first voter's), or
+            None without known answers. A row is unmeasured if verification changed or stopped an
+            earlier step, or blocked a call.
+        with_verification: The outcomes of the same rows as shipped, including human decisions.
+    """
+
+    rows: int
+    passed_at_once: int
+    repaired: dict[str, int]
+    accepted_by_human: int
+    unmeasured: int
+    waiting_for_review: int
+    failed: int
+    unfinished: int
+    blocked_actions: int
+    cost: CostView
+    extra_cost: CostView
+    without_verification: AnswerCounts | None
+    with_verification: AnswerCounts | None
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return the report as plain data for JSON."""
+        return asdict(self)
+
+    def __str__(self) -> str:
+        return "\n".join(self._lines())
+
+    def _lines(self) -> Iterator[str]:
+        counts = {
+            "passed at once": self.passed_at_once,
+            **{f"repaired ({repair})": number for repair, number in self.repaired.items()},
+            "accepted by a human": self.accepted_by_human,
+            "succeeded, unmeasured": self.unmeasured,
+            "waiting for review": self.waiting_for_review,
+            "failed": self.failed,
+            "unfinished": self.unfinished,
+        }
+        yield "Verification:"
+        width = len(f"{self.rows:,}")
+        yield from (f"  {number:>{width},} {name}" for name, number in counts.items() if number)
+        yield f"  Blocked actions: {self.blocked_actions:,}"
+        yield f"  Extra cost: {cost_text(self.extra_cost)}"
+        if self.without_verification is None or self.with_verification is None:
+            yield "  Wrong results: unmeasured (no known answers)"
+            return
+        yield f"{'Known answers:':<22}{'right':>11}{'wrong':>11}{'no result':>11}{'unmeasured':>12}"
+        for name, row in (("without", self.without_verification), ("with", self.with_verification)):
+            yield "  {:<20}{:>11,}{:>11,}{:>11,}{:>12,}".format(
+                f"{name} verification", *astuple(row)
+            )
+
+
+async def report_of(entries: AsyncIterable[Entry]) -> BatchReport:
+    """Return the report on some rows."""
+    accepted, others, before, after = (Counter[str]() for _ in range(4))
+    cost, extra, blocked = NOTHING, NOTHING, 0
+    async for entry in entries:
+        if entry.status == "succeeded":
+            accepted[entry.accepted] += 1
+        else:
+            others["review" if entry.is_in_review else entry.status] += 1
+        cost, extra, blocked = cost + entry.cost, extra + entry.extra, blocked + entry.blocked
+        if entry.is_gradable:
+            first, last = entry.grades or ("unmeasured", "unmeasured")
+            before[first] += 1
+            after[last] += 1
+    return BatchReport(
+        rows=accepted.total() + others.total(),
+        passed_at_once=accepted.pop(AT_ONCE, 0),
+        accepted_by_human=accepted.pop(BY_HUMAN, 0),
+        unmeasured=accepted.pop("", 0),
+        repaired=dict(sorted(accepted.items())),
+        waiting_for_review=others.pop("review", 0),
+        failed=others.pop("failed", 0),
+        unfinished=others.total(),
+        blocked_actions=blocked,
+        cost=cost.cost().view(),
+        extra_cost=extra.cost().view(),
+        without_verification=AnswerCounts(**before) if before else None,
+        with_verification=AnswerCounts(**after) if after else None,
+    )

@@ -1,0 +1,105 @@
+"""The report of what verification did."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from agentraft_ray import Guard, Step, StepContext, Vote, keys
+from agentraft_ray._runtime.run_log import RunLogs
+from agentraft_ray._util.identity import digest
+from agentraft_ray._values.codec import encode_output
+from agentraft_ray.batch import AnswerCounts, AsyncBatch
+from agentraft_ray.verifier import CallableVerifier
+from tests.batch.shop import batch_of, coordinator_of
+
+NOT_BAD = CallableVerifier(lambda request: not request.output.startswith("bad"))
+
+
+async def reply(ctx: StepContext) -> str:
+    async def model() -> str:
+        ctx.spend(tokens=10, usd=0.01)
+        return str(ctx.task.inputs["replies"][int(ctx.voter or ctx.attempt)])
+
+    return await ctx.call(model, kind="model", name="model")
+
+
+def rows(*replies: str) -> list[dict[str, Any]]:
+    return [{"id": text, "replies": text.split(), "expected": "7"} for text in replies]
+
+
+async def test_retries_are_reported_without_logs(monkeypatch: pytest.MonkeyPatch) -> None:
+    source = rows("7", "8", "bad 7", "bad bad2 7", "bad bad2 bad3", "bad bad bad")
+    async with coordinator_of(Step("reply", reply), verifier=NOT_BAD) as coordinator:
+        batch = batch_of(coordinator, source, answer_column="expected")
+        await batch.run()
+        for name in ("fold", "record", "first_record", "blob"):
+            monkeypatch.delattr(RunLogs, name)
+        report = await AsyncBatch(coordinator.client, batch.name).report()
+        lenient = await batch.report(compare=lambda output, _: output.isdigit())
+        assert await batch.report() == report
+        monkeypatch.undo()
+        await batch.approve()
+        await batch.run()
+        reviewed = await batch.report()
+    assert (report.passed_at_once, report.failed, report.waiting_for_review) == (2, 1, 1)
+    assert report.repaired == {"reply: retry 1": 1, "reply: retry 2": 1}
+    assert (report.cost.tokens, report.extra_cost.tokens, report.extra_cost.usd) == (130, 70, 0.07)
+    assert report.without_verification == AnswerCounts(right=1, wrong=5)
+    assert report.with_verification == AnswerCounts(right=3, wrong=1, no_result=2)
+    assert "1 repaired (reply: retry 2)" in str(report)
+    assert lenient.without_verification == AnswerCounts(right=2, wrong=4)
+    assert (reviewed.accepted_by_human, reviewed.with_verification) == (1, AnswerCounts(3, 2, 1))
+
+
+async def test_vote_is_compared_with_its_first_voter() -> None:
+    step = Step("reply", reply, vote=Vote(voters=[["0", "1"], ["2", "3"]], key=keys.number))
+    source = rows("7.0 $7", "8 7 7 7", "7 8 8 9")
+    async with coordinator_of(step) as coordinator:
+        batch = batch_of(coordinator, source, answer_column="expected")
+        await batch.run()
+        report = await batch.report()
+        await batch.fork("reply", positions=[1])
+        forked = await batch.report()
+        await batch_of(coordinator, [row | {"expected": 8} for row in source]).run()
+        assert (await batch.report()).without_verification == AnswerCounts(right=1, wrong=2)
+    assert report.repaired == forked.repaired == {"reply: stage 2": 1}
+    assert (report.extra_cost.tokens, forked.extra_cost.tokens) == (70, 100)
+    assert report.without_verification == forked.without_verification == AnswerCounts(2, 1)
+    assert report.with_verification == AnswerCounts(right=2, no_result=1)
+
+
+async def test_first_reply_is_unmeasured_after_an_earlier_intervention() -> None:
+    guard = Guard()
+
+    @guard.effect
+    async def pay() -> None: ...
+
+    @guard.before(pay)
+    async def never() -> bool:
+        return False
+
+    async def copy(ctx: StepContext) -> str:
+        if ctx.task.id == "7 pay":
+            with pytest.raises(Exception, match="pay"):
+                await pay()
+        return str(ctx.outputs["reply"])
+
+    source = rows("7", "bad 7", "bad bad2 bad3", "7 pay")
+    steps = Step("reply", reply), Step("copy", copy)
+    async with coordinator_of(*steps, verifier=NOT_BAD) as coordinator:
+        batch = batch_of(coordinator, source, answer_column="expected")
+        await batch.run()
+        report = await batch.report()
+    assert report.without_verification == AnswerCounts(right=1, unmeasured=3)
+    assert report.blocked_actions == 1
+
+
+async def test_rejected_reply_is_not_stored_without_an_answer_column() -> None:
+    async with coordinator_of(Step("reply", reply), verifier=NOT_BAD) as coordinator:
+        batch = batch_of(coordinator, rows("bad 7"))
+        await batch.run()
+        [row] = await batch.rows()
+        assert not await coordinator.client.logs.blob(str(row.run_id), digest(encode_output("bad")))
+        assert "Wrong results: unmeasured" in str(await batch.report())
