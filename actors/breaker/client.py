@@ -1,6 +1,7 @@
 """A cache of the breaker actor's state, used by coordinators and verifiers.
 
-Only the actor counts failures and opens or closes breakers. See decision 0046.
+The actor counts failures and opens or closes breakers (decision 0046). A client also reports a step
+that rejects nearly all of its runs, because only the client knows their order (decision 0080).
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from agentraft_ray.actors.rpc.messages import decode, encode
 from agentraft_ray.actors.rpc.peer import Peer
 from agentraft_ray.actors.rpc.timings import BreakerTimings
 from agentraft_ray.breaker import BreakerPolicy, BreakerState, LocalPermit, Outcome, Permit
+from agentraft_ray.breaker._step_health import StepHealth
 from agentraft_ray.errors import AgentRaftError
 
 __all__ = ["ClusterBreakers"]
@@ -82,6 +84,7 @@ class ClusterBreakers:
     ) -> None:
         self._peer = peer
         self._policy = policy
+        self._health = StepHealth(policy)
         self._client = client
         self._answer = answer
         self._timings = timings or BreakerTimings()
@@ -145,11 +148,15 @@ class ClusterBreakers:
         if isinstance(permit, Permit):
             self._pending.settled.append((permit, outcome))  # type: ignore[arg-type]
             self._invalidate(permit.scope)
-        elif isinstance(permit, LocalPermit) and outcome in {"success", "failure"}:
-            self._record(permit, failed=outcome == "failure")
+        elif isinstance(permit, LocalPermit):
+            if self._health.settle(permit, outcome):
+                if permit.generation == self._generation(permit.scope):
+                    self.open_for(permit.scope, self._policy.cooldown_s)
+            elif (failed := self._policy.is_failure(outcome)) or outcome == "success":
+                self._record(permit, failed=failed)
 
     def open_for(self, scope: str, for_s: float) -> None:
-        """Open a scope's breaker for `for_s` seconds because its service requested a pause.
+        """Open a scope's breaker for `for_s` seconds.
 
         The pause applies to this process even if the actor is unavailable.
         """
@@ -159,6 +166,10 @@ class ClusterBreakers:
         self._invalidate(scope)
 
     # --- Cache ---
+
+    def _generation(self, scope: str) -> int:
+        cached = self._cache.scopes.get(scope)
+        return self._cache.first_generation if cached is None else cached.generation
 
     def _is_cache_valid(self, scope: str, age_s: float) -> bool:
         if not 0 <= age_s < self._timings.max_age_s:
@@ -181,10 +192,10 @@ class ClusterBreakers:
         if now_s < open_until_s:
             return PermitDenied(command.call, scope, open_until_s)
         if cached is None or cached.state is BreakerState.CLOSED:
-            generation = self._cache.first_generation if cached is None else cached.generation
-            return PermitGranted(
-                command.call, LocalPermit(scope, generation, command.attempt_id, run_id)
-            )
+            permit = LocalPermit(scope, self._generation(scope), command.attempt_id, run_id)
+            if not command.is_retry:
+                self._health.start(permit)
+            return PermitGranted(command.call, permit)
         # A probe may close the scope at any moment, so all runs retry soon.
         jitter = zlib.crc32(command.attempt_id.encode()) / 2**32
         return PermitDenied(

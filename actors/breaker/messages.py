@@ -48,7 +48,7 @@ class SyncRequest(msgspec.Struct, frozen=True, array_like=True):
         outcomes: Attempts in closed scopes, oldest first within each scope, each with whether it
             failed.
         settled: Probes that have ended.
-        pauses: Scopes to open, each with the pause in seconds that its service requested.
+        pauses: Scopes to open, each with the duration in seconds.
         probes: At most one request per scope.
     """
 

@@ -165,7 +165,7 @@ def _execution_options(command: Command) -> Command:
         click.option(
             "--max-failure-rate",
             type=click.FloatRange(0, 1),
-            help="Pause if the share of failed rows exceeds this value (default 0.5).",
+            help="Pause above this share of failed or rejected rows (default: nearly all).",
         ),
         click.option(
             "--canary",

@@ -185,7 +185,7 @@ def run_options(command: Command, budget_flag: str = "--budget") -> Command:
     @click.option(
         "--failure-threshold",
         type=click.IntRange(1),
-        help="Consecutive rejections that open a step's breaker (default 5).",
+        help="Consecutive rejections that open a step's breaker (default: nearly all of 60 runs).",
     )
     @click.option(
         "--cooldown",

@@ -48,6 +48,8 @@ __all__ = [
 ]
 
 _MAX_LAST_ERROR_CHARS = 2_000
+_MAX_PROBE_DELAY_S = 0.5
+_HALF_DELAY_ATTEMPTS = 20
 
 
 # --- before dispatch ---
@@ -125,7 +127,9 @@ def request_permit(run: Run, attempt: Attempt) -> None:
         return
     attempt.phase = Phase.PERMIT
     name = run.attempt_id(attempt.step, attempt.lineage, attempt.number)
-    run.command(AcquirePermit(run.open_call(attempt), run.plan.scope(attempt.step), name))
+    history = run.state.history(attempt.step)
+    is_retry = bool(history.rejections or history.errors or history.free_since)
+    run.command(AcquirePermit(run.open_call(attempt), run.plan.scope(attempt.step), name, is_retry))
 
 
 def permit_granted(run: Run, attempt: Attempt, event: PermitGranted) -> None:
@@ -149,7 +153,10 @@ def permit_denied(run: Run, attempt: Attempt, event: PermitDenied) -> None:
         )
         return
     run.release_probe(attempt, "released")
-    attempt.phase, attempt.due = Phase.BREAKER, event.retry_at
+    # The first request after a cooldown becomes the probe. New runs therefore come first, and each
+    # failed probe moves its run behind the others.
+    delay_s = _MAX_PROBE_DELAY_S * attempt.number / (attempt.number + _HALF_DELAY_ATTEMPTS)
+    attempt.phase, attempt.due = Phase.BREAKER, event.retry_at + delay_s
     attempt.waits_for = Wait("breaker", event.scope)
 
 

@@ -507,13 +507,13 @@ class AcquirePermit(_Event, frozen=True):
     call: Call
     scope: str
     attempt_id: str
+    is_retry: bool = False
 
 
 class ReleasePermit(_Event, frozen=True):
     """The command to return a permit and report the attempt's outcome to the breaker.
 
-    The outcome is "success", "failure" (the output was rejected), "error" (the step failed) or
-    "released" (no information).
+    See `agentraft_ray.breaker.Outcome`.
     """
 
     permit: object

@@ -26,6 +26,7 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
         output: The encoded output, or None if there is none or it is too large to copy into the
             row.
         accepted: See `Impact`, also for `extra` and `first_reply`.
+        verdicts: The kind of verdict on each output that waits for a human.
     """
 
     log_index: int = 0
@@ -37,6 +38,7 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
     accepted: str = ""
     extra: Cost = FREE
     first_reply: FirstReply = UNKNOWN_REPLY
+    verdicts: tuple[str, ...] = ()
 
     @classmethod
     def of(cls, state: RunState) -> RunTotals:
@@ -50,6 +52,9 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
             accepted=state.impact.accepted,
             extra=state.impact.extra,
             first_reply=state.impact.first_reply,
+            verdicts=tuple(
+                output.certificate.kind for output in state.proposed.values() if output.certificate
+            ),
         )
 
     def with_output(self, output: bytes | None) -> RunTotals:

@@ -147,7 +147,8 @@ def _retry_or_propose(
     """Discard an output that did not pass, unless it is the last one and a human may accept it."""
     state, step = run.state, attempt.step
     is_picked = step in state.polls and state.polls[step].picked is not None
-    if not is_picked and not (state.is_last_attempt(step) and (is_doubtful or attempt.spec.voters)):
+    is_last = state.is_last_attempt(step) and not _is_free(run, attempt)
+    if not is_picked and not (is_last and (is_doubtful or attempt.spec.voters)):
         reject(run, attempt, rejection or verdict)
     elif (
         not is_picked
@@ -263,9 +264,8 @@ def reject(
     if run.policies.keep_rejected or (is_first_reply and run.state.task.is_graded):
         run.keep(attempt.payload)
     blamed = _blamed(run, result)
-    is_counted = result.kind is VerdictKind.REJECT and not attempt.spec.voters
-    is_free = is_free or (is_counted and _is_free(run, attempt))
-    run.close(attempt, "failure" if is_counted else "released")
+    is_free = is_free or _is_free(run, attempt)
+    run.close(attempt, _outcome(run, attempt, result, is_free))
     run.persist(
         AttemptRejected(
             certificate,
@@ -282,12 +282,24 @@ def reject(
     )
 
 
+def _outcome(run: Run, attempt: Attempt, result: VerificationResult, is_free: bool) -> str:
+    """Return the outcome of a discarded output for the breaker."""
+    if not is_free and run.state.is_last_attempt(attempt.step):
+        return "exhausted"
+    # Escalation is no failure. A probe's next stage requests its permit immediately.
+    if attempt.spec.voters:
+        return "released"
+    return "rejected" if result.kind is VerdictKind.REJECT or attempt.is_probe else "released"
+
+
 def _is_free(run: Run, attempt: Attempt) -> bool:
     """Return True if the attempt was the trial call of a half-open circuit breaker.
 
     The rejection of such an attempt does not use up a retry. This exemption lasts at most
-    `outage_timeout_s`.
+    `outage_timeout_s`. It excludes stages, because a second draw would void their error bound.
     """
+    if attempt.spec.voters:
+        return False
     free_since = run.state.history(attempt.step).free_since or run.now
     return attempt.is_probe and run.now - free_since <= run.policies.outage_timeout_s
 
@@ -445,9 +457,10 @@ def _proposal(run: Run, attempt: Attempt, certificate: Certificate | None) -> Ou
 
 def _propose(run: Run, attempt: Attempt, certificate: Certificate) -> None:
     """Pass an output to a human, because it needs approval or the verifiers cannot decide."""
-    # The breaker has already counted any earlier rejection.
-    run.release(attempt, "success" if certificate.passed else "released")
-    attempt.certificate = certificate
+    is_refuted = certificate.kind == "reject" or certificate.is_disagreement
+    outcome = "success" if certificate.passed else "exhausted" if is_refuted else "abstained"
+    run.release(attempt, outcome)
+    attempt.certificate, attempt.is_probe = certificate, False
     run.persist(_proposal(run, attempt, certificate))
     if certificate.passed or run.policies.on_undecided == "ask":
         _await_approval(run, attempt)

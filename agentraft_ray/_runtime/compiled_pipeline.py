@@ -30,6 +30,7 @@ from agentraft_ray._util.identity import digest_of_parts, is_batch_run
 from agentraft_ray._util.import_paths import import_object
 from agentraft_ray._values.output_type import OutputType
 from agentraft_ray.breaker import BreakerPolicy, CircuitBreaker
+from agentraft_ray.breaker._scoped import step_policy
 from agentraft_ray.errors import InvalidConfig, InvalidPipeline
 from agentraft_ray.limits import (
     Budget,
@@ -78,7 +79,7 @@ class RunSettings:
     """The settings of `wrap` that are plain data and shared between processes. See `wrap`."""
 
     retry: RetryPolicy = field(default_factory=RetryPolicy)
-    failure_threshold: int = 5
+    failure_threshold: int | None = None
     cooldown_seconds: float = 30.0
     rollback_on_failure: bool = True
     on_breaker_open: OnBreakerOpen = "park"
@@ -257,9 +258,7 @@ def compile_pipeline(
     if settings.require_calibration is not None:
         _check_calibrations(high, settings.require_calibration)
     _check_outputs(pipeline)
-    policy = BreakerPolicy(
-        failure_threshold=settings.failure_threshold, cooldown_s=settings.cooldown_seconds
-    )
+    policy = step_policy(settings.failure_threshold, settings.cooldown_seconds)
     plan = plan_of_pipeline(pipeline, verifier, settings)
     return CompiledPipeline(
         pipeline,

@@ -21,6 +21,7 @@ from agentraft_ray.breaker import (
     ScopedBreakers,
     ScopeStatus,
 )
+from agentraft_ray.breaker._step_health import StepHealth
 from agentraft_ray.errors import (
     CircuitBreakerOpen,
 )
@@ -29,6 +30,7 @@ __all__ = ["LocalBreakers"]
 
 # While a probe is in flight, other attempts request a permit again after this delay.
 _SOON_S = 1.0
+_PLAIN_FAILURES = frozenset({"failure", "rejected", "exhausted", "error"})
 
 
 class LocalBreakers:
@@ -37,6 +39,7 @@ class LocalBreakers:
     def __init__(self, policy: BreakerPolicy, plain: CircuitBreaker | None) -> None:
         self._scoped = ScopedBreakers(policy)
         self._plain = plain
+        self._health = StepHealth(policy)
         self._turn = threading.Lock()  # Event loops in several threads may share the breakers.
 
     def acquire(
@@ -52,9 +55,10 @@ class LocalBreakers:
                     return PermitDenied(command.call, "run", now + refused.fields["retry_after_s"])
             generation = self._scoped.closed_generation(command.scope)
             if generation is not None:
-                return PermitGranted(
-                    command.call, LocalPermit(command.scope, generation, command.attempt_id, run_id)
-                )
+                permit = LocalPermit(command.scope, generation, command.attempt_id, run_id)
+                if not command.is_retry:
+                    self._health.start(permit)
+                return PermitGranted(command.call, permit)
             answer = self._scoped.acquire(
                 command.scope, command.attempt_id, command.call.token.owner, run_id, now
             )
@@ -77,7 +81,9 @@ class LocalBreakers:
         with self._turn:
             if type(permit) is not LocalPermit:
                 self._scoped.settle(permit, outcome, now)
-            elif outcome == "failure" or (
+            elif self._health.settle(permit, outcome):
+                self._scoped.open_for(permit.scope, self._scoped.policy.cooldown_s, now)
+            elif (failed := self._scoped.policy.is_failure(outcome)) or (
                 outcome == "success" and not self._scoped.is_healthy(permit.scope)
             ):
                 self._scoped.observe(
@@ -85,12 +91,12 @@ class LocalBreakers:
                     permit.generation,
                     permit.attempt_id,
                     permit.run_id,
-                    outcome == "failure",
+                    failed,
                     now,
                 )
             if self._plain is not None and outcome == "success":
                 self._plain.record_success()
-            elif self._plain is not None and outcome in {"failure", "error"}:
+            elif self._plain is not None and outcome in _PLAIN_FAILURES:
                 self._plain.record_failure()
 
     def open_for(self, scope: str, for_s: float) -> None:

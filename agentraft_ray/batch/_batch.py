@@ -435,7 +435,7 @@ class AsyncBatch:
     def _configure(self, head: Head, runner: CoordinatorPort) -> None:
         settings = self._settings_over(head)
         if settings.canary != head.settings.canary:
-            head.canary_started, head.recent = 0, b""
+            head.canary_started, head.canary_marks = 0, b""
         head.settings, head.pipeline = settings, runner.compiled.plan.spec.name
         head.fingerprint, head.retention_s = (
             runner.compiled.plan.fingerprint,

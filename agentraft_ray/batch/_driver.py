@@ -25,7 +25,7 @@ from agentraft_ray._util.blocking import user_threads
 from agentraft_ray.batch._coordinator_port import CoordinatorPort
 from agentraft_ray.batch._grading import Grader
 from agentraft_ray.batch._input import InputRow, RowReader
-from agentraft_ray.batch._limits import RowBudget, admit, note_end, pause
+from agentraft_ray.batch._limits import RowBudget, admit, is_failing, note_end, pause
 from agentraft_ray.batch._outcomes import (
     FINISHED,
     RunOutcome,
@@ -61,7 +61,7 @@ _BLOCK_FACTOR = 4  # A block has this many rows for each row that may run concur
 # processes.
 _TICK_S = 0.5
 _ADMISSION_POLL_S = 0.1
-# A batch pauses when no row has ended for this many cooldowns of an open breaker.
+# A batch pauses when no row has succeeded for this many cooldowns of an open breaker.
 _BREAKER_COOLDOWNS = 3
 # How long another driver may take to create the run of a row that it has marked as running.
 _CREATION_GRACE_S = 1.0
@@ -521,15 +521,15 @@ class BatchDriver:
     # --- watching the batch ---
 
     async def _watch(self) -> None:
-        progress_at, ended = time.monotonic(), self._head.ended
+        progress_at, succeeded = time.monotonic(), self._head.counts["succeeded"]
         while True:
             await asyncio.sleep(_TICK_S)
             self._head = await self._table.head()
             if self._head.pause is not None:
                 await self._release_parked()
-            elif self._head.ended != ended:
-                progress_at, ended = time.monotonic(), self._head.ended
-            elif (
+            elif self._head.counts["succeeded"] != succeeded:
+                progress_at, succeeded = time.monotonic(), self._head.counts["succeeded"]
+            elif is_failing(self._head) or (
                 time.monotonic() - progress_at
                 > _BREAKER_COOLDOWNS * self._coordinator.compiled.policy.cooldown_s + _TICK_S
             ):
@@ -579,7 +579,7 @@ class BatchDriver:
         if scopes:
             reason = (
                 f"The breaker of {scopes[0]} stays open because its attempts keep failing. Fix "
-                "the cause and run the batch again."
+                "the cause or set a higher failure_threshold, and run the batch again."
             )
             self._head = await self._table.change_head(lambda head: pause(head, "blocked", reason))
 

@@ -7,6 +7,7 @@ run inside transactions on the batch's counters, so they hold across processes a
 from __future__ import annotations
 
 import time
+from collections.abc import Collection
 from typing import Literal
 
 from msgspec.structs import replace
@@ -15,15 +16,17 @@ from agentraft_ray._protocol.budget import UNPRICED
 from agentraft_ray._protocol.plan import BudgetSpec, Plan
 from agentraft_ray.batch._results import PauseKind
 from agentraft_ray.batch._table import NOTHING, Amount, BatchSettings, Entry, Head
+from agentraft_ray.breaker._start_order import WINDOW, Mark
 from agentraft_ray.limits import Budget
 from agentraft_ray.taxonomy import FREE, Cost
 
-__all__ = ["LAST_FAILURE", "RowBudget", "admit", "note_end", "pause", "unpause"]
+__all__ = ["LAST_FAILURE", "RowBudget", "admit", "is_failing", "note_end", "pause", "unpause"]
 
 LAST_FAILURE = " Last failure: "
 
 _MIN_RECENT = 20
 _MAX_RECENT = 100
+_NEARLY_ALL = 0.9
 # Several rows must be blocked before the batch pauses, so that one bad row does not stop the
 # others.
 _MAX_BLOCKED = 3
@@ -127,8 +130,18 @@ def admit(head: Head, entry: Entry, budget: RowBudget) -> Entry | Literal["wait"
     if head.canary_started is not None and settings.canary:
         head.canary_started += 1
     return replace(
-        entry, status="running", started_at=int(time.time()), limit=entry.charged + granted
+        entry,
+        status="running",
+        turn=_next_turn(head),
+        started_at=int(time.time()),
+        limit=entry.charged + granted,
     )
+
+
+def _next_turn(head: Head) -> int:
+    rate = head.settings.max_failure_rate
+    share = 1.0 if rate is None else max(rate, 1 / _MAX_RECENT)
+    return head.order.start(head.counts["running"], share)
 
 
 def _budget_reason(head: Head, needed: Amount) -> str:
@@ -150,19 +163,25 @@ def _budget_reason(head: Head, needed: Amount) -> str:
     )
 
 
-def note_end(head: Head, old: Entry, new: Entry, *, is_blocked: bool) -> None:
+def note_end(
+    head: Head, old: Entry, new: Entry, verdicts: Collection[str] = (), *, is_blocked: bool
+) -> None:
     """Update the counters for a row that has stopped running, and pause the batch if needed."""
     head.ended += old.status == "running"
     charged = new.charged - old.charged
     head.largest |= new.charged - (NOTHING if new.earlier is None else new.earlier[1])
     head.sampled += new.status == "succeeded" or new.charged.tokens > 0 or new.charged.nano_usd > 0
-    has_failed = is_blocked or new.status == "failed"
-    if has_failed:
+    mark = Mark.FAILED if is_blocked else _mark_of(new, verdicts)
+    is_canary = head.canary_started is not None and head.settings.canary > 0
+    # A row that continues after a human's decision is not admitted again.
+    turn = _next_turn(head) if old.is_in_review else new.turn
+    is_counted = head.order.end(turn, mark)
+    if mark in (Mark.FAILED, Mark.UNDECIDED):
         head.last_failure = new.reason
-    if has_failed or new.status == "succeeded" or new.needs_decision:
-        head.recent = (head.recent + bytes([has_failed]))[-max(_MAX_RECENT, head.settings.canary) :]
+    if mark is not Mark.OPEN:
         head.blocked = head.blocked + 1 if is_blocked else 0
-    recent = head.recent[-_MAX_RECENT:]
+        if is_canary:
+            head.canary_marks += bytes([mark])
     if head.blocked >= _MAX_BLOCKED:
         pause(
             head,
@@ -176,14 +195,39 @@ def note_end(head: Head, old: Entry, new: Entry, *, is_blocked: bool) -> None:
             "budget",
             f"The cost of the row at position {new.position} is unknown. {UNPRICED}.",
         )
-    elif head.canary_started is not None and head.settings.canary:
+    elif is_canary:
         _check_canary(head)
-    elif len(recent) >= _MIN_RECENT and sum(recent) > head.settings.max_failure_rate * len(recent):
-        pause(
-            head,
-            "failure_rate",
-            f"{sum(recent)} of the last {len(recent)} rows have failed. {_advice(head)}",
-        )
+    elif is_counted and (excess := _excess(head, turn, mark)):
+        pause(head, "failure_rate", f"{excess}. {_advice(head)}")
+
+
+def _mark_of(entry: Entry, verdicts: Collection[str]) -> Mark:
+    if entry.status == "failed" or (entry.status == "waiting" and "reject" in verdicts):
+        return Mark.FAILED
+    if entry.status == "waiting" and "abstain" in verdicts:
+        return Mark.UNDECIDED
+    return Mark.PASSED if entry.status == "succeeded" or entry.needs_decision else Mark.OPEN
+
+
+def _excess(head: Head, turn: int, mark: Mark) -> str:
+    """Describe how the rows that started around a turn exceed the failure limit, or return ""."""
+    order, rate = head.order, head.settings.max_failure_rate
+    size = min(len(order.marks), _MAX_RECENT)
+    # A row that passes can be the first to complete a window.
+    if rate is not None and size >= _MIN_RECENT and (mark is Mark.FAILED or size < _MAX_RECENT):
+        failed = max(window.count(Mark.FAILED) for window in order.windows(turn, size))
+        if failed > rate * size:
+            return f"{failed} of {size} consecutive rows have failed or were rejected"
+    if mark is not Mark.PASSED and (rate or 0) <= _NEARLY_ALL and order.is_broken_at(turn):
+        return f"Nearly all of {WINDOW} consecutive rows are failed, rejected or undecided"
+    return ""
+
+
+def is_failing(head: Head) -> bool:
+    """Return True if the latest outcomes confirm that a step with an open breaker is broken."""
+    ended = head.order.marks.replace(bytes([Mark.OPEN]), b"")[-_MIN_RECENT:]
+    rate = max(_NEARLY_ALL, head.settings.max_failure_rate or 0)
+    return len(ended) - ended.count(Mark.PASSED) > rate * _MIN_RECENT
 
 
 def _check_canary(head: Head) -> None:
@@ -195,23 +239,24 @@ def _check_canary(head: Head) -> None:
         or head.pause is not None
     ):
         return
-    failed = sum(head.recent)
-    if failed > head.settings.max_failure_rate * size:
+    marks, rate = head.canary_marks, head.settings.max_failure_rate
+    failed = len(marks) - marks.count(Mark.PASSED)
+    is_over_rate = rate is not None and marks.count(Mark.FAILED) > rate * size
+    if is_over_rate or failed > max(_NEARLY_ALL, rate or 0) * size:
         pause(
             head,
             "canary",
-            f"{failed} of the {size} rows of the canary have failed. {_advice(head)}",
+            f"{failed} of the {size} rows of the canary did not pass. {_advice(head)}",
         )
     else:
         # Interrupted or cancelled rows have no outcome, so other rows replace them in the canary.
-        head.canary_started = None if len(head.recent) >= size else len(head.recent)
+        head.canary_started = None if len(marks) >= size else len(marks)
 
 
 def _advice(head: Head) -> str:
-    return (
-        f"Fix the cause or raise max_failure_rate={head.settings.max_failure_rate:g}, then run it "
-        f"again.{LAST_FAILURE}{head.last_failure}"
-    )
+    rate = head.settings.max_failure_rate
+    remedy = "set max_failure_rate=1" if rate is None else f"raise max_failure_rate={rate:g}"
+    return f"Fix the cause or {remedy}, then run it again.{LAST_FAILURE}{head.last_failure}"
 
 
 def pause(head: Head, kind: PauseKind, reason: str) -> None:
@@ -226,6 +271,7 @@ def unpause(head: Head) -> None:
     over.
     """
     if head.pause is not None:
-        head.pause, head.recent, head.blocked = None, b"", 0
+        head.pause, head.canary_marks, head.blocked = None, b"", 0
+        head.order.forget()
         if head.canary_started is not None:
             head.canary_started = 0

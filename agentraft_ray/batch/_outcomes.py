@@ -162,7 +162,13 @@ def applied(
         entry.status not in FINISHED or new.log_index > entry.log_index
     )
     if has_ended or (entry.status == "running" and new.status == "waiting"):
-        note_end(head, entry, new, is_blocked=is_blocked and not has_ended)
+        note_end(
+            head,
+            entry,
+            new,
+            outcome.result.totals.verdicts,
+            is_blocked=is_blocked and not has_ended,
+        )
     return new
 
 

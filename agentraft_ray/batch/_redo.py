@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import copy
 
 from msgspec.structs import replace
 
@@ -102,7 +103,7 @@ async def _fork(
             return replace(now, redo=None)
         # Update a copy of the counters, because the row continues in the fork and must not count as
         # ended.
-        scratch = replace(head)
+        scratch = copy.deepcopy(head)
         last = applied(entry, outcome, scratch, replace(now, redo=None)) or now
         earlier = (last.cost, last.charged, last.attempts)
         cleared = replace(

@@ -31,6 +31,7 @@ from agentraft_ray._protocol.impact import UNKNOWN_REPLY, FirstReply
 from agentraft_ray._runtime.run_log import RunLogs
 from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray.batch._results import ROW_STATUSES, PauseKind, RowStatus
+from agentraft_ray.breaker._start_order import StartOrder
 from agentraft_ray.errors import BatchNotFound, InvalidConfig
 from agentraft_ray.limits import Budget
 from agentraft_ray.taxonomy import FREE, Cost, CostView
@@ -127,7 +128,7 @@ class BatchSettings(msgspec.Struct, frozen=True):
     budget_usd: float | None = None
     reserve: Amount = NOTHING
     max_concurrency: int = 100
-    max_failure_rate: float = 0.5
+    max_failure_rate: float | None = None
     canary: int = 0
     answer_column: str | None = None
 
@@ -244,6 +245,7 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
         score: The highest score that a verifier gave to an attempt, by which an audit stratifies
             its sample.
         needs_decision: Whether only a human's decision can continue the run.
+        turn: The row's turn in `Head.order`, or 0.
         answer: The encoded known answer, or None.
         accepted: See `Impact`, also for `extra` and `first_reply`.
         earlier_extra: The part of `extra` that belongs to earlier generations.
@@ -273,6 +275,7 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
     needs_decision: bool = False
     input_changed: bool = False
     redo: Redo | None = None
+    turn: int = 0
     answer: bytes | None = None
     accepted: str = ""
     extra: Amount = NOTHING
@@ -318,7 +321,8 @@ class Head(msgspec.Struct):
         ended: How often a row has stopped running.
         largest: The most that any one row has been charged.
         sampled: The number of rows that have succeeded or were charged.
-        recent: Whether each of the latest rows has failed, as bytes 0 and 1.
+        order: The outcomes of the latest rows, in their order of starting.
+        canary_marks: The `Mark` of each row of the canary that has ended.
         blocked: The number of consecutive rows that are waiting for an operator to fix an error.
         canary_started: The number of rows of the canary that have started, or None once it passed.
         definition: The encoded import paths and settings with which the batch last ran, so that the
@@ -350,7 +354,8 @@ class Head(msgspec.Struct):
     pause: tuple[PauseKind, str] | None = None
     largest: Amount = NOTHING
     sampled: int = 0
-    recent: bytes = b""
+    order: StartOrder = msgspec.field(default_factory=StartOrder)
+    canary_marks: bytes = b""
     last_failure: str = ""
     blocked: int = 0
     canary_started: int | None = 0

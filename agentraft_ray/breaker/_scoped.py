@@ -26,14 +26,20 @@ __all__ = [
     "ScopeStatus",
     "ScopedBreakers",
     "provider_policy",
+    "step_policy",
 ]
 
 _PROBE_TTL_IN_CALLS = 1.5  # A probe's permit must outlive its request to the provider.
 
-Outcome = Literal["success", "failure", "error", "released"]
+Outcome = Literal["success", "failure", "rejected", "exhausted", "abstained", "error", "released"]
 """The outcome of the work done under a permit.
 
-Scoped breakers ignore "error" (the code raised) and "released". The plain breaker counts errors.
+- "failure": a service failed in a way that affects all runs, such as a refused key.
+- "rejected": the output was rejected, and a retry follows.
+- "exhausted": the last attempt was rejected, or its voters did not agree.
+- "abstained": the verifier abstained in the last attempt.
+- "error": the code raised. Only the plain breaker counts this.
+- "released": there is no information.
 """
 
 
@@ -60,6 +66,8 @@ class BreakerPolicy:
         probe_ttl_s: How long the first probe of a half-open breaker is valid, in seconds.
         max_scopes: The maximum number of scopes to track.
         max_counted: The number of attempts to remember, so that none is counted twice.
+        counts_runs: Whether rejections open the breaker only if nearly all runs end with one.
+            Otherwise, each rejected attempt is a failure.
     """
 
     failure_threshold: int = 5
@@ -72,6 +80,7 @@ class BreakerPolicy:
     probe_ttl_s: float = 60.0
     max_scopes: int = 10_000  # A new scope evicts the oldest closed scope.
     max_counted: int = 10_000
+    counts_runs: bool = False
 
     def __post_init__(self) -> None:
         minimums = {
@@ -97,6 +106,11 @@ class BreakerPolicy:
                 f"({self.permit_ttl_s}), got {self.probe_ttl_s}."
             )
 
+    def is_failure(self, outcome: str) -> bool:
+        """Return True if an attempt's outcome counts toward `failure_threshold`."""
+        is_rejection = outcome in ("rejected", "exhausted")
+        return outcome == "failure" or (is_rejection and not self.counts_runs)
+
     @property
     def window(self) -> int:
         """The number of recent outcomes over which the failure share is computed."""
@@ -106,6 +120,13 @@ class BreakerPolicy:
     def min_samples(self) -> int:
         """The minimum number of outcomes before the failure share can open the breaker."""
         return 4 * self.failure_threshold
+
+
+def step_policy(failure_threshold: int | None, cooldown_s: float) -> BreakerPolicy:
+    """Return the breaker policy for the steps of a pipeline. See `wrap` for the arguments."""
+    if failure_threshold is None:
+        return BreakerPolicy(cooldown_s=cooldown_s, counts_runs=True)
+    return BreakerPolicy(failure_threshold, cooldown_s, failure_share=1.0)
 
 
 def provider_policy(limits: ProviderLimits) -> BreakerPolicy:
@@ -228,6 +249,7 @@ class _Scope:
     granted: dict[str, tuple[Permit, str]] = field(default_factory=dict)
     window: Window = field(default_factory=Window)
     open_s: float | None = None
+    has_retried: bool = False
 
 
 class ScopedBreakers:
@@ -356,11 +378,10 @@ class ScopedBreakers:
         if known is None or known[0] != permit:
             return None
         del found.granted[permit.attempt_id]
-        if outcome in _UNCOUNTED_OUTCOMES or now_s >= permit.expires_at_s:
+        failed = self.policy.is_failure(outcome)
+        if not (failed or outcome == "success") or now_s >= permit.expires_at_s:
             return None
-        return self._count(
-            found, permit.scope, permit.attempt_id, known[1], outcome == "failure", now_s
-        )
+        return self._count(found, permit.scope, permit.attempt_id, known[1], failed, now_s)
 
     def observe(
         self, scope: str, generation: int, attempt_id: str, run_id: str, failed: bool, now_s: float
@@ -389,7 +410,7 @@ class ScopedBreakers:
         return self._count(found, scope, attempt_id, run_id, failed, now_s)
 
     def open_for(self, scope: str, for_s: float, now_s: float) -> None:
-        """Open a scope's breaker regardless of outcomes, because its service requested a pause.
+        """Open a scope's breaker because its step is broken or its service requested a pause.
 
         A breaker that would stay open for longer anyway is left unchanged.
 
@@ -547,7 +568,11 @@ class ScopedBreakers:
         found.probe = None
         if outcome in _UNCOUNTED_OUTCOMES:
             return None
-        if outcome == "failure":
+        # The step may pass only with a hint, so the retry of a rejected probe follows at once.
+        if outcome == "rejected" and self.policy.counts_runs and not found.has_retried:
+            found.has_retried = True
+            return None
+        if outcome != "success":
             return self._trip(permit.scope, now_s)
         self._scopes[permit.scope] = _Scope(self._next_generation())
         return BreakerState.CLOSED
@@ -615,6 +640,7 @@ def _scope_to_plain(found: _Scope) -> dict[str, Any]:
         "tripped_at_s": found.tripped_at_s,
         "open_s": found.open_s,
         "probe": None if found.probe is None else msgspec.to_builtins(found.probe),
+        "has_retried": found.has_retried,
         "probes_lost": found.probes_lost,
         "granted": [
             [msgspec.to_builtins(permit), run_id] for permit, run_id in found.granted.values()
@@ -633,6 +659,7 @@ def _scope_from_plain(plain: dict[str, Any]) -> _Scope:
         tripped_at_s=plain["tripped_at_s"],
         open_s=plain["open_s"],
         probe=None if plain["probe"] is None else msgspec.convert(plain["probe"], Permit),
+        has_retried=plain.get("has_retried", False),
         probes_lost=plain["probes_lost"],
         granted={permit.attempt_id: (permit, run_id) for permit, run_id in granted},
         window=Window(

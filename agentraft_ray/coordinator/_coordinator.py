@@ -260,8 +260,9 @@ class Coordinator:
                 retries. `reserve` is the most that one attempt can cost. `Budget()` removes it.
             max_concurrency: The maximum number of rows in progress in each process that runs the
                 batch. Defaults to 100.
-            max_failure_rate: The batch pauses when more than this share of its last 20 to 100 rows
-                has failed. Defaults to 0.5, and 1 disables the check.
+            max_failure_rate: The batch pauses when more than this share of 20 to 100 consecutive
+                rows has failed or waits with a rejected output. By default it pauses when nearly
+                all of 60 rows are failed, rejected or undecided. 1 disables both checks.
             canary: The number of rows that must end within `max_failure_rate` before others start.
 
         Raises:

@@ -102,7 +102,7 @@ class PolicyOptions(TypedDict, total=False):
 
     verifier: Verifier | str | None
     max_retries: int
-    failure_threshold: int
+    failure_threshold: int | None
     cooldown_seconds: float
     rollback_on_failure: bool
     config: AgentRaftConfig | None
@@ -127,7 +127,7 @@ def wrap(
     verifier: Verifier | str | None = None,
     store: CheckpointStore | str | Path | None = None,
     max_retries: int = _UNSET,
-    failure_threshold: int = _UNSET,
+    failure_threshold: int | None = None,
     cooldown_seconds: float = _UNSET,
     rollback_on_failure: bool = _UNSET,
     on_event: Callable[[Event], Awaitable[None] | None] | None = None,
@@ -166,7 +166,8 @@ def wrap(
         max_retries: The number of retries for each step. Defaults to 2. `Step(max_retries=)`
             overrides it.
         failure_threshold: The number of consecutive rejections, from at least three runs, that
-            opens a step's breaker. Defaults to 5.
+            opens a step's breaker. By default, it opens when nearly all of 60 consecutive runs
+            end the step without passing.
         cooldown_seconds: How long a step's breaker stays open. Defaults to 30.
         rollback_on_failure: Whether to roll back to a checkpoint before a retry, or to an earlier
             step that a verdict blames.
@@ -240,7 +241,7 @@ def wrap(
         retry=given.retry
         if max_retries is _UNSET
         else replace(given.retry, max_retries=max_retries),
-        failure_threshold=5 if failure_threshold is _UNSET else failure_threshold,
+        failure_threshold=failure_threshold,
         cooldown_seconds=30.0 if cooldown_seconds is _UNSET else cooldown_seconds,
         rollback_on_failure=given.rollback_on_failure
         if rollback_on_failure is _UNSET
@@ -484,14 +485,14 @@ def _check_types(pipeline: object, verifier: object, on_event: object, config: o
 
 
 def _plain_breaker(
-    given: CircuitBreaker | None, failure_threshold: int, cooldown_seconds: float
+    given: CircuitBreaker | None, failure_threshold: int | None, cooldown_seconds: float
 ) -> CircuitBreaker | None:
     """Return the config's breaker, or a copy if keyword arguments override its settings."""
-    if given is None or (failure_threshold is _UNSET and cooldown_seconds is _UNSET):
+    if given is None or (failure_threshold is None and cooldown_seconds is _UNSET):
         return given
     return CircuitBreaker(
         failure_threshold=given.failure_threshold
-        if failure_threshold is _UNSET
+        if failure_threshold is None
         else failure_threshold,
         cooldown_seconds=given.cooldown_seconds if cooldown_seconds is _UNSET else cooldown_seconds,
     )

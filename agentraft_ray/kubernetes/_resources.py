@@ -411,8 +411,11 @@ class BatchSpec(Model):
     max_concurrency: int = Field(
         default=100, ge=1, description="The maximum number of rows in progress."
     )
-    max_failure_rate: float = Field(
-        default=0.5, ge=0, le=1, description="The share of failed rows at which the batch pauses."
+    max_failure_rate: float | None = Field(
+        default=None,
+        ge=0,
+        le=1,
+        description="The share of failed rows at which the batch pauses. By default, nearly all.",
     )
     schedule: str | None = Field(
         default=None,

@@ -39,7 +39,7 @@ class PipelineSettings(BaseModel):
     path: str
     verifier: str = ""
     max_retries: int = Field(2, ge=0)
-    failure_threshold: int = Field(5, ge=1)
+    failure_threshold: int | None = Field(None, ge=1)
     cooldown_seconds: float = Field(30.0, ge=0)
     on_breaker_open: OnBreakerOpen = "park"
     outage_timeout_s: float = Field(900.0, ge=0)

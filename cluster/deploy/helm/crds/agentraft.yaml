@@ -698,11 +698,10 @@ spec:
                 minimum: 1
                 type: integer
               maxFailureRate:
-                default: 0.5
-                description: The share of failed rows at which the batch pauses.
                 maximum: 1
                 minimum: 0
                 type: number
+                description: The share of failed rows at which the batch pauses. By default, nearly all.
               schedule:
                 maxLength: 128
                 pattern: ^(@(yearly|monthly|weekly|daily|hourly)|[-\w*?/,]+( [-\w*?/,]+){4})$
