@@ -14,7 +14,8 @@ from agentraft_ray._protocol.messages import PermitDenied, PermitGranted
 from agentraft_ray.actors.breaker import client
 from agentraft_ray.actors.breaker.client import ClusterBreakers
 from agentraft_ray.actors.rpc.timings import BreakerTimings
-from agentraft_ray.breaker import LocalPermit, Permit
+from agentraft_ray.breaker import BreakerPolicy, LocalPermit, Permit
+from agentraft_ray.breaker._scoped import step_policy
 from tests.actors.breaker_cluster import POLICY, SCOPE, ActorPeer, Cluster, command
 from tests.actors.local_cluster import until
 
@@ -26,12 +27,17 @@ class Coordinator:
     """A client of the breaker actor, whose clock differs from the actor's by `skew_s`."""
 
     def __init__(
-        self, cluster: Cluster, name: str, skew_s: float = 0.0, timings: BreakerTimings = TIMINGS
+        self,
+        cluster: Cluster,
+        name: str,
+        skew_s: float = 0.0,
+        timings: BreakerTimings = TIMINGS,
+        policy: BreakerPolicy = POLICY,
     ) -> None:
         self.cluster, self.name, self.skew_s = cluster, name, skew_s
         self.peer = ActorPeer(cluster)
         self.breakers = ClusterBreakers(
-            self.peer, POLICY, name, self._answer, timings=timings, clock=self.now
+            self.peer, policy, name, self._answer, timings=timings, clock=self.now
         )
         self.breakers.start()
         self._numbers = itertools.count()
@@ -112,6 +118,28 @@ async def test_closed_breaker_grants_permits_locally_and_reports_in_batches(
         await one.synced()
         assert (await cluster.actor.stats())["outcomes"] == reported
     assert len(one.peer.calls) == 3
+
+
+async def test_default_breaker_opens_for_all_clients_only_if_the_step_is_broken(
+    cluster: Cluster,
+) -> None:
+    one, two = (Coordinator(cluster, name, policy=step_policy(None, 10.0)) for name in "ab")
+    permits = [await one.permit() for _ in range(400)]
+    for outcome, first in (("rejected", 0), ("exhausted", 0), ("success", 1)):
+        for permit in permits[first::2]:
+            one.settle(permit, outcome)
+    await one.run("exhausted", 60)
+    await one.synced()
+    assert isinstance(await two.acquire(), PermitDenied)
+    cluster.clock.now_s += 10.0
+    await two.run("rejected")
+    await two.run("rejected")  # The probe's one retry needs no cooldown.
+    assert isinstance(await two.acquire(), PermitDenied)
+    cluster.clock.now_s += 10.0
+    await two.run("success")
+    await two.synced()
+    assert isinstance(await one.permit(), LocalPermit)
+    await asyncio.gather(one.breakers.close(), two.breakers.close())
 
 
 async def test_idle_client_sends_nothing(cluster: Cluster, one: Coordinator) -> None:

@@ -119,6 +119,7 @@ async def test_failure_rate_pauses_the_batch() -> None:
         batch = batch_of(
             coordinator,
             [*[{"id": None, "n": n} for n in range(30)], *tickets(60)],
+            max_failure_rate=0.5,
             max_concurrency=1,
         )
         status = await batch.run()
@@ -151,7 +152,7 @@ async def test_canary_runs_alone_and_repeats_after_a_failure() -> None:
     shop = Shop()
     shop.failing = {"0", "1"}
     async with coordinator_of(*shop.steps()) as coordinator:
-        batch = batch_of(coordinator, tickets(20), canary=3)
+        batch = batch_of(coordinator, tickets(20), canary=3, max_failure_rate=0.5)
         status = await batch.run()
         assert (status.pause_kind, shop.count("look_up")) == ("canary", 3)
         assert (await batch.run()).succeeded == 18
@@ -259,7 +260,10 @@ async def test_breaker_that_stays_open_pauses_the_batch(monkeypatch: pytest.Monk
     attempts = iter(range(10**9))
     verifier = CallableVerifier(lambda _: VerificationResult.fail(ErrorType.GOAL_DRIFT))
     async with coordinator_of(
-        Step("write", lambda _: next(attempts)), verifier=verifier, cooldown_seconds=0.1
+        Step("write", lambda _: next(attempts)),
+        verifier=verifier,
+        cooldown_seconds=0.1,
+        failure_threshold=5,
     ) as coordinator:
         status = await batch_of(coordinator, tickets(50), max_concurrency=8).run()
     assert (status.pause_kind, status.running) == ("blocked", 0)

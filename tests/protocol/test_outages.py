@@ -210,6 +210,25 @@ def test_rejected_breaker_probe_uses_no_retry() -> None:
     assert run.machine.state.finished is not None
 
 
+def test_probe_never_repeats_a_stage() -> None:
+    step = StepSpec("only", (), max_retries=1, voters=(("small",), ("large",)))
+    run = ScriptedRun(Policies(verifier="v1", breaker=True), only=step)
+    for voter in ("small", "large"):
+        assert run.machine.state.stage(0).voters == (voter,)
+        run.feed(PermitGranted(run._next(AcquirePermit).call, "probe", is_probe=True))
+        run.returns(voter).rejects()
+    assert run.machine.state.proposed
+
+
+def test_failed_probe_moves_its_run_behind_the_others() -> None:
+    run, delays = ScriptedRun(Policies(verifier="v1", breaker=True), only=None), []
+    for number in range(4):
+        delays.append((run.denies_permit(30.0).machine.wake_at or 0.0) - run.now)
+        asked = run.feed_tick(32.0)._next(AcquirePermit)
+        run.feed(PermitGranted(asked.call, "probe", is_probe=True)).returns(str(number)).rejects()
+    assert delays == sorted(set(delays))
+
+
 def test_vote_delays_new_samples_during_outage() -> None:
     run = ScriptedRun(only=StepSpec("only", (), vote_margin=1, max_samples=3))
     began = run.now

@@ -35,7 +35,7 @@ export async function verifiersPage(main, signal) {
 export async function breakersPage(main, signal) {
   const board = h("div");
   replace(main, h("section", { class: "card", "aria-label": "Breakers" }, h("h1", {}, "Breakers"),
-    h("p", { class: "dim" }, "A step's breaker opens after consecutive rejections, or when half of its recent attempts are rejected, in at least three runs. A model's breaker opens when its requests keep failing."), board));
+    h("p", { class: "dim" }, "A step's breaker opens when nearly all recent runs are rejected, or after repeated failures such as a refused key. Rejections are listed as failures only if failure_threshold is set. A model's breaker opens when its requests keep failing."), board));
   const looks = { closed: "succeeded", open: "failed", half_open: "waiting" };
   await keepReading("/v1/breakers", signal, (breakers) => replace(board, breakers.length ? table(
     ["scope", "state", "recent failures", "next retry"],
