@@ -597,7 +597,7 @@ async def test_change_feed_lists_changed_runs() -> None:
         assert [
             (breaker["scope"], breaker["state"], breaker["failures"], breaker["outcomes"])
             for breaker in breakers
-        ][:1] == [("shaky/say", "closed", 1, 2)]
+        ] == [("shaky/more", "closed", 0, 1), ("shaky/say", "closed", 0, 1)]
 
 
 # Authentication and authorization.
