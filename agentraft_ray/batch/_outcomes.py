@@ -119,6 +119,12 @@ def _entry_with(entry: Entry, outcome: RunOutcome) -> Entry:
         ),
         output=totals.output,
         score=totals.score,
+        accepted=totals.accepted,
+        extra=entry.earlier_extra + Amount.of(totals.extra),
+        blocked=sum(not action.is_shadow for action in result.blocked),
+        first_reply=totals.first_reply,
+        first_output=entry.first_output if totals.first_reply == entry.first_reply else None,
+        grades=entry.grades if totals.log_index == entry.log_index else None,
         needs_decision=bool(waits) and waits_only_for_humans(waits) and not outcome.has_default,
     )
 
@@ -156,7 +162,13 @@ def applied(
         entry.status not in FINISHED or new.log_index > entry.log_index
     )
     if has_ended or (entry.status == "running" and new.status == "waiting"):
-        note_end(head, entry, new, is_blocked=is_blocked and not has_ended)
+        note_end(
+            head,
+            entry,
+            new,
+            outcome.result.totals.verdicts,
+            is_blocked=is_blocked and not has_ended,
+        )
     return new
 
 

@@ -23,13 +23,15 @@ import secrets
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Sequence
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, Literal, NamedTuple, TypeVar
 
 import msgspec
 
+from agentraft_ray._protocol.impact import UNKNOWN_REPLY, FirstReply
 from agentraft_ray._runtime.run_log import RunLogs
 from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray.batch._results import ROW_STATUSES, PauseKind, RowStatus
+from agentraft_ray.breaker._start_order import StartOrder
 from agentraft_ray.errors import BatchNotFound, InvalidConfig
 from agentraft_ray.limits import Budget
 from agentraft_ray.taxonomy import FREE, Cost, CostView
@@ -43,6 +45,7 @@ __all__ = [
     "BatchTable",
     "Change",
     "Entry",
+    "Grade",
     "Head",
     "Redo",
     "StoredEffect",
@@ -52,6 +55,7 @@ __all__ = [
 ]
 
 T = TypeVar("T")
+Grade = Literal["right", "wrong", "no_result", "unmeasured"]
 
 CHUNK_ROWS = 256  # The number of rows in one read or transaction.
 _PAGE_ROWS = 1_024
@@ -124,7 +128,7 @@ class BatchSettings(msgspec.Struct, frozen=True):
     budget_usd: float | None = None
     reserve: Amount = NOTHING
     max_concurrency: int = 100
-    max_failure_rate: float = 0.5
+    max_failure_rate: float | None = None
     canary: int = 0
     answer_column: str | None = None
 
@@ -241,7 +245,13 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
         score: The highest score that a verifier gave to an attempt, by which an audit stratifies
             its sample.
         needs_decision: Whether only a human's decision can continue the run.
+        turn: The row's turn in `Head.order`, or 0.
         answer: The encoded known answer, or None.
+        accepted: See `Impact`, also for `extra` and `first_reply`.
+        earlier_extra: The part of `extra` that belongs to earlier generations.
+        blocked: The number of blocked calls.
+        first_output: The encoded first reply of a graded row, if it is small and not the output.
+        grades: The grades of the first reply and of the result, or None until they are determined.
     """
 
     position: int
@@ -265,7 +275,26 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
     needs_decision: bool = False
     input_changed: bool = False
     redo: Redo | None = None
+    turn: int = 0
     answer: bytes | None = None
+    accepted: str = ""
+    extra: Amount = NOTHING
+    earlier_extra: Amount = NOTHING
+    blocked: int = 0
+    first_reply: FirstReply = UNKNOWN_REPLY
+    first_output: bytes | None = None
+    grades: tuple[Grade, Grade] | None = None
+
+    @property
+    def is_in_review(self) -> bool:
+        """True if the row waits for a human's decision."""
+        return self.status == "waiting" and self.needs_decision
+
+    @property
+    def is_gradable(self) -> bool:
+        """True if the row has a known answer, and its run has ended or waits for a human."""
+        has_outcome = self.status in ("succeeded", "failed") or self.is_in_review
+        return self.answer is not None and self.has_run and has_outcome
 
     @property
     def held(self) -> Amount:
@@ -292,7 +321,8 @@ class Head(msgspec.Struct):
         ended: How often a row has stopped running.
         largest: The most that any one row has been charged.
         sampled: The number of rows that have succeeded or were charged.
-        recent: Whether each of the latest rows has failed, as bytes 0 and 1.
+        order: The outcomes of the latest rows, in their order of starting.
+        canary_marks: The `Mark` of each row of the canary that has ended.
         blocked: The number of consecutive rows that are waiting for an operator to fix an error.
         canary_started: The number of rows of the canary that have started, or None once it passed.
         definition: The encoded import paths and settings with which the batch last ran, so that the
@@ -324,7 +354,8 @@ class Head(msgspec.Struct):
     pause: tuple[PauseKind, str] | None = None
     largest: Amount = NOTHING
     sampled: int = 0
-    recent: bytes = b""
+    order: StartOrder = msgspec.field(default_factory=StartOrder)
+    canary_marks: bytes = b""
     last_failure: str = ""
     blocked: int = 0
     canary_started: int | None = 0
