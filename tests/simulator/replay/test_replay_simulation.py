@@ -39,6 +39,22 @@ CAUGHT_BY = {
     "refused_effect_is_unknown": 116,
     "cancellation_not_deferred": 135,
     "inner_cause_is_replayed": 866,
+    "cancellation_not_recorded": 9,
+    "cancellation_recorded_again": 34,
+    "parallel_calls_repeated_in_place": 11,
+    "timeout_clock_keeps_running": 11,
+    "final_error_retried": 58,
+    "waiting_child_holds_its_parent": 39,
+    "effect_result_lost_with_its_attempt": 39,
+    "repeat_receives_the_receipt": 57,
+    "failed_rule_passes": 10,
+    "timeout_changes_the_hint": 58,
+    "repeated_exception_does_not_rewind": 78,
+    "manual_retry_does_not_rewind": 56,
+    "rewind_ignores_effects": 21,
+    "rollback_keeps_the_journal": 42,
+    "fresh_retry_keeps_the_journal": 56,
+    "agent_not_told_about_earlier_effects": 42,
 }
 
 REGRESSIONS = {
