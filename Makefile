@@ -146,6 +146,9 @@ peers: peers-env ## Compare the cost of a step with those systems (needs Postgre
 constraints: ## Update constraints.txt and the pinned requirements of the images
 	@PYTHON=$(PYTHON) .ci/update_constraints
 
+vocabulary: $(DEV) ## Generate the language and unit tables of GroundingVerifier
+	@$(VENV)/bin/python .ci/build_vocabulary.py
+
 clean: ## Remove environments, caches and build output
 	@rm -rf $(VENV) .venv-* build dist *.egg-info .mypy_cache .pytest_cache .ruff_cache .hypothesis
 	@find . -name __pycache__ -type d -prune -exec rm -rf {} +

@@ -17,7 +17,7 @@ __all__ = [
     "require_extra",
 ]
 
-_GROUNDING = ("babel", "pint", "simplemma", "text_to_num")
+_GROUNDING = ("simplemma", "text_to_num")
 
 EXTRAS: dict[str, tuple[str, ...]] = {
     "cluster": ("ray", "uvloop", "cryptography"),

@@ -7,6 +7,7 @@ model becomes an instance of the step's declared class.
 from __future__ import annotations
 
 import contextlib
+import enum
 import functools
 import inspect
 import logging
@@ -117,6 +118,22 @@ class OutputType:
     def schema(self) -> str:
         """The type's name in a plan's fingerprint, or "" if it contains no data class."""
         return _fingerprint_text(self.annotation)
+
+    @property
+    def choices(self) -> set[str]:
+        """The strings that the `Literal` and `Enum` types within the type allow."""
+        waiting, found = [self.annotation], []
+        for kind in filter(is_data_class, self._types):
+            waiting.extend(field_types(kind, namespace_of(self._fn))[0].values())
+        while waiting:
+            part = waiting.pop()
+            if typing.get_origin(part) is typing.Literal:
+                found.extend(typing.get_args(part))
+            elif isinstance(part, type) and issubclass(part, enum.Enum):
+                found.extend(member.value for member in part)
+            else:
+                waiting.extend(typing.get_args(part))
+        return {value for value in found if isinstance(value, str)}
 
     @property
     def has_classes(self) -> bool:

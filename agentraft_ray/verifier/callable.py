@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import functools
+import inspect
 from collections.abc import Callable
 from typing import Any
 
@@ -27,6 +29,9 @@ class CallableVerifier(Verifier):
     The function returns a bool, an `ErrorType` (NONE passes) or a `VerificationResult`. Any other
     value, including None, is a verifier fault, so a forgotten ``return`` never passes. An exception
     propagates, and the runtime treats it as a fault.
+
+    For False or an `ErrorType`, the first paragraph of the function's docstring is the finding and
+    the retry's hint, so state the requirement there.
 
     Args:
         fn: A sync or async function that takes a `VerifyInput`.
@@ -58,6 +63,9 @@ class CallableVerifier(Verifier):
         self._error_type = error_type
         self._blocking = blocking
         self._version = version
+        while isinstance(fn, functools.partial):
+            fn = fn.func
+        self._requirement = " ".join(inspect.cleandoc(fn.__doc__ or "").split("\n\n")[0].split())
 
     @settable
     def name(self) -> str:
@@ -78,7 +86,16 @@ class CallableVerifier(Verifier):
     async def verify(self, request: VerifyInput) -> VerificationResult:
         """Call the function, and convert its return value to a verdict."""
         answer = await (in_thread if self._blocking else answer_of)(self._fn, listed(request))
-        return verdict_of(answer, self._name, self._error_type)
+        verdict = verdict_of(answer, self._name, self._error_type)
+        if verdict.passed or not isinstance(answer, (bool, ErrorType)):
+            return verdict
+        finding = self._requirement or f"The output failed the check {self._name!r}."
+        # The default type's standard hint asks for more content, which may not be the problem.
+        is_untyped = answer is False and self._error_type is ErrorType.INCOMPLETE
+        hint = finding if self._requirement or is_untyped else verdict.hint
+        return VerificationResult.fail(
+            verdict.error_type, hint=hint, reasoning=finding, verifier=self._name
+        )
 
 
 def verdict_of(answer: Any, name: str, error_type: ErrorType) -> VerificationResult:

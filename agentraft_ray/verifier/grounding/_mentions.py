@@ -77,8 +77,8 @@ _VALUES = {
         r"|[1-4][QH](?!\w)"
     ),
     "code": (
-        # "under-16s" and `weight_16` are words and a number.
-        r"(?![^\W\d_][a-z]{2,12}-\d|[a-z\d]*_)"
+        # "under-16s", "No.16" and `weight_16` are words and a number.
+        r"(?![^\W\d_][a-z]{2,12}-\d|[a-z\d]*_|(?i:n[or])\.\d)"
         r"[^\W\d_\0](?=[^\W\d]{0,12}(?:[-/.][^\W\d]{0,12}){0,2}[-/.]?\d)\w*(?:[-/.]\w+)*"
         r"|\d{1,2}-[A-Z](?![\w-])"
     ),
@@ -88,6 +88,10 @@ _NUMBER = (
     r"|[$€£¥₹]) ?)?(?P<minus>(?<!\d\.)[-\u2212](?=[\d.,]))?"
     r"(?P<digits>\d{1,3}(?:[ '\u2019_]\d{3})+(?!\d)(?:[.,]\d+)?|\d+(?:[.,]\d+){0,12}|[.,]\d+)?"
     r"(?P<part> ?[¼½¾⅓⅔⅛]|(?<=\d) [1-7]/[2-8](?![\d/]))?(?<=[\d¼½¾⅓⅔⅛])"
+    # An unsigned exponent must end its word, because 12e4ab7 is a code.
+    r"(?:(?:[eE](?=[-+\u2212]|\d+(?![\w-]))|(?: ?[x×*·⋅] ?10|(?P<ten>(?<=(?<![\d.,])10)))"
+    r"(?:\^|(?=[⁻⁺⁰¹²³⁴-⁹])))(?P<open>[({])?"
+    r"(?P<exponent>[-+\u2212]?\d{1,3}|[⁻⁺]?[⁰¹²³⁴-⁹]{1,3})(?!\.?\d)(?(open)[)}]))?"
 )
 _VALUE = re.compile(
     r"(?:(?<![^\W_])|(?<=\d[x×]))"
@@ -105,6 +109,7 @@ _STAMP = re.compile(r"(?<=\d-\d\d)T(?=\d\d:\d\d)|(?<=:\d\d:\d\d)[+-]\d\d:\d\d(?!
 _SQUARES = re.compile(r"(\d ?[kcdm]?m)([23])(?!\w|[.,]\d)")
 # Matches the hunk header of a unified diff, and captures its starting line numbers.
 _HUNK = re.compile(r"^@@ -(\d+)(?:,\d+)? \+(\d+)(?:,\d+)?(?= @@)", re.MULTILINE)
+_EXPONENT_MARKS = str.maketrans("\u2212⁻⁺⁰¹²³⁴⁵⁶⁷⁸⁹", "--+0123456789")
 _PARTS = {"¼": "0.25", "½": "0.5", "¾": "0.75", "⅓": "0.333333", "⅔": "0.666667", "⅛": "0.125"}
 
 _MONTH_AFTER = re.compile(
@@ -641,6 +646,12 @@ def _number(found: re.Match[str], text: str, language: str, decimal_mark: str) -
         part = found["part"].strip()
         share = Decimal(_PARTS[part]) if part in _PARTS else Decimal(part[0]) / int(part[2])
         values = frozenset(value + share for value in values)
+    if found["exponent"]:
+        power = int(found["exponent"].translate(_EXPONENT_MARKS))
+        mantissas = values if found["ten"] is None else (Decimal(1),)
+        values = frozenset(value.scaleb(power) for value in mantissas)
+        quantity = _quantity(found, text, values, language, decimal_mark)
+        return quantity._replace(fields=_NONE, days=frozenset(), minute=None)
     dated = (
         _day_in_words(digits, start, end, text) if digits.isdecimal() and len(digits) <= 4 else None
     )

@@ -6,7 +6,7 @@ import builtins
 import re
 import threading
 from bisect import bisect_left
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from itertools import pairwise
 from typing import NamedTuple
 
@@ -17,7 +17,14 @@ from agentraft_ray.verifier.grounding._sources import Sources
 from agentraft_ray.verifier.grounding._support import Support
 from agentraft_ray.verifier.grounding._vocabulary import folded, names_of_place, vocabulary
 
-__all__ = ["has_person", "unknown_identifiers", "unknown_names", "unsupported_quotations"]
+__all__ = [
+    "has_name",
+    "has_person",
+    "is_name_field",
+    "unknown_identifiers",
+    "unknown_names",
+    "unsupported_quotations",
+]
 
 _WORD = re.compile(r"[^\W_]+(?:['\u2019&-][^\W_]+)*")
 _TITLES = frozenset(
@@ -64,6 +71,32 @@ _ENDINGS = (
 )
 
 
+# Keys of fields that a model composes or chooses, instead of copying them.
+_LABEL_KEYS = frozenset(
+    (
+        "title heading headline subject summary description label tag tags labels category "
+        "categories class classification type kind topic topics intent status priority severity "
+        "level sentiment tone decision verdict outcome result action step recommendation reason "
+        "format method rating risk queue"
+    ).split()
+)
+# Keys of fields in which even an acronym or a single ordinary word is a name.
+_NAME_KEYS = frozenset(
+    (
+        "name names surname firstname lastname person people author customer contact city cities "
+        "town street company companies organization organisation employer vendor supplier "
+        "merchant manufacturer brand"
+    ).split()
+)
+_PLACEHOLDER = re.compile(r"(?i:n/?a|none|null|tbd|other|un(?:known|specified)\b.*|not? .*)")
+_NAME_PARTICLES = frozenset(
+    "of the and for on upon am an de del da di du la le van von der".split()
+)
+_LEGAL_FORMS = frozenset("inc ltd llc plc co corp gmbh ag".split())
+_NAME_FIELD = re.compile(r"(?:[^\W\d_]|[ .,&'\u2019()-]){2,100}")
+_MAX_ACRONYM_CHARS = 3
+
+
 class _Name(NamedTuple):
     """A sequence of capitalised words.
 
@@ -105,6 +138,51 @@ def unknown_names(text: str, sources: Sources) -> Iterator[tuple[str, int]]:
             yield name.text, start + name.start
 
 
+def is_name_field(text: str, key: Sequence[str]) -> bool:
+    """Return whether a field consists of a name, given the words of its key.
+
+    Labels such as "Approved" and codes such as "US" are not names.
+    """
+    last = key[-1] if key else ""
+    if not _NAME_FIELD.fullmatch(text) or _PLACEHOLDER.fullmatch(text) or last in _LABEL_KEYS:
+        return False
+    words = [word for word in _WORD.findall(text) if word not in _NAME_PARTICLES]
+    if not 0 < len(words) <= _MAX_NAME_WORDS or not all(word[0].isupper() for word in words):
+        return False
+    if len(words) > 1 or last in _NAME_KEYS:
+        return True
+    return len(words[0]) > _MAX_ACRONYM_CHARS and not _is_ordinary(words[0].title())
+
+
+def has_name(text: str, sources: Sources) -> bool:
+    """Return whether the sources have a field's name, including its ordinary words.
+
+    The parts between commas may occur separately, and a middle name may be omitted.
+    """
+    for part in re.split(r"[,()]| and | & | - ", text):
+        words = [word for word in _WORD.findall(part) if word.lower() not in _TITLES | _LEGAL_FORMS]
+        if not words or _is_spelled(words, sources):
+            continue
+        tokens = [token for token in words_of(" ".join(words)) if len(token) > 1]
+        if not all(_has_word(token, sources, exactly=False) for token in tokens) or not all(
+            any(_are_near(*pair, index, max_gap=1) for index in sources.indexes)
+            for pair in pairwise(tokens)
+        ):
+            return False
+    return True
+
+
+def _is_spelled(words: list[str], sources: Sources) -> bool:
+    """Return whether the sources have the whole name, in any spelling."""
+    whole = " ".join(words)
+    spellings = {
+        whole,
+        whole.translate(_UMLAUTS),
+        re.sub("(?i)(?<=[aou])e", "", whole) if _has_umlauts(sources) else whole,
+    }
+    return any(map(sources.has_letters, spellings)) or _is_alias(words, sources)
+
+
 def _is_known(name: _Name, sources: Sources) -> bool:
     """Return whether the sources support a name.
 
@@ -112,13 +190,7 @@ def _is_known(name: _Name, sources: Sources) -> bool:
     with a different surname.
     """
     words = [_POSSESSIVE.sub("", word) for word in name.words]
-    whole = " ".join(words)
-    spellings = {
-        whole,
-        whole.translate(_UMLAUTS),
-        re.sub("(?<=[aouAOU])e", "", whole) if _has_umlauts(sources) else whole,
-    }
-    if any(map(sources.has_letters, spellings)) or _is_alias(words, sources):
+    if _is_spelled(words, sources):
         return True
     missing = [word for word in words if not _has_word(word, sources, exactly=name.has_title)]
     if missing and (name.has_title or not (name.may_be_words or all(map(_is_ordinary, missing)))):
@@ -198,12 +270,12 @@ def _is_bound(word: str, sources: Sources) -> bool:
     } == {True}
 
 
-def _are_near(first: str, second: str, index: Index) -> bool:
+def _are_near(first: str, second: str, index: Index, max_gap: int = _MAX_GAP_WORDS) -> bool:
     """Return whether two words occur close together, or reversed as in "Smith, Jane"."""
     others = index.positions.get(second, [])
     positions = index.positions.get(first, []) if others else []
     return any(
-        bisect_left(others, at_word - 1) < bisect_left(others, at_word + _MAX_GAP_WORDS + 2)
+        bisect_left(others, at_word - 1) < bisect_left(others, at_word + max_gap + 2)
         for at_word in positions
     )
 

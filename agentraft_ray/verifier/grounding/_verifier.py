@@ -16,6 +16,7 @@ from agentraft_ray._util.blocking import in_thread
 from agentraft_ray._util.extras import require_extra
 from agentraft_ray._util.identity import digest
 from agentraft_ray._values.content import composed, leaves, pieces, structured
+from agentraft_ray._values.output_type import OutputType
 from agentraft_ray._values.quoting import escaped, evidence_line, listing, quoted
 from agentraft_ray.errors import CORRECTION_HINTS
 from agentraft_ray.pipeline import Criticality
@@ -38,6 +39,7 @@ from agentraft_ray.verifier.base import (
     settable,
 )
 from agentraft_ray.verifier.grounding._arithmetic import Arithmetic, Claim
+from agentraft_ray.verifier.grounding._codes import CODE_KEYS, is_partial_code
 from agentraft_ray.verifier.grounding._index import is_number, number_in_data
 from agentraft_ray.verifier.grounding._mentions import (
     Mention,
@@ -49,6 +51,8 @@ from agentraft_ray.verifier.grounding._mentions import (
     readable,
 )
 from agentraft_ray.verifier.grounding._names import (
+    has_name,
+    is_name_field,
     unknown_identifiers,
     unknown_names,
     unsupported_quotations,
@@ -134,8 +138,8 @@ class GroundingVerifier(Verifier):
         allow: Further values that the output may state, or a function that returns them.
         slots: Maps paths in a structured output (``city``, ``items[0].id``) to the only allowed
             source for each: a dotted path into ``{"goal", "inputs", "history"}``, or a function.
-            The whole value must match, so 222 does not match DE222 or -222. Text that has a slot's
-            key but is not valid JSON is rejected as FORMAT.
+            The whole value must match, so 222 does not match DE222, -222 or 222-0033. Text that
+            has a slot's key but is not valid JSON is rejected as FORMAT.
         numbers: Whether to check values.
         names: Whether to check names.
         quotations: Whether to check quotations.
@@ -235,6 +239,9 @@ class GroundingVerifier(Verifier):
                 f"the output and its sources exceed the limit of {_MAX_CHARS} characters",
                 verifier=self.name,
             )
+        if any(finding.kind == "name" for finding in found):
+            choices = OutputType(request.step.fn).choices
+            found = [item for item in found if item.kind != "name" or item.text not in choices]
         for path, slot_source in self._slots.items():
             found.extend(await self._wrong_slot(path, slot_source, output, request))
         if not found:
@@ -293,6 +300,12 @@ class GroundingVerifier(Verifier):
                 text
             ):
                 yield _Finding("currency" if text in CURRENCIES else "unit", path, text)
+            if (
+                isinstance(leaf, (str, int))
+                and CODE_KEYS.intersection(_key_of(path)[-1:])
+                and is_partial_code(leaf, sources)
+            ):
+                yield _Finding("part of a code", path, str(leaf), support=Support.DOUBTFUL)
             for claim in (claim for claim in some if claim.support is not Support.FULL):
                 kind = _CALCULATION if claim.is_miscalculated else "number"
                 yield _Finding(
@@ -309,11 +322,7 @@ class GroundingVerifier(Verifier):
             for phrase, start, support in unsupported_quotations(text, sources):
                 yield _Finding("quotation", path, phrase, text, start, support)
         if self._checks["name"]:
-            names = (
-                ()
-                if any(index.has_other_scripts for index in sources.indexes)
-                else unknown_names(text, sources)
-            )
+            names = _unknown_names(text, path, sources)
             for name, start in (*unknown_identifiers(text, sources), *names):
                 yield _Finding("name", path, name, text, start, Support.DOUBTFUL)
 
@@ -379,6 +388,19 @@ class GroundingVerifier(Verifier):
             verifier=self.name,
             evidence=_evidence(found),
         )
+
+
+def _key_of(path: str) -> list[str]:
+    """Return the words of a path's last key, such as "home" and "town" for ``a.homeTown[0]``."""
+    return [word.lower() for word in re.findall(r"[A-Z]?[a-z]+|[A-Z]+", path.rpartition(".")[2])]
+
+
+def _unknown_names(text: str, path: str, sources: Sources) -> Iterable[tuple[str, int]]:
+    if any(index.has_other_scripts for index in sources.indexes):
+        return ()
+    if path and is_name_field(text, _key_of(path)):
+        return () if has_name(text, sources) else [(text, 0)]
+    return unknown_names(text, sources)
 
 
 def _evidence(found: list[_Finding]) -> tuple[str, ...]:
@@ -518,6 +540,8 @@ def _not_repeated(stated: list[Any], given: Any) -> list[Any]:
 def _repeats(leaf: Any, slot: Sources) -> bool:
     if isinstance(leaf, bool) or leaf is None:
         return True
+    if isinstance(leaf, (str, int)) and is_partial_code(leaf, slot):
+        return False
     if isinstance(leaf, (int, float, Decimal)):
         return slot.has_whole(exact(leaf))
     text = composed(str(leaf))
