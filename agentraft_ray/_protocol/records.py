@@ -53,9 +53,9 @@ __all__ = [
     "RunReopened",
     "RunResumed",
     "SampleRecorded",
+    "StageTally",
     "StepCommitted",
     "SuspectCleared",
-    "Tally",
     "TaskRecord",
     "Wait",
     "WaitKind",
@@ -89,7 +89,7 @@ class Remarks(_Value, frozen=True):
     evidence: tuple[str, ...] = ()
 
 
-class Tally(_Value, frozen=True):
+class StageTally(_Value, frozen=True):
     """The votes of a stage on one output. See `TallyView` for the fields."""
 
     stage: int
@@ -143,7 +143,7 @@ class Certificate(_Value, frozen=True):
     remarks: Remarks | None = None
     trace: bytes = b""
     sample: int = 0
-    tally: Tally | None = None
+    tally: StageTally | None = None
 
     @property
     def is_disagreement(self) -> bool:
@@ -160,12 +160,16 @@ HUMAN = "human:"
 
 
 class TaskRecord(_Value, frozen=True, omit_defaults=True):
-    """A task's goal, encoded inputs and id, and the id of its parent run ("" for none)."""
+    """A task's goal, encoded inputs and id, and the id of its parent run ("" for none).
+
+    If `is_graded` is set, the first reply of the last step is stored even if it is rejected.
+    """
 
     goal: str
     inputs: bytes
     id: str
     parent: str = ""
+    is_graded: bool = False
 
 
 class ErrorInfo(_Value, frozen=True):
