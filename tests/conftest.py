@@ -46,12 +46,19 @@ RAY_GROUPS = {
     "tests/ray/test_ticket_batch.py": "own rays",
     "tests/ray/": "shared ray",
     "tests/hosts/": "own rays",
+    "tests/examples/test_addresses.py": "own rays",
     "tests/examples/test_audit_documents.py": "own rays",
 }
 
 # All tests in these paths are slow. They need packages or programs that `make test` does not
 # install, so it does not import them.
-SLOW_PATHS = ("tests/browser", "tests/deploy", "tests/hosts", "tests/typing/test_type_checkers.py")
+SLOW_PATHS = (
+    "tests/browser",
+    "tests/deploy",
+    "tests/examples/test_addresses.py",
+    "tests/hosts",
+    "tests/typing/test_type_checkers.py",
+)
 
 
 @pytest.fixture

@@ -98,7 +98,7 @@ _VALUE = re.compile(
     rf"(?:{'|'.join(f'(?P<{kind}>{pattern})' for kind, pattern in _VALUES.items())}|{_NUMBER})"
 )
 # Letters of scripts without case, which are written directly next to numbers.
-UNCASED = re.compile(r"[^\W\d_\0-\u058f\u1e00-\u1fff\uff21-\uff5a]")
+UNCASED = re.compile(r"[^\W\d_\0-\u058f\u1e00-\u1fff\u2070-\u2079\uff21-\uff5a]")
 _DATE_LETTERS = re.compile("[年月日년월일号]")
 _DIGIT = re.compile(r"[\d¼½¾⅓⅔⅛]")
 # Maps special spaces and Arabic number separators to ASCII.

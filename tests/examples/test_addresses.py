@@ -1,0 +1,120 @@
+"""Tests for `make run`: served models and the fallbacks. No model is downloaded."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import re
+import socket
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from agentraft_ray.testing.model_server import ModelServer, Reply
+from examples.addresses.data import records
+from tests.lean_ray import lean_ray
+
+ROOT = Path(__file__).parents[2]
+
+
+@pytest.fixture
+def env(tmp_path: Path) -> dict[str, str]:
+    inherited = ("RAY_", "HF_", "MODEL", "MAKE", "ARGS")
+    own = {name: value for name, value in os.environ.items() if not name.startswith(inherited)}
+    folders = {name: str(tmp_path / name) for name in ("AGENTRAFT_HOME", "XDG_CACHE_HOME")}
+    return {**own, **lean_ray(), **folders, "OPENAI_API_KEY": "secret", "no_proxy": "*"}
+
+
+def output_of(*command: str, env: dict[str, str], cwd: Path = ROOT) -> str:
+    done = subprocess.run(
+        command, env=env, cwd=cwd, capture_output=True, text=True, timeout=300, check=False
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+async def test_served_models_vote(env: dict[str, str]) -> None:
+    right, disputed, invented = rows = records()[6:9]
+
+    def script(request: Any) -> Reply:
+        row = next(row for row in rows if row["text"] in request.body["messages"][-1]["content"])
+        is_wrong = row is invented or (row is disputed and request.body["model"] == "a")
+        return Reply(text=json.dumps(row["answer"] | ({"city": "ATLANTIS"} if is_wrong else {})))
+
+    async with ModelServer(script) as server:
+        env["MODEL"] = ",".join(f"openai:{name}@{server.base_url('openai')}" for name in "ab")
+        command = sys.executable, "-m", "examples.addresses", "--start=6", "--rows=3"
+        output = await asyncio.to_thread(output_of, *command, env=env)
+    assert re.search(r"without verification +1 +2 +0 +0\n +with verification +1 +0 +2 +0", output)
+    assert "The models did not agree" in output
+    assert re.search("finding: .*ATLANTIS", output)
+    assert right["text"] not in output
+
+
+@pytest.mark.parametrize(
+    ("setting", "reason"),
+    [
+        ("weights.MEMORY_GB = 1e9", "free memory must be at least"),
+        ("weights.DISK_GB = 1e9", "free disk space in"),
+        ("weights.STALL_S = 0.5", "the download stalled"),
+        ("weights.constants.HF_HUB_OFFLINE = True", "the download failed"),
+    ],
+)
+def test_model_reports_why_it_is_unavailable(
+    env: dict[str, str], setting: str, reason: str
+) -> None:
+    program = (
+        "import runpy; from examples.local_model import weights; "
+        f"weights.MEMORY_GB = weights.DISK_GB = 0; {setting}; "
+        "runpy.run_module('examples.local_model', run_name='__main__')"
+    )
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        env["HF_ENDPOINT"] = f"http://127.0.0.1:{silent.getsockname()[1]}"
+        pipes: dict[str, Any] = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+        with subprocess.Popen([sys.executable, "-c", program], env=env, cwd=ROOT, **pipes) as model:
+            assert reason in model.stdout.read().decode()
+
+
+@pytest.mark.parametrize(
+    ("runtime", "reason"),
+    [
+        ("raise ImportError('no libgomp')", "no libgomp"),
+        ("import os; os.kill(os.getpid(), 9)", "code -9"),
+    ],
+)
+def test_broken_runtime_starts_the_audit(
+    env: dict[str, str], tmp_path: Path, runtime: str, reason: str
+) -> None:
+    (tmp_path / "ctranslate2.py").write_text(runtime)
+    (tmp_path / "examples").symlink_to(ROOT / "examples")
+    # The audit has its own tests. Here it ends early, because it cannot create its folder.
+    Path(env["AGENTRAFT_HOME"]).touch()
+    (tmp_path / ".agentraft").touch()
+    command = sys.executable, "-m", "examples.addresses"
+    done = subprocess.run(
+        command, env=env, cwd=tmp_path, capture_output=True, text=True, timeout=300, check=False
+    )
+    assert f"{reason}\nRunning the document audit" in done.stdout
+    assert done.stderr.startswith("audit_documents: ")
+
+
+@pytest.mark.parametrize(
+    ("installed", "argument", "command"),
+    [
+        ("for-model", "ROWS=5", "examples.addresses --rows 5"),
+        ("for-providers", "MODEL=openai:a", "examples.addresses"),
+        ("to-run", "ARGS=letters", "examples.audit_documents letters"),
+        ("to-run", "PYTHON=false", "document audit instead.\nexamples.audit_documents"),
+    ],
+)
+def test_make_selects_the_example(
+    env: dict[str, str], tmp_path: Path, installed: str, argument: str, command: str
+) -> None:
+    for name in ("to-run", installed):
+        (tmp_path / f".ready-{name}").touch()
+    output = output_of("make", "run", f"VENV={tmp_path}", "RUN=echo", argument, env=env)
+    assert output.endswith(f"{command}\n")
