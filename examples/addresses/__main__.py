@@ -7,6 +7,7 @@ import contextlib
 import hashlib
 import inspect
 import os
+import re
 import shlex
 import sys
 from pathlib import Path
@@ -59,16 +60,18 @@ async def run(start: int, count: int) -> bool:
                 continue
             for reply in await coordinator.candidates(row.run_id, "extract"):
                 print(f"  reply:   {one_line(str(reply.output))}")
-                print(f"  finding: {one_line(reply.finding) or 'The models did not agree.'}")
+                finding = re.sub(r"^all-of:\w+: ", "", reply.finding)
+                print(f"  finding: {one_line(finding) or 'The models did not agree.'}")
             print(f"  truth:   {row.answer}")
-        for row in await batch.rows(status="failed", limit=1):
-            print(f"\nFailed: {one_line(row.reason)}")
+        if status.failed > status.succeeded:
+            first, *_ = await batch.rows(status="failed", limit=1)
+            print(f"\nFailed: {one_line(first.reason)}")
         report = await batch.report()
     print(f"\n{report}\n")
     if status.state == "paused":
         print(f"The batch is paused: {status.reason}")
-    print(f"List the held rows:       {CLI} batch rows {name} --status waiting")
-    print(f"Review them in a browser: {CLI} monitor")
+    print(f"List the rows:    {CLI} batch rows {name}")
+    print(f"Review held rows: {CLI} monitor")
     print("Then run this again to apply your decisions. The code is in examples/addresses/job.py.")
     return not report.unfinished and report.failed < report.rows
 
