@@ -122,7 +122,8 @@ class OutputType:
     @property
     def choices(self) -> set[str]:
         """The strings that the `Literal` and `Enum` types within the type allow."""
-        waiting, found = [self.annotation], []
+        waiting = [self.annotation]
+        found: list[object] = []
         for kind in filter(is_data_class, self._types):
             waiting.extend(field_types(kind, namespace_of(self._fn))[0].values())
         while waiting:

@@ -23,7 +23,7 @@ from examples.local_model import NAME, Unavailable
 REPOSITORY = f"HuggingFaceTB/{NAME}"
 REVISION = "a10cc1512eabd3dde888204e902eca88bddb4951"
 STALL_S = 30.0
-MEMORY_GB = 4.0  # for the model and the Ray cluster
+MEMORY_GB = 5.0  # for the model and the Ray cluster
 DISK_GB = 1.3
 
 
