@@ -28,6 +28,7 @@ def checkout_files() -> set[str]:
         "_cli/project/*",
         "evaluation/templates/*",
         "serve/static/*",
+        "verifier/grounding/data/*",
     )
     files = {
         file
