@@ -47,6 +47,16 @@ _NUMBER = re.compile(
     rf"(?:/(?P<divisor>[1-9][0-9]{{0,99}}))?(?: ?(?P<scale>{'|'.join(_SCALES)}))?(?!\w)"
 )
 _PROSE = re.compile(r"""[a-z\s.,:;="'`*#$€£¥]*""")
+# Prose that changes or denies the value. It is searched with a 0 in place of the number.
+_QUALIFIER = re.compile(
+    rf"\b(?:(?:{'|'.join(_SCALES)}|ten)(?:th)?s?|k|mn|bn|lakhs?|crores?|per cent|per mille"
+    r"|zero|one|two|three|four|five|six|seven|eight|nine|eleven|twelve"
+    r"|half|halves|(?:third|quarter|fourth|fifth|sixth|seventh|eighth|ninth)s?"
+    r"|minus|negative|plus|twice|pi|sqrt|root|squared|cubed|factorial|log|ln|sin|cos|tan"
+    r"|not|cannot|never|or|than|least|most|over|under|above|below|up to)\b"
+    r"|n't|\w\*+\w|\w \*+ \w"
+)
+_SCALED_MONEY = re.compile(r"[$€£¥] ?[0-9.,]+ (?:m|mm|b)\b")
 
 _READS = frozenset(
     {sqlite3.SQLITE_SELECT, sqlite3.SQLITE_READ, sqlite3.SQLITE_FUNCTION, sqlite3.SQLITE_RECURSIVE}
@@ -77,7 +87,7 @@ def number(output: float | Decimal | str, _task: Task | None = None) -> Fraction
     """Return the exact value of a number, or of the only number in an English text.
 
     Currencies and other words are ignored, so request the unit as a field of its own. Return None
-    for a text with no number, several numbers or a formula.
+    for a text with no number, several numbers, a formula, or a qualifier such as "not" or "over".
 
     >>> number("It costs $1,200.50.") == number(1200.5), number("75 %") == number("3/4")
     (True, True)
@@ -87,7 +97,10 @@ def number(output: float | Decimal | str, _task: Task | None = None) -> Fraction
     is_number = isinstance(output, int | float | Decimal | Fraction)
     written = " ".join((str(output) if is_number else _require_text(output, "number")).split())
     found = _NUMBER.search(written := written.lower())
-    if found is None or not _PROSE.fullmatch(written[: found.start()] + written[found.end() :]):
+    if found is None or _SCALED_MONEY.search(written):
+        return None
+    before, after = written[: found.start()], written[found.end() :]
+    if not _PROSE.fullmatch(before + after) or _QUALIFIER.search(f"{before}0{after}"):
         return None
     value = Fraction(found["digits"].replace(",", "")) / int(found["divisor"] or 1)
     return (-value if found["minus"] else value) * _SCALES.get(found["scale"], 1)
