@@ -2,22 +2,37 @@
 
 from __future__ import annotations
 
+import dis
 import re
 import sys
+from argparse import Namespace
+from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from datetime import date, timedelta
-from functools import partial
+from enum import Enum
+from functools import cached_property, partial
+from importlib.util import find_spec
 from numbers import Number
+from operator import attrgetter, itemgetter
 from pathlib import PurePath
 from string import Template
-from types import CodeType, FunctionType, MethodType, ModuleType, SimpleNamespace
+from types import (
+    BuiltinFunctionType,
+    CodeType,
+    FunctionType,
+    MappingProxyType,
+    MethodType,
+    ModuleType,
+    SimpleNamespace,
+)
 from typing import Any
 
 __all__ = ["Reachable", "code_parts", "nested_code"]
 
 _SCALARS = (str, bytes, int, float)
-_MUTABLE = (list, dict, set, int)
+_MUTABLE = (list, dict, set, deque, int)
+_SPECIAL_METHODS = ("__call__", "__format__", "__getitem__", "__init__", "__post_init__", "__str__")
 _OURS = "agentraft_ray"
 
 
@@ -47,6 +62,35 @@ def _package(module: object) -> str:
     return str(module).partition(".")[0]
 
 
+def _is_literal(value: object) -> bool:
+    if isinstance(value, tuple):
+        return all(map(_is_literal, value))
+    return value is None or isinstance(value, (*_SCALARS, Number, date, Enum))
+
+
+def _content(value: object) -> Iterable[object] | None:
+    """Return what a container or wrapper of the standard library holds, or else None."""
+    inner: Iterable[object] | None = None
+    match value:
+        case MethodType():
+            inner = value.__func__, value.__self__
+        case BuiltinFunctionType(__self__=owner):
+            inner = value.__name__, owner if isinstance(owner, str | re.Pattern | dict) else None
+        case itemgetter() | attrgetter():
+            inner = [repr(value)]
+        case re.Pattern():
+            inner = value.pattern, value.flags
+        case dict() | MappingProxyType():
+            inner = value.items()
+        case list() | deque():
+            inner = value
+        case set() | frozenset():
+            inner = sorted(map(repr, filter(_is_literal, value)))
+        case Template(template=held) | property(fget=held) | cached_property(func=held):
+            inner = [held]
+    return inner
+
+
 class Reachable:
     """The application's code and constants that a function or object refers to.
 
@@ -60,8 +104,8 @@ class Reachable:
     Attributes:
         parts: Values whose `repr` is equal in all processes of one Python version.
         functions: The application's functions.
-        hidden: The names of the types whose content is missing from `parts`: paths and the objects
-            of other libraries.
+        hidden: The names of what is missing from `parts`: paths, the objects of other libraries,
+            and the application's modules that a function imports when it runs.
     """
 
     def __init__(self, root: object, home: str) -> None:
@@ -70,25 +114,34 @@ class Reachable:
         self.hidden: set[str] = set()
         self._home = _package(home)
         self._seen: dict[tuple[int, bool], object] = {}
+        self._starts: dict[int, int] = {}  # The position in `parts` of each described object.
         self._add([root], is_constant=True)
 
-    def _is_application(self, module: object) -> bool:
-        file = getattr(sys.modules.get(str(module)), "__file__", None) or ""
+    def _is_application(self, module: object, file: str = "") -> bool:
+        file = getattr(sys.modules.get(str(module)), "__file__", None) or file
         if (package := _package(module)) == _OURS or package in sys.stdlib_module_names:
             return False
         return package == self._home or not re.search("(site|dist)-packages", file)
 
     def _add(self, values: Iterable[object], *, is_constant: bool) -> None:
         for value in list(values):
+            start = len(self.parts)
             if value is None or isinstance(value, (*_SCALARS, Number, date, timedelta, range)):
                 self.parts += [value] * is_constant
-            elif isinstance(value, tuple):  # Equal tuples are not always the same object.
+                continue
+            if isinstance(value, tuple):  # Equal tuples are not always the same object.
                 self._add(value, is_constant=is_constant)
             elif (id(value), is_constant) not in self._seen:
                 self._seen[id(value), is_constant] = value
                 self._add_object(value, is_constant=is_constant)
                 if is_constant and self._is_hidden(value):
                     self.hidden.add(type(value).__name__)
+                if is_constant and len(self.parts) > start:
+                    self._starts[id(value)] = start
+            elif is_constant and id(value) in self._starts:
+                self.parts.append(("same as", self._starts[id(value)]))
+            if is_constant and len(self.parts) > start:
+                self.parts.append(("end of", start))
 
     def _is_hidden(self, value: object) -> bool:
         module = type(value).__module__
@@ -105,20 +158,14 @@ class Reachable:
             case partial():
                 inner = value.func, value.args, value.keywords
                 is_constant |= self._is_application(getattr(value.func, "__module__", _OURS))
-            case MethodType():
-                inner = value.__func__, value.__self__
-            case re.Pattern(pattern=text) | Template(template=text):
-                inner = [text]
-            case dict() | list():
-                inner = value.items() if isinstance(value, dict) else value
-            case set() | frozenset():
-                inner = sorted(repr(item) for item in value if isinstance(item, _SCALARS))
-            case property():
-                inner = [value.fget]
+            case _ if (content := _content(value)) is not None:
+                inner = content
             case type() if self._is_application(value.__module__):
                 self._add_attributes(value)
                 inner = value.__bases__
-            case _ if isinstance(value, SimpleNamespace) or self._is_application(
+            case type():
+                inner = [value.__name__]
+            case _ if isinstance(value, SimpleNamespace | Namespace) or self._is_application(
                 type(value).__module__
             ):
                 inner = [type(value)]
@@ -137,9 +184,21 @@ class Reachable:
     def _add_variables(self, variables: Iterable[tuple[str, object]]) -> None:
         for name, value in variables:
             is_state = name[0] == "_" and name.islower() and isinstance(value, _MUTABLE)
-            is_special = name.startswith("__") and name != "__call__"
+            is_special = name.startswith("__") and name not in _SPECIAL_METHODS
             if value is not None and not is_state and not is_special:
+                start = len(self.parts)
                 self._add([value], is_constant=True)
+                self.parts += [name] * (len(self.parts) > start)
+
+    def _note_imports(self, code: CodeType) -> None:
+        for instruction in (
+            one for part in nested_code(code) for one in dis.get_instructions(part)
+        ):
+            if instruction.opname == "IMPORT_NAME":
+                package = _package(instruction.argval) or self._home
+                spec = find_spec(package) if package and package not in sys.modules else None
+                if self._is_application(package, str(spec and spec.origin)):
+                    self.hidden.add(f"import of {package}")
 
     def _add_function(self, function: FunctionType, *, is_constant: bool) -> None:
         code, variables = function.__code__, {}
@@ -153,6 +212,7 @@ class Reachable:
             self._add(variables.values(), is_constant=False)
             return
         self.functions.append(function)
+        self._note_imports(code)
         self.parts += code_parts(code, {})
         self._add([function.__defaults__, function.__kwdefaults__], is_constant=True)
         names = sorted({name for part in nested_code(code) for name in part.co_names})

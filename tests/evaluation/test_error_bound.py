@@ -273,6 +273,12 @@ async def delegate(ctx: StepContext) -> Any:
 CHILD = Pipeline([act])
 
 
+def import_late(ctx: StepContext) -> str:
+    from benchmarks import __doc__ as prompt
+
+    return str(prompt)
+
+
 @pytest.mark.parametrize(
     ("change", "message"),
     [
@@ -282,6 +288,7 @@ CHILD = Pipeline([act])
         ({"fn": lambda step: step.attempt}, "ctx.attempt"),
         ({"fn": recorded(lambda _: binom.name)}, "version"),
         ({"fn": lambda _, file=Path("prompt.txt"): file.read_text()}, "version"),
+        ({"fn": import_late}, "version.*import of benchmarks"),
         ({"vote": None}, "voters="),
         ({"vote": Vote(voters=[["a", "b"], ["a", "b"]])}, "one stage"),
         ({"needs_approval": bool}, "needs_approval"),
@@ -349,6 +356,41 @@ def test_bound_is_void_after_a_change(old: str, new: str, part: str) -> None:
         assert coordinator_for(step).compiled.plan.step(0).voters == (("openai:a",),)
     with pytest.raises(InvalidConfig, match=rf"void.*changed: {part or 'verifier'}\."):
         coordinator_for(step, verifier=RULES if part else RulesVerifier(min_length=2))
+
+
+@pytest.mark.parametrize(
+    ("source", "old", "new"),
+    [
+        ("A, B = %s", "[1, 2], [3]", "[1], [2, 3]"),
+        ("A = %s", "(1, 2), (3,)", "(1,), (2, 3)"),
+        ("A, B = %s", "None, 5", "5, None"),
+        ("A = [['kind'], ['firm']]; B = A[%s]", "0", "1"),
+        ("A = enum.Enum('Tone', 'KIND FIRM'); B = A.%s", "KIND", "FIRM"),
+        ("A = {('NO', %s), ('SE', 46)}", "47", "48"),
+        ("A = '%s {}'.format", "Add", "Count"),
+        ("A = re.compile('%s').fullmatch", "a", "b"),
+        ("A = re.compile('a', %s)", "0", "re.I"),
+        ("A = types.MappingProxyType({'prompt': '%s'})", "Add", "Count"),
+        ("A = collections.deque(['%s'])", "Add", "Count"),
+        ("A = argparse.Namespace(prompt='%s')", "Add", "Count"),
+        ("A = operator.%s", "lt", "gt"),
+        ("A = operator.itemgetter('%s')", "net", "gross"),
+        ("A = %s", "int", "float"),
+        ("class A:\n def __str__(self): return '%s'", "Add", "Count"),
+        ("class A:\n def __init__(self): self.prompt = '%s'", "Add", "Count"),
+        ("class A:\n @functools.cached_property\n def text(self): return '%s'", "Add", "Count"),
+        ("@dataclasses.dataclass\nclass A:\n def __post_init__(self): assert %s", "B", "not B"),
+    ],
+)
+def test_digests_follow_a_variable(source: str, old: str, new: str) -> None:
+    def step_with(value: str) -> Step:
+        names: dict[str, Any] = {"__name__": __name__, "B": None}
+        exec("import argparse,collections,dataclasses,enum,functools,operator,re,types", names)
+        exec(f"{source % value}\ndef fn(ctx): return A, B", names)
+        return replace(STEP, fn=names["fn"])
+
+    before, same, after = (step_digests(step_with(value), RULES) for value in (old, old, new))
+    assert before == same != after
 
 
 @pytest.mark.parametrize("hard", [0, 8])
