@@ -127,7 +127,7 @@ class _Replay:
         async def tool() -> Any:
             delays.append(time.process_time() - requested)
             if call.status == "failed":
-                raise RecordedError(call.error)
+                raise RecordedError(call.error or "")
             return call.result
 
         try:
