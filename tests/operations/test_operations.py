@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import pytest
 
+from tests.operations.agent import Agent
+from tests.operations.bank import Refund
 from tests.operations.campaign import STORES, search
 from tests.operations.machine import Operations
 from tests.operations.mutants import BUGS, Sequence, chain, paying, start
 from tests.operations.oracle import RULES, Violation
 from tests.operations.routes import ROUTES
+from tests.operations.tickets import Code
+from tests.operations.world import Trouble
 
 
 def play(sequence: Sequence) -> Operations:
@@ -52,6 +56,17 @@ def test_campaign_reports_how_to_repeat_a_failure() -> None:
     failure = search(0, 50, "memory", "direct_call_unguarded").failure
     assert "state.start(" in failure
     assert "make operations SEQUENCES=50 SEED=0" in failure
+
+
+@pytest.mark.slow
+def test_fork_lists_a_siblings_effect_although_its_agent_requests_none() -> None:
+    def sequence(state: Operations) -> None:
+        agent = Agent(refunds=(Refund(17, 20),), reads_hints=True)
+        state.start(code=Code("pydantic_ai/inside a tool", agent), trouble=Trouble())
+        state.new_version(added=Refund(18, 10), drops_first=True, pick=0, trouble=Trouble())
+        state.rename(part="step", pick=1, trouble=Trouble())
+
+    assert play(sequence).world.counts["outcome", "payment"] == 2
 
 
 def test_each_rule_has_a_planted_bug() -> None:

@@ -490,6 +490,8 @@ class StepJournal:
 
     async def earlier_effects(self, bridge: Bridge) -> list[CallRecorded]:
         """Return the latest record of each effect that was removed from the step's journal."""
+        if self._ctx.keys_of:  # A fork has copied only its origin's effects so far.
+            await bridge.on_host(self.history.fence.enter(self.history.inherit))
         return [
             await bridge.on_host(self.execution.read(effect.position))
             for effect in self.history.earlier
