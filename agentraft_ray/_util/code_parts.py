@@ -33,6 +33,7 @@ __all__ = ["Reachable", "code_parts", "nested_code"]
 _SCALARS = (str, bytes, int, float)
 _MUTABLE = (list, dict, set, deque, int)
 _SPECIAL_METHODS = ("__call__", "__format__", "__getitem__", "__init__", "__post_init__", "__str__")
+_READERS = frozenset({"environ", "getenv", "open", "read_bytes", "read_text"})
 _OURS = "agentraft_ray"
 
 
@@ -105,7 +106,7 @@ class Reachable:
         parts: Values whose `repr` is equal in all processes of one Python version.
         functions: The application's functions.
         hidden: The names of what is missing from `parts`: paths, the objects of other libraries,
-            and the application's modules that a function imports when it runs.
+            and the files, environment variables and application modules that a function reads.
     """
 
     def __init__(self, root: object, home: str) -> None:
@@ -216,6 +217,7 @@ class Reachable:
         self.parts += code_parts(code, {})
         self._add([function.__defaults__, function.__kwdefaults__], is_constant=True)
         names = sorted({name for part in nested_code(code) for name in part.co_names})
+        self.hidden |= {f"use of {name}" for name in _READERS.intersection(names)}
         found = [*variables.items(), *((name, function.__globals__.get(name)) for name in names)]
         modules = set()
         for _, value in found:

@@ -127,7 +127,7 @@ class TaskSet:
             return tasks[ctx.task.id].reply(ctx, model)
 
         # A model has one recorded output per task, so a retry would only be charged twice.
-        return Step("answer", answer, vote=vote, max_retries=0)
+        return Step("answer", answer, vote=vote, max_retries=0, version="1")
 
     async def _batch(self, coordinator: Coordinator) -> Totals:
         tasks = [

@@ -70,4 +70,4 @@ extract = llm(
 )
 # One stage has no retries, so a rejected row waits for review. Hints do not help a small model.
 vote = Vote(voters=[models], key=same_address)
-pipeline = Pipeline([Step("extract", extract, vote=vote)], "addresses")
+pipeline = Pipeline([Step("extract", extract, vote=vote, version="1")], "addresses")

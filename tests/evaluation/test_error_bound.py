@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import os
 import random
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -397,3 +398,28 @@ def test_digests_follow_a_variable(source: str, old: str, new: str) -> None:
 async def test_drifting_review_share_warns(hard: int, caplog: pytest.LogCaptureFixture) -> None:
     async with audited(range(-hard, 10), under(STEP, bound_for(STEP, VOTE.stages))):
         assert ("may not hold" in caplog.text) is bool(hard)
+
+
+def read_setting(*_: Any) -> str:
+    return os.environ.get("SETTING", "1")
+
+
+def read_file(*_: Any) -> bool:
+    with open(__file__) as file:
+        return bool(file.read())
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"fn": read_setting},
+        {"fn": read_file},
+        {"verifier": CallableVerifier(read_file)},
+        {"vote": replace(VOTE, key=read_setting)},
+    ],
+)
+async def test_files_and_variables_require_a_version(change: dict[str, Any]) -> None:
+    async with audited(range(2), step := replace(STEP, **change)) as (coordinator, audit):
+        with pytest.raises(InvalidConfig, match="must have a version"):
+            await audit.draw(coordinator)
+        await audit.draw(coordinator_for(replace(step, version="1")))

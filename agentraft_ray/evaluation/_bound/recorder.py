@@ -97,7 +97,7 @@ class VoteRecorder:
         for seat in itertools.chain(*self.seats):
             self._chains += [] if seat.retry else [[]]
             self._chains[-1].append([seat.voter])
-        _check_step(self.step, has_several_voters=len(self._chains) > 1)
+        _check_step(self.step, compiled.verifier, has_several_voters=len(self._chains) > 1)
 
         def parents(position: int) -> list[str]:
             return [pipeline.step_name(parent) for parent in pipeline.parents(position)]
@@ -194,18 +194,22 @@ def _sandbox(compiled: CompiledPipeline, steps: list[Step]) -> Sandbox:
     return Sandbox(_Rejecting(*(getattr(changed, field.name) for field in fields(changed))))
 
 
-def _check_step(step: Step, *, has_several_voters: bool) -> None:
+def _check_step(step: Step, general: object, *, has_several_voters: bool) -> None:
     subject = f"To be certified, step {step.name!r} must"
     if callable(step.needs_approval):
         raise InvalidConfig(
             f"{subject} not have a needs_approval function. Use a verifier that abstains instead."
         )
-    found = Reachable(step.fn, getattr(step.fn, "__module__", ""))
-    hidden = "agent" if hasattr(step.fn, "defined_at") else ", ".join(sorted(found.hidden))
+    found, checks = (
+        Reachable(root, getattr(step.fn, "__module__", ""))
+        for root in (step.fn, (general, step.verifier, step.vote and step.vote.key))
+    )
+    names_of_hidden = ", ".join(sorted(found.hidden | checks.hidden))
+    hidden = "agent" if hasattr(step.fn, "defined_at") else names_of_hidden
     if hidden and not step.version:
         raise InvalidConfig(
             f"{subject} have a version, because a change inside its {hidden} cannot be detected. "
-            "Set Step(version=), and change it whenever the prompt or model changes."
+            "Set Step(version=), and change it whenever the prompt, model, key or verifier changes."
         )
     functions = found.functions
     contexts = {"ctx", "context", *(functions[0].__code__.co_varnames[:1] if functions else ())}
