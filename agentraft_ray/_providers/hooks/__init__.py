@@ -7,11 +7,7 @@ each hook only calls the original method. See `ModelRecorder` for recording and 
 
 from __future__ import annotations
 
-import importlib
-import sys
 import threading
-
-import wrapt
 
 from agentraft_ray._providers.hooks import boto, gemini, stainless
 from agentraft_ray._providers.hooks.exchange import (
@@ -21,6 +17,7 @@ from agentraft_ray._providers.hooks.exchange import (
     WireData,
     current_recorder,
 )
+from agentraft_ray._util.import_hooks import after_import
 
 __all__ = ["ModelRecorder", "ModelRequest", "Send", "WireData", "current_recorder", "install_hooks"]
 
@@ -39,8 +36,6 @@ _pending = {
 def install_hooks() -> None:
     """Wrap the SDKs that this process has imported or will import. Further calls do nothing."""
     with _installing:
-        while _pending:
-            name, hook = _pending.popitem()
-            if sys.modules.get(name) is not None:
-                importlib.import_module(name)  # Another thread may still be importing the module.
-            wrapt.register_post_import_hook(hook, name)
+        if _pending:
+            after_import(_pending)
+            _pending.clear()

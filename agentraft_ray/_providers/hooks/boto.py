@@ -11,8 +11,6 @@ from contextvars import ContextVar
 from types import ModuleType
 from typing import Any
 
-import wrapt
-
 from agentraft_ray._providers.hooks.exchange import (
     Exchange,
     ModelRequest,
@@ -122,19 +120,25 @@ class _Call:
         return {_METADATA: metadata, **data}
 
 
-class _TappedStream(wrapt.ObjectProxy):  # type: ignore[type-arg]
-    """An `EventStream` that reports its events. wrapt requires the prefix `_self_`."""
+class _TappedStream:
+    """A proxy of an `EventStream` that reports its events."""
 
     def __init__(self, stream: Any, exchange: Exchange) -> None:
-        super().__init__(stream)
-        self._self_exchange, self._self_events = exchange, exchange.tapped(stream)
+        self._stream, self._exchange, self._events = stream, exchange, exchange.tapped(stream)
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> type:
+        return type(self._stream)  # Instrumentation checks for an `EventStream`.
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(object.__getattribute__(self, "_stream"), name)
 
     def __iter__(self) -> Iterator[Json]:
-        return self._self_events
+        return self._events
 
     def close(self) -> None:
-        self._self_exchange.abandon()
-        self.__wrapped__.close()
+        self._exchange.abandon()
+        self._stream.close()
 
 
 def _streaming_body(content: bytes) -> Any:
