@@ -347,7 +347,10 @@ async def test_repeated_rejected_output_waits_for_human(cluster: Cluster) -> Non
     task = Task("a date")
     waiting = await coordinator.run(task)
     assert waiting.waiting_for == (
-        "approval:date (the step returned the same output after editor rejected it)",
+        (
+            "approval:date (the step returned the same output after editor rejected it: The output "
+            "failed the check 'editor'.)"
+        ),
     )
     await coordinator.approve(task.id, "date")
     assert (await coordinator.resume(task.id)).output == "See you on 2 May."
