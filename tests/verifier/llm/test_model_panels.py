@@ -40,7 +40,8 @@ def test_wrappers_implement_every_verifier_method() -> None:
     every = {name for name in vars(Verifier) if not name.startswith("_")}
     assert every - set(vars(CachedVerifier)) == set()
     assert every - set(vars(TieredVerifier)) == set()
-    assert every - set(vars(CalibratedVerifier)) == set()
+    assert every - {*vars(CalibratedVerifier), *vars(CalibratedVerifier.__base__)} == set()
+    assert CalibratedVerifier.__base__ is not Verifier
     assert every - set(vars(QuorumVerifier)) == {"verify_now", "second_opinion"}
 
 
