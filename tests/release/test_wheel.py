@@ -75,7 +75,14 @@ def test_newest_releases_of_dependencies(wheel: Path, tmp_path: Path) -> None:
     python = tmp_path / "bin" / "python"
     run(".ci/install", python, wheel)
     print(run(python, HERE / "core_install.py"))
-    run(".ci/install", python, f"{wheel}[cluster]", "hypothesis", "pytest", "pytest-asyncio")
+    run(
+        ".ci/install",
+        python,
+        f"{wheel}[cluster,openai,schema]",
+        "hypothesis",
+        "pytest",
+        "pytest-asyncio",
+    )
     print(run(python, "-m", "pytest", "-q", "-Wdefault", "tests/cli/test_cluster_commands.py"))
 
 
