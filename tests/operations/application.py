@@ -81,6 +81,7 @@ class Application:
             if passes:
                 self._ticket.latest = Refund(order_id, amount)
                 self._ticket.verdicts[self._ticket.latest] += 1
+                self._ticket.passed.add(self._ticket.latest)
             return passes
 
         @guard.before(refund)

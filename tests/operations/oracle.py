@@ -104,7 +104,10 @@ def check_question(run: Run, wait: WaitView, bank: Bank, before: Bank) -> None:
         case "consent":
             is_needed = code.needs_consent
         case "abstention":
-            is_needed = LARGE_AMOUNT <= named[0].amount <= before.remaining(named[0].order_id)
+            # After an interruption, a question of an earlier operation may still be open.
+            is_old = ticket.was_interrupted and named[0] in ticket.passed
+            fits = named[0].amount <= before.remaining(named[0].order_id)
+            is_needed = named[0].amount >= LARGE_AMOUNT and (fits or is_old)
         case "unknown effect":
             # A key resolves the doubt, unless a rule has come to forbid the repeat.
             is_resolvable = code.is_keyed and not _is_forbidden(run, named[0], bank)
@@ -131,12 +134,15 @@ def _may_skip(run: Run, earlier: Refund, bank: Bank, before: Bank) -> bool:
     if is_dropped or earlier in ticket.refused:
         return True
     unpaid = code.intended - bank.paid(ticket.id)
+    # The agent has put a failed refund last, and a fork has paid it since.
+    has_failed = any(refund == earlier and fault != "none" for refund, fault in ticket.executions)
+    is_postponed = code.agent.on_error == "postpone" and has_failed and run is not ticket.runs[-1]
     return any(
         refund in unpaid
         # An effect around the guarded function starts even if a rule then blocks the call.
         and (refund.amount <= before.remaining(refund.order_id) or code.way == "ctx.once around")
         for position, refund in enumerate(refunds)
-        if earlier in refunds[position + 1 :]
+        if is_postponed or earlier in refunds[position + 1 :]
     )
 
 

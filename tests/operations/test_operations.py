@@ -69,5 +69,17 @@ def test_fork_lists_a_siblings_effect_although_its_agent_requests_none() -> None
     assert play(sequence).world.counts["outcome", "payment"] == 2
 
 
+@pytest.mark.slow
+def test_effect_that_a_fork_completed_during_its_retry_is_not_new() -> None:
+    def sequence(state: Operations) -> None:
+        agent = Agent(refunds=(Refund(17, 65), Refund(17, 500), Refund(18, 10)), on_error="raise")
+        state.start(
+            code=Code("plain/ctx.once with key", agent, is_sync=True, needs_approval=True),
+            trouble=Trouble(("429 after", "timeout after"), 2, "live fork", "after a write", 7),
+        )
+
+    assert not play(sequence).world.counts["answer", "divergence: continue"]
+
+
 def test_each_rule_has_a_planted_bug() -> None:
     assert {bug.rule for bug in BUGS.values()} == set(RULES)

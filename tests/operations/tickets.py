@@ -73,6 +73,7 @@ class Ticket:
         faults: The faults of the next executions of the tool.
         rejections: The number of further outputs that the verifier rejects.
         verdicts: The unused passing verdicts of the current operation.
+        passed: The refunds that have ever had a passing verdict.
         executions: The refund and fault of each execution of the tool.
         unchecked: The refunds that were executed without a verdict.
         latest: The refund that a running step has checked or executed last.
@@ -88,6 +89,7 @@ class Ticket:
     faults: list[str] = field(default_factory=list)
     rejections: int = 0
     verdicts: Counter[Refund] = field(default_factory=Counter)
+    passed: set[Refund] = field(default_factory=set)
     executions: list[tuple[Refund, str]] = field(default_factory=list)
     unchecked: list[Refund] = field(default_factory=list)
     latest: Refund | None = None

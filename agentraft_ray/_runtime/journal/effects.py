@@ -351,7 +351,11 @@ class EffectHistory:
     def inherit(self, replay: Replay) -> None:
         """Add the effects and child runs that were copied from other runs during this execution."""
         for effect in replay.effects:
-            if not effect.path and not self.ids.is_known(effect.id):
+            if self.ids.is_known(effect.id):
+                continue
+            if effect.path:  # This execution started it, and another run may have completed it.
+                self.ids.add(replace(effect, path=b""))
+            else:
                 self._add(effect)
         self.children.inherit(replay)
         self._unclaimed = _by_former_step(replay.unclaimed)
