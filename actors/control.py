@@ -21,9 +21,10 @@ import msgspec
 
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.import_paths import import_object
-from agentraft_ray.actors.rpc.listener import Listener
+from agentraft_ray.actors.rpc.batched_calls import CallServer
 from agentraft_ray.actors.rpc.messages import Pong, decode, encode
-from agentraft_ray.actors.rpc.tls import CertificateAuthority
+from agentraft_ray.actors.rpc.peer import Channel, Receiver
+from agentraft_ray.actors.rpc.sessions import ServerSessions
 from agentraft_ray.telemetry._logs import JsonFormatter
 from agentraft_ray.telemetry.metrics import ACTOR_METRICS, Meter, Metric, collect, collecting
 
@@ -196,8 +197,8 @@ class ControlledActor:
             its in-memory state.
     """
 
-    # The deployment's certificate authority, set by the Ray actor that holds this object.
-    authority: CertificateAuthority
+    # Defined by the actors that accept channels. See `Peer.open_channel`.
+    open_channel: Callable[..., Receiver]
 
     def __init__(self, observing: bytes | None = None) -> None:
         self.incarnation = secrets.token_hex(8)
@@ -208,7 +209,8 @@ class ControlledActor:
         self._observer = None if observing is None else Observer(observing, self._shown)
         self._heartbeats = 0
         self._never = asyncio.Event()
-        self._listener: Listener | None = None
+        self._sessions = ServerSessions()
+        self._batched_calls: set[asyncio.Task[None]] = set()
         try:
             self._heartbeat(asyncio.get_running_loop())
         except RuntimeError:  # No loop is running yet. The first work call provides one.
@@ -228,18 +230,6 @@ class ControlledActor:
         if loop is not self._work_loop:
             self._heartbeat(loop)
 
-    async def listen(self, public_key: bytes) -> bytes:
-        """Start listening and return this actor's encoded `Address`.
-
-        A caller on another machine passes its public key and receives a certificate for it.
-        """
-        self.bind_work_loop()
-        if self._listener is None:
-            self._listener = Listener(self, self.incarnation)
-        if not public_key:
-            return encode(await self._listener.local_address())
-        return encode(self._listener.remote_address(_own_address(), self.authority, public_key))
-
     def on_work_loop(self, call: Callable[[], object]) -> None:
         """Schedule `call` on the work loop from any thread.
 
@@ -247,6 +237,36 @@ class ControlledActor:
         """
         if self._work_loop is not None and not self._work_loop.is_closed():
             self._work_loop.call_soon_threadsafe(call)
+
+    # --- Sessions (see `rpc.sessions`) ---
+
+    async def open_session(
+        self, version: int, session_id: str, args: tuple[Any, ...] | None
+    ) -> int:
+        """Open a session, and return the version of this actor's message format.
+
+        `args` holds the arguments of `open_channel`, or None for a session of batched calls.
+        """
+        self.bind_work_loop()
+
+        def accept(channel: Channel) -> Receiver:
+            if args is None:
+                return CallServer(self, channel, self._batched_calls)
+            return self.open_channel(channel, *args)
+
+        return self._sessions.open(version, session_id, accept)
+
+    async def exchange(self, session_id: str, batch: bytes) -> bytes | None:
+        """Deliver a batch and wait for a batch to return. Return None for an unknown session."""
+        return await self._sessions.exchange(session_id, batch)
+
+    async def renew_session(self, session_id: str) -> None:
+        """Postpone the expiry of a session."""
+        self._sessions.renew(session_id)
+
+    async def close_session(self, session_id: str) -> None:
+        """End a session."""
+        self._sessions.close(session_id)
 
     # --- Control group ---
 
@@ -277,6 +297,7 @@ class ControlledActor:
             "pid": os.getpid(),
             "age_s": time.monotonic() - self._started_at,
             "draining": int(self._draining),
+            "sessions": len(self._sessions),
         }
         return own | self._shown()
 
@@ -320,13 +341,7 @@ class ControlledActor:
         if self._observer is not None and self._heartbeats % _HEARTBEATS_PER_REPORT == 0:
             self._observer.report()
         self._heartbeat(loop)
+        self._sessions.tick()
 
     def _lag_s(self) -> float:
         return max(0.0, time.monotonic() - self._due_at) if self._work_loop is not None else 0.0
-
-
-def _own_address() -> str:
-    """Return the IP address of this node according to Ray."""
-    from ray.util import get_node_ip_address  # noqa: PLC0415 - only actors on Ray are called from other machines
-
-    return str(get_node_ip_address())

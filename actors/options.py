@@ -17,7 +17,6 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 from agentraft_ray._util.event_loop import EventLoopThread
 from agentraft_ray._util.import_paths import import_object
 from agentraft_ray.actors.rpc.names import NAMESPACE
-from agentraft_ray.actors.rpc.tls import CertificateAuthority
 
 __all__ = ["create"]
 
@@ -35,9 +34,7 @@ def facade(actor_class: type[Any], *, has_own_loop: bool) -> type[Any]:
         self.own_loop = EventLoopThread("agentraft work") if has_own_loop else None
         if self.own_loop is not None:
             self.own_loop.call(_lower_priority)
-        authority, *args = joined(half, other)
-        self.actor = actor_class(*args, observing=observing)
-        self.actor.authority = authority
+        self.actor = actor_class(*joined(half, other), observing=observing)
 
     public = [
         name
@@ -146,7 +143,6 @@ def create(
     role: str,
     name: str,
     args: tuple[Any, ...],
-    authority: CertificateAuthority,
     *,
     num_cpus: float = 0.0,
     num_gpus: float = 0.0,
@@ -182,4 +178,4 @@ def create(
         options["scheduling_strategy"] = NodeAffinitySchedulingStrategy(node_id, soft=False)
     if detached:
         options["lifetime"] = "detached"
-    return _remote(role).options(**options).remote(*split((authority, *args)), observing=observing)
+    return _remote(role).options(**options).remote(*split(args), observing=observing)

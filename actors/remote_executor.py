@@ -11,7 +11,6 @@ from typing import Protocol
 from agentraft_ray._protocol.messages import (
     AnyEvent,
     RunStep,
-    StepReturned,
     VerdictReturned,
     Verify,
     WorkerLost,
@@ -30,7 +29,6 @@ _MAX_SENT_BYTES = 256 * 1024  # The receiver reads a larger task or output from 
 # If the task and the parent outputs together are smaller than this, resending is cheaper than
 # caching.
 _MIN_CACHED_BYTES = 1024
-_QUICK_S = 0.0002  # Faster steps are sent to one worker together. See decision 0033.
 _UNKNOWN = Cost(0, None, 0.0)
 
 LiveRun = ManagedRun[LoadedPipeline]
@@ -42,9 +40,7 @@ class Requests(Protocol):
     `cancel` returns True if the request was never sent. Otherwise its reply still arrives.
     """
 
-    def send(
-        self, request: StepRequest | VerdictRequest, *, alone: bool = False, is_quick: bool = False
-    ) -> None: ...
+    def send(self, request: StepRequest | VerdictRequest, *, alone: bool = False) -> None: ...
 
     def cancel(self, ticket: int) -> bool: ...
 
@@ -87,9 +83,7 @@ class RemoteExecutor:
             trace,
             caching,
         )
-        pool.send(
-            request, alone=command.fresh_worker, is_quick=hosted.block[position].seconds < _QUICK_S
-        )
+        pool.send(request, alone=command.fresh_worker)
 
     def verify(self, run: LiveRun, command: Verify) -> None:
         """Send an output to the verifier pool."""
@@ -120,9 +114,6 @@ class RemoteExecutor:
                     if type(reply) is Answered and _is_answer_to(command, reply)
                     else WorkerLost(command.call)
                 )
-                if type(event) is StepReturned:
-                    known = run.hosted.block[command.step % run.hosted.width]
-                    known.seconds = max(event.cost.seconds, known.seconds / 2)
                 self.on_answer(run, event, command.step)
 
     def lost(self, requests: Iterable[StepRequest | VerdictRequest]) -> None:

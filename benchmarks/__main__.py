@@ -100,6 +100,11 @@ _PERFORMANCE = Suite(
             "Does the cost of a turn stay constant as an agent runs longer?",
         ),
         "history": _HISTORY,
+        "calls": Entry(
+            "performance.calls.command:main",
+            "What do agents and documents cost each process of a cluster?",
+            ("bench", "cluster"),
+        ),
         "idle": Entry(
             "performance.idle.command:main",
             "How much CPU does an idle cluster use?",

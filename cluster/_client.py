@@ -319,11 +319,6 @@ class CoordinatorClient:
 
     # --- Notifications ---
 
-    @property
-    def is_waiting(self) -> bool:
-        """Whether this client is following any run."""
-        return bool(self._subscriptions)
-
     def message_received(self, message: bytes) -> None:
         """Deliver a batch of notifications."""
         notifications: list[Notification] = decode(message, _NOTIFICATIONS)

@@ -25,7 +25,6 @@ from agentraft_ray.actors.coordinator import CoordinatorSettings
 from agentraft_ray.actors.rpc import names, ray_calls
 from agentraft_ray.actors.rpc.messages import Pong, decode, encode
 from agentraft_ray.actors.rpc.peer import PeerLost
-from agentraft_ray.actors.rpc.tls import CertificateAuthority
 from agentraft_ray.actors.supervisor import ChildSpec, Supervisor, SupervisorEvent
 from agentraft_ray.actors.verifier import VerifierSettings
 from agentraft_ray.actors.wiring import cluster_store
@@ -85,10 +84,8 @@ class RayActorFactory:
 
     def __init__(self) -> None:
         self.placements: dict[str, Placement] = {}
-        self._authority = CertificateAuthority.generate()
         self._handles: dict[str, Any] = {}
         self._peers: dict[str, ray_calls.RayPeer] = {}
-        self._direct_peers: dict[str, ray_calls.RayPeer] = {}
         self._exits: dict[str, asyncio.Task[None]] = {}
         self._changed = asyncio.Event()
         self._first: asyncio.Future[None] | None = None
@@ -114,20 +111,6 @@ class RayActorFactory:
         found: Mapping[str, float | int | str] | None = await self._call(name, "stats")
         return found
 
-    async def poll_stats(self, name: str) -> Statistics | None:
-        """Return an actor's statistics over a direct connection, or None on failure.
-
-        This is much cheaper than `stats`, but fails if the actor's main event loop is blocked.
-        """
-        found: Statistics | None = await _call_or_none(self.direct_peer(name), "stats")
-        return found
-
-    def direct_peer(self, name: str) -> ray_calls.RayPeer:
-        """Return a client for an actor that sends `stats` calls over a direct connection."""
-        return self._direct_peers.get(name) or self._direct_peers.setdefault(
-            name, ray_calls.RayPeer(name, direct={"stats"})
-        )
-
     async def wait_for_change(self, timeout_s: float) -> None:
         """Wait until an actor's process exits or an actor is created, up to `timeout_s`."""
         for name in self._handles.keys() - self._exits.keys():
@@ -145,7 +128,7 @@ class RayActorFactory:
 
     async def _watch_exit(self, name: str) -> None:
         with contextlib.suppress(AgentRaftError):
-            await self._peer(name).call("wait_forever")
+            await self.peer(name).call("wait_forever")
         del self._exits[name]
         self._changed.set()
 
@@ -192,7 +175,7 @@ class RayActorFactory:
             "num_gpus": placement.num_gpus,
             "resources": placement.resources,
         }
-        args = (placement.role, spec.name, placement.args(), self._authority)
+        args = (placement.role, spec.name, placement.args())
         create = partial(
             options.create,
             *args,
@@ -226,12 +209,12 @@ class RayActorFactory:
         self.placements.pop(name, None)
         self._handles.pop(name, None)
         self._peers.pop(name, None)
-        self._direct_peers.pop(name, None)
 
     async def _call(self, name: str, method: str) -> Any:
-        return await _call_or_none(self._peer(name), method)
+        return await _call_or_none(self.peer(name), method)
 
-    def _peer(self, name: str) -> ray_calls.RayPeer:
+    def peer(self, name: str) -> ray_calls.RayPeer:
+        """Return the client for an actor."""
         return self._peers.get(name) or self._peers.setdefault(name, ray_calls.RayPeer(name))
 
 
@@ -379,15 +362,8 @@ class Deployment:
         return await self._actor_factory.ping(name) is not None
 
     async def statistics(self, name: str) -> Statistics | None:
-        """Return an actor's statistics, or None if it does not respond.
-
-        Coordinators are polled every second even when idle, so they use the cheaper direct
-        connection.
-        """
-        placement = self._actor_factory.placements.get(name)
-        if placement is not None and placement.role == "coordinator":
-            return await self._actor_factory.poll_stats(name)
-        return await self._actor_factory.stats(name)  # Steps may block a worker's loop.
+        """Return an actor's statistics, or None if it does not respond."""
+        return await self._actor_factory.stats(name)
 
     async def publish_groups(self, groups: Mapping[str, list[str]]) -> bool:
         """Send the workers of each group to all coordinators, and return True if all confirm."""
@@ -413,7 +389,7 @@ class Deployment:
 
     async def call_actor(self, name: str, method: str, *args: Any) -> Any:
         """Call a method of an actor and return its result."""
-        return await self._actor_factory.direct_peer(name).call(method, *args)
+        return await self._actor_factory.peer(name).call(method, *args)
 
     async def _configure(self, index: int, groups: Mapping[str, list[str]]) -> bool:
         """Send the workers of each group to one coordinator, and return True if it confirms."""

@@ -25,6 +25,7 @@ from agentraft_ray.actors.coordinator import CoordinatorSettings
 from agentraft_ray.actors.rpc import names, ray_calls
 from agentraft_ray.actors.rpc.messages import decode
 from agentraft_ray.actors.rpc.peer import Peer, PeerLost
+from agentraft_ray.cluster._ray_security import ensure_private_token, warn_if_unprotected
 from agentraft_ray.cluster._settings import ClusterSettings
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 from agentraft_ray.pipeline import Step
@@ -86,6 +87,7 @@ def start_or_join(settings: ClusterSettings, address: str | None) -> bool:
     # At Ray's default niceness of 15, the store's server and all other programs would preempt a
     # coordinator.
     os.environ.setdefault("RAY_worker_niceness", "0")
+    ensure_private_token()
     with _on_loopback():
         ray.init(
             address="local",
@@ -110,6 +112,7 @@ def join(address: str | None, *, log_to_driver: bool = True) -> bool:
     wanted = _wanted(address) or "auto"
     if ray.is_initialized():
         _check_logging(log_to_driver)
+        _check_protection()
         return False
     fix = (
         "Start one with `ray start --head`, set RAY_ADDRESS, or let Cluster.launch() start a "
@@ -132,7 +135,13 @@ def join(address: str | None, *, log_to_driver: bool = True) -> bool:
         raise
     except (ConnectionError, RayError, RuntimeError, ValueError) as error:
         raise InvalidConfig(f"Cannot join a Ray cluster at {wanted!r} ({error}). {fix}") from None
+    _check_protection()
     return True
+
+
+def _check_protection() -> None:
+    if global_worker.mode == ray.SCRIPT_MODE:  # Workers would repeat their driver's warning.
+        warn_if_unprotected(address(), has_token=is_token_auth_enabled())
 
 
 def _check_logging(log_to_driver: bool) -> None:

@@ -1,7 +1,7 @@
 """The cluster-wide rate limiter, hosted by the breaker actor, and its client.
 
-Each client has one channel. Its permits are released when that channel closes, so the slots of a
-lost process are freed without leases. While the actor is unavailable, rate-limited calls wait.
+Each client has one channel, which batches its requests and releases. Its permits are released when
+that channel closes or expires. While the actor is unavailable, rate-limited calls wait.
 """
 
 from __future__ import annotations
@@ -94,11 +94,6 @@ class ClusterPermits(Permits):
     def loop(self) -> asyncio.AbstractEventLoop:
         """The event loop on which permits are requested and granted."""
         return self._loop
-
-    @property
-    def is_waiting(self) -> bool:
-        """Whether any permit request is waiting to be granted."""
-        return bool(self._waiting)
 
     def message_received(self, message: bytes) -> None:
         """Grant the waiting permit request whose number the breaker actor has sent."""

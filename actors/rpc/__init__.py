@@ -1,1 +1,1 @@
-"""Communication between actors: messages, direct connections and worker pools."""
+"""Communication between actors: messages, batched Ray calls and worker pools."""

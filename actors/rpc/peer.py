@@ -6,7 +6,7 @@ from typing import Any, Protocol
 
 from agentraft_ray.errors import AgentRaftError
 
-__all__ = ["Channel", "ClientReceiver", "Peer", "PeerLost", "Receiver"]
+__all__ = ["Channel", "Peer", "PeerLost", "Receiver"]
 
 
 class PeerLost(AgentRaftError):
@@ -39,14 +39,6 @@ class Receiver(Protocol):
         """Handle the loss of the channel, which may have dropped messages in either direction."""
 
 
-class ClientReceiver(Receiver, Protocol):
-    """The receiver at the end that opened the channel."""
-
-    @property
-    def is_waiting(self) -> bool:
-        """Whether this end expects a message. A silent peer is health-checked only then."""
-
-
 class Peer(Protocol):
     """A client for another actor, which finds the actor by name again after a restart."""
 
@@ -55,7 +47,7 @@ class Peer(Protocol):
     async def call(self, method: str, *args: Any) -> Any:
         """Call a method of the actor and return its result, or raise `PeerLost`."""
 
-    async def open_channel(self, receiver: ClientReceiver, *args: Any) -> Channel:
+    async def open_channel(self, receiver: Receiver, *args: Any) -> Channel:
         """Open a channel to the actor, or raise `PeerLost`.
 
         The actor's method `open_channel(channel, *args)` returns the receiver for its end.

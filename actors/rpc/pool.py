@@ -51,14 +51,9 @@ AnyRequest = StepRequest | VerdictRequest
 
 MAX_BATCH = 256
 # Requests are collected for this long before a second batch goes to a peer, unless they fill a
-# batch. A message costs as much CPU as twenty steps, and a fast peer will have replied by then.
+# batch.
 GATHER_S = 0.003
-# Smaller numbers of fast requests are not split among peers, because a second message would take
-# longer than their work.
-MIN_QUICK_BATCH = 32
 _MAX_SHARE = 1.25  # A peer above this multiple of the average load is not preferred for its cache.
-_MIN_LARGE_BATCH = 8  # Pending messages are sent before a reply batch this large is processed.
-_ROUNDS_TO_SEND = 3  # Event loop iterations until a queued append or request reaches its socket.
 
 
 async def _confirmed() -> None:
@@ -116,12 +111,10 @@ class Pool:
         self.alone: deque[AnyRequest] = deque()
         self.messages = 0
         self.is_held = False
-        self.turn = asyncio.Lock()  # Batches of replies are processed one at a time.
         self._peers = [PoolPeer(self, actor) for actor in peers]
         self.kept_free: PoolPeer | None = None
         self._is_waking = False
         self._is_gathering = False
-        self._are_quick = True  # True if all requests in `queue` are fast.
 
     @property
     def peers(self) -> list[str]:
@@ -143,7 +136,7 @@ class Pool:
         """The number of requests that are queued or in flight."""
         return self.waiting + sum(len(peer.open) for peer in self._peers)
 
-    def send(self, request: AnyRequest, *, alone: bool = False, is_quick: bool = False) -> None:
+    def send(self, request: AnyRequest, *, alone: bool = False) -> None:
         """Queue a request, to be sent in the next iteration of the event loop.
 
         Requests of batch runs wait behind all other requests.
@@ -151,9 +144,7 @@ class Pool:
         Args:
             request: The request to send.
             alone: Send the request to a peer that has no other work.
-            is_quick: The request's work takes less time than sending a message.
         """
-        self._are_quick = is_quick and (self._are_quick or not self.queue)
         enqueue(self.alone if alone else self.queue, request, _is_batch)
         if not self._is_waking:
             self._is_waking = True
@@ -201,8 +192,8 @@ class Pool:
     def check_idle(self) -> None:
         """Health-check all idle peers before they receive more requests.
 
-        Called when a peer is lost. Its whole node may be gone, and an idle connection would not
-        reveal that.
+        Called when a peer is lost. Its whole node may be gone, and Ray takes up to a minute to
+        report that.
         """
         for peer in self._peers:
             if peer.is_up and not peer.open:
@@ -257,10 +248,7 @@ class Pool:
         for number, peer in enumerate(free):
             batch = batches.get(peer, [])
             later = sum(len(batches.get(other, ())) for other in free[number:]) if batches else 0
-            part = max(
-                -(-(len(self.queue) + later) // (len(free) - number)),
-                MIN_QUICK_BATCH if self._are_quick else 1,
-            )
+            part = -(-(len(self.queue) + later) // (len(free) - number))
             batch += [
                 self.queue.popleft()
                 for _ in range(
@@ -294,7 +282,7 @@ class Pool:
         if not holders or not free or len(self._peers) == 1:
             return batches, []
         average = -(-self.open // sum(peer.is_ready for peer in self._peers))
-        max_load = max(int(_MAX_SHARE * average), MIN_QUICK_BATCH if self._are_quick else 1)
+        max_load = max(int(_MAX_SHARE * average), 1)
         capacity = {peer: min(max_load - peer.load(), peer.capacity, MAX_BATCH) for peer in holders}
         others = []
         for _ in range(min(len(self.queue), sum(min(peer.capacity, MAX_BATCH) for peer in free))):
@@ -488,11 +476,6 @@ class PoolPeer:
         self.pool.wake()
 
     async def _process_replies(self) -> None:
-        async with self.pool.turn:
-            # Yield until pending appends and requests are sent, so that the store and the peers
-            # work while we process these replies.
-            for _ in range(_ROUNDS_TO_SEND if len(self._replies or ()) >= _MIN_LARGE_BATCH else 0):
-                await asyncio.sleep(0)
         self._take_replies()
         self._settle()
 
@@ -542,16 +525,6 @@ class PoolPeer:
                 and reply.ticket in self.open
             ):
                 self.cache.add(self.open[reply.ticket], reply.cached, len(reply.event.data))
-            # Fast path for the common case.
-            if (
-                type(reply) is Answered
-                and not self._waits
-                and not self._cancelled
-                and reply.ticket in self.open
-            ):
-                del self.open[reply.ticket]
-                good.append(reply)
-                continue
             if (request := self.open.get(reply.ticket)) is None:
                 continue
             self._waits.discard(reply.ticket)

@@ -1,82 +1,101 @@
-"""Calls to named actors, over a direct connection or through Ray.
+"""Calls to named Ray actors.
 
-Calls that manage the process itself go through Ray. No Ray exception escapes this module: a lost
-actor raises `PeerLost`.
+No Ray exception escapes this module: a lost actor raises `PeerLost`.
 """
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
-from collections.abc import Callable, Collection
+from collections.abc import Callable
+from functools import cache
 from typing import Any
 
 import ray
 from ray.exceptions import RayError, RayTaskError
 
 from agentraft_ray._util.blocking import runtime_threads
-from agentraft_ray.actors.rpc.connection import SocketPeer
+from agentraft_ray.actors.rpc.batched_calls import BATCHED_METHODS, CallClient
 from agentraft_ray.actors.rpc.names import NAMESPACE
-from agentraft_ray.actors.rpc.peer import Peer, PeerLost
+from agentraft_ray.actors.rpc.peer import Channel, Peer, PeerLost, Receiver
+from agentraft_ray.actors.rpc.sessions import ClientSession
 from agentraft_ray.errors import AgentRaftError
 
 __all__ = ["RayPeer", "find", "is_dead", "ray_peer", "start", "stop"]
 
-_OVER_RAY = frozenset(
-    {
-        "cancel",
-        "configure",
-        "describe",
-        "disown",
-        "drain",
-        "listen",
-        "ping",
-        "release_lease",
-        "renew_lease",
-        "revoke_lease",
-        "shut_down",
-        "stats",
-        "wait_forever",
-    }
-)
-"""The methods that are called through Ray instead of the direct connection.
 
-They manage the process itself, or must reach a process whose work loop is blocked.
-"""
-
-
-class RayPeer(SocketPeer):
+class RayPeer:
     """A client for a named Ray actor.
 
-    The name is resolved on the first call, and again after the actor is lost. The methods in
-    `direct` use the direct connection even if they would otherwise go through Ray.
+    The name is resolved on the first call, and again after the actor is lost.
     """
 
-    def __init__(self, name: str, direct: Collection[str] = ()) -> None:
-        super().__init__(name, _OVER_RAY.difference(direct))
-        self._handle: Any = None
+    def __init__(self, name: str) -> None:
+        self.name = name
+        self._methods: Callable[[str], Any] | None = None
+        self._is_lost = False
+        self._batched: dict[asyncio.AbstractEventLoop, CallClient] = {}
 
     def __repr__(self) -> str:
         return f"RayPeer({self.name!r})"
 
-    def _forget_process(self) -> None:
-        self._handle = None
+    async def open_channel(self, receiver: Receiver, *args: Any) -> Channel:
+        """Open a channel to the actor, or raise `PeerLost`."""
+        session = ClientSession(self)
+        await session.open(receiver, args)
+        return session
 
-    async def _call_control(self, method: str, *args: Any) -> Any:
-        handle = self._handle
-        if handle is None:
-            handle = self._handle = await runtime_threads.run(find, self.name)
+    def notify(self, method: str, *args: Any) -> None:
+        """Call a method from any thread and ignore the outcome. Requires an earlier `call`."""
+        if (methods := self._methods) is not None and ray.is_initialized():
+            with contextlib.suppress(RayError):
+                methods(method).remote(*args)
+
+    async def call(self, method: str, *args: Any) -> Any:
+        """Call a method of the actor and return its result.
+
+        Raises:
+            PeerLost: The actor is gone.
+            AgentRaftError: The method raised an exception.
+        """
+        if method not in BATCHED_METHODS:
+            return await self._call_alone(method, args)
+        loop = asyncio.get_running_loop()
+        client = self._batched.get(loop)
+        if client is None or client.is_lost:
+            client = self._batched[loop] = CallClient(self)
+        return await client.call(method, args)
+
+    async def _call_alone(self, method: str, args: tuple[Any, ...]) -> Any:
+        if not ray.is_initialized():  # The call would start a new Ray instance.
+            raise PeerLost(f"actor {self.name} is unreachable: Ray is shut down", peer=self.name)
+        methods = self._methods
+        if methods is None or self._is_lost:
+            methods = self._methods = _methods_of(await runtime_threads.run(find, self.name))
+            self._is_lost = False
         try:
-            return await getattr(handle, method).remote(*args)
+            return await methods(method).remote(*args)
         except RayTaskError as error:
             raise AgentRaftError(
                 f"actor {self.name} failed in {method}: {error.cause!r}\n{error.traceback_str}"
             ) from None
         except RayError as error:
-            if self._handle is handle:
-                self._handle = None
+            if self._methods is methods:
+                self._is_lost = True
             raise PeerLost(
                 f"actor {self.name} was lost in {method}: {_first_line(error)}", peer=self.name
             ) from None
+
+
+def _methods_of(handle: Any) -> Callable[[str], Any]:
+    """Return a function that looks up an actor's methods by name.
+
+    Ray must not retry a call, because only the run's log shows whether a lost call took effect.
+    Task events are disabled because they cost CPU and would show only batches.
+    """
+    return cache(
+        lambda method: getattr(handle, method).options(max_task_retries=0, enable_task_events=False)
+    )
 
 
 def find(name: str) -> Any:

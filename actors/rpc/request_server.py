@@ -28,7 +28,6 @@ __all__ = ["ClientQueue", "RequestServer"]
 # The number of cancellations to remember for each client if they arrive before their requests.
 MAX_EARLY_CANCELS = 1_024
 HEARTBEAT_S = 2.0  # A client with open requests receives a message at least this often.
-GATHER_S = 0.002  # The minimum interval between messages while more replies are expected.
 
 R = TypeVar("R")  # The host's record of a request.
 
@@ -60,9 +59,7 @@ class ClientQueue(Generic[R]):
         self._early_cancels: dict[int, None] = {}
         self._replies: list[Reply | StepWaits] = []
         self._unacknowledged = 0
-        self._gather_until = 0.0
         self._next_flush: asyncio.Handle | None = None
-        self._is_flush_due = False  # True if `_next_flush` runs in the next iteration of the loop.
         self._heartbeat: asyncio.TimerHandle | None = None
 
     def message_received(self, message: bytes) -> None:
@@ -70,7 +67,6 @@ class ClientQueue(Generic[R]):
         batch: tuple[float, list[Any]] = decode(message, self._server.batch_type)
         sent_at, requests = batch
         self._unacknowledged += 1
-        self._gather_until = 0.0
         self._server.accept(self, requests, self._is_stale(sent_at))
         if self._unacknowledged >= MAX_UNACKNOWLEDGED:
             self._flush_soon()
@@ -87,12 +83,7 @@ class ClientQueue(Generic[R]):
         The caller must already have removed the request from `open`.
         """
         self._replies.append(reply)
-        if self._is_flush_due:
-            return
-        if not self.open or time.monotonic() >= self._gather_until:
-            self._flush_soon()
-        elif self._next_flush is None:
-            self._next_flush = asyncio.get_running_loop().call_later(GATHER_S, self._flush)
+        self._flush_soon()
 
     def close(self) -> None:
         """Send the remaining replies and close the channel."""
@@ -127,22 +118,14 @@ class ClientQueue(Generic[R]):
         return 0 < self._max_age_s < delay_s - self._min_delay_s
 
     def _flush_soon(self) -> None:
-        if self._next_flush is not None:
-            self._next_flush.cancel()
-        self._is_flush_due = True
-        self._next_flush = asyncio.get_running_loop().call_soon(self._flush)
+        if self._next_flush is None:
+            self._next_flush = asyncio.get_running_loop().call_soon(self._flush)
 
     def _flush(self) -> None:
         if self._next_flush is not None:
             self._next_flush.cancel()
         batch = ReplyBatch(self._unacknowledged, self._replies)
-        self._replies, self._unacknowledged, self._next_flush, self._is_flush_due = (
-            [],
-            0,
-            None,
-            False,
-        )
-        self._gather_until = time.monotonic() + GATHER_S
+        self._replies, self._unacknowledged, self._next_flush = [], 0, None
         self._channel.send(encode(batch))
 
     def _beat(self) -> None:

@@ -510,15 +510,12 @@ class HostedStep:
             function decides about approval.
         has_returned: Whether the step has ever returned, which shows that its services exist.
         has_verdict: Whether the step's verifier has ever given a verdict.
-        seconds: The step's estimated duration, which is the greater of its latest duration and half
-            the previous estimate.
     """
 
     output_type: OutputType
     instant_verifier: Verifier | None
     has_returned: bool = False
     has_verdict: bool = False
-    seconds: float = 1.0
 
 
 class HostedPipeline:

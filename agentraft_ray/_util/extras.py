@@ -20,18 +20,18 @@ __all__ = [
 _GROUNDING = ("simplemma", "text_to_num")
 
 EXTRAS: dict[str, tuple[str, ...]] = {
-    "cluster": ("ray", "uvloop", "cryptography"),
+    "cluster": ("ray", "uvloop"),
     "batch": ("boto3", "pandas", "pyarrow"),
     "archive": ("boto3", "pyarrow"),
     "grounding": _GROUNDING,
     "serve": ("fastapi", "uvicorn"),
-    "ray-serve": ("fastapi", "ray", "uvicorn", "uvloop", "watchfiles", "cryptography"),
+    "ray-serve": ("fastapi", "ray", "uvicorn", "uvloop", "watchfiles"),
     "anthropic": ("anthropic",),
     "bedrock": ("boto3",),
     "google": ("google.genai",),
     "openai": ("openai",),
     "encryption": ("cryptography",),
-    "kubernetes": ("aiohttp", "kr8s", "yaml"),
+    "kubernetes": ("aiohttp", "cryptography", "kr8s", "yaml"),
     "prices": ("genai_prices",),
     "report": ("jinja2",),
     "schema": ("jsonschema", "referencing"),

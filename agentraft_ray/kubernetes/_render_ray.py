@@ -33,6 +33,13 @@ _HEAD_PORTS = {
     "metrics": METRICS_PORT,
     "serve": SERVE_PORT,
 }
+_TLS_DIRECTORY = "/etc/ray/tls"
+_TLS_VARIABLES = {
+    "RAY_USE_TLS": "1",
+    "RAY_TLS_CA_CERT": f"{_TLS_DIRECTORY}/ca.crt",
+    "RAY_TLS_SERVER_CERT": f"{_TLS_DIRECTORY}/tls.crt",
+    "RAY_TLS_SERVER_KEY": f"{_TLS_DIRECTORY}/tls.key",
+}
 
 
 def render_ray_cluster(cluster: AgentRaftCluster) -> list[Manifest]:
@@ -89,7 +96,8 @@ def _ray_cluster(cluster: AgentRaftCluster, pods: RayPods, variables: Variables)
             "idleTimeoutSeconds": 300,
             **restricted_container("500m", "512Mi"),
             # Only the autoscaler gets a Kubernetes token. Code that runs on Ray does not.
-            "volumeMounts": [token_mount],
+            "volumeMounts": [token_mount, _tls_mount(read_only=True)],
+            "env": _tls_env(),
         },
         "headGroupSpec": _head_group(cluster, pods.head, variables),
         "workerGroupSpecs": [
@@ -133,6 +141,7 @@ def _worker_group(
             "image": workers.image,
             **restricted_container(workers.cpus, workers.memory, workers.gpus),
         }
+        pod["initContainers"][0]["image"] = workers.image
         pod["tolerations"] = [
             {"key": "nvidia.com/gpu", "operator": "Exists", "effect": "NoSchedule"}
         ]
@@ -144,10 +153,42 @@ def _worker_group(
 def _template(
     cluster: AgentRaftCluster, group: HeadPod | Workers, variables: Variables
 ) -> dict[str, Any]:
-    pod = agentraft_pod(cluster, variables, group.cpus, group.memory)
+    pod = agentraft_pod(cluster, {**variables, **_TLS_VARIABLES}, group.cpus, group.memory)
+    mount(pod, "ray-tls", {"emptyDir": {"medium": "Memory"}}, _TLS_DIRECTORY, read_only=True)
+    pod["initContainers"] = [_certificate_container(cluster)]
     pod |= present(nodeSelector=group.node_selector)
     # KubeRay also mounts the volume with this name in the autoscaler.
     mount(pod, "ray-logs", {"emptyDir": {}}, "/tmp/ray")  # noqa: S108
     annotations = {"prometheus.io/scrape": "true", "prometheus.io/port": str(METRICS_PORT)}
     metadata = {"labels": selector_of(cluster, "ray"), "annotations": annotations}
     return {"metadata": metadata, "spec": pod}
+
+
+def _certificate_container(cluster: AgentRaftCluster) -> dict[str, Any]:
+    """Return the init container that issues a pod's certificate. KubeRay adds its own after it."""
+    secret = name_of(cluster, "ray-tls")
+    fields = {"POD_IP": "status.podIP", "POD_NAMESPACE": "metadata.namespace"}
+    return {
+        "name": "ray-certificate",
+        "image": cluster.spec.image,
+        "command": ["python", "-m", "agentraft_ray.kubernetes._ray_tls"],
+        "env": [
+            *_tls_env(),
+            {"name": "AUTHORITY_CERTIFICATE", **SecretKey(secret, "ca.crt").value_from()},
+            {"name": "AUTHORITY_KEY", **SecretKey(secret, "ca.key").value_from()},
+            *(
+                {"name": name, "valueFrom": {"fieldRef": {"fieldPath": path}}}
+                for name, path in fields.items()
+            ),
+        ],
+        "volumeMounts": [_tls_mount(read_only=False)],
+        **restricted_container("100m", "256Mi"),
+    }
+
+
+def _tls_env() -> list[dict[str, str]]:
+    return [{"name": name, "value": value} for name, value in _TLS_VARIABLES.items()]
+
+
+def _tls_mount(*, read_only: bool) -> dict[str, Any]:
+    return {"name": "ray-tls", "mountPath": _TLS_DIRECTORY, "readOnly": read_only}

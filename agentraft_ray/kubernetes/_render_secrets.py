@@ -1,4 +1,4 @@
-"""The passwords, tokens and encryption key of a cluster."""
+"""The passwords, tokens and keys of a cluster."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from agentraft_ray.kubernetes._objects import (
     name_of,
     ray_token_key,
 )
+from agentraft_ray.kubernetes._ray_tls import generate_authority
 from agentraft_ray.kubernetes._resources import AgentRaftCluster
 
 
@@ -25,9 +26,11 @@ def generate_secrets(cluster: AgentRaftCluster) -> list[Manifest]:
     accidental `kubectl apply` cannot replace the encryption key.
     """
     key, token, gcs_password = encryption_key(cluster), ray_token_key(cluster), _password()
+    certificate, authority_key = generate_authority()
     values = {
         key.name: {key.key: base64.b64encode(secrets.token_bytes(32)).decode()},
         token.name: {token.key: _password()},
+        name_of(cluster, "ray-tls"): {"ca.crt": certificate, "ca.key": authority_key},
         name_of(cluster, "gcs"): {
             "users.acl": f"user default on #{_sha256(gcs_password)} ~* &* +@all\n",
             "password": gcs_password,

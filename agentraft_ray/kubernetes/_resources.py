@@ -33,12 +33,16 @@ _MANAGED_VARIABLES = [
     "AGENTRAFT_SERVE_TOKENS",
     "AGENTRAFT_STORE",
 ]
-# KubeRay or the Job of a batch sets these. KubeRay starts no pod if the head has a Redis variable.
+# KubeRay or the operator sets these. KubeRay starts no pod if the head has a Redis variable.
 _RESERVED_VARIABLES = [
     "JOB_NAME",
     "RAY_AUTH_MODE",
     "RAY_AUTH_TOKEN",
     "RAY_REDIS_ADDRESS",
+    "RAY_TLS_CA_CERT",
+    "RAY_TLS_SERVER_CERT",
+    "RAY_TLS_SERVER_KEY",
+    "RAY_USE_TLS",
     "REDIS_PASSWORD",
     "REDIS_USERNAME",
 ]

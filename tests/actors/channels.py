@@ -8,6 +8,8 @@ from typing import Any
 
 from agentraft_ray.actors.rpc.peer import PeerLost, Receiver
 
+EXPIRY_S = 1.0
+
 
 async def _deliver_immediately() -> None:
     pass
@@ -53,7 +55,11 @@ class LocalChannel:
             self._is_closed = True
             self._task.cancel()
             if not self._client._is_broken:
-                self._other._inbox.put_nowait(None)
+                # Ray reports a dead actor immediately, but a dead client's session must expire.
+                if self is self._client and self._is_dead():
+                    self._task.get_loop().call_later(EXPIRY_S, self._other._inbox.put_nowait, None)
+                else:
+                    self._other._inbox.put_nowait(None)
 
     def _start(self, receiver: Receiver) -> None:
         self._task = self._spawn(self._receive(receiver))

@@ -48,7 +48,7 @@ from agentraft_ray.actors.definitions import load_compiled
 from agentraft_ray.actors.hosting import RequestActor
 from agentraft_ray.actors.rpc import names
 from agentraft_ray.actors.rpc.messages import RunSubmission, encode
-from agentraft_ray.actors.rpc.peer import Channel, ClientReceiver, PeerLost
+from agentraft_ray.actors.rpc.peer import Channel, PeerLost, Receiver
 from agentraft_ray.actors.rpc.timings import BreakerTimings, Timings
 from agentraft_ray.actors.verifier import VerifierActor, VerifierSettings
 from agentraft_ray.actors.worker import WorkerActor, WorkerSettings
@@ -288,7 +288,7 @@ class LocalPeer:
         await _frozen(self.caller)
         return task.result()
 
-    async def open_channel(self, receiver: ClientReceiver, *args: Any) -> Channel:
+    async def open_channel(self, receiver: Receiver, *args: Any) -> Channel:
         """Open an in-process channel to the actor.
 
         `Faults` and `calls` identify its messages as (name, "channel"). "before" applies to

@@ -365,43 +365,6 @@ async def test_nothing_is_sent_while_pool_is_paused() -> None:
         await until(lambda: peer.got == [1], "the request is sent")
 
 
-@pytest.mark.parametrize(
-    ("quick", "slow", "sizes"), [(10, 0, [10]), (40, 0, [8, 32]), (80, 0, [40, 40]), (9, 1, [5, 5])]
-)
-async def test_few_quick_requests_share_one_message(
-    quick: int, slow: int, sizes: list[int]
-) -> None:
-    peers = Scripted("one"), Scripted("other")
-    async with pooled(*peers) as (pool, _):
-        for ticket in range(slow + quick):
-            pool.send(work(ticket), is_quick=ticket >= slow)
-        await until(
-            lambda: sum(len(peer.got) for peer in peers) == slow + quick, "all requests are sent"
-        )
-        assert sorted(len(batch) for peer in peers for batch in peer.batches if batch) == sizes
-
-
-async def test_next_request_is_sent_before_next_reply_batch_is_processed() -> None:
-    """Check that the store and the coordinator work in parallel instead of taking turns."""
-    order: list[str] = []
-    loop = asyncio.get_running_loop()
-
-    def on_replies(replies: Sequence[Reply]) -> None:
-        order.append("processed")
-        # Simulate the hops through the append queue, its task and the store's writer.
-        loop.call_soon(loop.call_soon, loop.call_soon, order.append, "sent")
-
-    peers = [Scripted("a"), Scripted("b")]
-    for peer in peers:
-        peer.on_work = lambda request: returned(request.ticket, b"x")
-    async with pooled(*peers) as (pool, _):
-        pool.on_replies = on_replies
-        for ticket in range(40):
-            pool.send(work(ticket))
-        await until(lambda: len(order) == 4, "both batches")
-    assert order == ["processed", "sent", "processed", "sent"]
-
-
 async def test_replies_received_before_peer_died_are_kept() -> None:
     peer = Scripted("peer")
     async with pooled(peer) as (pool, seen):

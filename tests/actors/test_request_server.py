@@ -70,18 +70,6 @@ async def test_ready_replies_are_pushed_together() -> None:
     await until(lambda: (0, [3]) in client.received, "the next reply is pushed without a request")
 
 
-async def test_replies_are_batched_only_while_more_are_expected(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(request_server, "GATHER_S", 600.0)
-    client = Client(Host())
-    client.request(1, 2, 3)
-    for ticket in (1, 2, 3):
-        client.answer(ticket)
-        await asyncio.sleep(0)
-    assert client.received == [(1, [1]), (0, [2, 3])]
-
-
 async def test_batches_are_acknowledged_without_replies_when_window_is_full() -> None:
     client = Client(Host())
     for ticket in (1, 2):

@@ -49,7 +49,7 @@ class Requests:
     def __init__(self) -> None:
         self.sent: list[Any] = []
 
-    def send(self, request: Any, *, alone: bool = False, is_quick: bool = False) -> None:
+    def send(self, request: Any, *, alone: bool = False) -> None:
         self.sent.append(request)
 
     def cancel(self, ticket: int) -> bool:

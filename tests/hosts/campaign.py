@@ -4,7 +4,8 @@
 
 Requires root, iproute2, nftables and util-linux. The host `head` runs Ray's head node and the
 program, `node1` and `node2` each run a Ray node with one CPU, and `store` runs the log server.
-`spare` joins when a host is lost, and `replica` replaces `store` in a failover.
+`spare` joins when a host is lost, and `replica` replaces `store` in a failover. Ray uses token
+authentication and TLS, with certificates like those of the Kubernetes operator.
 """
 
 from __future__ import annotations
@@ -14,7 +15,6 @@ import json
 import secrets
 import shutil
 import signal
-import subprocess
 import sys
 import tempfile
 import time
@@ -28,6 +28,7 @@ import redis
 
 from agentraft_ray._protocol.records import RunFinished, RunParked, StepCommitted
 from agentraft_ray.checkpoint.embedded import find_server, settings
+from agentraft_ray.kubernetes._ray_tls import generate_authority, write_pod_certificate
 from benchmarks.chaos.campaign import Audited, Case, Runs, audit, cases
 from benchmarks.chaos.work import Line, read_all
 from tests.hosts.network import Host, Network, missing
@@ -53,11 +54,10 @@ _HEALTH_CHECKS = {
 }
 
 
-_TLS = {
-    "RAY_USE_TLS": "1",
+_TLS_FILES = {
     "RAY_TLS_SERVER_CERT": "/tmp/cert.pem",
     "RAY_TLS_SERVER_KEY": "/tmp/key.pem",
-    "RAY_TLS_CA_CERT": "/tmp/cert.pem",
+    "RAY_TLS_CA_CERT": "/tmp/ca.pem",
 }
 
 
@@ -114,7 +114,6 @@ class Campaign:
         directory: Path,
         tell: Callable[[str], None] = print,
         *,
-        tls: bool = False,
         lean: bool = False,
         **cluster: str,
     ) -> None:
@@ -135,7 +134,8 @@ class Campaign:
             # At Ray's default of 15, every other process would run first.
             "RAY_worker_niceness": "5",
             **_HEALTH_CHECKS,
-            **(_TLS if tls else {}),
+            "RAY_USE_TLS": "1",
+            **_TLS_FILES,
         }
         private = {
             path.resolve() for path in (REPOSITORY, bin_folder.parent, self._server.path.parent)
@@ -154,31 +154,13 @@ class Campaign:
         self.head, self.node1, self.node2, self.store, self.spare, self.replica = (
             self.network.hosts.values()
         )
-        self._tls, self._lean = tls, lean
+        self._authority, self._lean = generate_authority(), lean
         self._lag = (0.0, 0.0)  # The period during which the replica received no writes.
         self._faults: list[tuple[str, float]] = []
         self.found = Findings()
 
     def __enter__(self) -> Campaign:
         self.network.__enter__()
-        if self._tls:
-            addresses = ",".join(
-                f"IP:{address}"
-                for address in (
-                    "127.0.0.1",
-                    *(host.address for host in self.network.hosts.values()),
-                )
-            )
-            arguments = (
-                "req -x509 -newkey rsa:2048 -nodes -days 2 -subj /CN=ray -addext "
-                f"subjectAltName={addresses} -keyout key.pem -out cert.pem"
-            )
-            subprocess.run(
-                ["openssl", *arguments.split()],
-                cwd=self.network.directory,
-                check=True,
-                capture_output=True,
-            )
         try:
             self._start()
         except BaseException:
@@ -204,8 +186,9 @@ class Campaign:
     def _power_on(self, host: Host) -> None:
         host.power_on()
         (host.files / "tally").mkdir(exist_ok=True)
-        for name in ("key.pem", "cert.pem") if self._tls else ():
-            shutil.copy(self.network.directory / name, host.files)
+        variables = {name: str(host.files / Path(path).name) for name, path in _TLS_FILES.items()}
+        variables["AUTHORITY_CERTIFICATE"], variables["AUTHORITY_KEY"] = self._authority
+        write_pod_certificate(variables | {"POD_IP": host.address, "POD_NAMESPACE": "hosts"}, "")
 
     def start_store(self, host: Host, *more: str) -> None:
         """Start the log server on a host, using the data that is already there."""
@@ -455,19 +438,14 @@ FAULTS: dict[str, Callable[[Campaign], None]] = {
     metavar="NAME=VALUE",
     help="A cluster setting, such as verifiers=2. May be repeated.",
 )
-@click.option(
-    "--tls", is_flag=True, help="Enable Ray's own TLS. Connections between actors always use TLS."
-)
 @click.help_option("-h", "--help")
 @click.pass_context
-def main(ctx: click.Context, faults: tuple[str, ...], settings: tuple[str, ...], tls: bool) -> None:
+def main(ctx: click.Context, faults: tuple[str, ...], settings: tuple[str, ...]) -> None:
     """Run the campaign, and exit with 0 if it found no problems."""
     if why := missing():
         ctx.fail(why)
     directory = Path(tempfile.mkdtemp(prefix="hosts-", dir="/tmp"))
-    with Campaign(
-        directory, tls=tls, **dict(option.split("=", 1) for option in settings)
-    ) as campaign:
+    with Campaign(directory, **dict(option.split("=", 1) for option in settings)) as campaign:
         for name in faults or FAULTS:
             campaign.strike(name)
         found = campaign.judge()

@@ -63,9 +63,10 @@ _CLUSTER = _object(
         version={"enum": ["v1", "v2"]},
         idleTimeoutSeconds=_COUNT,
         upscalingMode={"enum": ["Default", "Aggressive", "Conservative"]},
-        resources={"type": "object"},  # these three are checked as part of the pod
+        resources={"type": "object"},  # these four are checked as part of the pod
         securityContext={"type": "object"},
         volumeMounts={"type": "array"},
+        env={"type": "array"},
     ),
     headGroupSpec=_object(
         ("rayStartParams", "template"),
@@ -172,7 +173,7 @@ def _head(cluster: dict[str, Any]) -> Pod:
         autoscaler = {"name": "autoscaler", "image": spec["containers"][0]["image"]}
         autoscaler |= {
             name: copy.deepcopy(options[name])
-            for name in ("resources", "securityContext", "volumeMounts")
+            for name in ("resources", "securityContext", "volumeMounts", "env")
             if name in options
         }
         # KubeRay creates this account, which may resize the cluster.

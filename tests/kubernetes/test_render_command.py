@@ -45,7 +45,9 @@ def test_deploy_guide_contains_the_example_manifests() -> None:
 
 def test_secrets_command_prints_the_cluster_secrets() -> None:
     names = {item["metadata"]["name"] for item in kubernetes("secrets", EXAMPLES[0])}
-    assert names == {f"agentraft-{name}" for name in ("encryption", "ray-token", "gcs", "log")}
+    assert names == {
+        f"agentraft-{name}" for name in ("encryption", "ray-token", "ray-tls", "gcs", "log")
+    }
 
 
 @pytest.mark.parametrize(

@@ -15,7 +15,6 @@ import pytest
 
 from agentraft_ray import EventType, RunResult, Task, wrap
 from agentraft_ray.actors.rpc.names import shard_of
-from agentraft_ray.actors.rpc.ray_calls import RayPeer
 from agentraft_ray.cluster import Cluster
 from agentraft_ray.cluster._deployment import RayActorFactory
 from tests.ray.pipelines import AGENT, COUNT_20, FAN_OUT, QUICKSTART, executions
@@ -121,35 +120,13 @@ def check(mapping: Mapping, killed_at: float, description: str) -> None:
     )
 
 
-def connections_to(pid: int) -> int:
-    """Count the connections that a process has accepted on its Unix socket."""
-    sockets = [line.split() for line in Path("/proc/net/unix").read_text().splitlines()]
-    return sum(
-        fields[5] == "03" and "/agentraft-sockets-" in fields[-1] and f"/{pid}-" in fields[-1]
-        for fields in sockets
-    )
-
-
-def test_new_pipelines_reuse_worker_connections(killable: Cluster) -> None:
+def test_new_pipelines_reuse_worker_sessions(killable: Cluster) -> None:
     for retries in range(10):
         assert all(
             result.success
             for result in killable.map(QUICKSTART, [Task("connections")], max_retries=retries)
         )
-    # Each coordinator has one connection for calls and one for requests.
-    assert 1 <= connections_to(pid_of(killable, "worker//0")) <= 2 * killable.coordinators
-
-
-def test_disown_call_opens_no_new_connection_to_worker(killable: Cluster) -> None:
-    """Check that `disown` goes through Ray, because a blocked worker accepts no connections."""
-    pid = pid_of(killable, "worker//0")
-
-    async def disown() -> int:
-        await RayPeer(f"{killable.name}/worker//0").call("disown", "nobody", "")
-        return connections_to(pid)
-
-    before = connections_to(pid)
-    assert asyncio.run(disown()) == before
+    assert int(killable.stats()[f"{killable.name}/worker//0"]["clients"]) <= killable.coordinators
 
 
 def test_process_exit_wakes_the_supervisor(killable: Cluster) -> None:

@@ -238,7 +238,7 @@ class Node:
         home.mkdir(exist_ok=True)
         # As in the documented image, the pipeline is in the working directory.
         shutil.copy(Path(__file__).with_name("pipelines.py"), home / "triage.py")
-        variables = {one["name"]: self._value(pod, one) for one in container.get("env", [])}
+        variables = self._variables(pod, container, home)
         if container["name"] == "valkey":
             command = self._valkey_command(pod, home)
         else:
@@ -254,15 +254,29 @@ class Node:
             "POD_UID": pod["metadata"]["uid"],
             "SPT_NOENV": "1",  # keeps POD_UID in /proc when Ray changes the title of a process
         }
+        for init in pod["spec"].get("initContainers", []):
+            environment = image | self._variables(pod, init, home)
+            subprocess.run(init["command"], cwd=home, env=environment, check=True)
         with (self._directory / f"{name}.log").open("ab") as log:
             return subprocess.Popen(
                 command, cwd=home, env=image | variables, stdout=log, stderr=log, process_group=0
             )
 
+    def _variables(self, pod: Manifest, container: Manifest, home: Path) -> dict[str, str]:
+        """Return a container's variables, with `home` in place of the certificate volume."""
+        return {
+            variable["name"]: self._value(pod, variable).replace("/etc/ray/tls", str(home))
+            for variable in container.get("env", [])
+        }
+
     def _value(self, pod: Manifest, variable: Manifest) -> str:
         match variable.get("valueFrom"):
             case {"secretKeyRef": {"name": name, "key": key}}:
                 return self.localized(self.secret(name, key))
+            case {"fieldRef": {"fieldPath": "status.podIP"}}:
+                return "127.0.0.1"
+            case {"fieldRef": {"fieldPath": "metadata.namespace"}}:
+                return self._namespace
             case {"fieldRef": {"fieldPath": path}}:
                 return pod["metadata"]["labels"][path.split("'")[1]]
         return _expanded(variable["value"], {})

@@ -520,10 +520,12 @@ spec:
               message: env must not set AGENTRAFT_ARCHIVE, AGENTRAFT_DURABILITY, AGENTRAFT_ENCRYPTION_KEY,
                 AGENTRAFT_RETENTION_S, AGENTRAFT_SERVE_PIPELINES, AGENTRAFT_SERVE_TOKENS, AGENTRAFT_STORE.
                 Use store, archive and api.
-            - rule: '![''JOB_NAME'', ''RAY_AUTH_MODE'', ''RAY_AUTH_TOKEN'', ''RAY_REDIS_ADDRESS'', ''REDIS_PASSWORD'',
+            - rule: '![''JOB_NAME'', ''RAY_AUTH_MODE'', ''RAY_AUTH_TOKEN'', ''RAY_REDIS_ADDRESS'', ''RAY_TLS_CA_CERT'',
+                ''RAY_TLS_SERVER_CERT'', ''RAY_TLS_SERVER_KEY'', ''RAY_USE_TLS'', ''REDIS_PASSWORD'',
                 ''REDIS_USERNAME''].exists(name, name in self.env)'
-              message: env must not set JOB_NAME, RAY_AUTH_MODE, RAY_AUTH_TOKEN, RAY_REDIS_ADDRESS, REDIS_PASSWORD,
-                REDIS_USERNAME. These names are reserved.
+              message: env must not set JOB_NAME, RAY_AUTH_MODE, RAY_AUTH_TOKEN, RAY_REDIS_ADDRESS, RAY_TLS_CA_CERT,
+                RAY_TLS_SERVER_CERT, RAY_TLS_SERVER_KEY, RAY_USE_TLS, REDIS_PASSWORD, REDIS_USERNAME.
+                These names are reserved.
             - rule: '!has(self.archive) || !self.archive.matches(''(?s)^(/.*)?/([.][.]?(/|$)|/)'')'
               message: archive must be a normalized path. Remove each //, /./ and /../ from it.
             - rule: '!has(self.archive) || self.archive.startsWith(''s3://'') || self.volumes.exists(v,

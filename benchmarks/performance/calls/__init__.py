@@ -1,0 +1,1 @@
+"""The CPU cost of agents and documents on a cluster, by kind of process."""
