@@ -241,7 +241,7 @@ class ControlledActor:
     # --- Sessions (see `rpc.sessions`) ---
 
     async def open_session(
-        self, version: int, session_id: str, args: tuple[Any, ...] | None
+        self, version: int, session_id: bytes, args: tuple[Any, ...] | None
     ) -> int:
         """Open a session, and return the version of this actor's message format.
 
@@ -256,15 +256,15 @@ class ControlledActor:
 
         return self._sessions.open(version, session_id, accept)
 
-    async def exchange(self, session_id: str, batch: bytes) -> bytes | None:
+    async def exchange(self, session_id: bytes, batch: bytes) -> bytes | None:
         """Deliver a batch and wait for a batch to return. Return None for an unknown session."""
         return await self._sessions.exchange(session_id, batch)
 
-    async def renew_session(self, session_id: str) -> None:
+    async def renew_session(self, session_id: bytes) -> None:
         """Postpone the expiry of a session."""
         self._sessions.renew(session_id)
 
-    async def close_session(self, session_id: str) -> None:
+    async def close_session(self, session_id: bytes) -> None:
         """End a session."""
         self._sessions.close(session_id)
 

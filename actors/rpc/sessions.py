@@ -133,7 +133,7 @@ class ClientSession(_Session):
     def __init__(self, actor: ActorCalls) -> None:
         super().__init__()
         self._actor = actor
-        self._id = secrets.token_hex(8)
+        self._id = secrets.token_bytes(8)  # Ray passes bytes without serializing them.
         self._calls: set[asyncio.Task[Any]] = set()
         self._linger_until = 0.0
         self._closed = threading.Event()
@@ -248,12 +248,12 @@ class ServerSessions:
     """The sessions of one actor. Use it only from the actor's work loop."""
 
     def __init__(self) -> None:
-        self._sessions: dict[str, _ServerSession] = {}
+        self._sessions: dict[bytes, _ServerSession] = {}
 
     def __len__(self) -> int:
         return len(self._sessions)
 
-    def open(self, version: int, session_id: str, accept: Callable[[Channel], Receiver]) -> int:
+    def open(self, version: int, session_id: bytes, accept: Callable[[Channel], Receiver]) -> int:
         """Open a session if the client has this process's `VERSION`, and return `VERSION`."""
         if version == VERSION:
             session = _ServerSession()
@@ -261,17 +261,17 @@ class ServerSessions:
             self._sessions[session_id] = session
         return VERSION
 
-    async def exchange(self, session_id: str, batch: bytes) -> bytes | None:
+    async def exchange(self, session_id: bytes, batch: bytes) -> bytes | None:
         """Deliver a batch and wait for a batch to return. Return None for an unknown session."""
         session = self._sessions.get(session_id)
         return None if session is None else await session.exchange(batch)
 
-    def renew(self, session_id: str) -> None:
+    def renew(self, session_id: bytes) -> None:
         """Postpone the expiry of a session."""
         if (session := self._sessions.get(session_id)) is not None:
             session.silent_ticks = 0
 
-    def close(self, session_id: str) -> None:
+    def close(self, session_id: bytes) -> None:
         """End a session and notify its receiver."""
         if (session := self._sessions.pop(session_id, None)) is not None:
             session.abort(PeerLost("the client is gone"))

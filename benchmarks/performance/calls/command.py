@@ -19,7 +19,7 @@ _LOADS = {
     "rate-limits": Load("limited", 200),
     "sparse": Load("agent", 50),
 }
-_ROLES = ("coordinator", "worker", "verifier", "breaker", "redis", "driver")
+_ROLES = ("coordinator", "worker", "redis", "driver")
 
 
 @benchmark(quick={"repetitions": 1})
