@@ -256,9 +256,9 @@ class ControlledActor:
 
         return self._sessions.open(version, session_id, accept)
 
-    async def exchange(self, session_id: bytes, batch: bytes) -> bytes | None:
+    async def exchange(self, session_id: bytes, *parts: bytes) -> bytes | None:
         """Deliver a batch and wait for a batch to return. Return None for an unknown session."""
-        return await self._sessions.exchange(session_id, batch)
+        return await self._sessions.exchange(session_id, b"".join(parts))
 
     async def renew_session(self, session_id: bytes) -> None:
         """Postpone the expiry of a session."""

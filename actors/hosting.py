@@ -595,7 +595,8 @@ class RequestActor(ControlledActor):
             "definitions": len(self._definitions),
             "done": jobs.done,
             "queued": jobs.queued,
-            "running": jobs.busy,
+            # A draining actor is killed when this is zero, which must not lose its last replies.
+            "running": jobs.busy + (self._sessions.unsent if self._draining else 0),
         }
 
     # --- Stored data ---

@@ -127,7 +127,7 @@ _CONTROL = (
     "wait_forever",
 )
 _USER_CODE_ROLES = ("worker", "verifier")  # These roles run user code.
-# The minimum niceness of user code, so that steps do not starve a coordinator. See decision 0033.
+# The minimum niceness of user code, so that steps do not starve a coordinator.
 _USERS_NICENESS = 5
 _MAX_CONTROL_CALLS = 16
 _MAX_WORK_CALLS = 10_000  # The actors limit their own concurrency.

@@ -41,9 +41,11 @@ _LINGER_PER_MESSAGE_S = 0.004
 _MAX_LINGER_S = 0.02
 _MAX_HELD_CALLS = 2
 _MAX_OPEN_CALLS = 4  # Must exceed `_MAX_HELD_CALLS`, or the client could not send.
-# Ray passes values over 100 KB through its object store. This limits a session's share of the
-# store. A larger message is sent alone.
-_MAX_BATCH_BYTES = 4 * 1024 * 1024
+_MAX_BATCH_BYTES = 4 * 1024 * 1024  # A larger message is sent alone.
+# Ray passes an argument through its object store, which costs more CPU, if the argument exceeds
+# 100 KB or all arguments exceed 10 MB.
+_MAX_PART_BYTES = 96 * 1024
+_MAX_PARTS = 100
 
 
 class ActorCalls(Protocol):
@@ -62,6 +64,13 @@ class _Batch(msgspec.Struct, frozen=True, array_like=True):
     number: int
     messages: list[bytes]
     is_last: bool
+
+
+def _parts(batch: _Batch) -> list[bytes]:
+    """Encode a batch as arguments that Ray sends with the call, unless it is too large for that."""
+    data = encode(batch)
+    starts = range(0, len(data), _MAX_PART_BYTES)
+    return [data] if len(starts) > _MAX_PARTS else [data[i : i + _MAX_PART_BYTES] for i in starts]
 
 
 class _Session(ABC):
@@ -192,7 +201,7 @@ class ClientSession(_Session):
         batch = self._next_batch()
         linger_s = min(_MAX_LINGER_S, _LINGER_PER_MESSAGE_S * max(1, len(batch.messages)))
         self._linger_until = time.monotonic() + linger_s
-        call = self._loop.create_task(self._actor.call("exchange", self._id, encode(batch)))
+        call = self._loop.create_task(self._actor.call("exchange", self._id, *_parts(batch)))
         self._calls.add(call)
         call.add_done_callback(self._on_returned)
         self._schedule_flush()
@@ -252,6 +261,11 @@ class ServerSessions:
 
     def __len__(self) -> int:
         return len(self._sessions)
+
+    @property
+    def unsent(self) -> int:
+        """The number of messages that wait for a client's call. May be read from any thread."""
+        return sum(len(session._outbox) for session in list(self._sessions.values()))
 
     def open(self, version: int, session_id: bytes, accept: Callable[[Channel], Receiver]) -> int:
         """Open a session if the client has this process's `VERSION`, and return `VERSION`."""

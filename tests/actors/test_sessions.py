@@ -13,8 +13,10 @@ import pytest
 from agentraft_ray.actors import control
 from agentraft_ray.actors.rpc import sessions
 from agentraft_ray.actors.rpc.batched_calls import CallClient
+from agentraft_ray.actors.rpc.messages import Returning, encode
 from agentraft_ray.actors.rpc.peer import Channel, PeerLost
 from agentraft_ray.actors.rpc.sessions import EXPIRY_TICKS, ClientSession
+from agentraft_ray.actors.worker import WorkerActor, WorkerSettings
 from agentraft_ray.errors import AgentRaftError
 from tests.actors.local_cluster import until
 
@@ -136,6 +138,26 @@ async def test_client_receives_everything_sent_before_the_actor_closes() -> None
     network.actor.channel.close()
     await until(lambda: not network.actor._sessions, "the session is removed")
     assert (inbox.messages, len(inbox.errors), network.actor.inbox.errors) == (messages, 1, [])
+
+
+@pytest.mark.parametrize(("size", "is_inline"), [(1_000_000, True), (11_000_000, False)])
+async def test_large_message_is_split_if_ray_can_inline_it(size: int, is_inline: bool) -> None:
+    network, message = Network(), random.Random(0).randbytes(size)
+    session, _ = await network.open()
+    session.send(message)
+    await until(lambda: network.actor.inbox.messages == [message], "the message arrives")
+    assert (network.largest < 100_000) == is_inline
+
+
+async def test_draining_worker_is_busy_until_its_replies_are_collected() -> None:
+    worker = WorkerActor(encode(WorkerSettings()))
+    await worker.open_session(sessions.VERSION, b"id", ("client", 0.0, 0.0))
+    await worker.drain()
+    worker._server._queues["client"].put(Returning(1))
+    await asyncio.sleep(0)
+    assert (await worker.stats())["running"] == 1
+    await worker.exchange(b"id", encode((0, [], False)))
+    assert (await worker.stats())["running"] == 0
 
 
 async def test_nothing_is_delivered_after_a_message_fails() -> None:
