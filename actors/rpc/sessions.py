@@ -230,7 +230,8 @@ class _ServerSession(_Session):
     async def exchange(self, data: bytes) -> bytes:
         self.silent_ticks = 0
         self._receive(data)
-        self._held.append(result := self._loop.create_future())
+        result: asyncio.Future[bytes] = self._loop.create_future()
+        self._held.append(result)
         self._schedule_flush()
         return await result
 
