@@ -325,7 +325,7 @@ class CoordinatorActor(ControlledActor):
         event: StepCalled = decode(called, StepCalled)
         self.scheduler.record(live, event, done)
         reply = await done
-        return encode(await self.manager.accounts.update(live.machine, live.quotes, event, reply))
+        return encode(await self.manager.accounts.update(live, live.quotes, event, reply))
 
     async def recorded(self, run_id: str, position: int) -> bytes:
         """Return the recorded call at a log position, including its output, for replay.

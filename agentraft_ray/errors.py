@@ -323,7 +323,7 @@ class BudgetExhausted(AgentRaftError):
 
     Attributes:
         step: The name of the step.
-        resource: The exhausted field of `Budget`.
+        resource: The exhausted field of `Budget`, with the prefix `batch_` for a batch's budget.
         limit: The value of that field.
     """
 

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from typing import Any
+
 from msgspec.structs import replace
 
 from agentraft_ray._protocol.attempt import Attempt
@@ -11,8 +14,11 @@ from agentraft_ray._protocol.run import Run
 from agentraft_ray.taxonomy import FREE, Allowance, Cost
 
 __all__ = [
+    "BATCH_RESOURCES",
     "UNPRICED",
     "allowance",
+    "batch_shortfall",
+    "batch_stop",
     "exceeded",
     "fail",
     "limits_spending",
@@ -21,8 +27,10 @@ __all__ = [
     "shortfall",
     "spent",
     "used_up",
+    "within_batch",
 ]
 
+BATCH_RESOURCES = ("batch_tokens", "batch_usd")
 UNPRICED = (
     "A call with an unknown price exhausts any budget in dollars. Set the model's price with "
     "wrap(prices={'model': Price(...)}), install agentraft-ray[prices] for list prices, or "
@@ -92,6 +100,23 @@ def allowance(run: Run, attempt: Attempt) -> Allowance | None:
     )
 
 
+def within_batch(run: Run, own: Allowance | None, limits: BudgetSpec, used: Cost) -> Allowance:
+    """Lower a verdict's allowance to the rest of a batch's budget, and set `run.batch_limits`."""
+    left, binding = own or Allowance(), BudgetSpec()
+    if limits.tokens is not None:
+        tokens = max(0, limits.tokens - used.tokens)
+        if left.tokens is None or tokens < left.tokens:
+            left, binding = replace(left, tokens=tokens), replace(binding, tokens=limits.tokens)
+    if limits.usd is not None:
+        is_unknown = used.usd is None and not limits.reserved.usd
+        usd = 0.0 if is_unknown else max(0.0, limits.usd - used.usd_at_least)
+        if left.usd is None or usd < left.usd:
+            left = replace(left, usd=usd, unpriced=bool(limits.reserved.usd))
+            binding = replace(binding, usd=limits.usd)
+    run.batch_limits = binding
+    return left
+
+
 def used_up(run: Run, attempt: Attempt) -> tuple[str, float] | None:
     """Return (resource, limit) if a running step has exhausted the budget, otherwise None."""
     budget, left = run.policies.budget, allowance(run, attempt)
@@ -125,6 +150,18 @@ def shortfall(budget: BudgetSpec, used: Cost, needed: Cost) -> tuple[str, float]
     return None
 
 
+def batch_shortfall(budget: BudgetSpec, used: Cost, needed: Cost) -> tuple[str, float] | None:
+    """Return the `shortfall` of a batch's budget, with one of `BATCH_RESOURCES`."""
+    exhausted = shortfall(budget, used, needed)
+    return exhausted and (f"batch_{exhausted[0]}", exhausted[1])
+
+
+def batch_stop(error_fields: Mapping[str, Any]) -> tuple[str, float] | None:
+    """Return (resource, limit) if a run's error is that its batch's budget is exhausted."""
+    resource = error_fields.get("resource")
+    return (resource, error_fields["limit"]) if resource in BATCH_RESOURCES else None
+
+
 def share(run: Run, attempt: Attempt) -> BudgetSpec | None:
     """Return the budget for a child run of the attempt, which is the whole remaining budget.
 
@@ -142,7 +179,12 @@ def fail(run: Run, step: int, resource: str, limit: float) -> None:
         f"step {run.plan.name(step)!r}: the run's budget of {limit} {unit} does not allow the "
         "next attempt or verdict. Retry the run with a larger budget"
     )
-    budget = run.policies.budget
-    if resource == "usd" and budget is not None and not budget.reserved.usd:
+    if resource in BATCH_RESOURCES:
+        amount = f"${limit:,.4f}" if resource == "batch_usd" else f"{limit:,.0f} tokens"
+        message = (
+            f"step {run.plan.name(step)!r}: the batch's budget of {amount} does not allow the "
+            "next attempt or call. Run the batch again with a larger budget"
+        )
+    if resource.endswith("usd") and not (run.policies.budget or BudgetSpec()).reserved.usd:
         message += f". {UNPRICED}"
     run.fail(step, "BudgetExhausted", message, resource=resource, limit=limit)

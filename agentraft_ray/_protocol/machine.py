@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import partial
 
-from agentraft_ray._protocol import calls, commands, dispatch, transitions
+from agentraft_ray._protocol import budget, calls, commands, dispatch, transitions
 from agentraft_ray._protocol.attempt import EXTERNAL_WAIT_PHASES, PERMIT_PHASES, Phase
 from agentraft_ray._protocol.messages import (
     AnyCommand,
@@ -134,6 +134,14 @@ class RunMachine(Run):
         if self.state.finished is None and not self._is_drained:
             self.stop_work(self._release, grace_s)
 
+    def deny(self, call: Call, exhausted: tuple[str, float], now: float) -> None:
+        """Fail the run instead of executing an open `RunStep`, which its batch cannot pay for."""
+        self.now, attempt = now, self._calls[call.number]
+        sample = self.close_call(attempt, call.number)
+        if self.policies.budget is not None:
+            self.record_late_costs(unmade=((attempt.step, attempt.number, sample),))
+        budget.fail(self, attempt.step, *exhausted)
+
     def _release(self) -> None:
         self._is_drained = True
         self.record_late_costs()
@@ -206,14 +214,14 @@ class RunMachine(Run):
         for effect in self.running_effects.values():
             if effect.due is not None and (earliest is None or effect.due < earliest):
                 earliest = effect.due
-        budget = None if self.deferred else self.policies.budget
+        limits = None if self.deferred else self.policies.budget
         if (
-            budget is not None
-            and budget.seconds is not None
+            limits is not None
+            and limits.seconds is not None
             and self.state.finished is None
             and self.state.parked is None
         ):
-            end = self.state.admitted_at + self.state.paused_s + budget.seconds
+            end = self.state.admitted_at + self.state.paused_s + limits.seconds
             earliest = end if earliest is None else min(earliest, end)
         return earliest
 

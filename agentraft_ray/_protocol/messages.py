@@ -384,6 +384,7 @@ class Replay(msgspec.Struct, frozen=True, array_like=True, gc=False):
         clarifications: The items of `Journal.clarifications`.
         rejection: The step's latest rejection, if the run keeps rejected outputs.
         budget: The run's limits and its spending so far, if tokens or dollars are limited.
+        batch_budget: The same for the run's batch. The run's owner sets it.
         may_act: False if several samples share the journal, and therefore cannot have effects.
         unclaimed: The effects of other steps in `RunState.unclaimed`. `former_step` is always set.
         unclaimed_children: The same for child runs.
@@ -404,6 +405,7 @@ class Replay(msgspec.Struct, frozen=True, array_like=True, gc=False):
     unclaimed: tuple[KnownEffect, ...] = ()
     unclaimed_children: tuple[KnownChild, ...] = ()
     rejected_calls: tuple[int, ...] = ()
+    batch_budget: tuple[BudgetSpec, Cost] | None = None
 
 
 class RunStep(_Event, frozen=True):

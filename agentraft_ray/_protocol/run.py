@@ -46,6 +46,7 @@ class Run:
 
     Attributes:
         attempts: The open attempts, by step.
+        batch_limits: The limits of the run's batch that have lowered a verdict's allowance.
         late: The unrecorded cost that belongs to no other record, such as that of late replies.
         running_effects: The effects in flight, by id.
         deferred: Actions to run once the effects in flight finish. No attempt is open in the
@@ -64,6 +65,7 @@ class Run:
         "_records",
         "_taken",
         "attempts",
+        "batch_limits",
         "deferred",
         "late",
         "listening",
@@ -86,6 +88,7 @@ class Run:
         self.now = 0.0
         self.attempts: dict[int, Attempt] = {}
         self.late: Cost = FREE
+        self.batch_limits: BudgetSpec | None = None
         self.running_effects: dict[bytes, RunningEffect] = {}
         self.deferred: tuple[Callable[[], None], ...] = ()
         self._calls: dict[int, Attempt] = {}

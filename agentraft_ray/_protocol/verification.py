@@ -185,11 +185,11 @@ def _has_new_calls(run: Run, attempt: Attempt) -> bool:
 
 def _is_unaffordable(run: Run, attempt: Attempt, result: VerificationResult) -> bool:
     """If the verifier lacked the budget to give a verdict, fail the run and return True."""
-    limit = getattr(run.policies.budget, result.short_of, None) if result.short_of else None
-    if limit is None:
-        return False
-    budget.fail(run, attempt.step, result.short_of, limit)
-    return True
+    for prefix, limits in (("batch_", run.batch_limits), ("", run.policies.budget)):
+        if (limit := getattr(limits, result.short_of, None)) is not None:
+            budget.fail(run, attempt.step, prefix + result.short_of, limit)
+            return True
+    return False
 
 
 def _certify(

@@ -14,6 +14,7 @@ from collections.abc import Callable, Coroutine, Iterator
 from dataclasses import dataclass, replace
 from typing import Any, Literal, Protocol, TypeVar
 
+from agentraft_ray._protocol.budget import batch_stop
 from agentraft_ray._protocol.plan import BudgetSpec
 from agentraft_ray._runtime.commands import add_parent, cancel_if_abandoned
 from agentraft_ray._runtime.lending import waits_for_run
@@ -244,7 +245,9 @@ async def _drive(
             result = await coordinator.run(task, run_id=run_id, budget=_limits(budget, FREE))
         else:
             if result.status in ("failed", "cancelled") and (
-                mode == "retry" or result.error_fields.get("by_parent")
+                mode == "retry"
+                or result.error_fields.get("by_parent")
+                or batch_stop(result.error_fields)
             ):
                 await coordinator.reopen(run_id, budget=_limits(budget, result.cost.to_cost()))
             elif result.status not in ("running", "waiting"):

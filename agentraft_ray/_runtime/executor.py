@@ -117,7 +117,7 @@ class LocalRecorder:
         done: asyncio.Future[CallAcknowledged | None] = asyncio.get_running_loop().create_future()
         run, event = self._run, StepCalled(self._call, 0, events, cost, sequence)
         self._manager.appends.after(self._manager.scheduler.record, run, event, done)
-        return await self._manager.accounts.update(run.machine, run.quotes, event, await done)
+        return await self._manager.accounts.update(run, run.quotes, event, await done)
 
     async def recorded(self, position: int) -> CallRecorded:
         """Return the call record at a log position, or None if the attempt is over."""

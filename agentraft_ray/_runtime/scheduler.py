@@ -53,6 +53,7 @@ from agentraft_ray._runtime.judging import waits_long
 from agentraft_ray._runtime.outputs import History, RunOutputs, task_copy
 from agentraft_ray._runtime.run_log import append_entry
 from agentraft_ray._runtime.sanitize import described, summary, type_mismatch_verdict
+from agentraft_ray._util.identity import is_batch_run
 from agentraft_ray.checkpoint.base import Answer, AnswerKind, AppendEntry, Command, RunStore
 from agentraft_ray.checkpoint.encryption import Cipher
 from agentraft_ray.errors import OutputMismatch, StoreError
@@ -72,6 +73,7 @@ class ActiveRun:
 
     Attributes:
         acknowledged: The store's reply to the last write to the run's log.
+        batch: The name of the batch whose budget pays for the run, or "".
         ready: The log write that is queued or in flight, with the commands to execute once it is
             stored.
         calls: The executor's data for each open call, by number.
@@ -84,6 +86,7 @@ class ActiveRun:
     __slots__ = (
         "acknowledged",
         "announced_waits",
+        "batch",
         "calls",
         "commits",
         "hosted",
@@ -113,6 +116,7 @@ class ActiveRun:
         listening: bool = False,
     ) -> None:
         self.run_id = state.run_id
+        self.batch = state.run_id.partition(".")[0] if is_batch_run(state.run_id) else ""
         self.hosted = hosted
         self.state = state
         self.task = task_copy(state.task)  # a copy for the rules that the scheduler runs inline
@@ -253,6 +257,12 @@ class SchedulerHost(Protocol[R_contra]):
 
     def on_event(self, run: R_contra, announce: Announce) -> None:
         """Handle an event of a run."""
+
+    def on_batch_work(self, run: R_contra, command: RunStep | Verify) -> None:
+        """Execute a command within the budget of the run's batch, or call `Scheduler.deny`."""
+
+    def on_batch_change(self, run: R_contra) -> None:
+        """Charge the batch of a run that has advanced or left."""
 
     def on_ending(self, run: R_contra) -> None:
         """Cancel the children of a run that is about to end, then call `Scheduler.append`."""
@@ -406,6 +416,8 @@ class Scheduler(Generic[R]):
     def drop(self, run: R) -> None:
         """Cancel a run's work and remove the run, which has a new owner or will be restored."""
         run.leave()
+        if run.batch:
+            self.host.on_batch_change(run)
         if self.runs.get(run.run_id) is run:
             del self.runs[run.run_id]
         for number in list(run.calls):
@@ -478,6 +490,13 @@ class Scheduler(Generic[R]):
             run.recording[number] = done
             event = msgspec.structs.replace(event, number=number)
         self.answered(run, event, -1)
+
+    def deny(self, run: R, call: Call, exhausted: tuple[str, float]) -> None:
+        """Fail a run whose next step the budget of its batch does not allow."""
+        self._deliver()
+        if not run.is_gone and run.machine.waits_for(call):
+            run.machine.deny(call, exhausted, self.clock())
+        self._go(run)
 
     def permitted(self, event: PermitGranted | PermitDenied) -> None:
         """Handle a remote breaker's reply to a request for a permit."""
@@ -618,6 +637,8 @@ class Scheduler(Generic[R]):
             self._leave(run)
             self.host.on_finished(run)
             return
+        if run.batch:
+            self.host.on_batch_change(run)
         wake_at = run.machine.wake_at
         if wake_at is not None and (run.wake_at is None or wake_at < run.wake_at):
             self._seen_time()
@@ -647,6 +668,8 @@ class Scheduler(Generic[R]):
 
     def _leave(self, run: R) -> None:
         run.leave()
+        if run.batch:
+            self.host.on_batch_change(run)
         if run.trace is not None:
             run.trace.end()
         if self.runs.get(run.run_id) is run:
@@ -661,7 +684,8 @@ class Scheduler(Generic[R]):
                 breakers.settle(command.permit, command.outcome, now)  # type: ignore[union-attr]
             elif kind is RunStep:
                 if machine.waits_for(command.call):  # type: ignore[union-attr]
-                    self.executor.run_step(run, command)  # type: ignore[arg-type]
+                    start = self.host.on_batch_work if run.batch else self.executor.run_step
+                    start(run, command)  # type: ignore[arg-type]
             elif kind is AcquirePermit:
                 answer = breakers.acquire(command, run.run_id, now)  # type: ignore[arg-type]
                 if answer is not None:
@@ -690,7 +714,8 @@ class Scheduler(Generic[R]):
         # A trace must be read from the store, so it cannot be verified inline.
         verdict = None if command.trace else _instant_verdict(run, command)
         if verdict is None:
-            self.executor.verify(run, command)
+            verify = self.host.on_batch_work if run.batch else self.executor.verify
+            verify(run, command)
             return
         if run.trace is not None:
             run.trace.asked(command)

@@ -230,7 +230,7 @@ class RunningStep:
             meter.replayed(request, response)
 
     def _open_meter(self) -> StepMeter | None:
-        is_budgeted = self._replay.budget is not None
+        is_budgeted = bool(self._replay.budget or self._replay.batch_budget)
         with _changing:
             if self._is_closed:
                 if is_budgeted and not (self._journal and self._journal.scope.is_in_effect):

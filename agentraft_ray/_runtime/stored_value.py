@@ -44,6 +44,10 @@ class StoredValue(Generic[T]):
             self._table, expected, self._version, {self._field: data}, ttl_s
         )
 
+    async def delete(self) -> None:
+        """Delete the value with its table."""
+        await self._store.delete_table(self._table)
+
 
 async def despite_outage(operation: Callable[[], Awaitable[T]]) -> T:
     """Run an idempotent operation, and retry it for a minute while the store is unavailable."""

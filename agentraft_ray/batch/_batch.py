@@ -44,14 +44,13 @@ from agentraft_ray.batch._driver import BatchDriver
 from agentraft_ray.batch._export import Exporter, check_destination, input_urls
 from agentraft_ray.batch._grading import Grader
 from agentraft_ray.batch._input import BatchInput, RowReader, key_of, text_of_id
-from agentraft_ray.batch._limits import LAST_FAILURE, pause, unpause
+from agentraft_ray.batch._limits import LAST_FAILURE, pause, publish_budget, unpause
 from agentraft_ray.batch._outcomes import FINISHED, read_output, refresh
 from agentraft_ray.batch._report import BatchReport, report_of
 from agentraft_ray.batch._results import ROW_STATUSES, BatchRow, BatchState, BatchStatus, RowStatus
 from agentraft_ray.batch._schema import arrow_schema, arrow_table, concatenated, data_frame, merged
 from agentraft_ray.batch._table import (
     CHUNK_ROWS,
-    NOTHING,
     BatchSettings,
     BatchTable,
     Entry,
@@ -348,6 +347,7 @@ class AsyncBatch:
         async def start(table: BatchTable) -> Head:
             await table.create()
             await table.change_head(lambda head: self._configure(head, runner))
+            await publish_budget(self._client.logs, table)
             return await table.change_head(unpause)
 
         limit = (await self._call(start)).settings.max_concurrency
@@ -380,13 +380,13 @@ class AsyncBatch:
             owner = await stack.enter_async_context(
                 Owner(self._client.store, self._client.lease_ttl_s, "batch-")
             )
-            is_driven = stored is not None and not is_whole and await self._is_driven(stored)
+            is_driven = stored is not None and await self._is_driven(stored)
 
             def start(head: Head) -> None:
                 self._configure(head, runner)
                 head.inputs = tuple(dict.fromkeys(input_urls(source) + head.inputs))[:_MAX_INPUTS]
                 head.drivers = (*head.drivers, owner.id)[-_MAX_DRIVERS:]
-                if not is_driven:
+                if is_whole or not is_driven:
                     head.started = (time.time(), head.ended)
                 if is_whole:
                     unpause(head)
@@ -394,6 +394,7 @@ class AsyncBatch:
                     head.is_read, head.expected = False, reader.total
 
             head = await table.change_head(start)
+            await publish_budget(self._client.logs, table, reconciles=not is_driven)
             self._drives += 1
             stack.push_async_callback(self._end_drive, runner)
             stack.enter_context(waits_for_run())
@@ -863,7 +864,6 @@ class AsyncBatch:
                 entry,
                 status=entry.redo.status,
                 redo=None,
-                limit=NOTHING if entry.redo.status in FINISHED else entry.limit,
             )
 
         async def cancel_row(table: BatchTable, entry: Entry) -> bool:

@@ -25,7 +25,7 @@ from agentraft_ray._util.blocking import user_threads
 from agentraft_ray.batch._coordinator_port import CoordinatorPort
 from agentraft_ray.batch._grading import Grader
 from agentraft_ray.batch._input import InputRow, RowReader
-from agentraft_ray.batch._limits import RowBudget, admit, is_failing, note_end, pause
+from agentraft_ray.batch._limits import admit, is_failing, note_end, pause, run_budget
 from agentraft_ray.batch._outcomes import (
     FINISHED,
     RunOutcome,
@@ -38,7 +38,7 @@ from agentraft_ray.batch._outcomes import (
 )
 from agentraft_ray.batch._redo import apply_redo
 from agentraft_ray.batch._results import RowStatus
-from agentraft_ray.batch._table import CHUNK_ROWS, NOTHING, BatchTable, Entry, Head, Transaction
+from agentraft_ray.batch._table import CHUNK_ROWS, BatchTable, Entry, Head, Transaction
 from agentraft_ray.checkpoint.base import RunMeta
 from agentraft_ray.errors import (
     AgentRaftError,
@@ -113,7 +113,7 @@ class BatchDriver:
         self._table = table
         self._head = head
         self._on_head = on_head
-        self._budget = RowBudget(head.settings, coordinator.compiled.plan)
+        self._budget = run_budget(head.settings, coordinator.compiled.plan)
         self._grader = Grader(self._client, table, coordinator.compiled.functions[-1])
         self._rows: dict[int, _Work] = {}
         self._starts: dict[int, asyncio.Future[Entry | None]] = {}
@@ -348,9 +348,7 @@ class BatchDriver:
             if is_stopped or is_replaced:
                 answers[position] = None
                 continue
-            verdict = (
-                admit(transaction.head, entry, self._budget) if entry.status == "pending" else entry
-            )
+            verdict = admit(transaction.head, entry) if entry.status == "pending" else entry
             if verdict == "wait":
                 break
             answers[position] = None if verdict == "paused" else verdict
@@ -432,7 +430,7 @@ class BatchDriver:
         """Follow a run until it ends or cannot continue, and record its waits and its result."""
         entry, coordinator = work.entry, self._coordinator
         task = work.task if self._may_be_new(entry) else None
-        budget = None if task is None else self._budget.for_run(entry.held)
+        budget = None if task is None else self._budget
 
         def note(wait: RunWait) -> None:
             work.wait = wait
@@ -622,7 +620,7 @@ def _resumed(_: Head, entry: Entry) -> Entry | None:
 
 def _unstarted(_: Head, entry: Entry) -> Entry | None:
     return (
-        replace(entry, status="pending", limit=NOTHING)
+        replace(entry, status="pending")
         if entry.status == "running" and not entry.log_index
         else None
     )
@@ -635,7 +633,7 @@ def _rejected(cause: str, reason: str, head: Head, entry: Entry) -> Entry | None
     """
     if entry.status != "running" or entry.log_index:
         return None
-    new = replace(entry, status="pending", limit=NOTHING, cause=cause, reason=reason)
+    new = replace(entry, status="pending", cause=cause, reason=reason)
     note_end(head, entry, new, is_blocked=True)
     return new
 
@@ -644,10 +642,7 @@ def _redo_failed(reason: str, _: Head, entry: Entry) -> Entry | None:
     if entry.redo is None:
         return None
     status = entry.redo.status
-    limit = NOTHING if status in FINISHED else entry.limit
-    return replace(
-        entry, status=status, redo=None, limit=limit, reason=f"The row cannot run again: {reason}"
-    )
+    return replace(entry, status=status, redo=None, reason=f"The row cannot run again: {reason}")
 
 
 def _stop_following(wait: RunWait) -> None:

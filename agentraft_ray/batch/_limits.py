@@ -14,13 +14,24 @@ from msgspec.structs import replace
 
 from agentraft_ray._protocol.budget import UNPRICED
 from agentraft_ray._protocol.plan import BudgetSpec, Plan
+from agentraft_ray._runtime.metering.batch_account import BatchAccount, larger, stored_account
+from agentraft_ray._runtime.run_log import RunLogs
 from agentraft_ray.batch._results import PauseKind
-from agentraft_ray.batch._table import NOTHING, Amount, BatchSettings, Entry, Head
+from agentraft_ray.batch._table import NOTHING, Amount, BatchSettings, BatchTable, Entry, Head
 from agentraft_ray.breaker._start_order import WINDOW, Mark
 from agentraft_ray.limits import Budget
-from agentraft_ray.taxonomy import FREE, Cost
+from agentraft_ray.taxonomy import Cost
 
-__all__ = ["LAST_FAILURE", "RowBudget", "admit", "is_failing", "note_end", "pause", "unpause"]
+__all__ = [
+    "LAST_FAILURE",
+    "admit",
+    "is_failing",
+    "note_end",
+    "pause",
+    "publish_budget",
+    "run_budget",
+    "unpause",
+]
 
 LAST_FAILURE = " Last failure: "
 
@@ -32,81 +43,50 @@ _NEARLY_ALL = 0.9
 _MAX_BLOCKED = 3
 
 
-class RowBudget:
-    """The part of a batch's budget to reserve for each row of a pipeline.
+async def publish_budget(logs: RunLogs, table: BatchTable, *, reconciles: bool = False) -> None:
+    """Copy a batch's limits to the account that its runs are charged to.
 
-    If the cost of an attempt or a run is bounded, the amount is the row's worst case, and becomes
-    the budget of its run. Otherwise it is only an estimate: the largest cost of a row so far.
+    With `reconciles`, the account also gets the costs that only the rows have, for example after a
+    crash, and an unknown price no longer exhausts it.
     """
-
-    def __init__(self, settings: BatchSettings, plan: Plan) -> None:
-        self._settings = settings
-        self._own = own = plan.policies.budget or BudgetSpec()
-        self._reserve = settings.reserve.cost() if settings.reserve != NOTHING else own.reserved
-        block, repeats = plan.spec.block, plan.spec.repeats
-        fewest = repeats * sum(step.stage(0).margin or 1 for step in block)
-        most = repeats * sum(
-            sum(map(len, step.voters))
-            or (1 + max(step.max_retries, step.max_errors or 0)) * (step.max_samples or 1)
-            for step in block
-        )
-        self._worst, self._clean = self._bound(most), self._bound(fewest)
-        self._bounds_tokens = settings.budget_tokens is not None and self._worst.tokens > 0
-        self._bounds_usd = settings.budget_usd is not None and self._worst.nano_usd > 0
-        self.is_estimated = (settings.budget_tokens is not None and not self._bounds_tokens) or (
-            settings.budget_usd is not None and not self._bounds_usd
-        )
-
-    def _bound(self, attempts: int) -> Amount:
-        tokens = min(filter(None, [attempts * self._reserve.tokens, self._own.tokens]), default=0)
-        usd = min(filter(None, [attempts * self._reserve.usd_at_least, self._own.usd]), default=0.0)
-        return Amount.of(Cost(tokens, usd))
-
-    def grant(self, head: Head, available: Amount) -> Amount | None:
-        """Return the amount to reserve for one more row, or None if too little is available."""
-        settings, wanted = self._settings, self._or_estimate(self._worst, head)
-        # The last row gets all that is left.
-        needed = wanted if head.counts["running"] else self.least(head)
-        lacks_tokens = settings.budget_tokens is not None and available.tokens < max(
-            1, needed.tokens
-        )
-        lacks_usd = settings.budget_usd is not None and available.nano_usd < max(1, needed.nano_usd)
-        if lacks_tokens or lacks_usd:
-            return None
-        return Amount(
-            min(wanted.tokens, available.tokens), min(wanted.nano_usd, available.nano_usd)
-        )
-
-    def least(self, head: Head) -> Amount:
-        """Return the budget that one row may need if none of its steps is retried."""
-        return self._or_estimate(self._clean, head)
-
-    def _or_estimate(self, bound: Amount, head: Head) -> Amount:
-        return Amount(
-            (bound if self._bounds_tokens else head.largest).tokens,
-            (bound if self._bounds_usd else head.largest).nano_usd,
-        )
-
-    def for_run(self, granted: Amount, spent: Cost = FREE) -> Budget | None:
-        """Return a run's budget: the amount already `spent` plus the amount `granted`."""
-        own = self._own
-        tokens, usd = own.tokens, own.usd
-        if self._bounds_tokens:
-            tokens = min(spent.tokens + granted.tokens, tokens or spent.tokens + granted.tokens)
-        if self._bounds_usd:  # Add a nanodollar, so that rounding cannot reject the last attempt.
-            limit = spent.usd_at_least + granted.usd_at_least + 1e-9
-            usd = min(limit, usd or limit)
-        if (own.attempts, tokens, usd, own.seconds) == (
-            None,
-            None,
-            None,
-            None,
-        ) and own.reserved == FREE:
-            return None
-        return Budget(own.attempts, tokens, usd, own.seconds, self._reserve)
+    stored = stored_account(logs, table.name)
+    while True:
+        old, head = await stored.read(), await table.head()
+        settings, charged = head.settings, Cost(head.charged.tokens, head.charged.usd_at_least)
+        if settings.budget_tokens is None and settings.budget_usd is None:
+            if old is None:
+                return
+            await stored.delete()
+            continue
+        reserve = (settings.reserve.tokens, settings.reserve.usd_at_least, 0.0)
+        limits = BudgetSpec(tokens=settings.budget_tokens, usd=settings.budget_usd, reserve=reserve)
+        new = BatchAccount(head.uid, limits, charged)
+        if old is not None and old.uid == head.uid:
+            spent = larger(old.spent, charged) if reconciles else old.spent
+            new = replace(old, limits=limits, spent=spent)
+        if new == old or await stored.write(new):
+            return
 
 
-def admit(head: Head, entry: Entry, budget: RowBudget) -> Entry | Literal["wait", "paused"]:
+def run_budget(settings: BatchSettings, plan: Plan) -> Budget | None:
+    """Return the budget of a row's run: the pipeline's limits with the batch's reserve."""
+    if plan.policies.budget is None and settings.reserve == NOTHING:
+        return None
+    own = plan.policies.budget or BudgetSpec()
+    reserve = own.reserved if settings.reserve == NOTHING else settings.reserve.cost()
+    return Budget(own.attempts, own.tokens, own.usd, own.seconds, reserve)
+
+
+def _covers(head: Head, rows: int) -> bool:
+    """Return True if some budget is left, and enough for this many of the largest rows so far."""
+    tokens, usd = head.settings.budget_tokens, head.settings.budget_usd
+    left = Amount.of(Cost(tokens or 0, usd or 0.0)) - head.charged
+    return (tokens is None or left.tokens >= max(1, rows * head.largest.tokens)) and (
+        usd is None or left.nano_usd >= max(1, rows * head.largest.nano_usd)
+    )
+
+
+def admit(head: Head, entry: Entry) -> Entry | Literal["wait", "paused"]:
     """Return a pending row's entry marked as running, or the reason why it cannot start."""
     settings, running = head.settings, head.counts["running"]
     _check_canary(head)
@@ -114,19 +94,13 @@ def admit(head: Head, entry: Entry, budget: RowBudget) -> Entry | Literal["wait"
         return "paused"
     if head.canary_started is not None and 0 < settings.canary <= head.canary_started:
         return "wait"
-    granted: Amount | None = NOTHING
+    # The account enforces the budget. This estimate only avoids spending it on unfinished rows.
     if settings.budget_tokens is not None or settings.budget_usd is not None:
-        # While the cost per row is only an estimate, concurrency is limited by the number of rows
-        # that the estimate is based on.
-        if budget.is_estimated and running > head.sampled:
+        if running and (running > head.sampled or not _covers(head, running + 1)):
             return "wait"
-        total = Amount.of(Cost(settings.budget_tokens or 0, settings.budget_usd or 0.0))
-        granted = budget.grant(head, total - (head.charged + head.held - entry.held))
-    if granted is None:
-        if running:
-            return "wait"
-        pause(head, "budget", _budget_reason(head, budget.least(head)))
-        return "paused"
+        if not _covers(head, 0 if entry.has_run else 1):
+            pause(head, "budget", _budget_reason(head, head.largest))
+            return "paused"
     if head.canary_started is not None and settings.canary:
         head.canary_started += 1
     return replace(
@@ -134,7 +108,6 @@ def admit(head: Head, entry: Entry, budget: RowBudget) -> Entry | Literal["wait"
         status="running",
         turn=_next_turn(head),
         started_at=int(time.time()),
-        limit=entry.charged + granted,
     )
 
 
@@ -156,9 +129,8 @@ def _budget_reason(head: Head, needed: Amount) -> str:
             f"${head.charged.usd_at_least:,.4f} of ${settings.budget_usd:,.4f} are spent, and a "
             f"row may need ${needed.usd_at_least:,.4f}"
         )
-    held = " Part of the budget is reserved for waiting rows." if head.held != NOTHING else ""
     return (
-        f"The budget does not cover another row: {'; '.join(parts)}.{held} Run the batch again "
+        f"The budget does not cover another row: {'; '.join(parts)}. Run the batch again "
         "with a larger budget."
     )
 

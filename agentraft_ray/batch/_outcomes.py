@@ -11,14 +11,15 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from agentraft_ray._protocol.budget import BATCH_RESOURCES, batch_stop
 from agentraft_ray._protocol.records import Wait, abbreviated, describe_waits, waits_only_for_humans
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._protocol.totals import RunTotals
 from agentraft_ray._runtime.sanitize import plain_text
 from agentraft_ray._values.instances import json_value
-from agentraft_ray.batch._limits import note_end
+from agentraft_ray.batch._limits import note_end, pause
 from agentraft_ray.batch._results import RowStatus
-from agentraft_ray.batch._table import NOTHING, Amount, BatchTable, Entry, Head, StoredEffect
+from agentraft_ray.batch._table import NOTHING, Amount, BatchTable, Entry, Head, Redo, StoredEffect
 from agentraft_ray.checkpoint.base import RunMeta
 from agentraft_ray.client import Client
 from agentraft_ray.errors import AgentRaftError, LogCorrupted, RunExpired, RunNotFound, StoreError
@@ -99,7 +100,6 @@ def _entry_with(entry: Entry, outcome: RunOutcome) -> Entry:
         attempts=attempts + totals.attempts,
         cost=cost + (Amount.of(result.cost) - inherited_cost),
         charged=charged + (Amount.of(totals.charged) - inherited_charge),
-        limit=NOTHING if result.status in FINISHED else entry.limit,
         effects=tuple(
             StoredEffect(
                 effect.name,
@@ -161,6 +161,11 @@ def applied(
     has_ended = new.status in FINISHED and (
         entry.status not in FINISHED or new.log_index > entry.log_index
     )
+    if has_ended and (exhausted := batch_stop(outcome.result.error_fields)):
+        new = replace(new, status="pending", redo=Redo("failed"))
+        limits = (head.settings.budget_tokens, head.settings.budget_usd)
+        if exhausted in zip(BATCH_RESOURCES, limits, strict=True):  # It may have been raised since.
+            pause(head, "budget", f"A row has stopped at {new.reason}.")
     if has_ended or (entry.status == "running" and new.status == "waiting"):
         note_end(
             head,
@@ -208,14 +213,11 @@ def lost(error: AgentRaftError, run: Entry, head: Head, entry: Entry) -> Entry |
         return None
     cause, reason = error_text(error)
     head.ended += entry.status == "running"
-    # The cost is unknown, so the part of the budget that was set aside stays spent.
-    charged = entry.charged | entry.limit
     return replace(
         entry,
         status="failed",
         cause=cause,
         reason=reason,
-        charged=charged,
         log_index=max(1, entry.log_index),
     )
 

@@ -12,6 +12,7 @@ import copy
 
 from msgspec.structs import replace
 
+from agentraft_ray._protocol.budget import batch_stop
 from agentraft_ray._protocol.plan import Plan
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._runtime.compiled_pipeline import budget_spec
@@ -19,10 +20,11 @@ from agentraft_ray._runtime.forking import first_step_to_run
 from agentraft_ray._runtime.run_log import is_partial
 from agentraft_ray._util.retries import retry
 from agentraft_ray.batch._coordinator_port import CoordinatorPort
-from agentraft_ray.batch._limits import RowBudget
+from agentraft_ray.batch._limits import publish_budget
 from agentraft_ray.batch._outcomes import applied, outcome_from
 from agentraft_ray.batch._table import BatchTable, Entry, Head
 from agentraft_ray.errors import AgentRaftError, RunIdConflict, RunWaiting
+from agentraft_ray.limits import Budget
 
 __all__ = ["apply_redo"]
 
@@ -32,7 +34,7 @@ _FORK_TRIES = 5
 
 
 async def apply_redo(
-    coordinator: CoordinatorPort, table: BatchTable, entry: Entry, budget: RowBudget
+    coordinator: CoordinatorPort, table: BatchTable, entry: Entry, budget: Budget | None
 ) -> Entry:
     """Reopen or fork the run of a row, and return the row with the request cleared."""
     redo, client, plan = entry.redo, coordinator.client, coordinator.compiled.plan
@@ -44,14 +46,17 @@ async def apply_redo(
     is_forked = await client.store.meta(table.run_id(entry, next_generation=True)) is not None
     if is_forked or (step and (redo.step or redo.discards or is_changed)):
         return await _fork(coordinator, table, entry, budget, state)
-    if (
+    error = None if state.finished is None else state.finished.error
+    is_stopped = error is not None and batch_stop(error.fields) is not None
+    if is_stopped:  # The process that raised the budget may have crashed before publishing it.
+        await publish_budget(client.logs, table)
+    if is_stopped or (
         state.finished is not None
         and state.finished.outcome != "succeeded"
         and state.index <= entry.log_index
     ):
-        limits = budget.for_run(entry.held, state.charged)
         try:
-            await coordinator.reopen(state.run_id, budget=limits, by=redo.by, fresh=redo.fresh)
+            await coordinator.reopen(state.run_id, budget=budget, by=redo.by, fresh=redo.fresh)
         except AgentRaftError:
             # If the log has grown, another process has already reopened the run.
             if (await client.logs.meta(state.run_id)).index <= state.index:
@@ -66,7 +71,7 @@ async def _fork(
     coordinator: CoordinatorPort,
     table: BatchTable,
     entry: Entry,
-    budget: RowBudget,
+    budget: Budget | None,
     origin: RunState,
 ) -> Entry:
     redo, client, plan = entry.redo, coordinator.client, coordinator.compiled.plan
@@ -84,9 +89,8 @@ async def _fork(
         and _is_before(plan, changed, step)
     ):
         step = changed
-    # The budget must cover the whole pipeline, because a fork also counts the shared steps.
-    if limits := budget.for_run(entry.held):
-        plan = plan.within(budget_spec(limits))
+    if budget is not None:
+        plan = plan.within(budget_spec(budget))
     is_forked = await _is_complete(coordinator, new_id)
     if step and not is_forked:
         await retry(
@@ -116,7 +120,6 @@ async def _fork(
             earlier=earlier,
             earlier_extra=last.extra,
             grades=None,
-            limit=last.charged + now.held,
         )
 
     return await table.update(entry.position, switch)

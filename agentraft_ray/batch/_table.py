@@ -28,6 +28,7 @@ from typing import Any, Literal, NamedTuple, TypeVar
 import msgspec
 
 from agentraft_ray._protocol.impact import UNKNOWN_REPLY, FirstReply
+from agentraft_ray._runtime.metering.batch_account import stored_account
 from agentraft_ray._runtime.run_log import RunLogs
 from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray.batch._results import ROW_STATUSES, PauseKind, RowStatus
@@ -239,7 +240,6 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
             the row's run is known.
         log_index: The length of the run's log that this entry reflects, or 0.
         charged: The spending that counts against the budget.
-        limit: The amount that `charged` may reach while the run is unfinished.
         earlier: The cost, charge and attempts of earlier generations.
         output: The encoded output, or None if there is none or it is only in the log.
         score: The highest score that a verifier gave to an attempt, by which an audit stratifies
@@ -267,7 +267,6 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
     attempts: int = 0
     cost: Amount = NOTHING
     charged: Amount = NOTHING
-    limit: Amount = NOTHING
     earlier: tuple[Amount, Amount, int] | None = None
     effects: tuple[StoredEffect, ...] = ()
     output: bytes | None = None
@@ -295,11 +294,6 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
         """True if the row has a known answer, and its run has ended or waits for a human."""
         has_outcome = self.status in ("succeeded", "failed") or self.is_in_review
         return self.answer is not None and self.has_run and has_outcome
-
-    @property
-    def held(self) -> Amount:
-        """The part of the budget that is reserved for this row and not spent yet."""
-        return self.limit - self.charged
 
     @property
     def has_run(self) -> bool:
@@ -347,7 +341,6 @@ class Head(msgspec.Struct):
     input_changed: int = 0
     cost: Amount = NOTHING
     charged: Amount = NOTHING
-    held: Amount = NOTHING
     drivers: tuple[str, ...] = ()
     started: tuple[float, int] = (0.0, 0)
     ended: int = 0
@@ -423,11 +416,7 @@ class Transaction:
         if entry != old:
             head.counts[old.status] -= 1
             head.input_changed -= old.input_changed
-            head.cost, head.charged, head.held = (
-                head.cost - old.cost,
-                head.charged - old.charged,
-                head.held - old.held,
-            )
+            head.cost, head.charged = head.cost - old.cost, head.charged - old.charged
             self._store(entry)
 
     def change(self, position: int, change: Change) -> Entry:
@@ -440,11 +429,7 @@ class Transaction:
         head = self.head
         head.counts[entry.status] += 1
         head.input_changed += entry.input_changed
-        head.cost, head.charged, head.held = (
-            head.cost + entry.cost,
-            head.charged + entry.charged,
-            head.held + entry.held,
-        )
+        head.cost, head.charged = head.cost + entry.cost, head.charged + entry.charged
         page, offset = self._values.get(_page_of(entry.position), b""), entry.position % _PAGE_ROWS
         self._set(
             _page_of(entry.position),
@@ -698,6 +683,8 @@ async def _register(logs: RunLogs, new: str | None) -> None:
             for name in names
             if name == new or (await logs.store.read_table(_PREFIX + name, []))[0]
         ]
+        for name in set(names) - set(kept):
+            await stored_account(logs, name).delete()
         kept += [] if new is None or new in names else [new]
         # Write the list even if it is unchanged, so that a concurrent removal of the new name
         # conflicts.

@@ -87,7 +87,7 @@ async def test_budget_reserve_stops_a_row_that_keeps_spending() -> None:
     async with coordinator_of(Step("greedy", greedy)) as coordinator:
         batch = batch_of(coordinator, tickets(10), budget=Budget(tokens=1_000, reserve=Cost(100)))
         status = await batch.run()
-        assert await batch.causes() == {"BudgetExhausted:greedy": 4}
+        assert (await batch.rows(status="pending"))[0].cause == "BudgetExhausted:greedy"
         assert status.cost.tokens <= 1_000
         assert (await batch.retry()).cost.tokens == status.cost.tokens
 
@@ -95,7 +95,8 @@ async def test_budget_reserve_stops_a_row_that_keeps_spending() -> None:
 async def test_unknown_price_pauses_a_budget_in_dollars() -> None:
     async with coordinator_of(*Meter(usd=None).steps()) as coordinator:
         status = await batch_of(coordinator, tickets(10), budget=Budget(usd=5)).run()
-    assert (status.pause_kind, status.succeeded, status.cost.usd) == ("budget", 1, None)
+    assert (status.pause_kind, status.succeeded, status.cost.usd) == ("budget", 0, None)
+    assert status.cost.tokens == 100
     assert "prices=" in status.reason
 
 

@@ -35,6 +35,13 @@ def second_reply(ctx: Any) -> str:
     return "second"
 
 
+def loop(ctx: Any) -> str:
+    for number in range(14):
+        ctx.call(lambda _: ctx.spend(tokens=100), number, name="pay")
+    return "done"
+
+
+LOOP = Pipeline([Step("loop", loop)], "loops")
 FIRST = Pipeline([Step("reply", first_reply, needs_approval=True)], "tickets")
 SECOND = Pipeline([Step("reply", second_reply, version="2")], "tickets")
 
@@ -65,6 +72,14 @@ def test_batch_is_approved_retried_and_exported(cluster: Cluster, tmp_path: Path
     [table] = ray.get(dataset.to_arrow_refs())
     assert table["output"].to_pylist() == ["first", "second", "second", None]
     assert sorted((tmp_path / "refunds").read_text().split()) == ["0", "1", "2", "3"]
+
+
+def test_budget_stops_a_running_row_until_it_is_raised(cluster: Cluster) -> None:
+    coordinator, name = wrap("tests.ray.test_batch:LOOP", cluster=cluster), uuid.uuid4().hex
+    rows = [{"id": number, "goal": "Loop"} for number in range(4)]
+    for tokens, expected in [(1_000, ("paused", 0, 1_000)), (5_600, ("finished", 4, 5_600))]:
+        status = coordinator.batch(rows, name=name, budget=Budget(tokens=tokens)).run()
+        assert (status.state, status.succeeded, status.cost.tokens) == expected
 
 
 def test_batch_accepts_dataset_with_mixed_block_types(cluster: Cluster) -> None:

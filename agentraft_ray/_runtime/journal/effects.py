@@ -16,6 +16,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from agentraft_ray._protocol.budget import batch_stop
 from agentraft_ray._protocol.journal import enclosing_paths
 from agentraft_ray._protocol.messages import (
     CallAcknowledged,
@@ -1025,16 +1026,22 @@ class ChildCall(_RunOnce):
                 execution.request(self.event("began", restarts=reply.position))
             )
         self._used = reply.used or FREE
+        exhausted = None
         with execution.budget.child_running():
             try:
                 result = await bridge.on_host(self._run_child(reply, mode))
+                exhausted = batch_stop(result.error_fields)
                 result.raise_for_error()
                 outcome = CallOutcome(self.encode(result.output))
             except AgentRaftError as error:
                 outcome = self.failed(error)
-            await self.deliver(
-                self.event("ended" if outcome.error is None else "void", outcome, used=self._used)
-            )
+            end = self.event("ended" if outcome.error is None else "void", outcome, used=self._used)
+            if exhausted is None:
+                await self.deliver(end)
+            else:  # The error is not delivered, so a replay continues the child.
+                await bridge.on_host(execution.request(end))
+        if exhausted is not None:  # The whole row stops, so that it can continue later.
+            await bridge.on_host(execution.budget.fail(exhausted))
         if outcome.error is not None and execution.is_budget_spent:
             await bridge.on_host(execution.budget.wait_for_children())
         return outcome

@@ -209,7 +209,7 @@ class Execution:
         self.arguments = ArgumentEncoder(redact, limits.max_payload_bytes)
         self.is_closed = False
         self.is_budget_spent = False
-        self.budget = StepBudget(self, replay.budget)
+        self.budget = StepBudget(self, replay)
         self.deliveries = self.outcomes = 0
         self.has_generated = False
         self.reply: bytes | None = None

@@ -14,9 +14,8 @@ from typing import NoReturn, Protocol
 
 from msgspec.structs import replace
 
-from agentraft_ray._protocol.budget import shortfall
-from agentraft_ray._protocol.messages import CallAcknowledged, InnerCall, Quote
-from agentraft_ray._protocol.plan import BudgetSpec
+from agentraft_ray._protocol.budget import batch_shortfall, shortfall
+from agentraft_ray._protocol.messages import CallAcknowledged, InnerCall, Quote, Replay
 from agentraft_ray._runtime.journal.bridges import HostLoop
 from agentraft_ray.taxonomy import Cost
 
@@ -39,12 +38,12 @@ class _Execution(Protocol):
 class StepBudget:
     """One execution's access to the budget. The coroutines run on the host's event loop.
 
-    `at_start` holds the run's limits and its spending when the execution started.
+    `replay` holds the limits and the spending when the execution started.
     """
 
-    def __init__(self, execution: _Execution, at_start: tuple[BudgetSpec, Cost] | None) -> None:
+    def __init__(self, execution: _Execution, replay: Replay) -> None:
         self._execution: _Execution = weakref.proxy(execution)  # A cycle would keep inputs alive.
-        self._at_start = at_start
+        self._at_start = ((shortfall, replay.budget), (batch_shortfall, replay.batch_budget))
         self._numbers = itertools.count(1)
         self._released: deque[int] = deque()
         self._turn, self._has_released = asyncio.Lock(), asyncio.Event()
@@ -68,16 +67,20 @@ class StepBudget:
         """Fail the run if a budget is exhausted, and otherwise return whether `quote` is held."""
         reply = await self._execution.request(replace(_CHECK, quote=quote))
         if reply.exhausted is not None:
-            await self.wait_for_children()
-            await self._execution.request(replace(_CHECK, exhausted=reply.exhausted))
+            await self.fail(reply.exhausted)
         return not reply.is_running
+
+    async def fail(self, exhausted: tuple[str, float]) -> None:
+        """Fail the run because a shared budget is exhausted."""
+        await self.wait_for_children()
+        await self._execution.request(replace(_CHECK, exhausted=exhausted))
 
     def check_now(self, least: Cost) -> None:
         """Fail the run if this execution has exhausted its budget, for code that cannot wait."""
-        assert self._at_start is not None
-        limits, spent = self._at_start
-        if exhausted := shortfall(limits, spent + self._execution.host.ctx.cost, least):
-            self._execution.interrupt(replace(_CHECK, exhausted=exhausted))
+        cost = self._execution.host.ctx.cost
+        for rule, balance in self._at_start:
+            if balance and (exhausted := rule(balance[0], balance[1] + cost, least)):
+                self._execution.interrupt(replace(_CHECK, exhausted=exhausted))
 
     def release(self, quote: Quote) -> None:
         """End a quote with the step's next message, which has the actual cost. Thread-safe."""

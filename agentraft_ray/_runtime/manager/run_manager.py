@@ -9,7 +9,10 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Generic
 
-from agentraft_ray._protocol.messages import Announce
+from msgspec.structs import replace
+
+from agentraft_ray._protocol.budget import within_batch
+from agentraft_ray._protocol.messages import Announce, RunStep, Verify
 from agentraft_ray._runtime.append_queue import AppendQueue
 from agentraft_ray._runtime.command_queue import QueueReader
 from agentraft_ray._runtime.entities.leases import EntityLeases
@@ -100,7 +103,7 @@ class RunManager(Generic[P]):
             self._clock, logs.cipher, make_executor(self), self, drain_s
         )
         self.runs = self.scheduler.runs
-        self.accounts = BudgetAccounts(logs)
+        self.accounts = BudgetAccounts(logs, lambda: owner.id, self._tasks.spawn)
         self.leases = EntityLeases(
             logs, lambda run_id: run.machine if (run := self.runs.get(run_id)) else None
         )
@@ -225,6 +228,38 @@ class RunManager(Generic[P]):
         """Schedule a write of the scheduler's new appends."""
         self.appends.want()
 
+    def on_batch_work(self, run: ManagedRun[P], command: RunStep | Verify) -> None:
+        """Execute a command within the budget of the run's batch, or fail the run."""
+        if not self.accounts.batch(run.batch).is_unlimited(run):
+            self._tasks.spawn(self._run_within_budget(run, command))
+        elif isinstance(command, Verify):
+            self.scheduler.executor.verify(run, command)
+        else:
+            self.scheduler.executor.run_step(run, command)
+
+    async def _run_within_budget(self, run: ManagedRun[P], command: RunStep | Verify) -> None:
+        meter = self.accounts.batch(run.batch)
+        try:
+            decision = await meter.start(run, command)
+            if run.is_gone or not run.machine.waits_for(command.call):
+                return
+            if isinstance(command, Verify):  # A free verifier runs even without any budget left.
+                left = command.allowance
+                if meter.balance is not None:
+                    left = within_batch(run.machine, left, *meter.balance)
+                self.scheduler.executor.verify(run, replace(command, allowance=left))
+            elif isinstance(decision, tuple):
+                self.appends.after(self.scheduler.deny, run, command.call, decision)
+            else:
+                replay = replace(command.replay, batch_budget=meter.balance)
+                self.scheduler.executor.run_step(run, replace(command, replay=replay))
+        except Exception as error:  # noqa: BLE001 - an error breaks only its own run
+            self.interrupt(run, error)
+
+    def on_batch_change(self, run: ManagedRun[P]) -> None:
+        """Charge the batch of a run that has advanced or left."""
+        self.accounts.batch(run.batch).note(run)
+
     def on_ending(self, run: ManagedRun[P]) -> None:
         """Cancel the child runs of a run that is about to end, then append its end."""
         self.appends.end(run)
@@ -345,6 +380,8 @@ class RunManager(Generic[P]):
 
     async def stop_if_idle(self) -> None:
         """End the background tasks if no run is held. They start again with the next run."""
+        if not self.held:
+            await self.accounts.flush(self.scheduler.drain_s)
         if self._queue.is_reading and not self.held:
             await self._queue.stop()
         await self._restorer.stop_if_idle()
@@ -370,6 +407,7 @@ class RunManager(Generic[P]):
             self._restorer.left(run)
             for follower in run.followers:
                 follower.failed(run.run_id, self._held.closed_error(run.run_id), run)
+        await self.accounts.flush(self.scheduler.drain_s)
         if self._timer is not None:
             self._timer.cancel()
         self.scheduler.appends.clear()  # otherwise a cancelled batch would start the next one

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import time
 import weakref
+from collections.abc import Callable
 from functools import partial
 
 import msgspec
@@ -20,12 +21,13 @@ from agentraft_ray._protocol.machine import RunMachine
 from agentraft_ray._protocol.messages import Call, CallAcknowledged, StepCalled
 from agentraft_ray._protocol.plan import BudgetSpec
 from agentraft_ray._runtime.child_runs import family_of
+from agentraft_ray._runtime.metering.batch_meter import QUOTE_TTL_S, BatchMeter, Spawn
 from agentraft_ray._runtime.run_log import RunLogs
+from agentraft_ray._runtime.scheduler import ActiveRun
 from agentraft_ray._runtime.stored_value import StoredValue, despite_outage
 from agentraft_ray._util.identity import digest
 from agentraft_ray.taxonomy import FREE, Cost
 
-_QUOTE_TTL_S = 600.0  # The default timeout of the SDKs. It bounds the wait for a lost process.
 _ACCOUNTS_TTL_S = 7 * 24 * 3600
 
 Quotes = dict[tuple[Call, int], tuple[Cost, float]]
@@ -44,17 +46,43 @@ class _Account(msgspec.Struct, array_like=True):
 class BudgetAccounts:
     """The accounts of one owner's runs."""
 
-    def __init__(self, logs: RunLogs) -> None:
-        self._logs = logs
+    def __init__(self, logs: RunLogs, owner: Callable[[], str], spawn: Spawn) -> None:
+        self._logs, self._owner, self._spawn = logs, owner, spawn
         self._turns = weakref.WeakValueDictionary[str, asyncio.Lock]()
+        self._batches: dict[str, BatchMeter] = {}
+
+    def batch(self, name: str) -> BatchMeter:
+        """Return the meter of a batch."""
+        if name not in self._batches:
+            self._batches = {key: used for key, used in self._batches.items() if not used.is_idle}
+            self._batches[name] = BatchMeter(self._logs, name, self._owner, self._spawn)
+        return self._batches[name]
+
+    async def flush(self, timeout_s: float) -> None:
+        """Wait until the last charges of ended runs have reached their batches."""
+        if writers := [meter.writer for meter in self._batches.values() if meter.writer]:
+            await asyncio.wait(writers, timeout=timeout_s)
 
     async def update(
-        self, machine: RunMachine, quotes: Quotes, event: StepCalled, reply: CallAcknowledged | None
+        self, run: ActiveRun, quotes: Quotes, event: StepCalled, reply: CallAcknowledged | None
     ) -> CallAcknowledged | None:
-        """Account for a recorded message, and add the budget's decision to its reply."""
-        state = machine.state
-        if reply is None or not budget.limits_spending(machine):
+        """Account for a recorded message, and add the budgets' decision to its reply."""
+        if reply is None:
+            return None
+        if budget.limits_spending(run.machine):
+            reply = await self._update_family(run.machine, quotes, event, reply)
+        if not run.batch or (meter := self.batch(run.batch)).is_unlimited(run):
             return reply
+        quote = None if reply.exhausted or reply.is_running else event.events[-1].quote
+        decision = await meter.called(run, event, quote)
+        if isinstance(decision, tuple):
+            return replace(reply, is_budget_spent=True, exhausted=reply.exhausted or decision)
+        return replace(reply, is_running=True) if quote and decision == "wait" else reply
+
+    async def _update_family(
+        self, machine: RunMachine, quotes: Quotes, event: StepCalled, reply: CallAcknowledged
+    ) -> CallAcknowledged:
+        state = machine.state
         lineage = state.keys_of or state.run_id
         decide = partial(_decide, machine, quotes, event, reply)
         if not (state.task.parent or state.started_children):
@@ -99,7 +127,7 @@ def _decide(
         held = [cost for account in family for cost, until in account.held if until > now]
         if held and quote.may_queue and budget.shortfall(limits, sum(held, spent), quote.most):
             return replace(reply, is_running=True)
-        quotes[event.call, quote.number] = (quote.most, now + _QUOTE_TTL_S)
+        quotes[event.call, quote.number] = (quote.most, now + QUOTE_TTL_S)
         own.held = list(quotes.values())
     return reply
 

@@ -168,11 +168,30 @@ class _Permit:
                 "`def`."
             )
         if self._limited.limits:
+            await self._report_releases()
             await self._limited.acquire(prompt=self._body, beside=own, can_wait=self._can_wait)
         if self._meter.budgeted is not None:
             await self._reserve(self._meter.budgeted, may_queue=not own)
         if self._adapter is not None and not self._is_polled:
             self._adapter.metered.add(self._request.model)
+
+    async def _report_releases(self) -> None:
+        """End the step's earlier quotes, because a holder of the rate limit may wait for them."""
+        journal = self._meter.budgeted
+        if (
+            not journal
+            or not self._can_wait
+            or self._context.run(lambda: journal.scope).is_in_effect
+        ):
+            return
+        execution = journal.execution
+        if execution.is_closed:
+            raise AttemptOver
+        waiting = execution.host.enter(
+            lambda bridge: bridge.on_host(execution.budget.report_releases())
+        )
+        if waiting is not None:
+            await waiting
 
     async def _reserve(self, journal: StepJournal, *, may_queue: bool) -> None:
         execution = journal.execution
