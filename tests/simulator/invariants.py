@@ -80,7 +80,7 @@ def rejection_is_certified(log: LogModel, record: Record, tally: Tally) -> str |
     if not isinstance(record, AttemptRejected):
         return None
     certificate = record.certificate
-    may_abstain = log.retries_left(certificate.step, after=1)
+    may_abstain = log.retries_left(certificate.step, after=0 if record.is_free else 1)
     if certificate.kind != "reject" and not (certificate.kind == "abstain" and may_abstain):
         return f"step {certificate.step} is rejected by a verdict of kind {certificate.kind}"
     if certificate.verifier == "memory":
@@ -140,7 +140,7 @@ def repeated_output_goes_to_a_human(log: LogModel, record: Record, tally: Tally)
         f"step {certificate.step} repeats a rejected output, but no human is asked"
         if key in log.judges
         and key not in log.facts
-        and not log.retries_left(certificate.step, after=1)
+        and not log.retries_left(certificate.step, after=0 if record.is_free else 1)
         else None
     )
 
