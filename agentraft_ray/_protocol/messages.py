@@ -170,6 +170,7 @@ class InnerCall(msgspec.Struct, frozen=True, array_like=True, gc=False):
     quote: Quote | None = None
     released: tuple[int, ...] = ()
     exhausted: tuple[str, int | float] | None = None
+    of_children: Cost = FREE  # The part of the message's cost that child runs have spent.
 
 
 class StepCalled(_Event, frozen=True):

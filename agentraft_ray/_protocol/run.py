@@ -20,6 +20,7 @@ from agentraft_ray._protocol.messages import (
     CancelAttempt,
     ReleasePermit,
 )
+from agentraft_ray._protocol.plan import BudgetSpec
 from agentraft_ray._protocol.records import (
     CostBooked,
     ErrorInfo,
@@ -47,6 +48,7 @@ class Run:
     Attributes:
         attempts: The open attempts, by step.
         batch_limits: The limits of the run's batch that have lowered a verdict's allowance.
+        of_children: The cost of child runs that steps have reported to this owner.
         late: The unrecorded cost that belongs to no other record, such as that of late replies.
         running_effects: The effects in flight, by id.
         deferred: Actions to run once the effects in flight finish. No attempt is open in the
@@ -70,6 +72,7 @@ class Run:
         "late",
         "listening",
         "now",
+        "of_children",
         "plan",
         "policies",
         "running_effects",
@@ -88,6 +91,7 @@ class Run:
         self.now = 0.0
         self.attempts: dict[int, Attempt] = {}
         self.late: Cost = FREE
+        self.of_children: Cost = FREE
         self.batch_limits: BudgetSpec | None = None
         self.running_effects: dict[bytes, RunningEffect] = {}
         self.deferred: tuple[Callable[[], None], ...] = ()

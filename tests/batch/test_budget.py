@@ -124,13 +124,26 @@ async def test_budget_limits_rows_without_their_driver(first: Budget) -> None:
 
 async def test_judge_is_not_called_beyond_the_budget() -> None:
     spender = Spender()
-    async with ModelServer(lambda _: PASS) as server:
+    async with ModelServer(lambda _: Reply(verdict=PASS)) as server:
         judge = LLMVerifier.openai(model="m", api_key="key", base_url=server.base_url("openai"))
         async with coordinator_of(spender.step("loop", 2), verifier=judge) as coordinator:
             status = await batch_of(coordinator, tickets(1), budget=Budget(tokens=250)).run()
             assert (status.pause_kind, status.cost.tokens) == ("budget", 200)
             status = await batch_of(coordinator, None, budget=Budget(tokens=50_000)).run()
     assert (status.succeeded, spender.tokens) == (1, 200)
+
+
+async def test_parallel_children_are_charged_once() -> None:
+    spender = Spender()
+    child = Pipeline([spender.step("loop", 2)])
+
+    async def parent(ctx: StepContext) -> Any:
+        return await asyncio.gather(*(ctx.run(child, Task(goal)) for goal in "abc"))
+
+    async with coordinator_of(Step("parent", parent), spender.step("last", 14)) as coordinator:
+        await batch_of(coordinator, tickets(1), budget=Budget(tokens=100)).run()
+        await batch_of(coordinator, None, budget=Budget(tokens=1_000)).run()
+    assert spender.tokens == 1_000
 
 
 async def test_fork_is_charged_only_for_its_new_calls() -> None:

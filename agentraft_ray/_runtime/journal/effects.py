@@ -1076,6 +1076,7 @@ class ChildCall(_RunOnce):
         used = result.cost.to_cost()
         new, self._used = used.less(self._used), used
         self.charge(new, self.scope)
+        execution.budget.of_children += new
         if result.cost.tokens or result.is_generated:
             self.scope.mark_generated()
         actions = encode_actions(

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from agentraft_ray._protocol.budget import batch_shortfall, shortfall
 from agentraft_ray._protocol.messages import CallAcknowledged, InnerCall, Quote, Replay
 from agentraft_ray._runtime.journal.bridges import HostLoop
-from agentraft_ray.taxonomy import Cost
+from agentraft_ray.taxonomy import FREE, Cost
 
 _CHECK = InnerCall(b"", "call", "began", "", b"")
 _POLL_S = 0.1  # The interval between requests while calls of other steps hold the budget.
@@ -44,6 +44,7 @@ class StepBudget:
     def __init__(self, execution: _Execution, replay: Replay) -> None:
         self._execution: _Execution = weakref.proxy(execution)  # A cycle would keep inputs alive.
         self._at_start = ((shortfall, replay.budget), (batch_shortfall, replay.batch_budget))
+        self.of_children = FREE  # The cost of child runs since the last message.
         self._numbers = itertools.count(1)
         self._released: deque[int] = deque()
         self._turn, self._has_released = asyncio.Lock(), asyncio.Event()
@@ -90,9 +91,12 @@ class StepBudget:
                 self._execution.host.loop.call_soon_threadsafe(self._has_released.set)
 
     def with_releases(self, events: tuple[InnerCall, ...]) -> tuple[InnerCall, ...]:
-        """Add the ended quotes to the events of a message."""
+        """Add the ended quotes and the cost of ended child runs to the events of a message."""
         released = tuple(self._released.popleft() for _ in range(len(self._released)))
-        return (replace(events[0], released=released), *events[1:]) if released else events
+        of_children, self.of_children = self.of_children, FREE
+        if not released and of_children is FREE:
+            return events
+        return (replace(events[0], released=released, of_children=of_children), *events[1:])
 
     async def report_releases(self) -> None:
         """Send the ended quotes now, because other runs may be waiting for them."""

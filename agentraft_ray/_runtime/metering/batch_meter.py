@@ -255,7 +255,7 @@ def _is_open(request: _Request) -> bool:
 
 def _own_spending(run: ActiveRun) -> Cost:
     """Return a run's spending without its child runs, which their own owners charge."""
-    cost = budget.spent(run.machine).less(sum(run.state.children.values(), FREE))
+    cost = budget.spent(run.machine).less(run.machine.of_children)
     return msgspec.structs.replace(cost, seconds=0.0)
 
 
