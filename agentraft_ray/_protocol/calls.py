@@ -128,8 +128,7 @@ def called(run: Run, attempt: Attempt, event: StepCalled) -> None:
         event.cost,
         _exhausted(run, attempt, event),
     )
-    if event.events[0].of_children != FREE:
-        run.of_children += event.events[0].of_children
+    run.of_children += event.events[0].of_children
     children: list[CallAcknowledged] = []
     for inner in event.events:
         if inner.stage == "began":
