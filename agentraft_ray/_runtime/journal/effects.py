@@ -777,10 +777,9 @@ class EffectCall(_RunOnce):
             elif result.is_abandoned:
                 raise StartOver
             elif result.is_running:
-                if any(
-                    outer is self.history.started.get(self.effect.id)
-                    for outer in self.scope.lineage()
-                ):
+                # After an outage, this call is still noted while an equal call takes over.
+                starter = self.history.started.get(self.effect.id)
+                if starter is not self.scope and starter in self.scope.lineage():
                     raise NonRetryableError(
                         f"the effect {self.spec.public_name!r} was requested inside itself. Give "
                         "each effect its own name."

@@ -58,6 +58,7 @@ CAUGHT_BY = {
 }
 
 REGRESSIONS = {
+    32609854: "an equal call takes over an effect after an outage",
     2746: "a cancelled model call that runs in a retry receives the hint",
     3259: "a denial in the turn of a replayed effect survives a rejection",
     3489: "an effect that was requested at two paths is not reported as skipped",
