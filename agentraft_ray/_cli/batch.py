@@ -217,7 +217,7 @@ def run(
     """Run a batch, or continue it. Rows that have ended never run again.
 
     PIPELINE is module:variable, or a name under [serve.pipelines] in agentraft.toml. INPUT is a
-    Parquet, JSONL, CSV or TSV file, or a directory of them, on disk or at an s3:// URL. Without
+    Parquet, JSONL, CSV or TSV file, or a directory of them, on disk, S3, GCS or Azure. Without
     INPUT, only the rows that have started continue. With --prompt, omit PIPELINE.
 
     \b

@@ -19,6 +19,7 @@ from typing import IO, Any
 from agentraft_ray._util.extras import require_extra
 from agentraft_ray._util.locations import Location, open_location
 from agentraft_ray._values.instances import json_value
+from agentraft_ray.batch._input_files import remote_url
 from agentraft_ray.batch._results import BatchRow
 from agentraft_ray.batch._schema import (
     arrow_schema,
@@ -52,8 +53,7 @@ def _suffix(destination: str | os.PathLike[str]) -> str:
 
 
 def _resolved(location: str | os.PathLike[str]) -> str:
-    url = open_location(location).url
-    return url if url.startswith("s3://") else os.path.realpath(url)
+    return remote_url(os.fspath(location)) or os.path.realpath(open_location(location).url)
 
 
 def input_urls(source: object) -> tuple[str, ...]:

@@ -5,34 +5,25 @@ pandas, Arrow and Ray are recognized without importing them. Everything here blo
 
 from __future__ import annotations
 
-import contextlib
-import csv
 import decimal
-import gzip
-import io
 import itertools
 import json
 import os
 import sqlite3
 import sys
 import time
-import urllib.parse
 import weakref
-import zlib
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from functools import partial
-from pathlib import Path
-from typing import IO, Any, NamedTuple, Protocol, cast
+from typing import Any, Protocol, cast
 
 from agentraft_ray._runtime.outputs import TASK_INPUTS
 from agentraft_ray._runtime.run_log import GradedTask, task_record
-from agentraft_ray._util.extras import importing_extra
 from agentraft_ray._util.identity import digest_of_parts
-from agentraft_ray._util.locations import open_location
 from agentraft_ray._values.codec import MAX_NESTING, Codec, decode_output, encode_output
 from agentraft_ray._values.instances import json_value, python_scalar
 from agentraft_ray.batch._outcomes import error_text
+from agentraft_ray.batch._sources import Unreadable, open_source
 from agentraft_ray.batch._table import CHUNK_ROWS, BatchSettings
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 from agentraft_ray.limits import Limits
@@ -45,15 +36,7 @@ __all__ = ["BatchInput", "InputRow", "RowReader", "key_of", "text_of_id"]
 _MAX_CHUNK_S = 0.05
 _MAX_ID_CHARS = 1_000
 _MAX_EXACT_FLOAT = 2**53  # larger integers are rounded when they become floats
-_MAX_CSV_FIELD_CHARS = 64 * 1024 * 1024
-_FORMATS = {
-    ".parquet": "parquet",
-    ".pq": "parquet",
-    ".jsonl": "jsonl",
-    ".ndjson": "jsonl",
-    ".csv": "csv",
-    ".tsv": "tsv",
-}
+_NANOSECONDS = "A time must be a whole number of microseconds. Round it, or convert it to text."
 _SORTED = Codec(sort_keys=True)
 
 
@@ -65,14 +48,7 @@ class _Table(Protocol):
 
 
 BatchInput = str | os.PathLike[str] | Iterable[Any] | _Table
-"""A path or `s3://` URL, an iterable of rows, a pandas or Arrow table, or a Ray Dataset."""
-
-
-class _Unreadable(NamedTuple):
-    """A record that cannot be parsed."""
-
-    reason: str
-    text: str
+"""A path or URL, an iterable of rows, a pandas or Arrow table, or a Ray Dataset."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,7 +135,7 @@ class RowReader:
     def __init__(self, source: BatchInput, settings: BatchSettings, limits: Limits) -> None:
         self._settings = settings
         self._limits = limits
-        self.total, self._records = _open(source)
+        self.total, self._records, self.skipped = open_source(source)
         self._ahead = self._take()
         self._check_columns()
         # An empty name creates a temporary database, which moves to disk when it exceeds 2 MB.
@@ -221,7 +197,7 @@ class RowReader:
         column, answer = self._settings.id_column, None
         record, known = _split(record, self._settings.answer_column)
         try:
-            if isinstance(record, _Unreadable):
+            if isinstance(record, Unreadable):
                 problem, data = (
                     ("UnreadableRow", record.reason),
                     record.text.encode(errors="replace"),
@@ -349,12 +325,10 @@ def _numpy_cell(value: Any, depth: int) -> Any:
     numpy = sys.modules["numpy"]
     if not isinstance(value, (numpy.ndarray, numpy.generic)):
         return value
-    if value.dtype.kind in "mM":
-        value = (
-            value.astype(f"{value.dtype.kind}8[us]")
-            if numpy.datetime_data(value.dtype)[0] == "ns"
-            else value
-        )
+    if value.dtype.kind in "mM" and numpy.datetime_data(value.dtype)[0] == "ns":
+        exact, value = value, value.astype(f"{value.dtype.kind}8[us]")
+        if not numpy.array_equal(exact, value, equal_nan=True):
+            raise InvalidConfig(_NANOSECONDS)
     plain = (
         value.tolist()
         if isinstance(value, numpy.ndarray)
@@ -369,228 +343,8 @@ def _pandas_cell(value: Any) -> Any:
     pandas = sys.modules["pandas"]
     if value is pandas.NaT or value is pandas.NA:
         return None
+    if isinstance(value, (pandas.Timestamp, pandas.Timedelta)):
+        _numpy_cell(value.asm8, 0)  # Rejects nanoseconds.
     if isinstance(value, pandas.Timestamp):
         return value.to_pydatetime(warn=False)
     return value.to_pytimedelta() if isinstance(value, pandas.Timedelta) else value
-
-
-# --- sources ---
-
-
-def _open(source: Any) -> tuple[int | None, Iterator[Any]]:
-    """Return the number of records in the source (None if unknown), and an iterator over them."""
-    if isinstance(source, (str, os.PathLike)):
-        return _open_files(os.fspath(source))
-    if _is_instance(source, "pandas", "DataFrame"):
-        return len(source), _frame_records(source)
-    if _is_instance(source, "pyarrow", "Table"):
-        return len(source), _arrow_records(source.to_batches())
-    if _is_instance(source, "pyarrow", "RecordBatch"):
-        return len(source), _arrow_records([source])
-    if _is_instance(source, "pyarrow", "RecordBatchReader"):
-        return None, _arrow_records(source)
-    if _is_instance(source, "ray.data", "Dataset"):
-        # With a batch size, Ray joins blocks, which fails or converts values if their types differ.
-        return None, _arrow_records(source.iter_batches(batch_size=None, batch_format="pyarrow"))
-    # Iterating over such a table would yield its columns instead of its rows.
-    is_other_table = hasattr(source, "__arrow_c_stream__") or hasattr(source, "__dataframe__")
-    if isinstance(source, (Mapping, bytes)) or is_other_table or not isinstance(source, Iterable):
-        kinds = "an iterable of rows, a path, a pandas or Arrow table, or a Ray Dataset"
-        raise InvalidConfig(
-            f"The rows of a batch must be {kinds}, got "
-            f"{type(source).__module__}.{type(source).__name__}."
-        )
-    return len(source) if isinstance(source, Sized) else None, iter(source)
-
-
-def _is_instance(value: object, module: str, name: str) -> bool:
-    return module in sys.modules and isinstance(value, getattr(sys.modules[module], name))
-
-
-def _frame_records(frame: Any) -> Iterator[Any]:
-    if not frame.columns.is_unique:
-        raise InvalidConfig(
-            f"The columns of a data frame must be unique, got {list(frame.columns)!r:.500}."
-        )
-    named = [name for name in frame.index.names if name is not None and name not in frame.columns]
-    for start in range(0, len(frame), CHUNK_ROWS):
-        part = frame.iloc[start : start + CHUNK_ROWS]
-        yield from (part.reset_index(named) if named else part).to_dict("records")
-
-
-def _arrow_records(batches: Iterable[Any]) -> Iterator[Any]:
-    for batch in batches:
-        if len(set(names := batch.schema.names)) < len(names):
-            raise InvalidConfig(f"The columns of a table must be unique, got {names!r:.500}.")
-        for start in range(0, len(batch), CHUNK_ROWS):
-            part = batch.slice(start, CHUNK_ROWS)
-            try:
-                yield from part.to_pylist()
-            except (ValueError, OverflowError):
-                # Some row contains invalid UTF-8, or a date that Python cannot represent.
-                yield from (_arrow_record(part.slice(row, 1)) for row in range(len(part)))
-
-
-def _arrow_record(row: Any) -> Any:
-    cells, reason = {}, ""
-    for name, column in zip(row.schema.names, row.columns, strict=True):
-        try:
-            cells[name] = column[0].as_py()
-        except (ValueError, OverflowError) as error:
-            reason = f"The value in {name!r} cannot be read: {type(error).__name__}: {error}"
-    return _Unreadable(reason, repr(cells)) if reason else cells
-
-
-class _File(NamedTuple):
-    name: str
-    open: Callable[[], IO[bytes]]
-
-    @property
-    def format(self) -> str | None:
-        return _FORMATS.get(Path(self.name.lower().removesuffix(".gz")).suffix)
-
-
-def _open_files(url: str) -> tuple[int | None, Iterator[Any]]:
-    files = _list_files(url)
-    if unknown := [file.name for file in files if file.format is None]:
-        raise InvalidConfig(
-            f"Input files must end in {', '.join(_FORMATS)}, got {unknown[0]!r} in {url!r}."
-        )
-    total = None
-    if all(file.format == "parquet" for file in files):
-        total = sum(map(_count_parquet, files))
-    return total, itertools.chain.from_iterable(map(_file_records, files))
-
-
-def _list_files(url: str) -> list[_File]:
-    """Return the file that a URL names, or the files under it in the order of their names."""
-    location = open_location(url)
-    if location.url.startswith("s3://"):
-        with importing_extra("Reading a batch from S3", "batch"):
-            from pyarrow import fs  # noqa: PLC0415
-        system, root = location.arrow()
-        is_file, opener = (
-            system.get_file_info(root).type == fs.FileType.File,
-            system.open_input_file,
-        )
-    else:
-        root = location.url
-        is_file, opener = Path(root).is_file(), lambda path: Path(path).open("rb")  # noqa: SIM115
-    if is_file:
-        return [_File(Path(root).name, partial(opener, root))]
-    names = [
-        file.name
-        for file in location.files()
-        if not any(part.startswith((".", "_")) for part in file.name.split("/"))
-    ]
-    if not names:
-        raise InvalidConfig(
-            "The input of a batch must be a file or a non-empty directory, but no files were "
-            f"found at {url!r}."
-        )
-    return [_File(name, partial(opener, f"{root}/{name}")) for name in names]
-
-
-@contextlib.contextmanager
-def _reporting_damage(file: _File) -> Iterator[None]:
-    try:
-        yield
-    except AgentRaftError:
-        raise
-    except (ValueError, EOFError, zlib.error, gzip.BadGzipFile) as error:
-        # pyarrow.ArrowInvalid is a ValueError.
-        raise InvalidConfig(f"The input {file.name} is incomplete or invalid: {error}") from error
-
-
-def _count_parquet(file: _File) -> int:
-    with file.open() as stream, _reporting_damage(file):
-        return int(_parquet(stream).metadata.num_rows)
-
-
-def _parquet(stream: IO[bytes]) -> Any:
-    with importing_extra("Reading Parquet files", "batch"):
-        from pyarrow import parquet  # noqa: PLC0415
-    return parquet.ParquetFile(stream, buffer_size=1024 * 1024, pre_buffer=False)
-
-
-def _file_records(file: _File) -> Iterator[Any]:
-    # Folder names of the form column=value are Hive partitions.
-    folders = (folder.partition("=") for folder in file.name.split("/")[:-1] if "=" in folder)
-    partitions = {
-        name: None if value == "__HIVE_DEFAULT_PARTITION__" else urllib.parse.unquote(value)
-        for name, _, value in folders
-    }
-    with contextlib.ExitStack() as stack, _reporting_damage(file):
-        stream: Any = stack.enter_context(file.open())
-        if file.format == "parquet":
-            records = _arrow_records(_parquet(stream).iter_batches(CHUNK_ROWS, use_threads=False))
-        else:
-            stream = (
-                stack.enter_context(gzip.open(stream))
-                if file.name.lower().endswith(".gz")
-                else stream
-            )
-            newline = "\n" if file.format == "jsonl" else ""
-            text = io.TextIOWrapper(
-                stream, encoding="utf-8-sig", errors="surrogateescape", newline=newline
-            )
-            records = (
-                _jsonl_records(text, file.name)
-                if file.format == "jsonl"
-                else _csv_records(text, file)
-            )
-        for record in records:
-            yield partitions | record if partitions and isinstance(record, dict) else record
-
-
-def _jsonl_records(lines: Iterable[str], name: str) -> Iterator[Any]:
-    for number, line in enumerate(lines, 1):
-        if line.strip():
-            try:
-                yield json.loads(line)
-            except (ValueError, RecursionError) as error:
-                yield _Unreadable(
-                    f"Line {number} of {name} is not valid JSON: {error}", line.strip()
-                )
-
-
-def _csv_records(lines: Iterable[str], file: _File) -> Iterator[Any]:
-    csv.field_size_limit(max(csv.field_size_limit(), _MAX_CSV_FIELD_CHARS))
-    # Without `strict`, a stray quote silently joins the following rows into one field.
-    reader = csv.reader(lines, delimiter="\t" if file.format == "tsv" else ",", strict=True)
-    try:
-        header = next(reader, [])
-    except csv.Error as error:
-        raise InvalidConfig(
-            f"The header of {file.name} is not valid CSV: {error}. Correct its quotes."
-        ) from error
-    if len(set(header)) < len(header):
-        raise InvalidConfig(f"The columns of {file.name} must be unique, got {header!r:.500}.")
-    while True:
-        first = reader.line_num + 1
-        try:
-            cells = next(reader)
-        except StopIteration:
-            return
-        except csv.Error as error:
-            place = _place(first, reader.line_num, file.name)
-            yield _Unreadable(
-                f"{place} cannot be read, probably because of a stray quote: {error}.", place
-            )
-            continue
-        if cells and len(cells) == len(header):
-            yield dict(zip(header, cells, strict=True))
-        elif cells:
-            yield _Unreadable(
-                f"{_place(first, reader.line_num, file.name)} has {len(cells)} fields instead of "
-                f"{len(header)}.",
-                repr(cells),
-            )
-
-
-def _place(first: int, last: int, name: str) -> str:
-    return (
-        f"Line {first} of {name}"
-        if first == last
-        else f"The record in lines {first} to {last} of {name}"
-    )

@@ -248,7 +248,7 @@ class Coordinator:
 
         Args:
             rows: An iterable of dicts or `Task` objects, a pandas or Arrow table, a Ray Dataset, or
-                the path or `s3://` URL of Parquet, JSONL or CSV files. A row becomes the inputs of
+                the path or URL of Parquet, JSONL or CSV files. A row becomes the inputs of
                 its task. None continues the rows that the batch already has.
             name: The name of the batch: up to 64 letters, digits, `_` and `-`.
             id_column: The column that identifies a row. By default a `Task` is identified by its

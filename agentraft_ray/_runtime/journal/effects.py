@@ -778,7 +778,7 @@ class EffectCall(_RunOnce):
                 raise StartOver
             elif result.is_running:
                 # After an outage, this call is still noted while an equal call takes over.
-                starter = self.history.started.get(self.effect.id)
+                starter = self.history.started.get(self.effect.id, self.scope)
                 if starter is not self.scope and starter in self.scope.lineage():
                     raise NonRetryableError(
                         f"the effect {self.spec.public_name!r} was requested inside itself. Give "

@@ -1,0 +1,322 @@
+"""Reads the records of files, tables and iterables exactly, or rejects them.
+
+pandas, Arrow and Ray are recognized without importing them. Everything here blocks.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import csv
+import datetime as dt
+import decimal
+import gzip
+import io
+import itertools
+import json
+import logging
+import os
+import sys
+import urllib.parse
+import zlib
+from collections.abc import Iterable, Iterator, Mapping, Sized
+from pathlib import Path
+from typing import IO, Any, NamedTuple
+
+from agentraft_ray._util.extras import importing_extra
+from agentraft_ray.batch._input_files import InputFile, list_files
+from agentraft_ray.batch._table import CHUNK_ROWS
+from agentraft_ray.errors import AgentRaftError, InvalidConfig
+
+__all__ = ["Source", "Unreadable", "open_source"]
+
+_log = logging.getLogger("agentraft_ray")
+
+_FLOAT_DIGITS = 17  # A program that prints a float needs no more digits.
+# Spark 2, and Spark 3 with these keys, use another calendar and time zone rules before 1900.
+_SPARK_LEGACY_KEYS = (b"org.apache.spark.legacyDateTime", b"org.apache.spark.legacyINT96")
+_FIRST_PORTABLE_YEAR = 1900
+_MAX_CSV_FIELD_CHARS = 64 * 1024 * 1024
+_FORMATS = {
+    ".parquet": "parquet",
+    ".pq": "parquet",
+    ".jsonl": "jsonl",
+    ".ndjson": "jsonl",
+    ".csv": "csv",
+    ".tsv": "tsv",
+}
+
+
+class Unreadable(NamedTuple):
+    """A record that cannot be parsed."""
+
+    reason: str
+    text: str
+
+
+class Source(NamedTuple):
+    """The number of records (None if unknown), the records, and the names of skipped files."""
+
+    total: int | None
+    records: Iterator[Any]
+    skipped: tuple[str, ...] = ()
+
+
+def open_source(source: object) -> Source:
+    """Open the input of a batch, or raise `InvalidConfig`."""
+    if isinstance(source, (str, os.PathLike)):
+        return _open_files(os.fspath(source))
+    return Source(*_open_rows(source))
+
+
+def _open_rows(source: Any) -> tuple[int | None, Iterator[Any]]:
+    if _is_instance(source, "pandas", "DataFrame"):
+        return len(source), _frame_records(source)
+    if _is_instance(source, "pyarrow", "Table"):
+        return len(source), _arrow_records(source.to_batches())
+    if _is_instance(source, "pyarrow", "RecordBatch"):
+        return len(source), _arrow_records([source])
+    if _is_instance(source, "pyarrow", "RecordBatchReader"):
+        return None, _arrow_records(source)
+    if _is_instance(source, "ray.data", "Dataset"):
+        # With a batch size, Ray joins blocks, which fails or converts values if their types differ.
+        return None, _arrow_records(source.iter_batches(batch_size=None, batch_format="pyarrow"))
+    # Iterating over such a table would yield its columns instead of its rows.
+    is_other_table = hasattr(source, "__arrow_c_stream__") or hasattr(source, "__dataframe__")
+    if isinstance(source, (Mapping, bytes)) or is_other_table or not isinstance(source, Iterable):
+        kinds = "an iterable of rows, a path, a pandas or Arrow table, or a Ray Dataset"
+        raise InvalidConfig(
+            f"The rows of a batch must be {kinds}, got "
+            f"{type(source).__module__}.{type(source).__name__}."
+        )
+    return len(source) if isinstance(source, Sized) else None, iter(source)
+
+
+def _is_instance(value: object, module: str, name: str) -> bool:
+    return module in sys.modules and isinstance(value, getattr(sys.modules[module], name))
+
+
+def _frame_records(frame: Any) -> Iterator[Any]:
+    if not frame.columns.is_unique:
+        raise InvalidConfig(
+            f"The columns of a data frame must be unique, got {list(frame.columns)!r:.500}."
+        )
+    named = [name for name in frame.index.names if name is not None and name not in frame.columns]
+    for start in range(0, len(frame), CHUNK_ROWS):
+        part = frame.iloc[start : start + CHUNK_ROWS]
+        yield from (part.reset_index(named) if named else part).to_dict("records")
+
+
+def _arrow_records(batches: Iterable[Any]) -> Iterator[Any]:
+    for batch in batches:
+        if len(set(names := batch.schema.names)) < len(names):
+            raise InvalidConfig(f"The columns of a table must be unique, got {names!r:.500}.")
+        for start in range(0, len(batch), CHUNK_ROWS):
+            part = batch.slice(start, CHUNK_ROWS)
+            try:
+                yield from part.to_pylist()
+            except (ValueError, OverflowError):
+                # Some row contains invalid UTF-8, or a date that Python cannot represent.
+                yield from (_arrow_record(part.slice(row, 1)) for row in range(len(part)))
+
+
+def _arrow_record(row: Any) -> Any:
+    cells, reason = {}, ""
+    for name, column in zip(row.schema.names, row.columns, strict=True):
+        try:
+            cells[name] = column[0].as_py()
+        except (ValueError, OverflowError) as error:
+            reason = f"The value in {name!r} cannot be read: {type(error).__name__}: {error}"
+    return Unreadable(reason, repr(cells)) if reason else cells
+
+
+def _format(name: str) -> str | None:
+    return _FORMATS.get(Path(name.lower().removesuffix(".gz")).suffix)
+
+
+def _open_files(url: str) -> Source:
+    files, skipped = list_files(url)
+    if unknown := [file.name for file in files if _format(file.name) is None]:
+        raise InvalidConfig(f"Input files must end in {', '.join(_FORMATS)}, got {unknown[0]!r}.")
+    if hidden := list(filter(_format, skipped)):
+        _log.warning("Skipping input files whose name or folder starts with . or _: %.500s", hidden)
+    total = None
+    if all(_format(file.name) == "parquet" for file in files):
+        total = sum(map(_count_parquet, files))
+    # Examine every TSV file before the first row runs.
+    parts = [_file_records(file, is_quoted=_uses_quoting(file)) for file in files]
+    return Source(total, itertools.chain.from_iterable(parts), skipped)
+
+
+@contextlib.contextmanager
+def _reporting_damage(file: InputFile) -> Iterator[None]:
+    try:
+        yield
+    except AgentRaftError:
+        raise
+    except (ValueError, EOFError, zlib.error, OSError) as error:
+        # pyarrow.ArrowInvalid is a ValueError, and a wrong checksum raises OSError.
+        raise InvalidConfig(
+            f"The input {file.name} is unavailable, incomplete or invalid: {error}"
+        ) from error
+
+
+def _count_parquet(file: InputFile) -> int:
+    with _reporting_damage(file), file.open() as stream:
+        return int(_parquet(stream).metadata.num_rows)
+
+
+def _parquet(stream: IO[bytes]) -> Any:
+    with importing_extra("Reading Parquet files", "batch"):
+        from pyarrow import parquet  # noqa: PLC0415
+    return parquet.ParquetFile(
+        stream,
+        buffer_size=1024 * 1024,
+        pre_buffer=False,
+        coerce_int96_timestamp_unit="us",  # Nanoseconds overflow silently after the year 2262.
+        page_checksum_verification=True,
+    )
+
+
+def _parquet_records(file: InputFile) -> Iterator[Any]:
+    with file.open() as stream:
+        table = _parquet(stream)
+        metadata = table.metadata.metadata or {}
+        is_legacy = metadata.get(b"org.apache.spark.version", b"").startswith(b"2.") or any(
+            key in metadata for key in _SPARK_LEGACY_KEYS
+        )
+        reason = (
+            f"A date before {_FIRST_PORTABLE_YEAR} in {file.name} uses Spark's legacy calendar. "
+            "Write the file with the rebase mode CORRECTED."
+        )
+        for record in _arrow_records(table.iter_batches(CHUNK_ROWS, use_threads=False)):
+            is_shifted = is_legacy and _has_early_date(record)
+            yield Unreadable(reason, repr(record)) if is_shifted else record
+
+
+def _has_early_date(value: object) -> bool:
+    if isinstance(value, (dict, list, tuple)):
+        return any(map(_has_early_date, value.values() if isinstance(value, dict) else value))
+    return isinstance(value, dt.date) and value.year < _FIRST_PORTABLE_YEAR
+
+
+def _lines(file: InputFile) -> Iterator[str]:
+    with file.open() as raw:
+        stream: Any = gzip.GzipFile(fileobj=raw) if file.name.lower().endswith(".gz") else raw
+        newline = "\n" if _format(file.name) == "jsonl" else ""
+        with io.TextIOWrapper(stream, "utf-8-sig", "surrogateescape", newline) as text:
+            yield from text
+
+
+def _uses_quoting(file: InputFile) -> bool:
+    """Return False for a TSV file whose quotation marks are text. Both dialects are common."""
+    if _format(file.name) != "tsv":
+        return True
+    with _reporting_damage(file):
+        if not any(line.startswith('"') or '\t"' in line for line in _lines(file)):
+            return False
+        valid = [is_quoted for is_quoted in (False, True) if _is_valid(file, is_quoted=is_quoted)]
+    if len(valid) != 1:
+        raise InvalidConfig(
+            f"The quotation marks in {file.name} may be text or may enclose fields. Convert the "
+            "file to CSV, or read it with pandas.read_table(quoting=...) and pass the data frame."
+        )
+    return valid[0]
+
+
+def _is_valid(file: InputFile, *, is_quoted: bool) -> bool:
+    with contextlib.suppress(InvalidConfig):
+        return all(isinstance(row, dict) for row in _csv_records(file, is_quoted=is_quoted))
+    return False
+
+
+def _file_records(file: InputFile, *, is_quoted: bool) -> Iterator[Any]:
+    # Folder names of the form column=value are Hive partitions.
+    folders = (folder.partition("=") for folder in file.name.split("/")[:-1] if "=" in folder)
+    partitions = {
+        urllib.parse.unquote(name): None
+        if value == "__HIVE_DEFAULT_PARTITION__"
+        else urllib.parse.unquote(value)
+        for name, _, value in folders
+    }
+    with _reporting_damage(file):
+        if _format(file.name) == "parquet":
+            records = _parquet_records(file)
+        elif _format(file.name) == "jsonl":
+            records = _jsonl_records(_lines(file), file.name)
+        else:
+            records = _csv_records(file, is_quoted=is_quoted)
+        for record in records:
+            yield partitions | record if partitions and isinstance(record, dict) else record
+
+
+def _unique_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    if len(found := dict(pairs)) < len(pairs):
+        raise ValueError("an object has the same key twice")
+    return found
+
+
+def _exact_float(text: str) -> float:
+    value, exact = float(text), decimal.Decimal(text)
+    printed = (repr(value), f"{value:.{_FLOAT_DIGITS - 1}g}", f"{value:.{_FLOAT_DIGITS}g}", value)
+    if exact not in map(decimal.Decimal, printed):
+        raise ValueError("a number does not fit in a float. Write it as a string")
+    return value
+
+
+def _jsonl_records(lines: Iterable[str], name: str) -> Iterator[Any]:
+    decoder = json.JSONDecoder(object_pairs_hook=_unique_keys, parse_float=_exact_float)
+    for number, line in enumerate(lines, 1):
+        if line.strip():
+            try:
+                yield decoder.decode(line)
+            except (ValueError, ArithmeticError, RecursionError) as error:
+                yield Unreadable(
+                    f"Line {number} of {name} is not valid JSON: {error}", line.strip()
+                )
+
+
+def _csv_records(file: InputFile, *, is_quoted: bool) -> Iterator[Any]:
+    csv.field_size_limit(max(csv.field_size_limit(), _MAX_CSV_FIELD_CHARS))
+    # Without `strict`, a stray quote silently joins the following rows into one field.
+    reader = csv.reader(
+        _lines(file),
+        delimiter="\t" if _format(file.name) == "tsv" else ",",
+        quoting=csv.QUOTE_MINIMAL if is_quoted else csv.QUOTE_NONE,
+        strict=True,
+    )
+    try:
+        header = next(reader, [])
+    except csv.Error as error:
+        raise InvalidConfig(
+            f"The header of {file.name} is not valid CSV: {error}. Correct its quotes."
+        ) from error
+    if len(set(header)) < len(header):
+        raise InvalidConfig(f"The columns of {file.name} must be unique, got {header!r:.500}.")
+    while True:
+        first = reader.line_num + 1
+        try:
+            cells = next(reader)
+        except StopIteration:
+            return
+        except csv.Error as error:
+            place = _place(first, reader.line_num, file.name)
+            yield Unreadable(
+                f"{place} cannot be read, probably because of a stray quote: {error}.", place
+            )
+            continue
+        if cells and len(cells) == len(header):
+            yield dict(zip(header, cells, strict=True))
+        elif cells:
+            yield Unreadable(
+                f"{_place(first, reader.line_num, file.name)} has {len(cells)} fields instead of "
+                f"{len(header)}.",
+                repr(cells),
+            )
+
+
+def _place(first: int, last: int, name: str) -> str:
+    return (
+        f"Line {first} of {name}"
+        if first == last
+        else f"The record in lines {first} to {last} of {name}"
+    )
