@@ -1,4 +1,4 @@
-"""The Ray actor classes and their options. No other module calls `ray.remote`."""
+"""The Ray actor classes and their options."""
 
 from __future__ import annotations
 
@@ -113,7 +113,6 @@ CLASSES = {
     "coordinator": "agentraft_ray.actors.coordinator:CoordinatorActor",
     "worker": "agentraft_ray.actors.worker:WorkerActor",
     "verifier": "agentraft_ray.actors.verifier:VerifierActor",
-    "vllm": "agentraft_ray.actors.vllm:VLLMVerifierActor",
 }
 """The import path of each role's class. They are plain classes that do not depend on Ray."""
 

@@ -1,7 +1,7 @@
 """The verifier actor, which verifies outputs for coordinators.
 
 Every request receives a verdict or a fault within its timeout. Requests for served models are
-forwarded to engine actors.
+forwarded to Ray Serve.
 """
 
 from __future__ import annotations
@@ -23,8 +23,9 @@ from agentraft_ray._runtime.provider_guard import ProcessGuard
 from agentraft_ray._runtime.sanitize import checked_verdict, described
 from agentraft_ray._util.throttled_log import ThrottledWarning
 from agentraft_ray.actors.breaker.provider_guard import ClusterGuard
+from agentraft_ray.actors.fleet.applications import Applications
 from agentraft_ray.actors.fleet.member import FleetMember
-from agentraft_ray.actors.fleet.messages import FleetCommand, FleetUpdate
+from agentraft_ray.actors.fleet.table import FleetSettings
 from agentraft_ray.actors.hosting import (
     LoadDefinition,
     LoggedOutputs,
@@ -34,12 +35,10 @@ from agentraft_ray.actors.hosting import (
 )
 from agentraft_ray.actors.rpc.messages import (
     Answered,
-    Loaded,
     Reply,
     Returning,
     VerdictRequest,
     decode,
-    encode,
 )
 from agentraft_ray.actors.rpc.peer import Peer
 from agentraft_ray.actors.rpc.ray_calls import ray_peer
@@ -67,14 +66,14 @@ class VerifierSettings(msgspec.Struct, frozen=True):
         encryption_key: The key of the logs, or None if they are not encrypted.
         breaker: The name of the breaker actor. If empty, this process keeps its own provider
             breakers.
-        has_fleet: Whether models are served by engine actors instead of child processes.
+        fleet: The fleet that serves models, or None to run them as child processes.
     """
 
     store: bytes | None = None
     slots: int | None = 256
     encryption_key: bytes | None = None
     breaker: str = ""
-    has_fleet: bool = False
+    fleet: FleetSettings | None = None
 
 
 class VerifierActor(RequestActor):
@@ -113,7 +112,7 @@ class VerifierActor(RequestActor):
         self._jobs.on_full = partial(ThrottledWarning().log, message, config.slots)
         self._settings = config
         self._peer = peer or ray_peer
-        self._fleet = FleetMember(self._peer)
+        self._fleet = FleetMember(Applications(config.fleet)) if config.fleet else None
         self._breaker_timings = timings
         self._connections: ProviderConnections | None = None
 
@@ -191,30 +190,8 @@ class VerifierActor(RequestActor):
                 )
             else:
                 guard = ProcessGuard()
-            self._connections = ProviderConnections(
-                guard, self._fleet if self._settings.has_fleet else None
-            )
+            self._connections = ProviderConnections(guard, self._fleet)
         return self._connections
-
-    async def load(self, definition: bytes) -> bytes:
-        """Load a pipeline definition and record the models that its verifiers need."""
-        loaded = await super().load(definition)
-        if compiled := self._definitions.get(decode(loaded, Loaded).identity):
-            self._fleet.require(compiled.engines)
-        return loaded
-
-    async def exchange_fleet(self, update: bytes) -> bytes:
-        """Apply the controller's `FleetUpdate` and return an encoded `FleetReport`."""
-        self.bind_work_loop()
-        return encode(self._fleet.exchange(decode(update, FleetUpdate)))
-
-    async def forward_fleet_command(self, command: bytes) -> bytes:
-        """Forward a `FleetCommand` to the controller and return its encoded `CommandReply`.
-
-        Programs that joined the cluster use this call.
-        """
-        self.bind_work_loop()
-        return encode(await self._fleet.forward(decode(command, FleetCommand)))
 
     def waits(self, request: Request) -> None:
         """Start the timeout of a verification that did not finish immediately."""

@@ -19,7 +19,7 @@ from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.import_paths import import_object
 from agentraft_ray.actors.coordinator import CoordinatorSettings
 from agentraft_ray.actors.definitions import definition_of, load_compiled
-from agentraft_ray.actors.fleet.messages import CommandReply, FleetCommand
+from agentraft_ray.actors.fleet.table import FleetSettings
 from agentraft_ray.actors.rpc import names
 from agentraft_ray.actors.rpc.messages import decode, encode
 from agentraft_ray.client._client import Client
@@ -27,7 +27,7 @@ from agentraft_ray.cluster import _ray_session as ray_session
 from agentraft_ray.cluster._client import ClusterClient
 from agentraft_ray.cluster._connection import ClusterConnection
 from agentraft_ray.cluster._deployment import Deployment, NameTaken, coordinator_settings
-from agentraft_ray.cluster._fleet import Fleet
+from agentraft_ray.cluster._fleet import Fleet, require_models
 from agentraft_ray.cluster._progress import Progress
 from agentraft_ray.cluster._results import Results
 from agentraft_ray.cluster._settings import ClusterOptions, ClusterSettings, settings_of
@@ -287,9 +287,10 @@ class Cluster(ClusterClient):
         self._definitions[compiled.plan.fingerprint] = definition
         if self._deployed is not None:
             await self._deployed.make_groups(compiled)
-            await self._deployed.fleet.require(compiled.engines)
         else:
             await self._warn_about_missing_workers(compiled)
+        if compiled.engines:
+            await runtime_threads.run(require_models, self._fleet_settings, compiled.engines)
         return self._coordinator(compiled, on_event, rewrap)
 
     def _coordinator(
@@ -415,7 +416,11 @@ class Cluster(ClusterClient):
     @property
     def fleet(self) -> Fleet:
         """The model servers and deployed verifiers of this cluster."""
-        return Fleet(lambda command: self.background.run(self._execute_in_fleet(command)))
+        return Fleet(self._fleet_settings)
+
+    @property
+    def _fleet_settings(self) -> FleetSettings:
+        return FleetSettings(names.store(self.name), float(self._spec.launched_with["engine_cpus"]))
 
     # --- Helpers ---
 
@@ -467,15 +472,6 @@ class Cluster(ClusterClient):
                 run_id=run_id,
             )
         return await self._hosted(known, None)
-
-    async def _execute_in_fleet(self, command: FleetCommand) -> CommandReply:
-        if self._deployed is not None:
-            return await self._deployed.fleet.execute(command)
-        data = await self._peer(self._spec.verifiers[0]).call(
-            "forward_fleet_command", encode(command)
-        )
-        reply: CommandReply = decode(data, CommandReply)
-        return reply
 
     async def _stats(self) -> dict[str, dict[str, Any]]:
         found: dict[str, dict[str, Any]] = {}

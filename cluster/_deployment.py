@@ -22,6 +22,9 @@ from agentraft_ray.actors import options
 from agentraft_ray.actors.breaker.messages import BreakerSettings
 from agentraft_ray.actors.control import RayMeter, TelemetrySettings
 from agentraft_ray.actors.coordinator import CoordinatorSettings
+from agentraft_ray.actors.fleet.applications import delete_fleet
+from agentraft_ray.actors.fleet.registry import Registry
+from agentraft_ray.actors.fleet.table import FleetSettings
 from agentraft_ray.actors.rpc import names, ray_calls
 from agentraft_ray.actors.rpc.messages import Pong, decode, encode
 from agentraft_ray.actors.rpc.peer import PeerLost
@@ -33,13 +36,11 @@ from agentraft_ray.actors.worker import WorkerSettings
 from agentraft_ray.checkpoint.embedded import EmbeddedServer
 from agentraft_ray.cluster import _ray_session as ray_session
 from agentraft_ray.cluster._autoscaler import Groups, Statistics
-from agentraft_ray.cluster._fleet_controller import FleetController
 from agentraft_ray.cluster._settings import ClusterSettings
 from agentraft_ray.cluster._stores import limits_of, store_spec_of
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, StoreError
 from agentraft_ray.pipeline import Step
 from agentraft_ray.telemetry.metrics import RESTARTS
-from agentraft_ray.verifier._engine_settings import EngineSettings
 
 __all__ = ["Deployment", "NameTaken", "Placement", "RayActorFactory", "coordinator_settings"]
 
@@ -302,7 +303,6 @@ class Deployment:
             max_count=settings.max_group_count,
             idle_s=settings.group_idle_s,
         )
-        self.fleet = FleetController(settings.name, spec.verifiers, self)
         self._supervisor = Supervisor(self._actor_factory, self._children(), self._report)
         self._is_ending = False
         # True if some actors did not respond at shutdown, so their exit could not be awaited.
@@ -328,7 +328,6 @@ class Deployment:
         runs = {
             "supervisor": self._supervisor.run(),
             "groups": self._groups.run(),
-            "fleet": self.fleet.run(),
         }
         self._watches += [loop.create_task(run, name=name) for name, run in runs.items()]
 
@@ -397,24 +396,6 @@ class Deployment:
             )
         )
 
-    # --- Operations for the fleet controller ---
-
-    async def start_engine(self, name: str, settings: EngineSettings) -> None:
-        """Create and supervise an engine actor, without waiting for it to start."""
-        args = (encode(settings),)
-        gpus = (
-            settings.gpus
-            if await runtime_threads.run(ray_session.has_gpus, settings.whole_gpus)
-            else 0
-        )
-        await self._supervisor.add(
-            self._child(name, Placement("vllm", lambda: args, self._settings.engine_cpus, gpus))
-        )
-
-    async def call_actor(self, name: str, method: str, *args: Any) -> Any:
-        """Call a method of an actor and return its result."""
-        return await self._actor_factory.direct_peer(name).call(method, *args)
-
     async def _configure(self, index: int, groups: Mapping[str, list[str]]) -> bool:
         """Send the workers of each group to one coordinator, and return True if it confirms."""
         peer = ray_calls.RayPeer(names.coordinator(self._settings.name, index))
@@ -439,7 +420,10 @@ class Deployment:
         await asyncio.gather(
             *(self._actor_factory.flush(name) for name in actors if name not in silent)
         )
-        await asyncio.gather(*(self._end_engine(name) for name in self.fleet.replica_names))
+        owner = names.store(self._settings.name)
+        if owner in actors and owner not in silent and self._watches[1:]:
+            with contextlib.suppress(PeerLost):
+                await runtime_threads.run(lambda: delete_fleet(Registry.of(owner)))
         await self._supervisor.stop()
         # The last user stops the embedded server, so the actors must exit before this process
         # leaves it.
@@ -457,12 +441,6 @@ class Deployment:
                 EmbeddedServer(self._spec.store.location).stop_unused(
                     _GONE_S if self._has_silent else 0.0
                 )
-
-    async def _end_engine(self, name: str) -> None:
-        # The server ends with its actor anyway.
-        with contextlib.suppress(AgentRaftError, TimeoutError):
-            async with asyncio.timeout(_GONE_S):
-                await ray_calls.RayPeer(name).call("shut_down")
 
     async def _drain(self, index: int) -> None:
         try:
@@ -505,7 +483,10 @@ class Deployment:
         verifier_args = (
             encode(
                 VerifierSettings(
-                    store, encryption_key=key, breaker=names.breaker(name), has_fleet=True
+                    store,
+                    encryption_key=key,
+                    breaker=names.breaker(name),
+                    fleet=FleetSettings(names.store(name), settings.engine_cpus),
                 )
             ),
         )
@@ -534,7 +515,7 @@ class Deployment:
         self._actor_factory.placements[name] = replace(
             placement, observing=_observing(settings, placement.role, name)
         )
-        is_worker = placement.role in {"worker", "verifier", "vllm"}
+        is_worker = placement.role in {"worker", "verifier"}
         return ChildSpec(
             name,
             placement.role,

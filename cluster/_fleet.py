@@ -2,31 +2,40 @@
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
-from collections.abc import Callable
+import time
+from collections.abc import Callable, Sequence
+
+import ray
+from ray.exceptions import RayError
 
 from agentraft_ray._util.tracebacks import brief
 from agentraft_ray.actors.definitions import pickled
-from agentraft_ray.actors.fleet.messages import CommandReply, FleetCommand, Version
-from agentraft_ray.actors.fleet.status import FleetStatus
+from agentraft_ray.actors.fleet.applications import Applications
+from agentraft_ray.actors.fleet.member import REFRESH_S, FleetMember, load_verifier
+from agentraft_ray.actors.fleet.status import FleetStatus, ShadowStatus, VerifierStatus
+from agentraft_ray.actors.fleet.table import FleetSettings, FleetTable, Rollout, Version
 from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.taxonomy import VerifierFault
+from agentraft_ray.verifier._engine_settings import EngineSettings
 from agentraft_ray.verifier._fleet import FleetVerifier, uses_fleet
 from agentraft_ray.verifier.base import Verifier
+from agentraft_ray.verifier.vllm._server import probe_inputs
 
-__all__ = ["Fleet", "FleetStatus", "version_of"]
+__all__ = ["Fleet", "FleetStatus", "require_models", "version_of"]
 
 
 class Fleet:
     """The model servers and deployed verifiers of a cluster.
 
     Every program that uses the cluster can access it as `cluster.fleet`. All methods block until
-    the verifier actors have applied the change. If a method raises `InvalidConfig`, nothing has
-    changed. Deployed verifiers last only as long as the cluster, so deploy them again after a
-    restart.
+    the change applies to every new verdict. If a method raises `InvalidConfig`, nothing has
+    changed. Deployed verifiers survive the restart of any actor, and end with the deployment.
     """
 
-    def __init__(self, execute: Callable[[FleetCommand], CommandReply]) -> None:
-        self._execute = execute
+    def __init__(self, settings: FleetSettings) -> None:
+        self._applications = Applications(settings)
 
     def deploy(self, name: str, verifier: Verifier) -> FleetVerifier:
         """Start a verifier's models, and then make it the live version of `name`.
@@ -44,8 +53,13 @@ class Fleet:
             InvalidConfig: The verifier cannot be loaded on the cluster, or one of its models cannot
                 start.
         """
-        reference = FleetVerifier(name)
-        self._send(FleetCommand("deploy", name, version_of(verifier)))
+        reference, version = FleetVerifier(name), version_of(verifier)
+
+        def change(table: FleetTable) -> None:
+            rollout = table.rollouts.get(name)
+            table.assign(name, version, rollout.shadow if rollout else None)
+
+        self._publish(change, version)
         return reference
 
     def shadow(self, name: str, verifier: Verifier) -> None:
@@ -62,7 +76,17 @@ class Fleet:
             InvalidConfig: `name` is not deployed, or the verifier is the live version or cannot
                 start.
         """
-        self._send(FleetCommand("shadow", name, version_of(verifier)))
+        version = version_of(verifier)
+
+        def change(table: FleetTable) -> None:
+            if (live := table.rollout(name).live).id == version.id:
+                raise InvalidConfig(
+                    f"the shadow version must differ from the live version, got {live.identity} "
+                    "for both."
+                )
+            table.assign(name, live, version)
+
+        self._publish(change, version)
 
     def promote(self, name: str) -> None:
         """Make the shadow version the live version.
@@ -75,7 +99,17 @@ class Fleet:
         Raises:
             InvalidConfig: `name` has no shadow version, or one of its models cannot start.
         """
-        self._send(FleetCommand("promote", name))
+        version = self._applications.registry.read().rollout(name).shadow
+
+        def change(table: FleetTable) -> None:
+            if version is None or table.rollout(name).shadow != version:
+                raise InvalidConfig(
+                    f"Verifier {name!r} has no shadow version to promote, or it was just replaced. "
+                    "Call fleet.shadow() first."
+                )
+            table.assign(name, version, None)
+
+        self._publish(change, version)  # Its servers may have failed or scaled to zero.
 
     def discard_shadow(self, name: str) -> None:
         """Remove the shadow version, if there is one.
@@ -86,17 +120,86 @@ class Fleet:
         Raises:
             InvalidConfig: `name` is not deployed.
         """
-        self._send(FleetCommand("discard_shadow", name))
+        self._publish(lambda table: table.assign(name, table.rollout(name).live, None))
 
     def status(self) -> FleetStatus:
-        """Return the replicas and load of each model, and the versions of each verifier."""
-        return self._send(FleetCommand("status"))
+        """Return the replicas of each model, and the versions of each verifier."""
+        table = self._applications.registry.read()
+        verifiers = {name: self._status_of(rollout) for name, rollout in table.rollouts.items()}
+        return FleetStatus(self._applications.status(table), verifiers)
 
-    def _send(self, command: FleetCommand) -> FleetStatus:
-        reply = self._execute(command)
-        if reply.error:
-            raise InvalidConfig(reply.error)
-        return reply.status
+    def _status_of(self, rollout: Rollout) -> VerifierStatus:
+        shadow = None
+        if version := rollout.shadow:
+            results = self._applications.registry.results(rollout.id)
+            found = tuple(results.disagreements)
+            shadow = ShadowStatus(
+                version.id, version.identity, disagreements=found, **results.counts
+            )
+        return VerifierStatus(rollout.live.id, rollout.live.identity, shadow)
+
+    def _publish(
+        self, change: Callable[[FleetTable], None], version: Version | None = None
+    ) -> None:
+        change(self._applications.registry.read())  # Reject it before any server starts.
+        if version is not None:
+            _prepare(self._applications, version.engines, version.pickled)
+        self._applications.update(change)
+        time.sleep(REFRESH_S)
+
+
+def require_models(settings: FleetSettings, engines: Sequence[EngineSettings]) -> None:
+    """Start a pipeline's models, and wait until one replica of each works.
+
+    Raises:
+        InvalidConfig: A model cannot start.
+    """
+    applications = Applications(settings)
+    if new := set(engines) - applications.registry.read().required:
+        _prepare(applications, list(new))
+        applications.update(lambda table: table.required.update(new))
+
+
+def _prepare(
+    applications: Applications, engines: Sequence[EngineSettings], verifier: bytes = b""
+) -> None:
+    """Test models and a pickled verifier on the cluster, or raise `InvalidConfig`."""
+    # Servers on one GPU start one at a time.
+    timeout_s = sum(engine.startup_timeout_s for engine in engines)
+    applications.update(lambda table: table.stage(engines, timeout_s))
+    # In this process, a handle of Ray Serve would reconnect to Ray after `ray.shutdown()`.
+    task = ray.remote(num_cpus=0, max_calls=1)(_find_problem)
+    try:
+        problem = ray.get(task.remote(applications.settings, engines, verifier, timeout_s))
+    except RayError as error:
+        problem = f"The verifier could not be tested on the cluster: {brief(error)}"
+    if problem:
+        applications.update(lambda table: table.unstage(engines))
+        raise InvalidConfig(problem)
+
+
+def _find_problem(
+    settings: FleetSettings, engines: Sequence[EngineSettings], verifier: bytes, timeout_s: float
+) -> str:
+    if verifier and isinstance(problem := load_verifier(verifier), str):
+        return problem
+    member = FleetMember(Applications(settings))
+
+    async def probe(engine: EngineSettings) -> str:
+        try:
+            result = await asyncio.wait_for(member.score(engine, probe_inputs(engine)), timeout_s)
+        except TimeoutError:
+            return (
+                f"no server for {engine.model} was ready within {timeout_s:g} s. If `ray status` "
+                "shows a pending request, add a node or lower gpus=. Otherwise, raise "
+                "startup_timeout_s."
+            )
+        return result.message if isinstance(result, VerifierFault) else ""
+
+    async def probe_all() -> str:
+        return " ".join(filter(None, await asyncio.gather(*map(probe, engines))))
+
+    return asyncio.run(probe_all())
 
 
 def version_of(verifier: Verifier) -> Version:

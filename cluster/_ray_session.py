@@ -36,7 +36,6 @@ __all__ = [
     "check_capacity",
     "default_workers",
     "describe",
-    "has_gpus",
     "has_no_process",
     "is_running",
     "join",
@@ -415,11 +414,6 @@ def missing_resources(step: Step) -> str:
     if any(all(node.get(name, 0.0) >= amount for name, amount in wanted.items()) for node in nodes):
         return ""
     return ", ".join(f"{name} {amount:g}" for name, amount in wanted.items() if amount)
-
-
-def has_gpus(count: int) -> bool:
-    """Return True if some live node has at least `count` GPUs."""
-    return any(node["Resources"].get("GPU", 0.0) >= count for node in ray.nodes() if node["Alive"])
 
 
 @contextlib.contextmanager

@@ -57,6 +57,7 @@ SLOW_PATHS = (
     "tests/deploy",
     "tests/examples/test_addresses.py",
     "tests/hosts",
+    "tests/ray/test_fleet.py",
     "tests/typing/test_type_checkers.py",
 )
 

@@ -31,6 +31,13 @@ def alive(group: int) -> list[int]:
     return found
 
 
+def servers(model: Path) -> dict[int, int]:
+    """Return the process groups of a model's live servers, each with the id of its owner."""
+    lines = (model / "processes").read_text().splitlines() if events(model) else []
+    pairs = (map(int, line.split()) for line in lines)
+    return {group: owner for group, owner in pairs if alive(group)}
+
+
 def events(model: Path) -> list[str]:
     """Return the events of all servers of a model: "started", "held", "aborted" and "loaded"."""
     return (model / "events").read_text().split() if (model / "events").exists() else []
@@ -95,6 +102,8 @@ if __name__ == "__main__":
     if os.fork() == 0:
         time.sleep(3_600)
         os._exit(0)
+    with (MODEL / "processes").open("a") as processes:
+        processes.write(f"{os.getpid()} {os.getppid()}\n")
     record("started")
     if (MODEL / "crash").exists():
         sys.exit(

@@ -1,4 +1,1 @@
-"""The part of the model fleet that runs in verifier actors.
-
-The controller is in `cluster/_fleet_controller.py`.
-"""
+"""The fleet: the model servers of a deployment on Ray Serve, and its deployed verifiers."""

@@ -1,18 +1,16 @@
-"""The fleet logic of a verifier actor.
-
-The fleet is the cluster's set of model servers and deployed verifiers. This module keeps the fleet
-controller's routing table, runs the deployed verifiers, and compares the verdicts of trial (shadow)
-versions with those of the live versions.
-"""
+"""The part of a verifier actor that uses the fleet's models, versions and shadow mode."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import pickle
 import secrets
-from collections.abc import Callable, Iterable, Sequence
+import time
+from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
 
 from agentraft_ray._providers.connections import (
     VerdictScope,
@@ -21,24 +19,21 @@ from agentraft_ray._providers.connections import (
 )
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.tracebacks import brief
-from agentraft_ray.actors.fleet.messages import (
-    CommandReply,
-    FleetCommand,
-    FleetReport,
-    FleetTable,
-    FleetUpdate,
-    ShadowResults,
-    VersionRef,
-)
-from agentraft_ray.actors.fleet.router import Router
+from agentraft_ray.actors.fleet.applications import Applications
+from agentraft_ray.actors.fleet.batching import Batcher
 from agentraft_ray.actors.fleet.status import Disagreement
-from agentraft_ray.actors.rpc.peer import Peer
+from agentraft_ray.actors.fleet.table import FleetTable, Rollout, ShadowResults
+from agentraft_ray.actors.rpc.messages import encode
+from agentraft_ray.actors.rpc.peer import PeerLost
 from agentraft_ray.limits import Limits
 from agentraft_ray.taxonomy import FaultKind, VerificationResult, VerifierFault
 from agentraft_ray.verifier._engine_settings import EngineSettings, Input, Scores
 from agentraft_ray.verifier.base import GIVEN, Spending, Verifier, VerifyInput, ask
 
-__all__ = ["FleetMember"]
+__all__ = ["REFRESH_S", "FleetMember", "load_verifier"]
+
+REFRESH_S = 1.0
+"""The maximum age of the table from which a verdict takes its version."""
 
 _log = logging.getLogger("agentraft_ray.shadow")
 
@@ -55,77 +50,44 @@ class FleetMember:
     It implements `Engines` and `DeployedVerifiers`. Use an instance from one event loop only.
     """
 
-    def __init__(self, peer: Callable[[str], Peer]) -> None:
-        self._router = Router(peer)
+    def __init__(self, applications: Applications) -> None:
+        self._applications = applications
+        self._id = secrets.token_hex(8)
+        self._batchers: dict[EngineSettings, Batcher] = {}
         self._table = FleetTable()
-        self._has_table = asyncio.Event()
-        self._required: dict[EngineSettings, None] = {}
-        self._versions: dict[VersionRef, asyncio.Task[Verifier | str]] = {}
+        self._read_at = -math.inf
+        self._reading = asyncio.Lock()
+        self._versions: dict[bytes, asyncio.Task[Verifier | str]] = {}  # by their pickle
         self._shadow_tasks: set[asyncio.Task[None]] = set()
-        self._results: dict[tuple[str, str, str], ShadowResults] = {}
-        self._commands: dict[str, FleetCommand] = {}
-        self._replies: dict[str, asyncio.Future[CommandReply]] = {}
-
-    def require(self, engines: Iterable[EngineSettings]) -> None:
-        """Mark models as required, so that the controller keeps them running."""
-        self._required.update(dict.fromkeys(engines))
-
-    async def forward(self, command: FleetCommand) -> CommandReply:
-        """Pass a command to the controller and wait for the reply.
-
-        The controller has no address of its own. It collects the command when it next polls this
-        actor.
-        """
-        command_id = secrets.token_hex(8)
-        self._commands[command_id] = command
-        self._replies[command_id] = asyncio.get_running_loop().create_future()
-        try:
-            return await self._replies[command_id]
-        finally:
-            del self._replies[command_id]
-
-    def exchange(self, update: FleetUpdate) -> FleetReport:
-        """Apply the controller's update, and return this actor's report."""
-        if update.table is not None:
-            self._apply(update.table)
-        for command_id, reply in update.replies.items():
-            if (future := self._replies.get(command_id)) and not future.done():
-                future.set_result(reply)
-        results, commands, self._results, self._commands = self._results, self._commands, {}, {}
-        loaded = {version: task.result() for version, task in self._versions.items() if task.done()}
-        errors = {
-            version: result if isinstance(result, str) else "" for version, result in loaded.items()
-        }
-        depths = self._router.take_queue_depths()
-        return FleetReport(
-            self._table.revision,
-            list(self._required),
-            depths,
-            errors,
-            list(results.values()),
-            commands,
-        )
+        self._results: dict[str, ShadowResults] = {}  # by the id of the rollout
+        self._unreported: set[str] = set()
+        self._reporter: asyncio.Task[None] | None = None
 
     async def score(
         self, settings: EngineSettings, inputs: Sequence[Input]
     ) -> Scores | VerifierFault:
         """Score the inputs on a replica of the model."""
-        return await self._router.score(settings, inputs)
+        if settings not in self._batchers:
+            self._batchers[settings] = Batcher(partial(self._applications.send, settings))
+        return await self._batchers[settings].score(inputs)
 
     async def live_version(self, name: str) -> tuple[str, Verifier] | VerifierFault:
         """Return the id and verifier of the live version deployed under `name`, or a fault."""
-        await self._has_table.wait()
-        if (version := self._table.live.get(name)) is None:
+        try:
+            await self._refresh()
+        except PeerLost as error:
+            return VerifierFault(FaultKind.CONNECTION, str(error), name)
+        if (rollout := self._table.rollouts.get(name)) is None:
             message = (
                 f"No verifier named {name!r} is deployed. Call cluster.fleet.deploy({name!r}, "
                 "verifier)."
             )
             return VerifierFault(FaultKind.BUSY, message, name, _RETRY_AFTER_S)
-        verifier = await asyncio.shield(self._versions[version])
+        verifier = await asyncio.shield(self._versions[rollout.live.pickled])
         return (
             VerifierFault(FaultKind.UNAVAILABLE, verifier, name)
             if isinstance(verifier, str)
-            else (version.id, verifier)
+            else (rollout.live.id, verifier)
         )
 
     def shadow(
@@ -135,72 +97,97 @@ class FleetMember:
 
         Its verdict is only compared with `verdict`, which the live version returned.
         """
-        version = self._table.shadows.get(name)
-        if version is None or verdict.kind not in GIVEN:
+        rollout = self._table.rollouts[name]
+        if rollout.shadow is None or rollout.live.id != live or verdict.kind not in GIVEN:
             return
-        key, loading = (name, live, version.id), self._versions[version]
-        verifier = loading.result() if loading.done() else ""
         is_full = len(self._shadow_tasks) >= _MAX_SHADOW_VERDICTS
-        if (
-            isinstance(verifier, str)
-            or is_full
-            or any(map(self._router.is_saturated, verifier.engines()))
-        ):
-            self._record(key, "skipped")
+        if is_full or any(map(self._is_saturated, rollout.shadow.engines)):
+            self._record(rollout, "skipped")
             return
+        loading = self._versions[rollout.shadow.pickled]
         # The shadow verdict has its own budget and deadline, and takes no slot of the actor.
         request = replace(request, spending=Spending(), deadline_s=_DEFAULT_TIMEOUT_S)
         with in_verdict_scope(VerdictScope(current_verdict_scope().connections)):
-            task = asyncio.create_task(self._compare(key, verifier, request, verdict))
+            task = asyncio.create_task(self._compare(name, rollout, loading, request, verdict))
         self._shadow_tasks.add(task)
         task.add_done_callback(self._shadow_tasks.discard)
 
     async def _compare(
         self,
-        key: tuple[str, str, str],
-        verifier: Verifier,
+        name: str,
+        rollout: Rollout,
+        loading: asyncio.Task[Verifier | str],
         request: VerifyInput,
         live: VerificationResult,
     ) -> None:
+        assert rollout.shadow is not None
+        if isinstance(verifier := await loading, str):
+            self._record(rollout, "undecided")
+            return
         shadow = await ask(verifier, request)
         where = (request.task.id, request.step.name, request.attempt)
         if shadow.kind not in GIVEN:
-            outcome = self._record(key, "undecided")
+            outcome = self._record(rollout, "undecided")
         elif shadow.passed == live.passed:
-            outcome = self._record(key, "agreed")
+            outcome = self._record(rollout, "agreed")
         else:
             reasoning = (shadow if live.passed else live).reasoning[:_MAX_REASONING_CHARS]
             outcome = self._record(
-                key,
+                rollout,
                 "newly_rejected" if live.passed else "newly_passed",
                 Disagreement(*where, live.passed, reasoning),
             )
         _log.info(
             "verifier=%s live=%s shadow=%s task=%s step=%s attempt=%d outcome=%s",
-            *key,
+            name,
+            rollout.live.id,
+            rollout.shadow.id,
             *where,
             outcome,
         )
 
-    def _record(self, key: tuple[str, str, str], outcome: str, *disagreements: Disagreement) -> str:
-        self._results.setdefault(key, ShadowResults(*key)).add({outcome: 1}, list(disagreements))
+    def _is_saturated(self, engine: EngineSettings) -> bool:
+        """Return True if this actor has more open requests than the engine's servers should."""
+        server, scaling = engine.server, engine.scaling
+        depth = sum(item.depth for other, item in self._batchers.items() if other.server == server)
+        return depth > scaling.target_queue_depth * scaling.max_replicas
+
+    def _record(self, rollout: Rollout, outcome: str, *disagreements: Disagreement) -> str:
+        self._results.setdefault(rollout.id, ShadowResults()).add({outcome: 1}, disagreements)
+        self._unreported.add(rollout.id)
+        if self._reporter is None or self._reporter.done():
+            self._reporter = asyncio.create_task(self._report())
         return outcome
 
-    def _apply(self, table: FleetTable) -> None:
-        self._table = table
-        self._router.update(table.routes)
-        self._versions = {
-            version: self._versions.get(version)
-            or asyncio.create_task(runtime_threads.run(_load, pickled))
-            for version, pickled in table.versions.items()
-        }
-        self._has_table.set()
+    async def _report(self) -> None:
+        report = self._applications.registry.report
+        while self._unreported:
+            rollout = self._unreported.pop()
+            try:
+                await runtime_threads.run(report, rollout, self._id, encode(self._results[rollout]))
+            except PeerLost:
+                self._unreported.add(rollout)
+            await asyncio.sleep(REFRESH_S)
+
+    async def _refresh(self) -> None:
+        oldest = time.monotonic() - REFRESH_S
+        async with self._reading:
+            if self._read_at >= oldest:
+                return
+            now = time.monotonic()
+            table = await runtime_threads.run(lambda: self._applications.registry.read(self._table))
+            self._table, self._read_at = table, now
+            self._versions = {
+                pickled: self._versions.get(pickled)
+                or asyncio.create_task(runtime_threads.run(load_verifier, pickled))
+                for pickled in {version.pickled for version in table.versions}
+            }
 
 
-def _load(pickled: bytes) -> Verifier | str:
+def load_verifier(pickled: bytes) -> Verifier | str:
     """Unpickle a verifier, or return the reason why this process cannot use it."""
     try:
-        verifier: Verifier = pickle.loads(pickled)  # noqa: S301 - it came over an authenticated connection, as pipelines do
+        verifier: Verifier = pickle.loads(pickled)  # noqa: S301 - it comes from Ray, which runs the code of its clients anyway
         missing = verifier.missing()
     except Exception as error:  # noqa: BLE001 - unpickling runs the user's code
         return f"the verifier cannot be loaded on the cluster: {brief(error)}"

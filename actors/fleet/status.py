@@ -2,40 +2,15 @@
 
 from __future__ import annotations
 
-from typing import Literal
-
 import msgspec
 
 __all__ = [
     "Disagreement",
     "FleetStatus",
     "ModelStatus",
-    "ReplicaState",
-    "ReplicaStatus",
     "ShadowStatus",
     "VerifierStatus",
 ]
-
-ReplicaState = Literal["starting", "ready", "failed", "draining"]
-
-
-class ReplicaStatus(msgspec.Struct, frozen=True):
-    """The status of one vLLM server.
-
-    Attributes:
-        name: The name of its actor.
-        state: The lifecycle state. "starting" includes waiting for a GPU, and a "failed" replica
-            tries to start again after a delay.
-        running: The number of open requests.
-        restarts: How often the server has exited or failed to start in this actor.
-        error: The reason for the state "failed".
-    """
-
-    name: str
-    state: ReplicaState
-    running: int
-    restarts: int
-    error: str
 
 
 class ModelStatus(msgspec.Struct, frozen=True):
@@ -45,18 +20,18 @@ class ModelStatus(msgspec.Struct, frozen=True):
         model: The model's directory or hub id.
         adapters: The directories of the LoRA adapters that share these servers.
         gpus: The GPUs of each replica.
-        queue_depth: The number of waiting and running requests in the cluster, averaged over about
-            a second.
-        target_replicas: The number of replicas that the queue depth requires.
-        replicas: The replicas that exist.
+        application: The name of its application in Ray Serve.
+        replicas: The number of replicas in each state of Ray Serve, such as "starting", "running"
+            and "stopping". A starting replica may be waiting for a GPU.
+        message: The reason why replicas are being added or removed, or cannot start.
     """
 
     model: str
     adapters: tuple[str, ...]
     gpus: float
-    queue_depth: float
-    target_replicas: int
-    replicas: tuple[ReplicaStatus, ...]
+    application: str
+    replicas: dict[str, int]
+    message: str
 
 
 class Disagreement(msgspec.Struct, frozen=True):
@@ -91,7 +66,7 @@ class ShadowStatus(msgspec.Struct, frozen=True):
         newly_passed: Outputs that only the shadow version passed.
         undecided: Outputs on which the shadow version abstained or failed.
         skipped: Outputs that it did not see because it was busy.
-        disagreements: The latest 100 disagreements.
+        disagreements: Up to 100 recent disagreements.
     """
 
     version: str
@@ -157,19 +132,9 @@ def _verifier_lines(name: str, verifier: VerifierStatus) -> list[str]:
 
 
 def _model_lines(model: ModelStatus) -> list[str]:
-    ready = sum(replica.state == "ready" for replica in model.replicas)
-    summary = (
-        f"{ready} of {model.target_replicas} replicas ready, {model.gpus:g} GPUs each, queue "
-        f"depth {model.queue_depth:.1f}"
-    )
+    replicas = ", ".join(f"{count} {state}" for state, count in model.replicas.items())
     return [
-        f"model {model.model}: {summary}",
+        f"model {model.model}: {replicas or 'no replicas'}, {model.gpus:g} GPUs each",
         *(f"  adapter {adapter}" for adapter in model.adapters),
-        *(
-            (
-                f"  {entry.name}  {entry.state}  {entry.running} running, {entry.restarts} "
-                f"restarts  {entry.error}"
-            ).rstrip()
-            for entry in model.replicas
-        ),
+        *([f"  {model.message}"] if model.message else []),
     ]

@@ -19,7 +19,6 @@ __all__ = [
     "check_deployment",
     "coordinator",
     "demands_of",
-    "engine",
     "group_of",
     "shard_of",
     "store",
@@ -62,11 +61,6 @@ def coordinator(deployment: str, index: int) -> str:
 def verifier(deployment: str, number: int) -> str:
     """Return the name of a verifier actor."""
     return f"{deployment}/verifier/{number}"
-
-
-def engine(deployment: str, key: str, number: int) -> str:
-    """Return the name of the engine actor for one replica of a model."""
-    return f"{deployment}/engine/{key}/{number}"
 
 
 def worker(deployment: str, group: str, number: int) -> str:

@@ -90,6 +90,11 @@ def run(
                 f"Ray Serve already runs an application named {_APPLICATION!r}. Stop its command, "
                 f"or call ray.serve.delete({_APPLICATION!r})."
             )
+        if before.applications and not before.proxies:
+            raise InvalidConfig(
+                "Ray Serve runs without an HTTP proxy, as it does for self-hosted models. Use "
+                "--cluster instead of --ray-serve, or run `serve start` before the first model."
+            )
         is_shared = bool(before.proxies or before.applications)
         if is_shared:
             reject_settings(settings, "a Ray Serve that is already running", "host", "port")

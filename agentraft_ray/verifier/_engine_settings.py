@@ -103,6 +103,7 @@ class EngineSettings(msgspec.Struct, frozen=True, kw_only=True):
         eager: Whether to skip compilation. The server starts in a third of the time, and runs
             somewhat slower.
         gpus: GPUs per replica: a fraction of one GPU, or a whole number of GPUs on one machine.
+            Use 0 if the server, but not this program, has the CPU build of vLLM.
         max_requests: The maximum number of prompts in a batch.
         kv_bytes: The size of the KV cache. By default, the rest of the GPU share, or 1 GiB on a
             CPU.
@@ -136,10 +137,10 @@ class EngineSettings(msgspec.Struct, frozen=True, kw_only=True):
 
     def check(self) -> None:
         """Raise InvalidConfig if a value is out of range."""
-        for name in ("max_prompt_tokens", "gpus", "max_requests", "kv_bytes", "startup_timeout_s"):
+        for name in ("max_prompt_tokens", "max_requests", "kv_bytes", "startup_timeout_s"):
             if (value := getattr(self, name)) is not None and not value > 0:
                 raise InvalidConfig(f"{name} must be positive, got {value}.")
-        if self.gpus > 1 and self.gpus != self.whole_gpus:
+        if not self.gpus >= 0 or (self.gpus > 1 and self.gpus != self.whole_gpus):
             raise InvalidConfig(
                 f"gpus must be a fraction of one GPU or a whole number, got {self.gpus}."
             )

@@ -137,9 +137,7 @@ async def _in_process(
 def _on_cluster(
     verifier: VLLMVerifier, cases: Sequence[VerifyInput], counts: Sequence[int], seconds: float
 ) -> list[Load]:
-    from agentraft_ray.actors.fleet.messages import Route  # noqa: PLC0415 - only this part needs Ray
-    from agentraft_ray.actors.fleet.router import Router  # noqa: PLC0415
-    from agentraft_ray.actors.rpc.ray_calls import RayPeer  # noqa: PLC0415
+    from agentraft_ray.actors.fleet.member import FleetMember  # noqa: PLC0415 - only this part needs Ray
     from agentraft_ray.cluster import Cluster  # noqa: PLC0415
 
     with tempfile.TemporaryDirectory(
@@ -155,14 +153,7 @@ def _on_cluster(
         with Cluster.launch(**settings) as cluster:
             # Wrapping the pipeline starts the verifier's engine.
             wrap(Pipeline([Step("judged", str)]), verifier=verifier, cluster=cluster)
-            engines, (status,) = Router(RayPeer), cluster.fleet.status().models
-            engines.update(
-                {
-                    verifier.engines()[0].key: Route(
-                        tuple(replica.name for replica in status.replicas)
-                    )
-                }
-            )
+            engines = FleetMember(cluster.fleet._applications)
             return cluster.background.run(
-                _loads("an engine actor on Ray", verifier, engines, cases, counts, seconds)
+                _loads("a Ray Serve replica", verifier, engines, cases, counts, seconds)
             )

@@ -64,7 +64,6 @@ from agentraft_ray.serve._cluster_host import ClusterHost, cluster_services
 from agentraft_ray.serve.app import from_settings
 from agentraft_ray.serve.settings import ServeSettings
 from agentraft_ray.verifier import CallableVerifier
-from agentraft_ray.verifier._engine_settings import EngineSettings
 from tests.actors.conftest import Start
 from tests.actors.local_cluster import WAIT_S, path_to, until
 from tests.actors.test_coordinator_client import FakeCoordinator, cluster_of, coordinator_of
@@ -541,7 +540,7 @@ SETTINGS: dict[str, dict[str, Runs | Reaches | ShownBy]] = {
         "group_idle_s": SCALING,
         "verifiers": Reaches(3, lambda deployed: len(children(deployed, "verifier"))),
         "verifier_cpus": Reaches(0.3, lambda deployed: placement(deployed, "verifier").num_cpus),
-        "engine_cpus": here("test_engine_reserves_engine_cpus"),
+        "engine_cpus": ShownBy("vllm/test_cluster.py", "test_replicas_reserve_engine_cpus"),
         "store": Reaches("redis://store:1", lambda deployed: deployed._spec.store.location),
         "directory": Reaches("/data/logs", lambda deployed: deployed._spec.store.location),
         "prefix": Reaches("other", lambda deployed: store_of(deployed._settings).keys.prefix),
@@ -667,7 +666,6 @@ def deployment(monkeypatch: pytest.MonkeyPatch) -> Callable[..., Deployment]:
     """Return a function that prepares a deployment without starting it."""
     monkeypatch.setattr(ray_session, "node_id", lambda: "this node")
     monkeypatch.setattr(ray_session, "may_place_verifiers_first", lambda _: True)
-    monkeypatch.setattr(ray_session, "has_gpus", lambda _: False)
     monkeypatch.setattr("agentraft_ray.cluster._deployment.RayMeter", str)
     return lambda **given: Deployment(
         settings := settings_of(**given), coordinator_settings(settings)
@@ -771,15 +769,6 @@ def test_provider_limits_reach_the_request() -> None:
         == 17
     )
     assert SdkClient(dict, httpx.Timeout, config, None)._timeout(30.0, config.limits).connect == 0.7
-
-
-async def test_engine_reserves_engine_cpus(
-    deployment: Callable[..., Deployment], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    deployed = deployment(engine_cpus=3.0)
-    monkeypatch.setattr(deployed._supervisor, "add", lambda _: asyncio.sleep(0))
-    await deployed.start_engine("engine", EngineSettings(model="/models/judge"))
-    assert deployed._actor_factory.placements["engine"].num_cpus == 3.0
 
 
 def test_ray_options_are_passed_to_ray_init(monkeypatch: pytest.MonkeyPatch) -> None:

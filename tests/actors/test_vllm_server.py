@@ -201,7 +201,7 @@ async def test_faithfulness_verifier_uses_a_served_pair_classifier(tmp_path: Pat
 def test_gpu_share_sets_memory_utilization(
     path: Path, monkeypatch: pytest.MonkeyPatch, gpus: float, expected: str
 ) -> None:
-    monkeypatch.setattr(_command, "_is_cpu_build", lambda: False)
+    monkeypatch.setattr(_command, "is_cpu_build", lambda: False)
     assert expected in " ".join(
         _command.serve_command(EngineSettings(model="m", gpus=gpus), str(path))
     )

@@ -20,7 +20,7 @@ from agentraft_ray import Step, Task
 from agentraft_ray.verifier import VerifyInput
 from agentraft_ray.verifier._engine_settings import Scores
 from agentraft_ray.verifier._prompt import classifier_texts
-from agentraft_ray.verifier.vllm._command import _is_cpu_build
+from agentraft_ray.verifier.vllm._command import is_cpu_build
 from tests.lean_python import LEAN_PATH
 
 DEADLINE_S = 900  # The limit for one test, which may have to start servers on a busy machine.
@@ -30,7 +30,7 @@ if importlib.util.find_spec("vllm") is None:
     collect_ignore_glob = ["test_*.py"]
 
 needs_gpu = pytest.mark.skipif(
-    _is_cpu_build() or not shutil.which("nvidia-smi"), reason="needs a GPU and a GPU build of vLLM"
+    is_cpu_build() or not shutil.which("nvidia-smi"), reason="needs a GPU and a GPU build of vLLM"
 )
 
 

@@ -1,4 +1,4 @@
-"""Supervises ``vllm serve`` as a child of a local program or of an engine actor.
+"""Supervises ``vllm serve`` as a child of a local program or of a Ray Serve replica.
 
 A server listens on a Unix socket in a private directory, because vLLM's
 ``--api-key`` does not protect ``/classify`` and ``/score``.
@@ -313,7 +313,7 @@ async def _startup_lock(settings: EngineSettings) -> AsyncIterator[None]:
     vLLM measures free memory during startup, and would otherwise count another server's
     allocations.
     """
-    if settings.gpus >= 1:
+    if not 0 < settings.gpus < 1:
         yield
         return
     device = re.sub(r"[^\w-]", "_", os.environ.get("CUDA_VISIBLE_DEVICES", "0").partition(",")[0])

@@ -63,7 +63,7 @@ class VLLMVerifier(ThresholdVerifier):
 
     The model gives a probability for each error class and for a pass. If the latter is below
     `pass_threshold`, the output is rejected with the most probable class. Without `base_url`,
-    AgentRaft runs ``vllm serve``: as a child of this process, or in engine actors on a cluster.
+    AgentRaft runs ``vllm serve``: as a child of this process, or in Ray Serve on a cluster.
     Verifiers with the same model and options share a server, and so do LoRA adapters of one base
     model.
 

@@ -263,7 +263,7 @@ def test_model_defaults_to_environment_variable(
     [
         ({"mode": "guess"}, "mode must be 'classify' or 'generate'"),
         ({"max_prompt_tokens": -1}, "max_prompt_tokens must be positive"),
-        ({"gpus": 0}, "gpus must be positive"),
+        ({"gpus": -1}, "gpus must be a fraction"),
         ({"gpus": 1.5}, "a fraction of one GPU or a whole number"),
         ({"command": "vllm"}, "command must be a list"),
         ({"nonsense": 1}, "nonsense. Valid options are revision, max_prompt_tokens"),

@@ -1,0 +1,100 @@
+"""A replica of a model on Ray Serve, which runs one vLLM server on a private Unix socket."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import time
+from collections.abc import Callable, Sequence
+from functools import partial
+
+from agentraft_ray._util.blocking import runtime_threads
+from agentraft_ray._util.periodic import repeat
+from agentraft_ray.actors.fleet.batching import Result
+from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.verifier._engine_settings import EngineSettings, Input
+from agentraft_ray.verifier.vllm._server import SupervisedServer
+
+__all__ = ["Replica"]
+
+_log = logging.getLogger("agentraft_ray")
+
+_POLL_S = 0.2
+_COLLECT_S = 5.0
+
+
+class Replica:
+    """The class that Ray Serve deploys. Its constructor returns once the server is ready.
+
+    Args:
+        settings: The server to run.
+        collect: Deletes the applications of ended deployments. Applications outlive their Ray job,
+            so a killed program would otherwise keep its GPUs.
+
+    Raises:
+        InvalidConfig: The server cannot start.
+    """
+
+    async def __init__(self, settings: EngineSettings, collect: Callable[[], None]) -> None:  # type: ignore[misc]
+        _listen_on_node_address()
+        self._server = SupervisedServer(settings)
+        self._depth, self._area = 0, 0.0
+        self._changed_at = self._reported_at = time.monotonic()
+        work, name = partial(runtime_threads.run, collect), "delete unused model servers"
+        self._collector = asyncio.create_task(
+            repeat(work, every_s=_COLLECT_S, name=name, retry_on=Exception)
+        )
+        if (fault := await self._server.ready()) is not None:
+            await runtime_threads.run(self._server.close)
+            raise InvalidConfig(fault.message)
+        self._monitor = asyncio.create_task(self._exit_with_server())
+
+    async def __call__(
+        self, settings: EngineSettings, batch: list[Sequence[Input]]
+    ) -> list[Result]:
+        """Score each request separately, so that an invalid one fails no other."""
+        self._change_depth(len(batch))
+        try:
+            return await asyncio.gather(*(self._server.score(settings, item) for item in batch))
+        finally:
+            self._change_depth(-len(batch))
+
+    async def record_autoscaling_stats(self) -> dict[str, float]:
+        """Return the mean number of open requests since the previous call."""
+        self._change_depth(0)
+        mean = self._area / max(1e-9, self._changed_at - self._reported_at)
+        self._area, self._reported_at = 0.0, self._changed_at
+        return {"depth": mean}
+
+    def __del__(self) -> None:
+        """Free the GPU before Ray gives it to another replica. Ray Serve calls this method."""
+        self._server.close()
+
+    def _change_depth(self, change: int) -> None:
+        now = time.monotonic()
+        self._area += self._depth * (now - self._changed_at)
+        self._depth, self._changed_at = self._depth + change, now
+
+    async def _exit_with_server(self) -> None:
+        """End this process when the server fails, so that requests go to other replicas at once."""
+        while not self._server.state.restarts:  # noqa: ASYNC110 - another thread sets the state
+            await asyncio.sleep(_POLL_S)
+        os._exit(1)
+
+
+def _listen_on_node_address() -> None:
+    """Bind this replica's gRPC port to its node's address, which is loopback on a local Ray.
+
+    Ray Serve has no option for this. It binds all interfaces after the constructor returns.
+    """
+    from ray.serve._private import replica  # noqa: PLC0415 - an optional extra
+    from ray.util import get_node_ip_address  # noqa: PLC0415
+
+    names = vars(replica)
+    if (bind := names.get("add_port_to_grpc_server")) is None:
+        _log.warning("On this release of Ray, model replicas may listen on all interfaces.")
+        return
+    host = get_node_ip_address()
+    address = f"[{host}]:0" if ":" in host else f"{host}:0"
+    names["add_port_to_grpc_server"] = lambda server, _: bind(server, address)
