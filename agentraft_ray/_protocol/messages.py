@@ -170,6 +170,7 @@ class InnerCall(msgspec.Struct, frozen=True, array_like=True, gc=False):
     quote: Quote | None = None
     released: tuple[int, ...] = ()
     exhausted: tuple[str, int | float] | None = None
+    of_children: Cost = FREE  # The part of the message's cost that child runs have spent.
 
 
 class StepCalled(_Event, frozen=True):
@@ -384,6 +385,7 @@ class Replay(msgspec.Struct, frozen=True, array_like=True, gc=False):
         clarifications: The items of `Journal.clarifications`.
         rejection: The step's latest rejection, if the run keeps rejected outputs.
         budget: The run's limits and its spending so far, if tokens or dollars are limited.
+        batch_budget: The same for the run's batch. The run's owner sets it.
         may_act: False if several samples share the journal, and therefore cannot have effects.
         unclaimed: The effects of other steps in `RunState.unclaimed`. `former_step` is always set.
         unclaimed_children: The same for child runs.
@@ -404,6 +406,7 @@ class Replay(msgspec.Struct, frozen=True, array_like=True, gc=False):
     unclaimed: tuple[KnownEffect, ...] = ()
     unclaimed_children: tuple[KnownChild, ...] = ()
     rejected_calls: tuple[int, ...] = ()
+    batch_budget: tuple[BudgetSpec, Cost] | None = None
 
 
 class RunStep(_Event, frozen=True):

@@ -16,6 +16,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from agentraft_ray._protocol.budget import batch_stop
 from agentraft_ray._protocol.journal import enclosing_paths
 from agentraft_ray._protocol.messages import (
     CallAcknowledged,
@@ -776,10 +777,9 @@ class EffectCall(_RunOnce):
             elif result.is_abandoned:
                 raise StartOver
             elif result.is_running:
-                if any(
-                    outer is self.history.started.get(self.effect.id)
-                    for outer in self.scope.lineage()
-                ):
+                # After an outage, this call is still noted while an equal call takes over.
+                starter = self.history.started.get(self.effect.id)
+                if starter is not self.scope and starter in self.scope.lineage():
                     raise NonRetryableError(
                         f"the effect {self.spec.public_name!r} was requested inside itself. Give "
                         "each effect its own name."
@@ -1029,16 +1029,22 @@ class ChildCall(_RunOnce):
                 execution.request(self.event("began", restarts=reply.position))
             )
         self._used = reply.used or FREE
+        exhausted = None
         with execution.budget.child_running():
             try:
                 result = await bridge.on_host(self._run_child(reply, mode))
+                exhausted = batch_stop(result.error_fields)
                 result.raise_for_error()
                 outcome = CallOutcome(self.encode(result.output))
             except AgentRaftError as error:
                 outcome = self.failed(error)
-            await self.deliver(
-                self.event("ended" if outcome.error is None else "void", outcome, used=self._used)
-            )
+            end = self.event("ended" if outcome.error is None else "void", outcome, used=self._used)
+            if exhausted is None:
+                await self.deliver(end)
+            else:  # The error is not delivered, so a replay continues the child.
+                await bridge.on_host(execution.request(end))
+        if exhausted is not None:  # The whole row stops, so that it can continue later.
+            await bridge.on_host(execution.budget.fail(exhausted))
         if outcome.error is not None and execution.is_budget_spent:
             await bridge.on_host(execution.budget.wait_for_children())
         return outcome
@@ -1069,6 +1075,7 @@ class ChildCall(_RunOnce):
         used = result.cost.to_cost()
         new, self._used = used.less(self._used), used
         self.charge(new, self.scope)
+        execution.budget.of_children += new
         if result.cost.tokens or result.is_generated:
             self.scope.mark_generated()
         actions = encode_actions(
