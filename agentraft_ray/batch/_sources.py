@@ -257,8 +257,8 @@ def _unique_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 
 def _exact_float(text: str) -> float:
     value, exact = float(text), decimal.Decimal(text)
-    printed = (repr(value), f"{value:.{_FLOAT_DIGITS - 1}g}", f"{value:.{_FLOAT_DIGITS}g}", value)
-    if exact not in map(decimal.Decimal, printed):
+    printed = (repr(value), f"{value:.{_FLOAT_DIGITS - 1}g}", f"{value:.{_FLOAT_DIGITS}g}")
+    if exact != value and exact not in map(decimal.Decimal, printed):
         raise ValueError("a number does not fit in a float. Write it as a string")
     return value
 
