@@ -81,5 +81,16 @@ def test_effect_that_a_fork_completed_during_its_retry_is_not_new() -> None:
     assert not play(sequence).world.counts["answer", "divergence: continue"]
 
 
+@pytest.mark.slow
+def test_retried_run_finds_the_child_of_its_renamed_fork() -> None:
+    def sequence(state: Operations) -> None:
+        crash = Trouble(event="crash", point="before a write")
+        state.start(code=Code("plain/child run", Agent(refunds=(Refund(18, 65),))), trouble=crash)
+        state.rename(part="step", pick=0, trouble=Trouble())
+        state.retry(fresh=False, pick=0, trouble=Trouble())
+
+    assert play(sequence).world.counts["outcome", "payment"] == 1
+
+
 def test_each_rule_has_a_planted_bug() -> None:
     assert {bug.rule for bug in BUGS.values()} == set(RULES)

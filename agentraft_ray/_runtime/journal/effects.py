@@ -204,6 +204,8 @@ class _ChildHistory:
         for child in replay.children:
             if child.id not in self._known:
                 self._known[child.id] = child.former_step
+                if child.former_step:
+                    self._former_steps[child.former_step] = None
                 if child.id not in self._requested:
                     self._unrequested[child.id] = child
 
@@ -1010,6 +1012,10 @@ class ChildCall(_RunOnce):
     async def produce(self) -> CallOutcome:
         """Start, resume or retry the child run, or reuse its result if it has already finished."""
         await self.bridge.on_host(self.history.fence.enter(self.history.inherit))
+        # Another run of the lineage may have started this child under another step name.
+        run_id = self.history.children.run_id_at(self.scope.path)
+        self.spec = dataclasses.replace(self.spec, name=run_id)
+        self.effect = dataclasses.replace(self.effect, id=child_record_id(run_id))
         if self._starts_new_effect():
             self.history.children.note_new(self.scope.path)
         await self.check_divergence()
