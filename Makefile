@@ -147,6 +147,9 @@ failovers: $(DEV) ## Run 20 planned Sentinel failovers under load (10 minutes)
 hosts: $(DEV) ## Partition and stop the hosts of a cluster (10 minutes; needs root)
 	@$(RUN) tests.hosts.campaign $(ARGS)
 
+drills: $(DEV) ## Scale, drain and roll out deployments on local Ray nodes (20 minutes)
+	@$(RUN) pytest -s tests/drills/drills.py $(ARGS)
+
 peers-env: $(DEV) ## Install LangGraph, DBOS, Restate and Temporal (needs npm and micromamba)
 	@$(RUN) benchmarks.environments peers
 	@test -d .venv-peers/node_modules || npm install --silent --no-save --ignore-scripts --prefix .venv-peers @restatedev/restate-server@1.7.12

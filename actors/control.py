@@ -13,6 +13,7 @@ import logging
 import os
 import secrets
 import sys
+import threading
 import time
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
@@ -73,6 +74,7 @@ class Observer:
         self._meter: Meter | None = None
         self._shown = [metric for metric in ACTOR_METRICS if self._settings.role in metric.roles]
         self._has_started = False
+        self._reporting = threading.Lock()  # `flush` and the heartbeat run on different threads.
 
     def begin(self) -> None:
         """Set up logging and telemetry for this process.
@@ -112,7 +114,8 @@ class Observer:
             if isinstance(value, (int, float)):
                 meter.set(metric, value)
         if isinstance(meter, RayMeter):
-            meter.report()
+            with self._reporting:
+                meter.report()
 
 
 def _flush_providers() -> None:
@@ -208,7 +211,6 @@ class ControlledActor:
         self._work_loop: asyncio.AbstractEventLoop | None = None
         self._observer = None if observing is None else Observer(observing, self._shown)
         self._heartbeats = 0
-        self._never = asyncio.Event()
         self._sessions = ServerSessions()
         self._batched_calls: set[asyncio.Task[None]] = set()
         try:
@@ -277,18 +279,15 @@ class ControlledActor:
         """
         return encode(Pong(self.incarnation, os.getpid(), self._lag_s()))
 
-    async def wait_forever(self) -> None:
-        """Wait forever, so that a caller can detect this process's exit without polling.
-
-        Ray fails the pending call when the process ends.
-        """
-        await self._never.wait()
-
     async def drain(self) -> None:
         """Stop accepting new work, and let work in progress finish."""
         if not self._draining:
             self._draining = True
             self.on_work_loop(self._begin_drain)
+
+    async def evacuate(self) -> None:
+        """Drain, and move the work in progress elsewhere, because this process will end soon."""
+        await self.drain()
 
     async def stats(self) -> Statistics:
         """Return this actor's statistics since it started."""
@@ -296,6 +295,8 @@ class ControlledActor:
             "incarnation": self.incarnation,
             "pid": os.getpid(),
             "age_s": time.monotonic() - self._started_at,
+            # Steps may compute in child processes.
+            "cpu_s": time.process_time() + sum(os.times()[2:4]),
             "draining": int(self._draining),
             "sessions": len(self._sessions),
         }

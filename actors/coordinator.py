@@ -7,8 +7,7 @@ import contextlib
 import gc
 import logging
 import os
-import time
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -57,8 +56,12 @@ from agentraft_ray.breaker import BreakerPolicy
 from agentraft_ray.checkpoint.encryption import EncryptingCipher, NoCipher
 from agentraft_ray.errors import AgentRaftError, OwnershipLost, StoreError
 from agentraft_ray.limits import Limits
+from agentraft_ray.pipeline._step import ray_options_of
 
-__all__ = ["CoordinatorActor", "CoordinatorSettings"]
+__all__ = ["WAITING", "CoordinatorActor", "CoordinatorSettings"]
+
+WAITING = "waiting:"
+"""The prefix of the statistics that count the requests waiting for each worker group."""
 
 
 class LeaseWatch:
@@ -130,6 +133,7 @@ _MAX_CREDITS = 50_000  # The maximum number of open requests from this coordinat
 # A worker with reserved resources gets one request at a time, so that the next step goes to the
 # first free worker.
 _MAX_RESERVED_CREDITS = 1
+_MIN_CREDITS = 16  # See `Pool`.
 _IDLE_TICKS = 20  # A coordinator without runs checks its lease this many times less often.
 # Collect garbage rarely, because a coordinator holds many live objects and every collection visits
 # them all.
@@ -154,6 +158,7 @@ class CoordinatorSettings(msgspec.Struct, frozen=True):
     encryption_key: str = ""
     limits: Limits = Limits()
     launched_with: dict[str, str] = {}  # See `ClusterSettings.as_text`.
+    elastic: tuple[str, ...] = ()  # The roles whose pools can grow.
 
 
 class CoordinatorActor(ControlledActor):
@@ -181,7 +186,8 @@ class CoordinatorActor(ControlledActor):
         self._leave = leave
         self._tasks: set[asyncio.Task[None]] = set()
         self._opening = asyncio.Lock()
-        self._is_open = False
+        self._is_open = self._is_evacuating = False
+        self._group_options: dict[str, dict[str, Any]] = {}
         self.subscriptions = Subscriptions(
             max_silent_s=self.timings.max_silent_s, clock=self.timings.clock
         )
@@ -191,7 +197,7 @@ class CoordinatorActor(ControlledActor):
         self.owner = Owner(self.store, spec.limits.lease_ttl_s, f"{spec.cluster}.{spec.index}.")
         self.lease = LeaseWatch(self.owner, spec.index, self.timings.others_poll_s)
         self.pipelines = LoadedPipelines(self.store)
-        self.verifier_pool = self._pool("", spec.verifiers)
+        self.verifier_pool = self._pool("", spec.verifiers, "verifier")
         self.pools = {group: self._pool(group, workers) for group, workers in spec.groups.items()}
         self.executor = RemoteExecutor(self._pool_of, self.verifier_pool)
         self.manager: RunManager[LoadedPipeline] = RunManager(
@@ -292,11 +298,6 @@ class CoordinatorActor(ControlledActor):
         self.bind_work_loop()
         return self.subscriptions.connect(channel, client)
 
-    async def describe(self) -> bytes:
-        """Return this coordinator's encoded settings, including the current worker groups."""
-        groups = {group: pool.peers for group, pool in self.pools.items() if pool.peers}
-        return encode(msgspec.structs.replace(self.settings, groups=groups))
-
     async def committed(self, run_id: str, step: int) -> bytes:
         """Return the encoded output of a committed step, or the task if `step` is -1.
 
@@ -368,22 +369,45 @@ class CoordinatorActor(ControlledActor):
         await self.manager.submit([RunRequest(run_id, hosted, restart=True) for run_id in run_ids])
         return True
 
-    async def resume_all(self, fingerprints: list[bytes] | None = None) -> int:
+    async def resume_all(
+        self, fingerprints: list[bytes] | None = None, coordinators: int = 0
+    ) -> int:
         """Recover the orphaned runs of this coordinator's shard and return their number.
 
-        If `fingerprints` is given, only runs of those pipelines are recovered.
+        If `fingerprints` is given, only runs of those pipelines are recovered. `coordinators` is
+        the number of coordinators that the caller divides the runs among.
         """
         await self._ready()
         return await self.shards.sweep(
-            self.settings.index, any_cluster=True, fingerprints=fingerprints
+            self.settings.index, any_cluster=True, fingerprints=fingerprints, shards=coordinators
         )
 
-    async def configure(self, groups: dict[str, list[str]], verifiers: list[str]) -> None:
-        """Replace the sets of workers and verifiers that this coordinator uses."""
+    async def configure(
+        self, groups: dict[str, list[str]], verifiers: list[str], coordinators: int = 0
+    ) -> bool:
+        """Replace the workers and verifiers, raise the number of coordinators, and return True."""
         await self._ready()
-        self._set_workers(groups)
-        await self.shards.save_groups(groups)
-        self.verifier_pool.replace_peers([self._make_peer(name) for name in verifiers])
+        for group, workers in groups.items():
+            self._pool_of(group).replace_peers(map(self._make_peer, workers))
+        self.verifier_pool.replace_peers(map(self._make_peer, verifiers))
+        self.shards.coordinators = max(self.shards.coordinators, coordinators)
+        return True
+
+    async def group_options(self, group: str) -> dict[str, Any] | None:
+        """Return the Ray options of a worker group, or None if no pipeline here has used it."""
+        return self._group_options.get(group)
+
+    async def fail_group(self, group: str, why: str) -> None:
+        """Fail the steps that wait for a group whose workers cannot be created."""
+        self._pool_of(group).fail_waiting(f"Ray cannot start a worker for the step: {why}")
+
+    async def evacuate(self) -> None:
+        """Start no more steps, and stop the running ones at their next recorded call."""
+        self._is_evacuating = True
+        await self.drain()
+        self.on_work_loop(
+            lambda: self._spawn(self._call_peers(self.pools.values(), "hand_back", self._client))
+        )
 
     async def shut_down(self) -> int:
         """Release all runs and the lease, and return the number of runs left unreleased."""
@@ -400,10 +424,6 @@ class CoordinatorActor(ControlledActor):
             for pool in (self.verifier_pool, *self.pools.values()):
                 pool.close()
         return left
-
-    def _set_workers(self, groups: dict[str, list[str]]) -> None:
-        for group, workers in groups.items():
-            self._pool_of(group).replace_peers([self._make_peer(name) for name in workers])
 
     # --- Startup ---
 
@@ -435,7 +455,6 @@ class CoordinatorActor(ControlledActor):
         async def attempt() -> bool:
             await self.store.open()
             is_restart = await self.shards.begin(self.owner.id)
-            self._set_workers(await self.shards.load_groups())
             await self.owner.enter()
             return is_restart
 
@@ -463,27 +482,24 @@ class CoordinatorActor(ControlledActor):
 
     async def _disown(self, index: int) -> None:
         """Cancel a dead coordinator's requests on all reachable workers and verifiers."""
-        prefix = _client_prefix(self.settings, index)
+        pools = (self.verifier_pool, *self.pools.values())
+        await self._call_peers(pools, "disown", _client_prefix(self.settings, index), self._client)
 
-        async def cancel_on(name: str) -> None:
-            # An actor that is gone has no requests left to cancel.
+    async def _call_peers(self, pools: Iterable[Pool], method: str, *args: str) -> None:
+        async def call(name: str) -> None:
+            # An actor that is gone has no requests left.
             with contextlib.suppress(PeerLost, TimeoutError):
                 async with asyncio.timeout(self.timings.disown_s):
-                    await self._make_peer(name).call("disown", prefix, self._client)
+                    await self._make_peer(name).call(method, *args)
 
-        await asyncio.gather(
-            *(
-                cancel_on(name)
-                for pool in (self.verifier_pool, *self.pools.values())
-                for name in pool.peers
-            )
-        )
+        await asyncio.gather(*(call(name) for pool in pools for name in pool.peers))
 
-    def _pool(self, group: str, workers: list[str]) -> Pool:
+    def _pool(self, group: str, workers: list[str], role: str = "worker") -> Pool:
         peers = [self._make_peer(name) for name in workers]
-        max_credits = _MAX_RESERVED_CREDITS if group else _MAX_CREDITS
+        max_credits = _MAX_RESERVED_CREDITS if names.is_exclusive(group) else _MAX_CREDITS
+        is_elastic = bool(group) or role in self.settings.elastic
         advice = (
-            "Raise the cluster setting max_group_workers."
+            "The group grows as far as max_group_workers and Ray's nodes allow."
             if group
             else "Raise the cluster setting workers or verifiers."
         )
@@ -494,9 +510,10 @@ class CoordinatorActor(ControlledActor):
             self._on_replies,
             self._lost,
             max_credits=max_credits,
+            min_credits=_MIN_CREDITS if is_elastic and not names.is_exclusive(group) else 0,
             advice=advice,
             timings=self.timings,
-            is_late=self.lease.is_late,
+            is_late=lambda: self._is_evacuating or self.lease.is_late(),
             good_for_s=self.settings.limits.lease_ttl_s / 2,
             confirm=self.lease.confirm,
         )
@@ -516,7 +533,9 @@ class CoordinatorActor(ControlledActor):
         self.scheduler.advance()
 
     def _host(self, hosted: LoadedPipeline) -> None:
-        """Attach circuit breakers to a newly loaded pipeline."""
+        """Attach circuit breakers to a newly loaded pipeline, and note its worker groups."""
+        options = map(ray_options_of, hosted.compiled.pipeline.block)
+        self._group_options.update(zip(hosted.groups, options, strict=True))
         policy = hosted.compiled.policy
         breakers = self._breakers.get(policy)
         if breakers is None:
@@ -594,14 +613,20 @@ class CoordinatorActor(ControlledActor):
             "arriving": len(self.manager.pending),
             "stuck": len(self.manager.stuck),
             "commits": self.scheduler.commits,
+            "done": self.scheduler.commits,
             "refused": self.manager.appends.refused,
             "worker_messages": sum(pool.messages for pool in pools),
             "open_requests": sum(pool.open for pool in pools),
             "waiting_appends": len(self.scheduler.appends),
-            "cpu_s": time.process_time(),
+            "running": sum(pool.open - pool.waiting for pool in pools),
+            "verifier_messages": self.verifier_pool.messages,
+            "waiting_verdicts": self.verifier_pool.waiting,
         }
+        statistics["active"] = len(self.scheduler.runs) - int(statistics["waiting"])
         statistics |= self.store.tally.statistics()
-        statistics.update((f"waiting:{group}", pool.waiting) for group, pool in self.pools.items())
+        statistics.update(
+            (WAITING + group, pool.waiting) for group, pool in list(self.pools.items())
+        )
         return statistics
 
 

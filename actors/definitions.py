@@ -24,6 +24,7 @@ from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline, RunSettin
 from agentraft_ray._runtime.definitions import Definition, step_modules, with_redact_path
 from agentraft_ray._util.declarations import declaration_on
 from agentraft_ray._util.import_paths import import_object, path_of
+from agentraft_ray._util.source_digests import source_digests
 from agentraft_ray._values.annotations import with_types
 from agentraft_ray.actors.rpc.messages import decode
 from agentraft_ray.errors import InvalidConfig
@@ -31,12 +32,13 @@ from agentraft_ray.guard._rules import DeclaredEffect
 from agentraft_ray.pipeline import Pipeline
 from agentraft_ray.verifier.base import Verifier
 
-__all__ = ["PickledDefinition", "definition_of", "load_compiled", "pickled"]
+__all__ = ["PickledDefinition", "definition_of", "load_compiled", "pickled", "sources_of"]
 
 _IDENTITIES: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
 _STRUCTS: WeakValueDictionary[str, Any] = WeakValueDictionary()
 """Struct classes keyed by an id that is the same in every process."""
 
+_IMPORTED = (types.ModuleType, types.FunctionType, type)
 _MISSING = type(dataclasses.MISSING)
 _SET_BY_MSGSPEC = frozenset(
     {"__annotations__", "__dict__", "__module__", "__msgspec_cache__", "__slots__", "__weakref__"}
@@ -65,7 +67,7 @@ def pickled(value: Any, modules: set[str] | None = None) -> bytes:
                 del obj.__msgspec_cache__  # type: ignore[attr-defined]
             reduced = super().reducer_override(obj)
             if not isinstance(reduced, tuple) or len(reduced) < 3:
-                if modules is not None and type(obj) in (types.ModuleType, types.FunctionType):
+                if modules is not None and issubclass(type(obj), _IMPORTED):
                     modules.add(obj.__name__ if inspect.ismodule(obj) else obj.__module__)
                 return reduced  # The object is importable or has no state.
             if isinstance(obj, msgspec.StructMeta):
@@ -220,9 +222,11 @@ class PickledDefinition(Definition, frozen=True):
 
     Attributes:
         value: A pickled dict of the objects that have no import path, or b"".
+        modules: The modules that those objects import.
     """
 
     value: bytes = b""
+    modules: tuple[str, ...] = ()
 
 
 def definition_of(
@@ -259,7 +263,7 @@ def definition_of(
         by_value["redact"], encodable = settings.redact, replace(settings, redact=None)
     if by_value:
         return PickledDefinition(
-            pipeline_path, verifier_path, encodable, _pickled(by_value, found.name)
+            pipeline_path, verifier_path, encodable, *_pickled(by_value, found.name)
         )
     return Definition(pipeline_path, verifier_path, encodable)
 
@@ -294,6 +298,18 @@ def load_compiled(data: bytes, pipeline: Pipeline | None = None) -> CompiledPipe
     return replace(compile_pipeline(pipeline, verifier, settings), definition=data)
 
 
+def sources_of(compiled: CompiledPipeline) -> dict[str, str]:
+    """Return the digests of the application modules that a loaded definition imports."""
+    definition: PickledDefinition = decode(compiled.definition, PickledDefinition)
+    paths = (definition.pipeline, definition.verifier, definition.settings.redact)
+    named = [path.partition(":")[0] for path in paths if isinstance(path, str)]
+    steps = step_modules(compiled.pipeline)
+    packages = {name.partition(".")[0] for name in (*named, *steps)}
+    return source_digests(
+        [*named, *(steps if definition.pipeline else ()), *definition.modules], packages
+    )
+
+
 def _check_kind(found: object, kind: type, name: object) -> None:
     if not isinstance(found, kind):
         raise InvalidConfig(
@@ -322,7 +338,7 @@ def _check_rules(expected: dict[str, dict[str, tuple[str, ...]]]) -> None:
                 )
 
 
-def _pickled(by_value: dict[str, Any], name: str) -> bytes:
+def _pickled(by_value: dict[str, Any], name: str) -> tuple[bytes, tuple[str, ...]]:
     try:
         modules: set[str] = set()
         data = pickled(by_value, modules)
@@ -331,7 +347,7 @@ def _pickled(by_value: dict[str, Any], name: str) -> bytes:
             for module in sorted(modules - {"__main__"})
             if (found := _rules_in(module))
         }
-        return pickled({**by_value, "rules": rules}) if rules else data
+        return pickled({**by_value, "rules": rules}) if rules else data, tuple(sorted(modules))
     except Exception as error:
         raise InvalidConfig(
             f"Pipeline {name!r} is not a variable of an importable module and cannot be pickled: "

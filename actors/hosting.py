@@ -36,8 +36,12 @@ from agentraft_ray._values.codec import decode_output
 from agentraft_ray.actors.breaker.rate_limits import ClusterPermits
 from agentraft_ray.actors.checkpoint_store import StoreSpec, open_store
 from agentraft_ray.actors.control import ControlledActor, Statistics
+from agentraft_ray.actors.controller.client import changed_sources
+from agentraft_ray.actors.definitions import load_compiled
+from agentraft_ray.actors.load import LagMeter
 from agentraft_ray.actors.pipelines import forget_oldest
 from agentraft_ray.actors.rpc.messages import (
+    OTHER_CODE,
     DefinitionMissing,
     Loaded,
     Reply,
@@ -363,7 +367,7 @@ class RequestActor(ControlledActor):
 
     `load` compiles a definition, and `open_store` opens the store that a spec describes. Tests
     replace both. `limiter` returns the breaker actor. Without it, rate limits apply to this process
-    alone.
+    alone. `controller` is given if each loaded pipeline must match the deployment's code.
     """
 
     message_class: type[Any]  # The type of the requests that clients send.
@@ -378,6 +382,7 @@ class RequestActor(ControlledActor):
         load: LoadDefinition | None,
         open_store: OpenStore | None,
         limiter: Callable[[], Peer] | None = None,
+        controller: Peer | None = None,
         observing: bytes | None = None,
     ) -> None:
         super().__init__(observing)
@@ -386,12 +391,14 @@ class RequestActor(ControlledActor):
             self.message_class, self._accept, self._forget
         )
         self._jobs = TaskPool(self, slots)
+        self._lag = LagMeter(lambda: self._jobs.busy > 0)
+        self._controller = controller
         self._definitions: dict[bytes, CompiledPipeline] = {}
         # One counter per loaded definition, if this process collects metrics.
         self._counters: dict[bytes, PipelineCounter] = {}
         self._store = store
         self._encryption_key = encryption_key
-        self._load = load or _load_definition
+        self._load = load or load_compiled
         self._open_store = open_store or _open_store
         self._loading = asyncio.Lock()
         self._runs: LoggedRuns | None = None
@@ -413,6 +420,10 @@ class RequestActor(ControlledActor):
                         f"Cannot load the pipeline definition in this process: {described(error)}",
                     )
                 )
+        if self._controller is not None and (
+            changed := await changed_sources(self._controller, compiled)
+        ):
+            return encode(Loaded(b"", OTHER_CODE, changed))
         identity = compiled.identity
         counter = counter_of(compiled.plan)
         if counter is not None:
@@ -476,6 +487,7 @@ class RequestActor(ControlledActor):
             else:
                 client_queue.put(Returning(message.ticket))
         self._jobs.go()
+        self._lag.start()
 
     def _accepts(self) -> bool:
         """Return True if this process accepts new requests."""
@@ -594,6 +606,7 @@ class RequestActor(ControlledActor):
             "clients": self._server.clients,
             "definitions": len(self._definitions),
             "done": jobs.done,
+            "late_s": self._lag.total_s,
             "queued": jobs.queued,
             # A draining actor is killed when this is zero, which must not lose its last replies.
             "running": jobs.busy + (self._sessions.unsent if self._draining else 0),
@@ -661,12 +674,6 @@ class RequestActor(ControlledActor):
             raise StoreUnavailable(
                 f"The store did not respond to this process within {timeout_s:g} s."
             ) from None
-
-
-def _load_definition(definition: bytes) -> CompiledPipeline:
-    from agentraft_ray.actors.definitions import load_compiled  # noqa: PLC0415 - not needed with a custom loader
-
-    return load_compiled(definition)
 
 
 def _open_store(description: bytes) -> RunStore:

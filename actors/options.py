@@ -16,9 +16,11 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from agentraft_ray._util.event_loop import EventLoopThread
 from agentraft_ray._util.import_paths import import_object
+from agentraft_ray.actors.controller.client import call_blocking
 from agentraft_ray.actors.rpc.names import NAMESPACE
+from agentraft_ray.errors import InvalidConfig
 
-__all__ = ["create"]
+__all__ = ["check", "create", "environment_at", "joined", "split"]
 
 
 def facade(actor_class: type[Any], *, has_own_loop: bool) -> type[Any]:
@@ -26,15 +28,16 @@ def facade(actor_class: type[Any], *, has_own_loop: bool) -> type[Any]:
 
     Ray wraps every method of an actor class for tracing, including private ones, which would slow
     down an actor's calls to itself. With `has_own_loop`, all calls except control calls run on an
-    event loop in another thread. The constructor takes its arguments in the form that `split`
-    returns.
+    event loop in another thread. The constructor takes a function that returns the actor's
+    arguments and telemetry settings.
     """
 
-    def init(self: Any, half: bytes, other: bytes, *, observing: bytes | None = None) -> None:
+    def init(self: Any, fetch: Callable[[], tuple[Any, ...]]) -> None:
         self.own_loop = EventLoopThread("agentraft work") if has_own_loop else None
         if self.own_loop is not None:
             self.own_loop.call(_lower_priority)
-        self.actor = actor_class(*joined(half, other), observing=observing)
+        args, observing = fetch()
+        self.actor = actor_class(*args, observing=observing)
 
     public = [
         name
@@ -75,18 +78,12 @@ def split(args: tuple[Any, ...]) -> tuple[bytes, bytes]:
     Ray writes actor arguments to its own server, and therefore to disk, where passwords and keys
     must not appear. One share is passed as an argument. The other stays in Ray's object store,
     which spills to disk only when it is full. A restarted actor joins the shares again. Both
-    disappear when this program exits, as do its actors.
+    disappear when this program exits.
 
     Returns:
         The first share, and a pickled reference to the second share.
     """
-    here = ray.get_runtime_context()
-    # The worker id alone is not unique: the first driver of every Ray cluster has the same one.
-    return _split(here.get_node_id() + here.get_worker_id(), pickle.dumps(args))
-
-
-@functools.lru_cache(maxsize=1_024)
-def _split(program: str, plain: bytes) -> tuple[bytes, bytes]:  # noqa: ARG001 - `program` keys the cache by Ray connection
+    plain = pickle.dumps(args)
     pad = secrets.token_bytes(len(plain))
     # Pickle the reference explicitly, so that Ray keeps the object until this program exits and
     # does not inline it into the arguments.
@@ -105,13 +102,14 @@ def _xor(data: bytes, pad: bytes) -> bytes:
 
 
 CLASSES = {
+    "controller": "agentraft_ray.actors.controller.actor:ControllerActor",
     "store": "agentraft_ray.actors.checkpoint_store:CheckpointStoreActor",
     "breaker": "agentraft_ray.actors.breaker.actor:BreakerActor",
     "coordinator": "agentraft_ray.actors.coordinator:CoordinatorActor",
     "worker": "agentraft_ray.actors.worker:WorkerActor",
     "verifier": "agentraft_ray.actors.verifier:VerifierActor",
 }
-"""The import path of each role's class. They are plain classes that do not depend on Ray."""
+"""The import path of each role's class."""
 
 _FETCH_S = 60.0
 _CONTROL = (
@@ -123,7 +121,8 @@ _CONTROL = (
     "renew_lease",
     "release_lease",
     "revoke_lease",
-    "wait_forever",
+    "evacuate",
+    "hand_back",
 )
 _USER_CODE_ROLES = ("worker", "verifier")  # These roles run user code.
 # The minimum niceness of user code, so that steps do not starve a coordinator.
@@ -141,40 +140,44 @@ def _remote(role: str) -> Any:
 def create(
     role: str,
     name: str,
-    args: tuple[Any, ...],
-    *,
-    num_cpus: float = 0.0,
-    num_gpus: float = 0.0,
-    resources: Mapping[str, float] | None = None,
-    node_id: str | None = None,
-    detached: bool = False,
-    observing: bytes | None = None,
+    given: Mapping[str, Any],
+    fetch: Callable[[], tuple[Any, ...]] | None = None,
 ) -> Any:
-    """Start an actor and return its handle.
+    """Start an actor with the `given` Ray options, and return its handle.
 
-    Keep the handle: unless `detached` is set, the actor ends when the handle is dropped. With
-    `node_id`, the actor runs only on that node. Otherwise actors are spread over the nodes, so that
-    losing a node affects few of them.
+    Keep the handle: unless the actor is detached, it ends when the handle is dropped. The extra
+    option `node_id` restricts it to one node. Unless `fetch` supplies the actor's arguments, each
+    of its processes gets them from the controller, so they are current and Ray never stores them.
 
-    Ray restarts a crashed actor with the same arguments and no state. Ray never retries calls
-    (`max_task_retries=0`), because only the run's log can show whether a lost call took effect.
+    Ray restarts a crashed actor without its state. Ray never retries calls (`max_task_retries=0`),
+    because only the run's log can show whether a lost call took effect.
     """
     options: dict[str, Any] = {
         "name": name,
         "namespace": NAMESPACE,
-        "num_cpus": num_cpus,
-        "num_gpus": num_gpus,
+        "num_cpus": 0,
         "max_restarts": -1,
         "max_task_retries": 0,
         "max_concurrency": _MAX_WORK_CALLS,
-        "scheduling_strategy": "SPREAD",
+        **given,
     }
-    if resources:
-        options["resources"] = dict(resources)
-    if node_id is not None:
+    if node_id := options.pop("node_id", None):
         # With soft=True, Ray 2.60 placed half of the zero-CPU actors elsewhere even though the node
         # was available.
         options["scheduling_strategy"] = NodeAffinitySchedulingStrategy(node_id, soft=False)
-    if detached:
-        options["lifetime"] = "detached"
-    return _remote(role).options(**options).remote(*split(args), observing=observing)
+    fetch = fetch or functools.partial(call_blocking, name.partition("/")[0], "arguments", name)
+    return _remote(role).options(**options).remote(fetch)
+
+
+def check(step: str, given: Mapping[str, Any]) -> None:
+    """Raise `InvalidConfig` if Ray rejects the options of a step."""
+    try:
+        _remote("worker").options(**given)
+    except (TypeError, ValueError) as error:
+        raise InvalidConfig(f"Ray rejects the options of step {step!r}: {error}") from None
+
+
+def environment_at(given: Mapping[str, Any], variables: list[str]) -> dict[str, str | None]:
+    """Return environment variables as an actor with the `given` options would see them."""
+    read = ray.remote(lambda: {name: os.getenv(name) for name in variables})
+    return dict(read.options(num_cpus=0, **given).remote().future().result(_FETCH_S))

@@ -35,10 +35,7 @@ class LoadedPipeline(HostedPipeline):
         """Load and compile an encoded definition, propagating any error."""
         super().__init__(load_compiled(definition))
         self.definition = definition
-        self.groups = tuple(
-            group_of(step.num_cpus, step.num_gpus, dict(step.resources or {}), step.isolate)
-            for step in self.compiled.pipeline.block
-        )
+        self.groups = tuple(map(group_of, self.compiled.pipeline.block))
         self.isolated = tuple(bool(step.isolate) for step in self.compiled.pipeline.block)
 
 

@@ -10,12 +10,11 @@ from collections.abc import Awaitable, Callable, Collection
 
 from agentraft_ray._runtime.manager import RunManager
 from agentraft_ray.actors.pipelines import LoadedPipeline
-from agentraft_ray.actors.rpc.messages import decode, encode
 from agentraft_ray.actors.rpc.names import shard_of
 from agentraft_ray.checkpoint.base import RunMeta
 from agentraft_ray.errors import StoreError
 
-__all__ = ["ShardWatch"]
+__all__ = ["ShardWatch", "deployment_lease"]
 
 _log = logging.getLogger("agentraft_ray")
 
@@ -24,6 +23,11 @@ _ENDED_CHECK_ROUNDS = 10
 # How long owners in other clusters are watched. It is raised to twice the lease TTL if that is
 # longer, so that the lease of a lost cluster expires within it.
 _OTHERS_WATCHED_S = 60.0
+
+
+def deployment_lease(cluster: str) -> str:
+    """Return the id of the lease that a deployment's controller holds."""
+    return f"{cluster}.controller"
 
 
 class ShardWatch:
@@ -57,7 +61,7 @@ class ShardWatch:
         self._deployment = deployment
         self._cluster = cluster
         self._index = index
-        self._coordinators = coordinators
+        self.coordinators = self._shards = coordinators
         self._lease_ttl_s = lease_ttl_s
         self._poll_s = poll_s
         self._predecessor = ""
@@ -85,27 +89,13 @@ class ShardWatch:
             await self._store.put_document(self._owner_document(self._index), owner.encode())
         return bool(self._predecessor)
 
-    async def save_groups(self, groups: dict[str, list[str]]) -> None:
-        """Save the workers of each group, for this coordinator to load after a restart.
-
-        Ray restarts a coordinator with its original arguments, which may be out of date.
-        """
-        await self._store.put_document(self._groups_document, encode(groups))
-
-    async def load_groups(self) -> dict[str, list[str]]:
-        """Return the saved worker groups, or an empty dict if none were saved."""
-        stored = await self._store.document(self._groups_document)
-        groups: dict[str, list[str]] = (
-            {} if stored is None else decode(stored, dict[str, list[str]])
-        )
-        return groups
-
     async def sweep(
         self,
         index: int,
         *,
         any_cluster: bool = False,
         fingerprints: Collection[bytes] | None = None,
+        shards: int = 0,
     ) -> int:
         """Recover the orphaned runs of coordinator `index` and return their number.
 
@@ -117,17 +107,19 @@ class ShardWatch:
             any_cluster: Also recover runs of other clusters. Runs of a cluster that was just lost
                 are recovered by `watch_others` after its lease expires.
             fingerprints: If given, recover only runs of these pipelines.
+            shards: The number of shards, or 0 for that of the previous call from a client.
         """
+        shards = self._shards = shards or self._shards
         owner_prefix = f"{self._cluster}.{index}."
 
         def is_wanted(run_id: str, meta: RunMeta) -> bool:
             owner = meta.token.owner
-            is_in_scope = shard_of(run_id, self._coordinators) == index or owner.startswith(
-                owner_prefix
-            )
+            is_in_scope = shard_of(run_id, shards) == index or owner.startswith(owner_prefix)
             return is_in_scope and (any_cluster or not owner or self._is_of_this_cluster(owner))
 
-        adoption = await self._manager.adopt_orphans(is_wanted, fingerprints=fingerprints)
+        adoption = await self._manager.adopt_orphans(
+            is_wanted, fingerprints=fingerprints, leases_of=self._leases_of
+        )
         if any_cluster:
             earlier = self._wanted if self._other_owners else set()
             self._wanted = (
@@ -154,7 +146,7 @@ class ShardWatch:
                 await self._follow_other_clusters()
             except StoreError as error:
                 _log.debug("Cannot check the leases of other clusters: %s", error)
-            for index in range(self._coordinators):
+            for index in range(self.coordinators):
                 if index == self._index:
                     continue
                 try:
@@ -205,12 +197,13 @@ class ShardWatch:
 
     # Two clusters may share a name and a store, so each has its own documents.
 
-    @property
-    def _groups_document(self) -> str:
-        return f"groups:{self._deployment}:{self._cluster}"
-
     def _owner_document(self, index: int) -> str:
         return f"shard:{self._deployment}:{self._cluster}:{index}"
 
     def _is_of_this_cluster(self, owner: str) -> bool:
         return owner.startswith(f"{self._cluster}.")
+
+    def _leases_of(self, owner: str) -> tuple[str, ...]:
+        # A live deployment recovers its own runs, with its own code.
+        cluster, dot, _ = owner.partition(".")
+        return (owner, deployment_lease(cluster)) if dot and cluster != self._cluster else (owner,)

@@ -67,6 +67,7 @@ class VerifierSettings(msgspec.Struct, frozen=True):
         breaker: The name of the breaker actor. If empty, this process keeps its own provider
             breakers.
         fleet: The fleet that serves models, or None to run them as child processes.
+        controller: The name of the controller, if pipelines must match the deployment's code.
     """
 
     store: bytes | None = None
@@ -74,6 +75,7 @@ class VerifierSettings(msgspec.Struct, frozen=True):
     encryption_key: bytes | None = None
     breaker: str = ""
     fleet: FleetSettings | None = None
+    controller: str = ""
 
 
 class VerifierActor(RequestActor):
@@ -103,6 +105,7 @@ class VerifierActor(RequestActor):
             load=load,
             open_store=open_store,
             limiter=partial(peer or ray_peer, config.breaker) if config.breaker else None,
+            controller=(peer or ray_peer)(config.controller) if config.controller else None,
             observing=observing,
         )
         message = (

@@ -212,6 +212,7 @@ class WorkerSettings(msgspec.Struct, frozen=True):
         wrap: The `module:function` that creates a coordinator for a child pipeline, or "" if child
             runs are not allowed.
         breaker: The name of the breaker actor, which holds the rate limits.
+        controller: The name of the controller, if pipelines must match the deployment's code.
     """
 
     store: bytes | None = None
@@ -222,6 +223,7 @@ class WorkerSettings(msgspec.Struct, frozen=True):
     keeps: tuple[str, ...] = ()
     wrap: str = ""
     breaker: str = ""
+    controller: str = ""
 
 
 class OpenStep(Request):
@@ -267,6 +269,7 @@ class WorkerActor(RequestActor):
             load=load,
             open_store=open_store,
             limiter=partial(peer or ray_peer, config.breaker) if config.breaker else None,
+            controller=(peer or ray_peer)(config.controller) if config.controller else None,
             observing=observing,
         )
         self._fetch_loop: EventLoopThread | None = None
@@ -285,6 +288,27 @@ class WorkerActor(RequestActor):
         self._lent = LentSlots(self._jobs, self._runner_of)
         lenders.add(self)
         self._is_doomed = False  # True if a step has timed out and may still be running.
+
+    async def evacuate(self) -> None:
+        """Drain, and hand back the steps of all clients."""
+        await self.drain()
+        await self.hand_back("")
+
+    async def hand_back(self, prefix: str) -> None:
+        """Stop the steps of the clients whose names start with `prefix`, at a safe point.
+
+        That is before the step starts, or before its next recorded call. Effects finish.
+        """
+        self.on_work_loop(partial(self._hand_back, prefix))
+
+    def _hand_back(self, prefix: str) -> None:
+        for request in [
+            one for one in self._server.open if one.client_queue.client.startswith(prefix)
+        ]:
+            if request.running is not None and request.running.has_started:
+                request.running.evict()
+            else:
+                self._forget([request])
 
     # --- Processing one step ---
 

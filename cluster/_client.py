@@ -10,6 +10,7 @@ unfinished runs, and runs that finished in the meantime return the result from t
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import secrets
 import time
@@ -33,6 +34,7 @@ from agentraft_ray._util.event_loop import EventLoopThread
 from agentraft_ray._util.identity import check_run_id
 from agentraft_ray._util.in_evaluation import reject_in_evaluation
 from agentraft_ray.actors.checkpoint_store import ClusterStore
+from agentraft_ray.actors.controller.spec import DeploymentSpec
 from agentraft_ray.actors.coordinator import CoordinatorSettings
 from agentraft_ray.actors.rpc import names
 from agentraft_ray.actors.rpc.messages import (
@@ -67,6 +69,7 @@ __all__ = ["CLOSED", "ClusterClient", "CoordinatorClient", "Subscriber", "Subscr
 _log = logging.getLogger("agentraft_ray")
 
 _MAX_BATCH = 500
+_REFRESH_S = 5.0
 _ACKNOWLEDGEMENT = b""
 _NOTIFICATIONS = list[Notification]
 _PAUSES_S = (0.05, 0.1, 0.2, 0.4, 0.8)
@@ -461,6 +464,7 @@ class Subscriber:
 
     async def accepted(self, client: CoordinatorClient) -> SubmissionAccepted:
         """Submit the run and wait until it is stored, or raise the reason for its rejection."""
+        self.client = client
         client.follow(self.subscription)
         try:
             return await self.subscription.accepted
@@ -468,7 +472,7 @@ class Subscriber:
             client.forget(self.subscription)
             raise
 
-    async def result(self, client: CoordinatorClient) -> RunResult:
+    async def result(self) -> RunResult:
         """Return the run's result once it ends or, with `until_waiting`, starts waiting.
 
         Raises:
@@ -480,11 +484,11 @@ class Subscriber:
                 [self.subscription.ended, self._parked], return_when=asyncio.FIRST_COMPLETED
             )
             outcome = self._outcome()
-            client.forget(self.subscription)
+            self.client.forget(self.subscription)
             if self._events is not None:
                 await self._events.flush()
         finally:
-            client.forget(self.subscription)
+            self.client.forget(self.subscription)
             if self._events is not None:
                 self._events.cancel()
         result = self._result_from(outcome)
@@ -558,7 +562,6 @@ class ClusterClient:
 
     def __init__(self, spec: CoordinatorSettings) -> None:
         self.name = spec.deployment
-        self.coordinators = spec.coordinators
         self.background = EventLoopThread(f"agentraft {self.name}", CLOSED, uvloop.new_event_loop())
         self.is_closed = False  # Set as soon as closing starts.
         self._spec = spec
@@ -567,10 +570,34 @@ class ClusterClient:
             EncryptingCipher(spec.encryption_key) if spec.encryption_key else NoCipher()
         )
         self._store = self._new_store()
-        self._coordinator_clients = [
+        self._controller = self._peer(names.controller(self.name))
+        self._coordinator_clients: list[CoordinatorClient] = []
+        self._add_clients(spec.coordinators)
+        self._refreshing: asyncio.Task[None] | None = None
+
+    @property
+    def coordinators(self) -> int:
+        """The number of coordinators among which this program divides its runs."""
+        return len(self._coordinator_clients)
+
+    def _add_clients(self, coordinators: int) -> None:
+        self._coordinator_clients += [
             CoordinatorClient(self._client, self._peer(names.coordinator(self.name, index)))
-            for index in range(self.coordinators)
+            for index in range(self.coordinators, coordinators)
         ]
+
+    async def _refresh(self) -> None:
+        """Learn of added coordinators. Any coordinator can follow a run that another one owns."""
+        await asyncio.sleep(_REFRESH_S)
+        with contextlib.suppress(AgentRaftError):
+            spec: DeploymentSpec = decode(await self._controller.call("describe"), DeploymentSpec)
+            self._add_clients(spec.shared.coordinators)
+
+    async def _disconnect(self) -> None:
+        if self._refreshing is not None:
+            self._refreshing.cancel()
+        for client in self._coordinator_clients:
+            await client.close()
 
     async def begin(
         self,
@@ -609,13 +636,17 @@ class ClusterClient:
             until_waiting=until_waiting,
             on_waiting=on_waiting,
         )
+        if "coordinator" in self._spec.elastic and (
+            not self._refreshing or self._refreshing.done()
+        ):
+            self._refreshing = asyncio.create_task(self._refresh())
         await subscriber.accepted(self._client_for(run_id))
         return subscriber
 
     async def accept(self, compiled: CompiledPipeline, run_id: str, task: Task) -> bool:
         """Store a run for a task without following it, and return True if the run is new."""
         subscriber = await self.begin(compiled, run_id, task, None)
-        self._client_for(run_id).forget(subscriber.subscription)
+        subscriber.client.forget(subscriber.subscription)
         return subscriber.subscription.accepted.result().created
 
     async def adopt(self, fingerprints: list[bytes]) -> int:
@@ -623,7 +654,7 @@ class ClusterClient:
 
         This method may be called on any event loop.
         """
-        return sum(await self.background.wait(self._call_all("resume_all", fingerprints)))
+        return await self.background.wait(self._resume_all(fingerprints))
 
     async def wake(self, run_id: str) -> None:
         """Resume a run that is waiting or has no owner."""
@@ -631,7 +662,7 @@ class ClusterClient:
 
     async def end(self, subscriber: Subscriber) -> RunResult:
         """Wait for the result of a followed run."""
-        return await subscriber.result(self._client_for(subscriber.run_id))
+        return await subscriber.result()
 
     async def restart(self, compiled: CompiledPipeline, run_id: str) -> None:
         """Make the coordinator resume a waiting run, using the code of `compiled`."""
@@ -662,5 +693,6 @@ class ClusterClient:
     def _peer(self, name: str) -> Peer:
         return ray_session.peer(name)
 
-    async def _call_all(self, method: str, *args: Any) -> list[Any]:
-        return [await client.call(method, *args) for client in self._coordinator_clients]
+    async def _resume_all(self, fingerprints: list[bytes] | None) -> int:
+        clients = list(self._coordinator_clients)
+        return sum([await one.call("resume_all", fingerprints, len(clients)) for one in clients])

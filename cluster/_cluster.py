@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import atexit
+import contextlib
 import logging
 import os
 import threading
@@ -17,16 +19,19 @@ from agentraft_ray._runtime.observers import EventHook
 from agentraft_ray._runtime.run_log import RunLogs
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.import_paths import import_object
-from agentraft_ray.actors.coordinator import CoordinatorSettings
+from agentraft_ray.actors import options
+from agentraft_ray.actors.controller.client import call_controller, changed_sources
+from agentraft_ray.actors.controller.ray_platform import actor_names
+from agentraft_ray.actors.controller.spec import DeploymentSpec
 from agentraft_ray.actors.definitions import definition_of, load_compiled
-from agentraft_ray.actors.fleet.table import FleetSettings
 from agentraft_ray.actors.rpc import names
-from agentraft_ray.actors.rpc.messages import decode, encode
+from agentraft_ray.actors.rpc.messages import encode
+from agentraft_ray.checkpoint.embedded import EmbeddedServer
 from agentraft_ray.client._client import Client
+from agentraft_ray.cluster import _deployment as deployment
 from agentraft_ray.cluster import _ray_session as ray_session
 from agentraft_ray.cluster._client import ClusterClient
 from agentraft_ray.cluster._connection import ClusterConnection
-from agentraft_ray.cluster._deployment import Deployment, NameTaken, coordinator_settings
 from agentraft_ray.cluster._fleet import Fleet, require_models
 from agentraft_ray.cluster._progress import Progress
 from agentraft_ray.cluster._results import Results
@@ -34,13 +39,17 @@ from agentraft_ray.cluster._settings import ClusterOptions, ClusterSettings, set
 from agentraft_ray.cluster._stores import store_of
 from agentraft_ray.coordinator._coordinator import BlockingRunHandle, Coordinator, Rewrap
 from agentraft_ray.coordinator._wrap import PolicyOptions, wrap
-from agentraft_ray.errors import AgentRaftError, FingerprintMismatch, InvalidConfig
+from agentraft_ray.errors import AgentRaftError, FingerprintMismatch, InvalidConfig, StoreError
 from agentraft_ray.pipeline import Pipeline, Task
+from agentraft_ray.pipeline._step import ray_options_of
 from agentraft_ray.verifier.base import Verifier
 
 __all__ = ["Cluster"]
 
 _log = logging.getLogger("agentraft_ray")
+
+_CLOSE_S = 30.0
+_STATS_S = 5.0  # A call to an actor that waits for a node does not fail.
 
 
 class Cluster(ClusterClient):
@@ -52,21 +61,20 @@ class Cluster(ClusterClient):
             for result in cluster.map(pipeline, tasks):
                 print(result.summary())
 
-    Closing a cluster that this program launched suspends every run in progress. Call `resume_all`
-    on another cluster with the same store to continue them.
+    A deployment without a name belongs to its Ray job. Closing it suspends every run in progress;
+    call `resume_all` on another cluster with the same store to continue them. A named deployment
+    runs until `shutdown`, or until Ray stops.
 
     Args:
-        spec: The settings of the deployment's coordinators.
-        deployed: The actors that this object owns, or None if it joined a deployment.
+        spec: The description of the deployment.
         owns_ray: Whether closing this object also disconnects from Ray.
     """
 
-    def __init__(
-        self, spec: CoordinatorSettings, deployed: Deployment | None, *, owns_ray: bool
-    ) -> None:
-        super().__init__(spec)
+    def __init__(self, spec: DeploymentSpec, *, owns_ray: bool) -> None:
+        super().__init__(spec.shared)
         ray_session.keep_sigterm_graceful()
-        self._deployed = deployed
+        self._deployment = spec
+        self._owned: object = None  # The controller's handle, if `close` stops the deployment.
         self._owns_ray = owns_ray
         self._closing = threading.RLock()
         # The most recently wrapped definition for each fingerprint.
@@ -86,29 +94,32 @@ class Cluster(ClusterClient):
             **settings: Fields of `ClusterSettings`.
 
         Returns:
-            The running cluster. Its actors end when it is closed or this program exits.
+            The running cluster. Unless it has a name, it ends when it is closed or this program
+            exits. Workers that wait for a node start later.
 
         Raises:
-            InvalidConfig: A setting is invalid, the store is not reachable from every node, Ray
-                lacks the required resources, or the name is in use.
+            InvalidConfig: A setting is invalid, the store is not reachable from every node, or
+                the name is in use.
             StoreError: The store cannot be opened.
         """
         config = settings_of(**settings)
-        names.check_deployment(config.name)
+        if config.name is not None:
+            names.check_deployment(config.name)
         if config.telemetry:
             # Report a wrong import path to the caller, not in an actor's log.
             import_object(config.telemetry)
         store_of(config)  # Reject a wrong URL or key before the slow start of Ray.
         owns_ray = ray_session.start_or_join(config, address)
-        deployed: Deployment | None = None
         cluster: Self | None = None
         try:
-            config = ray_session.sized(config)
-            spec = coordinator_settings(config)
-            ray_session.check_capacity(config, spec)
-            deployed = Deployment(config, spec)
-            cluster = cls(spec, deployed, owns_ray=owns_ray)
-            cluster.background.run(cluster._open())
+            spec = deployment.spec_of(config)
+            is_detached = spec.is_named and not ray_session.ends_with_program()
+            cluster = cls(spec, owns_ray=owns_ray)
+            cluster.background.run(cluster._store.open())
+            cluster._owned = deployment.start(spec, is_detached=is_detached)
+            cluster._wait_until_started()
+            if is_detached:
+                cluster._owned = None
             if config.resume_all:
                 cluster.resume_all()
         except BaseException:
@@ -121,22 +132,23 @@ class Cluster(ClusterClient):
         return cluster
 
     @classmethod
-    def connect(cls, address: str | None = None, name: str = "default") -> Self:
+    def connect(cls, address: str | None = None, name: str | None = None) -> Self:
         """Join a running deployment.
 
         Args:
             address: The address of the Ray cluster. Defaults to `RAY_ADDRESS`, or to the Ray
                 cluster on this machine.
-            name: The name of the deployment.
+            name: The name of the deployment. Defaults to the deployment of this step or Ray job,
+                then to the only deployment, and then to "default".
 
         Raises:
             InvalidConfig: Ray cannot be reached, or it has no deployment with this name.
         """
         owns_ray = ray_session.join(address)
         try:
-            spec = ray_session.describe(names.check_deployment(name))
-            cluster = cls(spec, None, owns_ray=owns_ray)
-            cluster.background.run(cluster._open())
+            spec = deployment.describe(names.check_deployment(name or deployment.nearest()))
+            cluster = cls(spec, owns_ray=owns_ray)
+            cluster.background.run(cluster._store.open())
         except BaseException:
             if owns_ray:
                 ray_session.stop()
@@ -145,96 +157,131 @@ class Cluster(ClusterClient):
 
     @classmethod
     def auto(cls, **settings: Unpack[ClusterOptions]) -> Self:
-        """Join the named deployment if it is running, and launch it otherwise.
+        """Join a deployment if it is running, and launch it otherwise.
+
+        Without a name, each Ray job gets its own deployment, and therefore runs its own code.
 
         Args:
             **settings: Fields of `ClusterSettings`, including `name`.
 
         Raises:
             InvalidConfig: The running deployment was launched with a different value for one of
-                `settings`. See also `launch`.
+                `settings`, or with another runtime environment. See also `launch`.
         """
         config = settings_of(**settings)
-        name = config.name
         owns_ray = ray_session.join_named(log_to_driver=config.log_to_driver)
         try:
-            cluster = (
-                cls.connect(name=name)
-                if ray_session.is_running(name)
-                else cls._launch_or_join(name, settings)
-            )
+            cluster = cls._join(config) or cls._launch_or_join(config, settings)
         except BaseException:
             if owns_ray:
                 ray_session.stop()
             raise
         cluster._owns_ray = cluster._owns_ray or owns_ray
-        if cluster._deployed is None:
-            try:
-                cluster._apply_to_running(config)
-            except BaseException:
-                cluster.close()
-                raise
         return cluster
 
-    def _apply_to_running(self, config: ClusterSettings) -> None:
-        if differing := config.differing(self._spec.launched_with):
-            raise InvalidConfig(
-                f"Deployment {self.name!r} is already running with other values for "
-                f"{', '.join(differing)}. Omit these settings, restart the deployment, or use "
-                "another name."
-            )
-        if config.resume_all:
-            self.resume_all()
+    @classmethod
+    def _join(cls, config: ClusterSettings) -> Self | None:
+        """Join the configured deployment, or return None if it is not running."""
+        running = deployment.running()
+        if not running or (name := config.name or deployment.own_name()) not in running:
+            return None
+        with contextlib.ExitStack() as on_error:
+            cluster = cls.connect(name=name)
+            on_error.callback(cluster.close)
+            if differing := config.differing(cluster._spec.launched_with):
+                raise InvalidConfig(
+                    f"Deployment {name!r} is already running with other values for "
+                    f"{', '.join(differing)}. Omit these settings, restart the deployment, or use "
+                    "another name."
+                )
+            cluster._check_runtime_env()
+            if config.resume_all:
+                cluster.resume_all()
+            on_error.pop_all()
+        return cluster
 
     @classmethod
-    def _launch_or_join(cls, name: str, settings: ClusterOptions) -> Self:
+    def _launch_or_join(cls, config: ClusterSettings, settings: ClusterOptions) -> Self:
         try:
             return cls.launch(**settings)
         except InvalidConfig:
-            if not ray_session.is_running(name):
-                raise
-            return cls.connect(name=name)  # Another program launched it first.
+            if joined := cls._join(config):  # Another program launched it first.
+                return joined
+            raise
 
-    async def _open(self) -> None:
-        await self._store.open()
-        if self._deployed is None:
-            return
+    def _wait_until_started(self) -> None:
+        timeout_s = self._deployment.supervision.startup_timeout_s
         try:
-            await self._deployed.start()
-        except NameTaken:
-            self._deployed = None  # The actors with this name belong to the other program.
+            self.background.run(
+                call_controller(self._controller, "wait_until_started", timeout_s=timeout_s)
+            )
+        except AgentRaftError as error:
             raise InvalidConfig(
-                f"Another program is launching a cluster named {self.name!r}. Join it with "
-                "Cluster.connect(), or choose another name=."
-            ) from None
+                f"Deployment {self.name!r} did not start within {timeout_s:g} s. Check `ray "
+                "status` and the log of its controller, or raise startup_timeout_s."
+            ) from error
+
+    def _check_runtime_env(self) -> None:
+        different = ray_session.runtime_env().items() ^ self._deployment.runtime_env.items()
+        if different and ray_session.job_id() != self._deployment.job:
+            raise InvalidConfig(
+                f"Deployment {self.name!r} runs with another runtime_env, which differs in "
+                f"{', '.join(sorted(dict(different)))}. Use the same runtime_env, or launch a "
+                "deployment under another name."
+            )
 
     def close(self) -> None:
         """Disconnect from the cluster.
 
-        If this program launched the deployment, its runs are suspended and it is stopped, together
-        with any Ray instance that was started for it.
+        If this program launched the deployment without a name, or started Ray for it, its runs are
+        suspended and it is stopped.
         """
-        with self._closing:  # A concurrent caller waits until closing is complete.
+        self._end(None)
+
+    def shutdown(self, *, wait_s: float = 0.0) -> None:
+        """Stop the deployment, whichever program launched it, and disconnect.
+
+        Steps that are still running after `wait_s` stop at their next recorded call. Their runs
+        are suspended, and `resume_all` continues them on another deployment.
+
+        Args:
+            wait_s: The time that runs get to finish, not counting runs that are waiting.
+
+        Raises:
+            InvalidConfig: This object is closed.
+        """
+        if self.is_closed:
+            raise InvalidConfig(
+                "The cluster is closed. Call shutdown on Cluster.connect(name=...)."
+            )
+        self._end(wait_s)
+
+    def _end(self, wait_s: float | None) -> None:
+        with self._closing:  # A concurrent caller waits.
             if self.is_closed:
                 return
             self.is_closed = True
+            stops, store = self._owned is not None or wait_s is not None, self._spec.store
+            has_exited = False
             try:
-                self.background.run(self._close(), timeout_s=60)
+                self.background.run(self._disconnect(), timeout_s=_CLOSE_S)
+                pids = deployment.stop(self.name, wait_s) if stops else []
+                # The last user stops the embedded server, so the actors must exit first.
+                has_exited = store.kind == "embedded" and deployment.until_gone(pids)
+                self.background.run(self._store.close(), timeout_s=_CLOSE_S)
             finally:
                 self.background.stop()
+                self._owned = None
                 if self._owns_ray:
                     ray_session.stop()
-                if self._deployed is not None:
-                    self._deployed.stop_server()
+                if stops and store.kind == "embedded":
+                    # If this fails, the next user of the directory joins the running server.
+                    with contextlib.suppress(StoreError, OSError):
+                        EmbeddedServer(store.location).stop_unused(
+                            0.0 if has_exited else deployment.GONE_S
+                        )
                 runtime_threads.trim()
                 _launched.discard(self)
-
-    async def _close(self) -> None:
-        for client in self._coordinator_clients:
-            await client.close()
-        if self._deployed is not None:
-            await self._deployed.end()
-        await self._store.close()
 
     def __enter__(self) -> Self:
         return self
@@ -284,13 +331,15 @@ class Cluster(ClusterClient):
         self, definition: bytes, on_event: EventHook | None, rewrap: Rewrap | None = None
     ) -> Coordinator:
         compiled = load_compiled(definition)
+        if self._definitions.get(compiled.plan.fingerprint) != definition:
+            self._check_runtime_env()
+            for step in filter(ray_options_of, compiled.pipeline.block):
+                options.check(step.name, ray_options_of(step))
+            if changed := await changed_sources(self._controller, compiled):
+                raise InvalidConfig(changed)
         self._definitions[compiled.plan.fingerprint] = definition
-        if self._deployed is not None:
-            await self._deployed.make_groups(compiled)
-        else:
-            await self._warn_about_missing_workers(compiled)
         if compiled.engines:
-            await runtime_threads.run(require_models, self._fleet_settings, compiled.engines)
+            await runtime_threads.run(require_models, self._deployment.fleet, compiled.engines)
         return self._coordinator(compiled, on_event, rewrap)
 
     def _coordinator(
@@ -304,27 +353,6 @@ class Cluster(ClusterClient):
         return Coordinator(
             compiled, client, ClusterConnection(self, compiled, client, join), on_event, rewrap
         )
-
-    async def _warn_about_missing_workers(self, compiled: CompiledPipeline) -> None:
-        """Warn about steps whose worker group the launching program has not started yet."""
-        current: CoordinatorSettings = decode(
-            await self._coordinator_clients[0].call("describe"), CoordinatorSettings
-        )
-        for step in compiled.pipeline.block:
-            if (
-                names.group_of(
-                    step.num_cpus, step.num_gpus, dict(step.resources or {}), step.isolate
-                )
-                not in current.groups
-            ):
-                missing = ray_session.missing_resources(step)
-                why = f" No node currently has {missing}." if missing else ""
-                _log.warning(
-                    "Step %r is waiting for dedicated workers, which the program that launched "
-                    "this cluster will start.%s",
-                    step.name,
-                    why,
-                )
 
     def map(
         self,
@@ -368,7 +396,7 @@ class Cluster(ClusterClient):
     ) -> BlockingRunHandle:
         """Start a run, and return its handle once the run is durably stored.
 
-        The run continues after this program exits, unless this program launched the cluster.
+        The run continues after this program exits, if the deployment does.
 
         Args:
             pipeline: A pipeline, its import path, or a coordinator of this cluster.
@@ -407,7 +435,7 @@ class Cluster(ClusterClient):
         Returns:
             The number of runs that were resumed.
         """
-        return sum(self.background.run(self._call_all("resume_all")))
+        return self.background.run(self._resume_all(None))
 
     def stats(self) -> dict[str, dict[str, Any]]:
         """Return the statistics of every responsive actor, by actor name."""
@@ -416,11 +444,7 @@ class Cluster(ClusterClient):
     @property
     def fleet(self) -> Fleet:
         """The model servers and deployed verifiers of this cluster."""
-        return Fleet(self._fleet_settings)
-
-    @property
-    def _fleet_settings(self) -> FleetSettings:
-        return FleetSettings(names.store(self.name), float(self._spec.launched_with["engine_cpus"]))
+        return Fleet(self._deployment.fleet)
 
     # --- Helpers ---
 
@@ -471,16 +495,17 @@ class Cluster(ClusterClient):
                 "it. Follow the run from a program that has the pipeline.",
                 run_id=run_id,
             )
-        return await self._hosted(known, None)
+        return self._coordinator(load_compiled(known))
 
     async def _stats(self) -> dict[str, dict[str, Any]]:
         found: dict[str, dict[str, Any]] = {}
-        for name in ray_session.actor_names(self.name):
-            try:
-                found[name] = await self._peer(name).call("stats")
-            except AgentRaftError:
-                continue
-        return found
+
+        async def add(name: str) -> None:
+            with contextlib.suppress(AgentRaftError, TimeoutError):
+                found[name] = await asyncio.wait_for(self._peer(name).call("stats"), _STATS_S)
+
+        await asyncio.gather(*map(add, actor_names(self.name)))
+        return dict(sorted(found.items()))
 
 
 # --- Program exit ---

@@ -1,63 +1,48 @@
-"""Starting or joining Ray, and inspecting its resources and actors."""
+"""Starting or joining Ray, and inspecting the current job."""
 
 from __future__ import annotations
 
 import contextlib
-import math
+import json
 import os
 import signal
 import socket
 import threading
-import time
-from collections.abc import Iterator, Sequence
-from typing import Any
+from collections.abc import Iterator
 
 import ray
 from ray._private import ray_constants, services
-from ray._private import state as ray_state
 from ray._private.authentication import authentication_token_setup
 from ray._private.authentication.authentication_utils import is_token_auth_enabled
 from ray._private.worker import global_worker
-from ray.autoscaler.v2.sdk import get_cluster_resource_state
 from ray.exceptions import RayError
 
-from agentraft_ray.actors.coordinator import CoordinatorSettings
+from agentraft_ray._util.identity import digest
 from agentraft_ray.actors.rpc import names, ray_calls
-from agentraft_ray.actors.rpc.messages import decode
-from agentraft_ray.actors.rpc.peer import Peer, PeerLost
+from agentraft_ray.actors.rpc.peer import Peer
 from agentraft_ray.cluster._ray_security import ensure_private_token, warn_if_unprotected
 from agentraft_ray.cluster._settings import ClusterSettings
-from agentraft_ray.errors import AgentRaftError, InvalidConfig
-from agentraft_ray.pipeline import Step
+from agentraft_ray.errors import InvalidConfig
 
 __all__ = [
-    "actor_names",
+    "actor_name",
     "address",
     "auth_mode",
-    "check_capacity",
-    "default_workers",
-    "describe",
-    "has_no_process",
-    "is_running",
+    "ends_with_program",
+    "job_id",
     "join",
     "join_named",
     "keep_sigterm_graceful",
-    "may_place_verifiers_first",
-    "missing_resources",
+    "machines",
     "node_id",
     "peer",
-    "sized",
+    "runtime_env",
     "start_or_join",
     "stop",
-    "unplaced_requests",
 ]
 
-_MAX_DEFAULT_WORKERS = 8
 _CONNECT_S = 5.0
-_FREED_S = 5.0
-_POLL_S = 0.1
 _AS_JOB = "ray job submit --working-dir . -- python your_program.py"
-_DESCRIBE_S = 60.0
 _AUTHENTICATION_FIX = (
     "If it uses token authentication, set RAY_AUTH_MODE=token and provide its token in "
     "RAY_AUTH_TOKEN or ~/.ray/auth_token. Otherwise set RAY_AUTH_MODE=disabled."
@@ -203,6 +188,40 @@ def node_id() -> str:
     return found
 
 
+def job_id() -> str:
+    """Return the id of the Ray job to which this process belongs."""
+    found: str = ray.get_runtime_context().get_job_id()
+    return found
+
+
+def runtime_env() -> dict[str, str]:
+    """Return a digest of each field of this process's runtime environment, except Ray's own."""
+    fields = dict(ray.get_runtime_context().runtime_env)
+    variables = fields.get("env_vars", {}).items()
+    fields["env_vars"] = {name: value for name, value in variables if not name.startswith("RAY_")}
+    return {
+        name: digest(json.dumps(value, sort_keys=True).encode()).hex()
+        for name, value in fields.items()
+        if value and name != "config" and not name.startswith("_")
+    }
+
+
+def actor_name() -> str:
+    """Return the name of the actor in this process, or "" if there is none."""
+    is_actor = global_worker.mode == ray.WORKER_MODE
+    return (is_actor and ray.get_runtime_context().get_actor_name()) or ""
+
+
+def ends_with_program() -> bool:
+    """Return True if this program has started Ray, which therefore cannot outlive it."""
+    return bool(global_worker.node.is_head())
+
+
+def machines() -> int:
+    """Return the number of machines in the Ray cluster."""
+    return len({node["NodeManagerAddress"] for node in ray.nodes() if node["Alive"]})
+
+
 def peer(name: str) -> Peer:
     """Return a client for the actor with this name."""
     return ray_calls.RayPeer(name)
@@ -217,164 +236,6 @@ def join_named(*, log_to_driver: bool = True) -> bool:
     return (_wanted(None) is not None or ray.is_initialized()) and join(
         None, log_to_driver=log_to_driver
     )
-
-
-def is_running(deployment: str) -> bool:
-    """Return True if the deployment is running or launching on the connected Ray cluster."""
-    return ray.is_initialized() and not ray_calls.is_dead(names.store(deployment))
-
-
-def describe(deployment: str) -> CoordinatorSettings:
-    """Return the settings of a running deployment, or raise `InvalidConfig`."""
-    coordinator = names.coordinator(deployment, 0)
-    deadline = time.monotonic() + _DESCRIBE_S
-    while ray_calls.is_dead(coordinator) and is_running(deployment) and time.monotonic() < deadline:
-        time.sleep(_POLL_S)  # The deployment is still launching.
-    try:
-        handle = ray_calls.find(coordinator)
-        # In a worker's thread, `ray.get` would warn about blocking.
-        response = handle.describe.remote().future()
-        settings: CoordinatorSettings = decode(response.result(_DESCRIBE_S), CoordinatorSettings)
-    except (PeerLost, RayError, TimeoutError) as error:
-        known = ", ".join(sorted({name.partition("/")[0] for name in actor_names("")})) or "none"
-        raise InvalidConfig(
-            f"No cluster named {deployment!r} responds on this Ray cluster ({error}). Running "
-            f"clusters: {known}. Start one with Cluster.launch()."
-        ) from None
-    return settings
-
-
-def actor_names(deployment: str) -> list[str]:
-    """Return the names of a deployment's actors, or of all actors if `deployment` is ""."""
-    try:
-        listed: list[dict[str, Any]] = ray.util.list_named_actors(all_namespaces=True)
-    except RayError as error:
-        raise AgentRaftError(f"Cannot list the actors of the Ray cluster: {error}") from None
-    ours = [entry["name"] for entry in listed if entry["namespace"] == names.NAMESPACE]
-    return sorted(name for name in ours if not deployment or name.startswith(f"{deployment}/"))
-
-
-def sized(settings: ClusterSettings) -> ClusterSettings:
-    """Fill in default numbers of workers and verifiers that fit Ray's free CPUs."""
-    free = [
-        node["CPU"] for node in ray_state.available_resources_per_node().values() if node.get("CPU")
-    ]
-    if settings.workers is None:
-        settings = settings.model_copy(update={"workers": default_workers(settings, free)})
-    # Prefer two verifiers, because nothing is committed while the only verifier's node is down.
-    if settings.verifiers is None and _has_several_nodes():
-        two = settings.model_copy(update={"verifiers": 2})
-        return two if _cpus_of(two) <= sum(free) else settings
-    return settings
-
-
-def default_workers(settings: ClusterSettings, free_cpus: Sequence[float]) -> int:
-    """Return the default number of workers: one per free CPU, from 1 to 8.
-
-    The number is reduced if the workers would not fit alongside the verifiers. `free_cpus` has one
-    entry per node.
-    """
-    workers = min(_MAX_DEFAULT_WORKERS, int(sum(free_cpus)))
-    if settings.worker_cpus:
-        beside_verifiers = int(
-            (sum(free_cpus) - settings.verifier_count * settings.verifier_cpus)
-            / settings.worker_cpus
-        )
-        workers = min(
-            workers, beside_verifiers, sum(int(cpus / settings.worker_cpus) for cpus in free_cpus)
-        )
-    return max(1, workers)
-
-
-def check_capacity(settings: ClusterSettings, spec: CoordinatorSettings) -> None:
-    """Check that a deployment can run on the connected Ray cluster.
-
-    Raises:
-        InvalidConfig: The name is in use, there are too few CPUs, or some nodes cannot reach the
-            store.
-    """
-    taken = actor_names(settings.name)
-    if taken:
-        raise InvalidConfig(
-            f"A cluster named {settings.name!r} is already running ({len(taken)} actors). Join it "
-            "with Cluster.connect(), or choose another name=."
-        )
-    wanted = _cpus_of(settings)
-    total = ray.cluster_resources().get("CPU", 0.0)
-    deadline = time.monotonic() + _FREED_S
-    while (
-        free := ray.available_resources().get("CPU", 0.0)
-    ) < wanted <= total and time.monotonic() < deadline:
-        time.sleep(_POLL_S)  # Ray reports freed resources with a delay.
-    if wanted > free:
-        raise InvalidConfig(
-            f"{settings.worker_count} workers of {settings.worker_cpus:g} CPUs and "
-            f"{settings.verifier_count} verifiers of {settings.verifier_cpus:g} need {wanted:g} "
-            f"CPUs, but this Ray cluster has {total:g}, of which {free:g} are free. Lower "
-            "workers= or worker_cpus=, or add nodes."
-        )
-    addresses = {node["NodeManagerAddress"] for node in ray.nodes() if node["Alive"]}
-    if spec.store.kind == "embedded" and len(addresses) > 1:
-        raise InvalidConfig(
-            f"The embedded store is on this machine, but the Ray cluster has {len(addresses)} "
-            "machines. Pass the URL of a Redis or Valkey server that all of them can reach: "
-            "store='redis://...'"
-        )
-
-
-def _cpus_of(settings: ClusterSettings) -> float:
-    return (
-        settings.worker_count * settings.worker_cpus
-        + settings.verifier_count * settings.verifier_cpus
-    )
-
-
-def may_place_verifiers_first(settings: ClusterSettings) -> bool:
-    """Return True if all workers still fit after the verifiers are spread over the nodes."""
-    free = [
-        node["CPU"] for node in ray_state.available_resources_per_node().values() if node.get("CPU")
-    ]
-    share = math.ceil(settings.verifier_count / max(1, len(free))) * settings.verifier_cpus
-    return (
-        sum(
-            int((cpus - share) / max(settings.worker_cpus, 0.0001))
-            for cpus in free
-            if cpus >= share
-        )
-        >= settings.worker_count
-    )
-
-
-def _has_several_nodes() -> bool:
-    """Return True if more than one live node has CPUs."""
-    return len([node for node in ray.nodes() if node["Alive"] and node["Resources"].get("CPU")]) > 1
-
-
-def unplaced_requests() -> list[dict[str, float]]:
-    """Return the resources of each request that Ray currently cannot place.
-
-    Raises:
-        AgentRaftError: Ray cannot report its pending requests.
-    """
-    try:
-        found = get_cluster_resource_state(global_worker.gcs_client).pending_resource_requests
-    except (RayError, RuntimeError) as error:
-        raise AgentRaftError(
-            f"Cannot read the pending resource requests from Ray: {error}"
-        ) from None
-    return [
-        {name: round(amount, 4) for name, amount in entry.request.resources_bundle.items()}
-        for entry in found
-    ]
-
-
-def has_no_process(actor: Any) -> bool:
-    """Return True if the actor with this handle is waiting for a process."""
-    try:
-        found: dict[str, Any] = ray_state.actors(actor._actor_id.hex())
-    except (RayError, RuntimeError):  # Ray cannot report the actor's state.
-        return False
-    return found.get("State") in {"PENDING_CREATION", "RESTARTING"}
 
 
 def _is_on_loopback_alone(wanted: str) -> bool:
@@ -411,18 +272,6 @@ def _listens(host: str, port: str) -> bool:
     except OSError:
         return False
     return True
-
-
-def missing_resources(step: Step) -> str:
-    """Describe a step's resource requests if no live node can satisfy them, else return "".
-
-    An example result is "GPU 2, accelerator 1".
-    """
-    wanted = {"CPU": step.num_cpus or 0.0, "GPU": step.num_gpus or 0.0, **(step.resources or {})}
-    nodes = [node["Resources"] for node in ray.nodes() if node["Alive"]]
-    if any(all(node.get(name, 0.0) >= amount for name, amount in wanted.items()) for node in nodes):
-        return ""
-    return ", ".join(f"{name} {amount:g}" for name, amount in wanted.items() if amount)
 
 
 @contextlib.contextmanager

@@ -177,46 +177,51 @@ class ClusterSettings(LayeredSettings):
     model_config = SettingsConfigDict(env_prefix="AGENTRAFT_", extra="forbid", frozen=True)
     what: ClassVar[str] = "cluster settings"
 
-    name: str = Field(
-        "default",
-        description="The name of the deployment. Several deployments can share a Ray cluster.",
+    name: str | None = Field(
+        None,
+        description=(
+            "The name of a deployment that programs share, and that outlives them. Without a "
+            "name, each Ray job has its own."
+        ),
     )
-    coordinators: int = Field(
-        1,
+    coordinators: int | None = Field(
+        None,
         ge=1,
         le=256,
-        description="The number of coordinator actors. Runs are assigned to them by id.",
+        description="A fixed number of coordinators. By default they grow with their load.",
     )
     workers: int | None = Field(
         None,
         ge=1,
-        description=(
-            "The number of workers for steps without resource requests. Defaults to Ray's free "
-            "CPUs, up to 8."
-        ),
+        description="The number of workers that always run, for steps without Ray options.",
+    )
+    max_workers: int | None = Field(
+        None,
+        ge=1,
+        description="The number to which they grow under CPU load. Defaults to workers, or to 256.",
     )
     worker_cpus: float = Field(
-        0.25, ge=0, description="The CPUs that each of these workers reserves."
+        0.25,
+        ge=0,
+        description="The CPUs that each worker reserves. Added workers reserve at least 1.",
     )  # Small enough to leave Ray Data a whole CPU on a two-CPU machine.
     group_workers: int = Field(
-        1,
-        ge=1,
-        description=(
-            "The minimum number of workers for each group of steps with equal resource requests."
-        ),
+        0,
+        ge=0,
+        description="The minimum number of workers for each group of steps with equal Ray options.",
     )
     max_group_workers: int | None = Field(
         None,
         ge=1,
-        description="The size to which a group grows under load. Defaults to group_workers.",
+        description="The size to which a group grows. Defaults to 256, or to 1 for isolate= alone.",
     )
     group_idle_s: float = Field(
-        60.0, gt=0, description="Idle seconds after which a group's additional workers are stopped."
+        60.0, gt=0, description="Seconds after which unneeded workers and verifiers are stopped."
     )
     verifiers: int | None = Field(
         None,
         ge=1,
-        description="The number of verifier actors. Defaults to 1, or 2 on several nodes.",
+        description="A fixed number of verifier actors. By default they follow their load.",
     )
     verifier_cpus: float = Field(
         0.1, ge=0, description="The CPUs that each verifier actor reserves."
@@ -298,7 +303,7 @@ class ClusterSettings(LayeredSettings):
     startup_timeout_s: float = Field(
         120.0,
         gt=0,
-        description="Seconds in which actors must be placed and respond for the first time.",
+        description="Seconds in which an actor that has a node must respond for the first time.",
     )
     unresponsive_timeout_s: float = Field(
         30.0, gt=0, description="Seconds without a response after which an actor is restarted."
@@ -314,7 +319,7 @@ class ClusterSettings(LayeredSettings):
         10,
         ge=1,
         description=(
-            "Restarts of one actor per minute, after which the supervisor pauses restarting it."
+            "Restarts of one actor per minute, after which the controller pauses restarting it."
         ),
     )
     max_runs: int = Field(
@@ -328,7 +333,7 @@ class ClusterSettings(LayeredSettings):
         True,
         description=(
             "Whether coordinators, the store actor and the breaker run on the node of the "
-            "launching program."
+            "controller."
         ),
     )
     num_cpus: int | None = Field(
@@ -380,45 +385,20 @@ class ClusterSettings(LayeredSettings):
             else value
         )
 
-    @field_validator("max_group_workers")
+    @field_validator("max_workers", "max_group_workers")
     @classmethod
-    def _check_group_size(cls, value: int | None, info: ValidationInfo) -> int | None:
-        group_workers = info.data.get("group_workers", 1)
-        if value is not None and value < group_workers:
-            raise ValueError(f"must be at least group_workers ({group_workers})")
+    def _check_pool_size(cls, value: int | None, info: ValidationInfo) -> int | None:
+        least = str(info.field_name).removeprefix("max_")
+        if value is not None and value < (info.data.get(least) or 0):
+            raise ValueError(f"must be at least {least} ({info.data[least]})")
         return value
-
-    @property
-    def max_group_count(self) -> int:
-        """The maximum number of workers in a group with its own resource requests."""
-        return self.max_group_workers or self.group_workers
-
-    @property
-    def worker_count(self) -> int:
-        """The number of general-purpose workers, or 1 if `workers` is not set.
-
-        `Cluster.launch` first replaces an unset `workers` with a number that fits the Ray cluster.
-        """
-        return self.workers or 1
-
-    @property
-    def verifier_count(self) -> int:
-        """The number of verifier actors, or 1 if `verifiers` is not set."""
-        return self.verifiers or 1
 
     def as_text(self) -> dict[str, str]:
         """Return the settings as strings for comparison between programs, including secrets."""
         key = self.encryption_key and self.encryption_key.get_secret_value()
         directory = Path(self.directory or default_directory()).resolve()
-        resolved = {
-            "directory": directory,
-            "encryption_key": key,
-            "max_group_workers": self.max_group_count,
-        }
-        return {
-            name: str(value)
-            for name, value in (dict(self) | resolved | {"verifiers": self.verifier_count}).items()
-        }
+        resolved = {"directory": directory, "encryption_key": key}
+        return {name: str(value) for name, value in (dict(self) | resolved).items()}
 
     def differing(self, other: Mapping[str, str]) -> list[str]:
         """Return the names of the explicitly given settings that differ from `other`.
@@ -428,7 +408,7 @@ class ClusterSettings(LayeredSettings):
         """
         own = self.as_text()
         # These settings apply to each program separately.
-        given = self.model_fields_set - {"log_to_driver", "resume_all"}
+        given = self.model_fields_set - {"log_to_driver", "name", "resume_all"}
         return sorted(
             name
             for name in given
@@ -439,9 +419,10 @@ class ClusterSettings(LayeredSettings):
 class ClusterOptions(TypedDict, total=False):
     """The fields of `ClusterSettings` as keyword arguments."""
 
-    name: str
-    coordinators: int
+    name: str | None
+    coordinators: int | None
     workers: int | None
+    max_workers: int | None
     worker_cpus: float
     group_workers: int
     max_group_workers: int | None

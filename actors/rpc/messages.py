@@ -34,6 +34,7 @@ from agentraft_ray.taxonomy import FREE, Cost
 __all__ = [
     "COORDINATOR_FULL",
     "MAX_UNACKNOWLEDGED",
+    "OTHER_CODE",
     "UNKNOWN_DEFINITION",
     "Answered",
     "Caching",
@@ -181,6 +182,10 @@ class ReplyBatch(_Message, frozen=True):
 
     acknowledged: int
     replies: list[Reply | StepWaits]
+
+
+OTHER_CODE = "OtherCode"
+"""A `Loaded.error` value: the process may have other code than its deployment, so use another."""
 
 
 class Loaded(_Message, frozen=True):

@@ -5,21 +5,27 @@ A name encodes the deployment, role and number. Having a name never proves owner
 
 from __future__ import annotations
 
+import json
 import re
 import zlib
-from typing import NamedTuple
-from urllib.parse import parse_qsl, urlencode
+from urllib.parse import urlencode
 
+from agentraft_ray._util.identity import digest
 from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.pipeline._step import Step, ray_options_of
 
 __all__ = [
+    "DEFAULT",
     "NAMESPACE",
-    "Demands",
     "breaker",
     "check_deployment",
+    "controller",
     "coordinator",
-    "demands_of",
     "group_of",
+    "is_exclusive",
+    "is_isolated",
+    "pool",
+    "reserves",
     "shard_of",
     "store",
     "verifier",
@@ -27,6 +33,8 @@ __all__ = [
 ]
 
 NAMESPACE = "agentraft"
+DEFAULT = "default"  # The deployment that `agentraft cluster up` starts without a name.
+_AMOUNTS = {"num_cpus": "CPU", "num_gpus": "GPU", "memory": "memory"}
 _DEPLOYMENT = re.compile(r"[A-Za-z0-9_-]{1,64}")
 
 
@@ -41,6 +49,16 @@ def check_deployment(name: str) -> str:
             f"The cluster name must be 1 to 64 characters from A-Z a-z 0-9 _ -, got {name!r}."
         )
     return name
+
+
+def controller(deployment: str) -> str:
+    """Return the name of the controller actor."""
+    return f"{deployment}/controller"
+
+
+def pool(deployment: str, role: str, group: str = "") -> str:
+    """Return the name of a pool. Its actors append their number, if they have one."""
+    return f"{deployment}/worker/{group}" if role == "worker" else f"{deployment}/{role}"
 
 
 def store(deployment: str) -> str:
@@ -68,36 +86,33 @@ def worker(deployment: str, group: str, number: int) -> str:
     return f"{deployment}/worker/{group}/{number}"
 
 
-def group_of(
-    num_cpus: float | None,
-    num_gpus: float | None,
-    resources: dict[str, float] | None,
-    isolate: str | None,
-) -> str:
-    """Return the name of the worker group for steps with these resource requirements.
+def group_of(step: Step) -> str:
+    """Return the name of the worker group for a step's Ray options. The default group is "".
 
-    The default group is "". `demands_of` is the inverse of this function.
+    Options other than amounts appear as a digest, because they may contain secrets.
     """
-    amounts = [("CPU", num_cpus), ("GPU", num_gpus), *sorted((resources or {}).items())]
-    parts = [(name, f"{amount:.12g}") for name, amount in amounts if amount]
-    return urlencode(parts + ([("isolate", isolate)] if isolate else []))
+    options = ray_options_of(step)
+    amounts = [(name, options.pop(key, 0)) for key, name in _AMOUNTS.items()]
+    amounts += sorted(options.pop("resources", {}).items())
+    parts = [urlencode({name: f"{amount:.12g}"}) for name, amount in amounts if amount]
+    if options:
+        parts.append(digest(json.dumps(options, sort_keys=True).encode())[:6].hex())
+    return "&".join(parts + ["isolated"] * bool(step.isolate))
 
 
-class Demands(NamedTuple):
-    """The resource and isolation requirements of a worker group. See `Step`."""
-
-    num_cpus: float
-    num_gpus: float
-    resources: dict[str, float]
-    isolate: str | None
+def reserves(group: str) -> bool:
+    """Return True if the steps of a group reserve resources."""
+    return "=" in group
 
 
-def demands_of(group: str) -> Demands:
-    """Parse the requirements of a worker group from its name."""
-    parts = dict(parse_qsl(group))
-    isolate = parts.pop("isolate", None)
-    amounts = {name: float(amount) for name, amount in parts.items()}
-    return Demands(amounts.pop("CPU", 0.0), amounts.pop("GPU", 0.0), amounts, isolate)
+def is_isolated(group: str) -> bool:
+    """Return True if the steps of a group set `isolate`."""
+    return group.endswith("isolated")
+
+
+def is_exclusive(group: str) -> bool:
+    """Return True if each worker of a group runs one step at a time."""
+    return reserves(group) or is_isolated(group)
 
 
 def shard_of(run_id: str, coordinators: int) -> int:

@@ -12,6 +12,7 @@ the open requests.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import time
 from collections import deque
@@ -22,8 +23,10 @@ from agentraft_ray._protocol.messages import StepRaised, StepReturned, VerdictRe
 from agentraft_ray._runtime.priority import enqueue
 from agentraft_ray._util.identity import is_batch_run
 from agentraft_ray._util.throttled_log import ThrottledWarning
+from agentraft_ray.actors.load import SATURATED, load_between
 from agentraft_ray.actors.rpc.messages import (
     MAX_UNACKNOWLEDGED,
+    OTHER_CODE,
     Answered,
     DefinitionMissing,
     Loaded,
@@ -53,6 +56,7 @@ MAX_BATCH = 256
 # Requests are collected for this long before a second batch goes to a peer, unless they fill a
 # batch.
 GATHER_S = 0.003
+_CREDIT_S = 0.2  # The time over which a peer's load is measured to adjust its credits.
 _MAX_SHARE = 1.25  # A peer above this multiple of the average load is not preferred for its cache.
 
 
@@ -70,6 +74,8 @@ class Pool:
         on_replies: Receives replies as they arrive.
         on_lost: Receives the requests that were open at a lost peer.
         max_credits: The maximum number of open requests per peer.
+        min_credits: If given, a peer gets more requests than this, or than it finishes in a
+            second, only while it has spare CPU. The rest can then go to peers that start later.
         advice: Appended to the warning that all peers are full.
         timings: The intervals and timeouts.
         is_late: Returns True while the coordinator's lease renewal is overdue. Nothing is sent
@@ -90,6 +96,7 @@ class Pool:
         on_lost: Callable[[Sequence[Any]], None],
         *,
         max_credits: int = 2_000,
+        min_credits: int = 0,
         advice: str = "",
         timings: Timings | None = None,
         is_late: Callable[[], bool] = lambda: False,
@@ -105,6 +112,7 @@ class Pool:
         self.on_replies = on_replies
         self.on_lost = on_lost
         self.max_credits = max_credits
+        self.min_credits = min_credits
         self._advice = advice
         self._queueing = ThrottledWarning()
         self.queue: deque[AnyRequest] = deque()
@@ -164,6 +172,11 @@ class Pool:
                     queue.remove(request)
                     return True
         return False
+
+    def fail_waiting(self, why: str) -> None:
+        """Fail the requests that have not been sent."""
+        requests, self.queue, self.alone = [*self.queue, *self.alone], deque(), deque()
+        self.on_replies([_failure_reply(request, why) for request in requests])
 
     def release(self, run_id: str) -> None:
         """Remove a run from the peers' caches. Each peer is informed with its next request."""
@@ -258,7 +271,11 @@ class Pool:
             if batch:
                 peer.push(batch)
         self.queue.extendleft(reversed(deferred))
-        if self.queue and self._peers and all(peer.capacity <= 0 for peer in self._peers):
+        if (
+            self.queue
+            and self._peers
+            and all(peer.load() >= self.max_credits for peer in self._peers)
+        ):
             message = (
                 "Steps are waiting because %s and all similar actors are full (%d requests each). "
                 "%s"
@@ -317,6 +334,8 @@ class PoolPeer:
         self.name = actor.name
         self.open: dict[int, AnyRequest] = {}
         self.cache = CacheIndex()
+        self._credits = pool.min_credits
+        self._adjusting: asyncio.Task[None] | None = None
         self.is_up = True
         self.is_exclusive = False
         self.is_leaving = False
@@ -346,7 +365,7 @@ class PoolPeer:
     @property
     def capacity(self) -> int:
         """The number of additional requests that this peer can accept."""
-        return self.pool.max_credits - len(self.open) + len(self._waits)
+        return (self._credits or self.pool.max_credits) - len(self.open) + len(self._waits)
 
     @property
     def is_available(self) -> bool:
@@ -377,6 +396,25 @@ class PoolPeer:
         for request in requests:
             self.open[request.ticket] = request
         self._send(requests)
+        is_limited = 0 < self.pool.min_credits <= len(self.open)
+        if is_limited and (self._adjusting is None or self._adjusting.done()):
+            self._adjusting = self._spawn(self._adjust_credits())
+
+    async def _adjust_credits(self) -> None:
+        """Raise the credits of this peer for as long as it has spare CPU."""
+        pool = self.pool
+        with contextlib.suppress(AgentRaftError):  # `_watch` handles a lost peer.
+            after = await self.actor.call("stats")
+            while self.open:
+                await asyncio.sleep(_CREDIT_S if pool.queue else 5 * _CREDIT_S)
+                before, after = after, await self.actor.call("stats")
+                rate = (after["done"] - before["done"]) / (after["age_s"] - before["age_s"])
+                if load_between(before, after) > SATURATED:
+                    wanted = min(self._credits, len(self.open))
+                else:  # Requests that are still on their way have caused no load yet.
+                    wanted = 4 * after["running"]
+                self._credits = min(pool.max_credits, max(pool.min_credits, wanted, int(rate)))
+                pool.wake()
 
     def cancel(self, ticket: int) -> bool:
         """Cancel an open request, and return True if it was never sent.
@@ -419,10 +457,11 @@ class PoolPeer:
         """Treat the open requests as lost."""
         self._lost(error)
 
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         task = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
+        return task
 
     def _send(self, requests: list[AnyRequest]) -> None:
         # Read the clock before checking the lease. If this process is suspended between the two,
@@ -603,6 +642,10 @@ class PoolPeer:
         self._loading -= len(requests)
         if loaded.identity == definition:
             self._send(requests)
+            return
+        if loaded.error == OTHER_CODE:
+            self._pause(loaded.message)
+            self._requeue(requests)
             return
         why = (
             loaded.message

@@ -21,7 +21,7 @@ from agentraft_ray.actors.rpc.peer import Channel, Peer, PeerLost, Receiver
 from agentraft_ray.actors.rpc.sessions import ClientSession
 from agentraft_ray.errors import AgentRaftError
 
-__all__ = ["RayPeer", "find", "is_dead", "ray_peer", "start", "stop"]
+__all__ = ["RayPeer", "find", "ray_peer", "stop"]
 
 
 class RayPeer:
@@ -77,7 +77,7 @@ class RayPeer:
             return await methods(method).remote(*args)
         except RayTaskError as error:
             raise AgentRaftError(
-                f"actor {self.name} failed in {method}: {error.cause!r}\n{error.traceback_str}"
+                f"actor {self.name} failed in {method}: {error.cause!r}\n{error}"
             ) from None
         except RayError as error:
             if self._methods is methods:
@@ -108,30 +108,6 @@ def find(name: str) -> Any:
         raise PeerLost(
             f"actor {name} cannot be looked up: {_first_line(error)}", peer=name
         ) from None
-
-
-def is_dead(name: str) -> bool:
-    """Return True if no actor has this name. This call blocks.
-
-    A restarting actor is not dead.
-    """
-    try:
-        find(name)
-    except PeerLost:
-        return True
-    return False
-
-
-def start(name: str, create: Callable[[], Any]) -> Any:
-    """Call `create` and return the actor handle. This call blocks.
-
-    Raises:
-        PeerLost: Ray cannot create the actor, for example because its name is still in use.
-    """
-    try:
-        return create()
-    except RayError as error:
-        raise PeerLost(f"actor {name} cannot be created: {_first_line(error)}", peer=name) from None
 
 
 def stop(name: str, *, restart: bool = False) -> None:

@@ -31,6 +31,7 @@ __all__ = ["cluster", "use_local_ray"]
 
 _SHUTDOWN_TIMEOUT_S = 60.0
 _STARTUP_TIMEOUT_S = 180.0
+_DEFAULT = "default"
 _POLL_S = 0.1
 _LOG_TAIL_CHARS = 2_000
 
@@ -97,7 +98,7 @@ def up(
         setting: getattr(deployment, setting) for setting in deployment.model_fields_set
     }
     settings |= {setting: value for setting, value in given.items() if value is not None}
-    chosen = name or deployment.name
+    chosen = settings["name"] = name or deployment.name or _DEFAULT
     if detach:
         _detach(printer, deployment, chosen)
         return
@@ -113,6 +114,7 @@ def up(
         Cluster.launch(**settings) as launched,
     ):
         reached = {"address": ray_session.address(), "auth_mode": ray_session.auth_mode()}
+        reached["given_address"] = os.environ.get("RAY_ADDRESS", "")
         write_state({"pid": os.getpid(), "name": launched.name, **reached, "is_ready": True})
         if printer.as_json:
             printer.document(
@@ -125,30 +127,43 @@ def up(
             )
         sys.stdout.flush()
         wait_for_stop_signal()
+        launched.shutdown()
 
 
 @cluster.command()
 @click.option("--name", help="The name of the deployment (default: as configured).")
+@click.option(
+    "--wait",
+    "wait_s",
+    type=click.FloatRange(0),
+    default=0.0,
+    help="The seconds that active runs get to finish before they are suspended.",
+)
 @json_option
 @store_options
-def down(name: str | None, printer: Printer, deployment: ClusterSettings) -> int:
-    """Drain and stop the deployment that `cluster up` started on this machine.
+def down(name: str | None, wait_s: float, printer: Printer, deployment: ClusterSettings) -> int:
+    """Drain and stop a deployment of `cluster up`, or of the Ray cluster at RAY_ADDRESS.
 
     Its runs can be resumed later.
 
     \b
     Examples:
       agentraft cluster down
+      RAY_ADDRESS=auto agentraft cluster down --name refunds-v1 --wait 600
     """  # noqa: D301
-    name = name or deployment.name
+    name = name or deployment.name or _DEFAULT
     file = _state_file(deployment, name)
     state = _read_state(file)
-    if state is None:
+    if state is None and not os.environ.get("RAY_ADDRESS"):
         raise InvalidConfig(
             f"cluster {name!r} is not running on this machine (checked {file.parent}). Start it "
-            "with `agentraft cluster up`."
+            "with `agentraft cluster up`, or set RAY_ADDRESS."
         )
-    os.kill(int(state["pid"]), signal.SIGTERM)
+    if state is None or wait_s:
+        use_local_ray(deployment, name)
+        _stop_on_ray(name, wait_s)
+    if state is not None:
+        os.kill(int(state["pid"]), signal.SIGTERM)
     deadline = time.monotonic() + _SHUTDOWN_TIMEOUT_S
     while (remaining := _read_state(file)) is not None and time.monotonic() < deadline:
         time.sleep(_POLL_S)
@@ -190,7 +205,7 @@ def status(
     from agentraft_ray.cluster import Cluster  # noqa: PLC0415 - slow import
 
     with Cluster.connect(address, name) as found:
-        stats = found.stats()
+        name, stats = found.name, found.stats()
     if printer.as_json:
         printer.document({"name": name, "actors": stats})
         return
@@ -235,15 +250,34 @@ def fleet(
         printer.line(line)
 
 
-def use_local_ray(deployment: ClusterSettings, name: str) -> None:
+def use_local_ray(deployment: ClusterSettings, name: str | None = None) -> ClusterSettings:
     """Point this process at the Ray cluster of `cluster up`, unless RAY_ADDRESS is set.
 
     Call this before importing Ray, which reads its authentication mode only at import time.
+
+    Returns:
+        The settings, with the name of the deployment of `cluster up` if it is running.
     """
-    state = _read_state(_state_file(deployment, name)) or {}
-    if "address" in state and not os.environ.get("RAY_ADDRESS"):
+    state = _read_state(_state_file(deployment, name or deployment.name or _DEFAULT)) or {}
+    if "address" not in state:
+        return deployment
+    if not os.environ.get("RAY_ADDRESS"):
         os.environ["RAY_ADDRESS"] = state["address"]
         os.environ.setdefault("RAY_AUTH_MODE", state["auth_mode"])
+    is_same_ray = os.environ["RAY_ADDRESS"] in {state["address"], state.get("given_address")}
+    return deployment.model_copy(update={"name": state["name"]}) if is_same_ray else deployment
+
+
+def _stop_on_ray(name: str, wait_s: float) -> None:
+    """Stop a deployment, even if its controller is gone."""
+    require_extra("A cluster", "cluster")
+    from agentraft_ray.actors.controller.ray_platform import actor_names  # noqa: PLC0415 - slow import
+    from agentraft_ray.cluster import _deployment, _ray_session  # noqa: PLC0415
+
+    _ray_session.join(None)
+    if not actor_names(name):
+        raise InvalidConfig(f"cluster {name!r} is not running on this Ray cluster.")
+    _deployment.stop(name, wait_s)
 
 
 def _detach(printer: Printer, deployment: ClusterSettings, name: str) -> None:

@@ -420,7 +420,7 @@ def _configured_wrap(
         return
     from agentraft_ray._cli.cluster import use_local_ray  # noqa: PLC0415
 
-    use_local_ray(deployment, deployment.name)
+    deployment = use_local_ray(deployment)
     from agentraft_ray.cluster import Cluster  # noqa: PLC0415 - slow import
 
     with Cluster.auto(

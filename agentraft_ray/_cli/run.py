@@ -353,7 +353,7 @@ def cluster_of(deployment: ClusterSettings) -> Cluster:
     """Connect to the configured deployment, or launch it."""
     from agentraft_ray._cli.cluster import use_local_ray  # noqa: PLC0415
 
-    use_local_ray(deployment, deployment.name)
+    deployment = use_local_ray(deployment)
     from agentraft_ray.cluster import Cluster  # noqa: PLC0415 - slow import
 
     return Cluster.auto(

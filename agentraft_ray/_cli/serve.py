@@ -126,7 +126,7 @@ def serve(
     if cluster or ray_serve:
         from agentraft_ray._cli.cluster import use_local_ray  # noqa: PLC0415
 
-        use_local_ray(deployment, deployment.name)
+        deployment = use_local_ray(deployment)
     if ray_serve:
         from agentraft_ray.serve import _ray_serve as on_ray  # noqa: PLC0415
 

@@ -110,6 +110,7 @@ class RunningStep:
         "call",
         "has_finished",
         "is_async",
+        "is_evicted",
         "timeout_s",
     )
 
@@ -147,7 +148,7 @@ class RunningStep:
         self._thread: int | None = None
         self._journal: StepJournal | None = None
         self._meter: StepMeter | None = None
-        self._is_closed = self.has_finished = False
+        self._is_closed = self.has_finished = self.is_evicted = False
         self._interceptor: Interceptor | None = None
 
     def __deepcopy__(self, memo: object) -> Self:
@@ -353,6 +354,18 @@ class RunningStep:
     def suspend(self) -> None:
         """Stop the step without raising in its code, so that it can be resumed later."""
         self._host.stop(self)
+
+    @property
+    def has_started(self) -> bool:
+        """Whether the step function has been called."""
+        return bool(self._began)
+
+    def evict(self) -> None:
+        """Suspend the step at its next recorded call, so that another process can continue it.
+
+        A sample of a vote cannot be suspended. It has no effects, so its loss is harmless.
+        """
+        self.is_evicted = self._replay.may_act
 
     @contextmanager
     def clock_stopped(self) -> Iterator[None]:

@@ -54,6 +54,7 @@ from agentraft_ray.limits import (
     policy_of,
 )
 from agentraft_ray.pipeline import Pipeline
+from agentraft_ray.pipeline._step import ray_options_of
 from agentraft_ray.trace import Redact
 from agentraft_ray.verifier.base import Verifier
 from agentraft_ray.verifier.rules import RulesVerifier
@@ -505,13 +506,11 @@ def _check_placement(pipeline: Pipeline) -> None:
             f"Step {isolated[0]!r} sets isolate=, which requires a cluster. Pass cluster= to "
             "wrap(), or remove isolate=."
         )
-    placed = [
-        step.name for step in pipeline.block if step.num_cpus or step.num_gpus or step.resources
-    ]
+    placed = [step.name for step in pipeline.block if ray_options_of(step)]
     if placed:
         raise InvalidConfig(
-            f"Step {placed[0]!r} sets num_cpus, num_gpus or resources, which require a cluster. "
-            "Pass cluster= to wrap(), or remove these arguments."
+            f"Step {placed[0]!r} sets num_cpus, num_gpus, resources or ray_options, which require "
+            "a cluster. Pass cluster= to wrap(), or remove these arguments."
         )
 
 

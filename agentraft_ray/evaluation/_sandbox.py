@@ -23,6 +23,7 @@ from agentraft_ray.evaluation._injection import Safety, TrialInterceptor, withou
 from agentraft_ray.evaluation._recording import Recording, read_recording
 from agentraft_ray.limits import Limits
 from agentraft_ray.pipeline import Criticality, Pipeline, Task
+from agentraft_ray.pipeline._step import ray_options_of
 from agentraft_ray.result import RunResult
 from agentraft_ray.taxonomy import FREE, Cost, VerificationResult
 from agentraft_ray.verifier.base import Verifier, VerifyInput
@@ -73,10 +74,11 @@ class SandboxRun(NamedTuple):
 def check_placement(pipeline: Pipeline) -> None:
     """Raise InvalidConfig if a step needs its own worker, since a trial runs in one process."""
     for step in pipeline.block:
-        if step.isolate is not None or step.num_cpus or step.num_gpus or step.resources:
+        if step.isolate is not None or ray_options_of(step):
             raise InvalidConfig(
-                "the steps of an evaluated pipeline must not set isolate, num_cpus, num_gpus or "
-                f"resources, got step {step.name!r}. Evaluate a copy of the pipeline without them."
+                "the steps of an evaluated pipeline must not set isolate, num_cpus, num_gpus, "
+                f"resources or ray_options, got step {step.name!r}. Evaluate a copy of the "
+                "pipeline without them."
             )
 
 

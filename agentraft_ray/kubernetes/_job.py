@@ -68,8 +68,8 @@ class RayJobs:
         command = ["python", "-m", "agentraft_ray", "batch", "run", "--name", self._batch]
         command += ["--cluster", "--quiet", "--json", *arguments]
         submission_id = f"{self._batch}-{secrets.token_hex(4)}"
-        # A deployment ends with the driver that launched it, so batches must not share one.
-        variables = {"AGENTRAFT_NAME": self._batch, "RAY_JOB_STOP_WAIT_TIME_S": str(_DRAIN_S)}
+        # The deployment has no name, so it belongs to this Ray job and ends with it.
+        variables = {"RAY_JOB_STOP_WAIT_TIME_S": str(_DRAIN_S)}
         job = {
             # The command exits with the same code if rows fail and if the export fails. It prints
             # a result only in the first case, so the job succeeds if there is any output.

@@ -60,6 +60,7 @@ def render_api(cluster: AgentRaftCluster) -> list[Manifest]:
     if api is None:
         return []
     variables: Variables = {
+        "AGENTRAFT_NAME": "api",  # The deployment must outlive the replica that launches it.
         "AGENTRAFT_SERVE_PIPELINES": json.dumps(api.pipelines),
         "AGENTRAFT_SERVE_TOKENS": SecretKey(name, "tokens"),
     }

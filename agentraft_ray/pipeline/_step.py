@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import json
 import os
 import re
 from collections.abc import Callable, Mapping, Sequence
@@ -23,6 +24,7 @@ AnyStepFunction = StepFunction | Callable[[SyncStepContext], Any]
 
 
 _MAX_STEP_NAME_CHARS = 200
+_RAY_OPTIONS = ("accelerator_type", "label_selector", "memory", "runtime_env")
 _CONTROL = re.compile(r"[\x00-\x1f\x7f\ud800-\udfff]")
 
 
@@ -154,6 +156,8 @@ class Step:
             pass the output.
         may_be_empty: Whether an empty output, such as an empty list, is valid. Otherwise verifiers
             reject it.
+        ray_options: Further Ray options for the step's workers: `memory`, `accelerator_type`,
+            `label_selector` and `runtime_env`. Requires a cluster.
 
     Raises:
         InvalidPipeline: A field is invalid.
@@ -177,6 +181,7 @@ class Step:
     resources: Mapping[str, float] | None = None
     verifier: AnyVerifier | None = None
     may_be_empty: bool = False
+    ray_options: Mapping[str, Any] | None = None
 
     def __post_init__(self) -> None:
         if callable(self.name):
@@ -231,6 +236,7 @@ class Step:
         self.criticality = Criticality(self.criticality)
         if isinstance(self.after, str):
             self.after = (self.after,)
+        _check_ray_options(self.name, self.ray_options or {})
 
     def __call__(self, ctx: StepContext | SyncStepContext) -> Any:
         """Call the step's function directly, without verifying its output."""
@@ -247,6 +253,25 @@ class Step:
         """
         output = self(ctx)
         return await output if inspect.isawaitable(output) else output
+
+
+def _check_ray_options(name: str, options: Mapping[str, Any]) -> None:
+    if unknown := [key for key in options if key not in _RAY_OPTIONS]:
+        raise InvalidPipeline(
+            f"step {name!r}: the keys of ray_options must be among {', '.join(_RAY_OPTIONS)}, got "
+            f"{unknown[0]!r}. Pass num_cpus, num_gpus and resources to Step itself."
+        )
+    try:
+        json.dumps(dict(options))
+    except (TypeError, ValueError) as error:
+        raise InvalidPipeline(f"step {name!r}: ray_options must be JSON data. {error}.") from None
+
+
+def ray_options_of(step: Step) -> dict[str, Any]:
+    """Return all Ray options that a step sets for its workers."""
+    resources = {name: amount for name, amount in (step.resources or {}).items() if amount}
+    options = {"num_cpus": step.num_cpus, "num_gpus": step.num_gpus, "resources": resources}
+    return {key: value for key, value in {**options, **(step.ray_options or {})}.items() if value}
 
 
 class StepOptions(TypedDict, total=False):
@@ -268,6 +293,7 @@ class StepOptions(TypedDict, total=False):
     resources: Mapping[str, float] | None
     verifier: AnyVerifier | None
     may_be_empty: bool
+    ray_options: Mapping[str, Any] | None
 
 
 @overload

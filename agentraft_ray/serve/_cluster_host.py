@@ -119,7 +119,7 @@ def cluster_services(settings: ServeSettings, cluster_settings: ClusterSettings)
     """Return a function that opens the server's services, with runs executing on a cluster.
 
     The server joins the deployment if it is running. Otherwise it launches the deployment, which
-    then stops with the server.
+    then stops with the server unless it has a name.
     """
     if settings.max_runs != ServeSettings.model_fields["max_runs"].default:
         raise InvalidConfig(

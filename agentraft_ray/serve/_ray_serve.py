@@ -79,8 +79,11 @@ def run(
     """
     settings, token = with_token(settings)
     given = {name: getattr(cluster_settings, name) for name in cluster_settings.model_fields_set}
-    with Cluster.auto(**given):
-        application = deployment(settings, cluster_settings)
+    with Cluster.auto(**given) as cluster:
+        # The replicas may belong to another Ray job.
+        application = deployment(
+            settings, cluster_settings.model_copy(update={"name": cluster.name})
+        )
         from ray import serve  # noqa: PLC0415
         from ray.serve.context import _get_global_client  # noqa: PLC0415 - the address is not public
 

@@ -19,6 +19,7 @@ A fault is *effective* only if it hits in-flight work of an unfinished run:
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import math
 import random
@@ -473,20 +474,24 @@ class _Campaign:
         The logs are audited separately.
         """
         started = time.monotonic()
-        with Cluster.launch(
-            name="chaos",
-            coordinators=COORDINATORS,
-            workers=WORKERS,
-            worker_cpus=0.5,
-            verifiers=self.found.verifiers,
-            directory=self.server.directory,
-            num_cpus=4,
-            log_to_driver=False,
-            lease_ttl_s=_LEASE_TTL_S,
-            unresponsive_timeout_s=60.0,
-            worker_unresponsive_timeout_s=120.0,
-            max_restarts=1_000_000,
-        ) as cluster:
+        with (
+            Cluster.launch(
+                name="chaos",
+                coordinators=COORDINATORS,
+                workers=WORKERS,
+                worker_cpus=0.5,
+                verifiers=self.found.verifiers,
+                directory=self.server.directory,
+                num_cpus=4,
+                log_to_driver=False,
+                lease_ttl_s=_LEASE_TTL_S,
+                unresponsive_timeout_s=60.0,
+                worker_unresponsive_timeout_s=120.0,
+                max_restarts=1_000_000,
+            ) as cluster,
+            contextlib.ExitStack() as ending,
+        ):
+            ending.callback(cluster.shutdown)
             striking = threading.Thread(target=self._strike_all, name="faults", daemon=True)
             striking.start()
             results = cluster.map(

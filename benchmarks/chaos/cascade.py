@@ -157,16 +157,20 @@ def play(
     tally, flag = directory / "tally", directory / "broken"
     tally.mkdir(parents=True)
     found = CascadeResult(runs)
-    with Cluster.launch(
-        name=_NAME,
-        coordinators=2,
-        workers=2,
-        worker_cpus=0.5,
-        verifiers=1,
-        directory=directory / "data",
-        num_cpus=4,
-        log_to_driver=False,
-    ) as cluster:
+    with (
+        Cluster.launch(
+            name=_NAME,
+            coordinators=2,
+            workers=2,
+            worker_cpus=0.5,
+            verifiers=1,
+            directory=directory / "data",
+            num_cpus=4,
+            log_to_driver=False,
+        ) as cluster,
+        contextlib.ExitStack() as ending,
+    ):
+        ending.callback(cluster.shutdown)
         over = threading.Event()
         steady = threading.Thread(
             target=_run_steady, args=(cluster, tally, over, found), name="steady", daemon=True

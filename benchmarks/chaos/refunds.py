@@ -89,15 +89,19 @@ def play(
         count, moment = 1 + kill * (_REFUNDS_PER_ORDER - 1) // kills, _MOMENTS[kill % len(_MOMENTS)]
         Path(f"{rng.choice(orders)} {count} {moment}.kill").touch()
     tickets = {f"ticket-{n}": order for n, order in enumerate(orders * _TICKETS_PER_ORDER)}
-    with Cluster.launch(
-        name="refunds",
-        coordinators=2,
-        workers=2,
-        worker_cpus=0.5,
-        directory=directory / "data",
-        num_cpus=4,
-        log_to_driver=False,
-    ) as cluster:
+    with (
+        Cluster.launch(
+            name="refunds",
+            coordinators=2,
+            workers=2,
+            worker_cpus=0.5,
+            directory=directory / "data",
+            num_cpus=4,
+            log_to_driver=False,
+        ) as cluster,
+        contextlib.ExitStack() as ending,
+    ):
+        ending.callback(cluster.shutdown)
         coordinator = wrap(PIPELINE, cluster=cluster, verifier=RulesVerifier(), max_retries=kills)
         outputs, answers = asyncio.run(_run_tickets(coordinator, tickets, kills))
     by_order = [_payments(order) for order in orders]

@@ -50,7 +50,7 @@ def on_cluster(address: str | None = None) -> Iterator[Engine]:
     The deployment uses the Ray cluster at `address` or RAY_ADDRESS, or else a new local one.
     """
     with importlib.import_module("agentraft_ray.cluster").Cluster.launch(
-        address=address, name="faults", log_to_driver=False
+        address=address, log_to_driver=False
     ) as cluster:
         yield through_cluster(cluster)
 

@@ -409,6 +409,7 @@ class LocalCluster:
         self.timings: Timings = kwargs.pop("timings", QUICK)
         self.max_runs: int = kwargs.pop("max_runs", 20_000)
         self.cluster_id: str = kwargs.pop("cluster_id", "c1")
+        self.elastic: tuple[str, ...] = kwargs.pop("elastic", ())
         workers, verifiers = kwargs.pop("workers", 2), kwargs.pop("verifiers", 1)
         self.worker_slots: int | None = kwargs.pop("slots", None)
         self.verifier_slots: int | None = kwargs.pop("verifier_slots", 256)
@@ -482,6 +483,7 @@ class LocalCluster:
             self.max_runs,
             "",
             self.limits,
+            elastic=self.elastic,
         )
         actor = CoordinatorActor(
             encode(settings),
@@ -745,7 +747,7 @@ class Client:
 
     async def result(self, subscriber: Subscriber) -> RunResult:
         async with asyncio.timeout(WAIT_S):
-            return await subscriber.result(self.client_of(subscriber.run_id))
+            return await subscriber.result()
 
     async def run(
         self, compiled: CompiledPipeline, run_id: str, goal: str | None = "goal", **kwargs: Any

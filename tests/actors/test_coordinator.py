@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
@@ -17,7 +16,6 @@ from agentraft_ray.actors.rpc.names import group_of
 from agentraft_ray.checkpoint.base import Command
 from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.client import Client
-from agentraft_ray.cluster._autoscaler import Groups, Statistics
 from agentraft_ray.errors import ErrorType, LogCorrupted
 from agentraft_ray.pipeline import StepContext
 from agentraft_ray.taxonomy import Cost, VerificationResult
@@ -84,7 +82,7 @@ async def test_step_goes_to_free_worker_of_its_group(
         await cluster.client(),
         {name: asyncio.Event() for name in ("long", "short", "third")},
     )
-    group = group_of(None, None, {"spot": 1}, None)
+    group = group_of(say("wait", resources={"spot": 1}))
     await client.coordinator_clients[0].call(
         "configure", {group: cluster.workers[1:]}, cluster.verifiers
     )
@@ -130,41 +128,16 @@ async def test_steps_wait_until_dedicated_workers_start(
         client.host([say("a"), say("b", resources={"spot": 1})]), "run"
     )
 
-    class FakeActorFactory:
-        async def start_worker(self, name: str, group: str) -> None:
-            cluster._makers[name] = cluster._makers[cluster.workers[0]]
-            cluster.begin(name)
-
-        async def stop_actor(self, name: str) -> None:
-            cluster.kill(name, again=False)
-
-        async def answers(self, name: str) -> bool:
-            return name in cluster.incarnations
-
-        async def statistics(self, name: str) -> Statistics | None:
-            found: Statistics = await cluster.actor(name).stats()
-            return found
-
-        async def publish_groups(self, groups: Mapping[str, list[str]]) -> bool:
-            await client.coordinator_clients[0].call("configure", dict(groups), cluster.verifiers)
-            return True
-
-    groups = Groups(
-        cluster.name,
-        cluster.workers,
-        cluster.coordinators,
-        FakeActorFactory(),
-        min_count=1,
-        max_count=1,
-        idle_s=60.0,
-    )
     pools = cluster.actor(cluster.coordinators[0]).pools
     # Step a also waits briefly, in the pool of the default group.
     await until(lambda: any(pool.waiting for group, pool in pools.items() if group), "b waits")
-    await groups.check_once()
+    call, group = client.coordinator_clients[0].call, "spot=1"
+    assert await call("group_options", group) == {"resources": {"spot": 1}}
+    await call("configure", {group: cluster.workers[1:]}, cluster.verifiers)
     assert (await client.result(subscriber)).success
     assert (
-        len({ran.actor for ran in cluster.tally.ran if ran.step == "b"} - set(cluster.workers)) == 1
+        len({ran.actor for ran in cluster.tally.ran if ran.step == "b"} - set(cluster.workers[:1]))
+        == 1
     )
 
 
@@ -657,7 +630,8 @@ async def test_finished_runs_leave_no_state_behind(start: Start) -> None:
     followers = []
     for n in range(600):
         subscriber = client.subscriber(compiled, f"run{n}", Task("goal", id=f"run{n}"))
-        client.client_of(subscriber.run_id).follow(subscriber.subscription)
+        subscriber.client = client.client_of(subscriber.run_id)
+        subscriber.client.follow(subscriber.subscription)
         followers.append(subscriber)
     for follower in followers:
         assert (await client.result(follower)).success

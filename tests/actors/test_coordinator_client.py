@@ -8,6 +8,7 @@ import sys
 import threading
 from collections.abc import Callable
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -26,10 +27,10 @@ from agentraft_ray.actors.rpc.peer import PeerLost
 from agentraft_ray.cluster import Cluster
 from agentraft_ray.cluster import _ray_session as ray_session
 from agentraft_ray.cluster._client import CoordinatorClient, Subscription
-from agentraft_ray.cluster._deployment import coordinator_settings
+from agentraft_ray.cluster._deployment import spec_of
 from agentraft_ray.cluster._settings import settings_of
 from agentraft_ray.coordinator._coordinator import Coordinator
-from agentraft_ray.errors import InvalidConfig, StoreUnavailable
+from agentraft_ray.errors import StoreUnavailable
 from tests.actors.hosted import WAIT_S, compiled
 from tests.actors.local_cluster import until
 
@@ -243,7 +244,8 @@ async def test_closed_client_fails_existing_and_new_subscriptions() -> None:
 
 def cluster_of(peer: FakeCoordinator) -> Cluster:
     """Create a `Cluster` whose only coordinator is the given fake."""
-    cluster = Cluster(coordinator_settings(settings_of(workers=1)), None, owns_ray=False)
+    with mock.patch.multiple(ray_session, job_id=str, runtime_env=dict):
+        cluster = Cluster(spec_of(settings_of(name="default", coordinators=1)), owns_ray=False)
     cluster._coordinator_clients = [client_of(peer)]
     return cluster
 
@@ -297,7 +299,7 @@ def test_concurrent_close_waits_until_cluster_is_closed() -> None:
         await asyncio.to_thread(may_end.wait, WAIT_S)
         ended.append("the first")
 
-    cluster._close = close  # type: ignore[method-assign]
+    cluster._disconnect = close  # type: ignore[method-assign]
     first = threading.Thread(target=cluster.close)
     first.start()
     assert begun.wait(WAIT_S)
@@ -323,7 +325,7 @@ def work():
     closes.wait(0.3)
     left.background.run(asyncio.to_thread(os.write, 1, b"worked "))
 
-left._close = close
+left._disconnect = close
 cluster._launched.add(left)
 threading.Thread(target=work).start()
 pool = ThreadPoolExecutor(1)
@@ -348,25 +350,3 @@ async def test_handle_returns_waiting_result_when_coordinator_closes() -> None:
                 result = asyncio.create_task(handle.result())
                 await asyncio.sleep(0)
             assert (await result).status == "waiting"
-
-
-def test_auto_cluster_rejects_settings_that_differ_from_deployment(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    running = coordinator_settings(
-        settings_of(workers=2, max_runs=7, store="redis://:secret@store:1")
-    )
-    monkeypatch.setattr(ray_session, "join_named", lambda **_: False)
-    monkeypatch.setattr(ray_session, "is_running", lambda _: True)
-    monkeypatch.setattr(Cluster, "connect", lambda name: Cluster(running, None, owns_ray=False))
-    resumed: list[bool] = []
-    monkeypatch.setattr(Cluster, "resume_all", lambda _: resumed.append(True))
-    with Cluster.auto(
-        workers=2, verifiers=None, coordinators=1, log_to_driver=False, resume_all=True
-    ):
-        assert resumed
-    monkeypatch.setenv("AGENTRAFT_MAX_RUNS", "8")
-    with pytest.raises(
-        InvalidConfig, match=r"with other values for encryption_key, max_runs, store\."
-    ):
-        Cluster.auto(workers=2, store="redis://:other@store:1", encryption_key="A" * 43 + "=")

@@ -136,25 +136,6 @@ async def test_restarted_coordinator_resumes_runs_without_client(
     await cluster.check("run")
 
 
-async def test_restarted_coordinator_knows_workers_added_later(
-    cluster: LocalCluster,
-) -> None:
-    client, gates = await cluster.client(), Gates()
-    compiled = client.host([quick("a"), gates.step("b", resources={"spot": 1}), quick("c")])
-    group = names.group_of(None, None, {"spot": 1}, None)
-    await client.coordinator_clients[0].call("configure", {group: [WORKER]}, [])
-    subscriber = await client.submit(compiled, "run")
-    await until(lambda: cluster.tally.count("b") == 1, "step b starts")
-    cluster.kill(COORDINATOR)
-    await until(
-        lambda: cluster.tally.count("b") == 2,
-        "step b starts again, on a worker that was registered before the restart",
-    )
-    gates.of("b").set()
-    assert (await client.result(subscriber)).success
-    await cluster.check("run")
-
-
 @pytest.mark.parametrize("when", ["before", "after"])
 @pytest.mark.parametrize("number", [1, 2, 3, 4], ids=["admission", "a", "b", "end"])
 async def test_coordinator_crash_around_write_loses_nothing(

@@ -1,42 +1,45 @@
-"""Tests that a worker group's name encodes its resource requirements."""
+"""Tests for the names of worker groups."""
 
 from __future__ import annotations
 
-from hypothesis import given
-from hypothesis import strategies as st
+from typing import Any
 
-from agentraft_ray.actors.rpc.names import Demands, demands_of, group_of
+import pytest
 
-_AMOUNTS = st.one_of(
-    st.integers(1, 1_000_000_000),
-    st.integers(1, 100_000).map(lambda tenthousandths: tenthousandths / 10_000),
-)
-_NAMES = st.text(min_size=1).filter(lambda name: name not in {"CPU", "GPU", "isolate"})
+from agentraft_ray import Step
+from agentraft_ray.actors.rpc import names
+from agentraft_ray.errors import InvalidPipeline
+
+
+def group(**options: Any) -> str:
+    return names.group_of(Step("step", lambda ctx: "", **options))
 
 
 def test_different_requirements_get_different_groups() -> None:
-    demands = [
-        Demands(0, 0, {"node1": 1}, None),
-        Demands(0, 0, {"node": 11}, None),
-        Demands(0, 1, {}, None),
-        Demands(0, 0, {"gpu": 1}, None),
+    groups = [
+        group(resources={"node1": 1}),
+        group(resources={"node": 11}),
+        group(resources={"gpu": 1}),
+        group(resources={"a/isolated": 1}),
+        group(num_gpus=1),
+        group(num_gpus=1, ray_options={"accelerator_type": "L4"}),
+        group(num_gpus=1, ray_options={"accelerator_type": "T4"}),
+        group(ray_options={"memory": 10**9}),
     ]
-    assert len({group_of(*demand) for demand in demands}) == len(demands)
-    assert group_of(None, None, None, None) == group_of(0, 0, {}, None) == ""
+    assert len(set(groups)) == len(groups)
+    assert all(map(names.is_exclusive, groups))
+    assert not any("/" in name or names.is_isolated(name) for name in groups)
+    assert group() == group(num_cpus=0, resources={"none": 0}, ray_options={}) == ""
 
 
-@given(
-    st.one_of(st.just(0), _AMOUNTS),
-    st.one_of(st.just(0), _AMOUNTS),
-    st.dictionaries(_NAMES, _AMOUNTS),
-    st.sampled_from([None, "process"]),
-)
-def test_group_name_round_trips_requirements(
-    num_cpus: float, num_gpus: float, resources: dict[str, float], isolate: str | None
-) -> None:
-    assert demands_of(group_of(num_cpus, num_gpus, resources, isolate)) == (
-        num_cpus,
-        num_gpus,
-        resources,
-        isolate,
-    )
+def test_environment_is_shared_among_steps_and_not_shown() -> None:
+    name = group(ray_options={"runtime_env": {"env_vars": {"A": "secret", "B": ""}}})
+    assert name == group(ray_options={"runtime_env": {"env_vars": {"B": "", "A": "secret"}}})
+    assert "secret" not in name
+    assert not names.is_exclusive(name)
+
+
+@pytest.mark.parametrize("options", [{"max_restarts": 0}, {"num_gpus": 1}, {"memory": object()}])
+def test_unsupported_ray_options_are_rejected(options: dict[str, Any]) -> None:
+    with pytest.raises(InvalidPipeline, match="ray_options must be"):
+        group(ray_options=options)

@@ -44,7 +44,7 @@ def test_pipeline_is_rejected_where_a_rule_is_missing(
         "step": shop.step,
     }
     value = {"pipeline": Pipeline([Step("step", steps[imported])])}
-    complete = _pickled(value, "shop")
+    complete, _ = _pickled(value, "shop")
     assert _unpickled(complete).keys() == {"pipeline"}
 
     del sys.modules[name]  # Another process imports an older version of the module.

@@ -47,15 +47,15 @@ from agentraft_ray._providers.base import ProviderConfig, SdkClient
 from agentraft_ray._providers.models import Thinking, traits_of
 from agentraft_ray._runtime.compiled_pipeline import RunSettings
 from agentraft_ray._runtime.definitions import Definition
+from agentraft_ray.actors.checkpoint_store import open_store
+from agentraft_ray.actors.controller.spec import DeploymentSpec
 from agentraft_ray.actors.definitions import load_compiled
-from agentraft_ray.actors.rpc import names
 from agentraft_ray.actors.rpc.messages import decode, encode
 from agentraft_ray.actors.worker import WorkerSettings
 from agentraft_ray.cluster import Cluster
 from agentraft_ray.cluster import _ray_session as ray_session
-from agentraft_ray.cluster._deployment import Deployment, coordinator_settings
+from agentraft_ray.cluster._deployment import spec_of
 from agentraft_ray.cluster._settings import ClusterOptions, ClusterSettings, settings_of
-from agentraft_ray.cluster._stores import store_of
 from agentraft_ray.coordinator._wrap import PolicyOptions
 from agentraft_ray.errors import InvalidConfig, StoreUnavailable
 from agentraft_ray.limits import DEPLOYMENT_LIMITS, ProviderLimits
@@ -242,7 +242,7 @@ class Reaches:
     """A cluster setting whose value `read` must find in the object that applies it."""
 
     value: Any
-    read: Callable[[Deployment], Any]
+    read: Callable[[DeploymentSpec], Any]
 
 
 @dataclass(frozen=True)
@@ -264,23 +264,12 @@ def limits(**values: Any) -> dict[str, Any]:
     return {"limits": Limits(**values)}
 
 
-def children(deployed: Deployment, role: str) -> list[Any]:
-    return [child for child in deployed._children() if child.role == role]
+def isolated_keys(deployed: DeploymentSpec) -> tuple[str, ...]:
+    return tuple(decode(deployed.arguments("d/worker/isolated/0")[0], WorkerSettings).keeps)
 
 
-def placement(deployed: Deployment, role: str) -> Any:
-    return deployed._actor_factory.placements[children(deployed, role)[0].name]
-
-
-def isolated_keys(deployed: Deployment) -> tuple[str, ...]:
-    deployed._worker("isolated", names.group_of(None, None, {}, "process"))
-    return tuple(
-        decode(deployed._actor_factory.placements["isolated"].args()[0], WorkerSettings).keeps
-    )
-
-
-def store_limit(name: str) -> Callable[[Deployment], Any]:
-    return lambda deployed: deployed._spec.store.limits[name]  # type: ignore[index]
+def store_limit(name: str) -> Callable[[DeploymentSpec], Any]:
+    return lambda deployed: deployed.shared.store.limits[name]  # type: ignore[index]
 
 
 FAILS_FAST = {"on_breaker_open": "fail"}
@@ -500,6 +489,9 @@ SETTINGS: dict[str, dict[str, Runs | Reaches | ShownBy]] = {
         "isolate": ShownBy("ray/test_runs.py", "test_worker_traceback_is_in_the_result"),
         "num_cpus": ShownBy("ray/test_runs.py", "test_child_pipeline_can_use_its_parents_worker"),
         "num_gpus": SPREAD,
+        "ray_options": ShownBy(
+            "ray/test_nodes.py", "test_steps_follow_labels_and_leave_a_draining_node"
+        ),
         "resources": ShownBy(
             "ray/test_nodes.py",
             "test_steps_follow_their_resources_when_node_is_lost",
@@ -531,46 +523,51 @@ SETTINGS: dict[str, dict[str, Runs | Reaches | ShownBy]] = {
         "cooldown_s": PROVIDER_BREAKER,
     },
     "ClusterSettings": {
-        "name": Reaches("other", lambda deployed: deployed._spec.deployment),
-        "coordinators": Reaches(3, lambda deployed: len(children(deployed, "coordinator"))),
-        "workers": Reaches(3, lambda deployed: len(children(deployed, "worker"))),
-        "worker_cpus": Reaches(0.3, lambda deployed: placement(deployed, "worker").num_cpus),
-        "group_workers": Reaches(3, lambda deployed: deployed._groups._min_count),
+        "name": Reaches("other", lambda deployed: deployed.shared.deployment),
+        "coordinators": Reaches(3, lambda deployed: deployed.pools["coordinator"].min_size),
+        "workers": Reaches(3, lambda deployed: deployed.pools["worker"].min_size),
+        "max_workers": Reaches(3, lambda deployed: deployed.pools["worker"].max_size),
+        "worker_cpus": Reaches(0.3, lambda deployed: deployed.pools["worker"].options["num_cpus"]),
+        "group_workers": Reaches(3, lambda deployed: deployed.group_pool("GPU=1", {}).min_size),
         "max_group_workers": SCALING,
         "group_idle_s": SCALING,
-        "verifiers": Reaches(3, lambda deployed: len(children(deployed, "verifier"))),
-        "verifier_cpus": Reaches(0.3, lambda deployed: placement(deployed, "verifier").num_cpus),
+        "verifiers": Reaches(3, lambda deployed: deployed.pools["verifier"].min_size),
+        "verifier_cpus": Reaches(
+            0.3, lambda deployed: deployed.pools["verifier"].options["num_cpus"]
+        ),
         "engine_cpus": ShownBy("vllm/test_cluster.py", "test_replicas_reserve_engine_cpus"),
-        "store": Reaches("redis://store:1", lambda deployed: deployed._spec.store.location),
-        "directory": Reaches("/data/logs", lambda deployed: deployed._spec.store.location),
-        "prefix": Reaches("other", lambda deployed: store_of(deployed._settings).keys.prefix),
-        "durability": Reaches("memory", lambda deployed: store_of(deployed._settings).durability),
-        "encryption_key": Reaches("A" * 43 + "=", lambda deployed: deployed._spec.encryption_key),
+        "store": Reaches("redis://store:1", lambda deployed: deployed.shared.store.location),
+        "directory": Reaches("/data/logs", lambda deployed: deployed.shared.store.location),
+        "prefix": Reaches("other", lambda deployed: open_store(deployed.shared.store).keys.prefix),
+        "durability": Reaches(
+            "memory", lambda deployed: open_store(deployed.shared.store).durability
+        ),
+        "encryption_key": Reaches("A" * 43 + "=", lambda deployed: deployed.shared.encryption_key),
         "retention_s": Reaches(7, store_limit("retention_s")),
-        "archive": Reaches("s3://bucket/runs", lambda deployed: deployed._spec.store.archive),
+        "archive": Reaches("s3://bucket/runs", lambda deployed: deployed.shared.store.archive),
         "archive_retention_s": Reaches(7, store_limit("archive_retention_s")),
         "idempotency_ttl_s": Reaches(7, store_limit("idempotency_ttl_s")),
         "store_wait_s": Reaches(7.0, store_limit("store_wait_s")),
-        "lease_ttl_s": Reaches(7.0, lambda deployed: deployed._spec.limits.lease_ttl_s),
+        "lease_ttl_s": Reaches(7.0, lambda deployed: deployed.shared.limits.lease_ttl_s),
         "isolated_keys": Reaches(("TOKEN",), isolated_keys),
         "startup_timeout_s": Reaches(
-            700.0, lambda deployed: children(deployed, "worker")[0].startup_timeout_s
+            700.0, lambda deployed: deployed.supervision.startup_timeout_s
         ),
         "unresponsive_timeout_s": Reaches(
-            7.0, lambda deployed: children(deployed, "coordinator")[0].unresponsive_timeout_s
+            7.0, lambda deployed: deployed.pools["coordinator"].timeout_s
         ),
         "worker_unresponsive_timeout_s": Reaches(
-            7.0, lambda deployed: children(deployed, "worker")[0].unresponsive_timeout_s
+            7.0, lambda deployed: deployed.pools["worker"].timeout_s
         ),
-        "max_restarts": Reaches(7, lambda deployed: children(deployed, "worker")[0].max_restarts),
-        "max_runs": Reaches(7, lambda deployed: deployed._spec.max_runs),
+        "max_restarts": Reaches(7, lambda deployed: deployed.supervision.max_restarts),
+        "max_runs": Reaches(7, lambda deployed: deployed.shared.max_runs),
         "colocate_control_plane": Reaches(
-            False, lambda deployed: placement(deployed, "coordinator").node_id is not None
+            False, lambda deployed: "node_id" in deployed.pools["coordinator"].options
         ),
         "num_cpus": RAY_OPTIONS,
         "dashboard": RAY_OPTIONS,
         "log_to_driver": RAY_OPTIONS,
-        "metrics": Reaches(False, lambda deployed: deployed._meter is not None),
+        "metrics": Reaches(False, lambda deployed: deployed.telemetry.metrics),
         "json_logs": TELEMETRY,
         "telemetry": TELEMETRY,
         "resume_all": ShownBy(
@@ -662,19 +659,17 @@ async def test_each_setting_has_its_expected_effect_on_a_run(
 
 
 @pytest.fixture
-def deployment(monkeypatch: pytest.MonkeyPatch) -> Callable[..., Deployment]:
+def deployment(monkeypatch: pytest.MonkeyPatch) -> Callable[..., DeploymentSpec]:
     """Return a function that prepares a deployment without starting it."""
     monkeypatch.setattr(ray_session, "node_id", lambda: "this node")
-    monkeypatch.setattr(ray_session, "may_place_verifiers_first", lambda _: True)
-    monkeypatch.setattr("agentraft_ray.cluster._deployment.RayMeter", str)
-    return lambda **given: Deployment(
-        settings := settings_of(**given), coordinator_settings(settings)
-    )
+    monkeypatch.setattr(ray_session, "job_id", lambda: "01000000")
+    monkeypatch.setattr(ray_session, "runtime_env", dict)
+    return lambda **given: spec_of(settings_of(**given))
 
 
 @entries(Reaches)
 async def test_cluster_setting_reaches_the_component_that_uses_it(
-    name: str, entry: Reaches, deployment: Callable[..., Deployment]
+    name: str, entry: Reaches, deployment: Callable[..., DeploymentSpec]
 ) -> None:
     assert entry.read(deployment(**{name: entry.value})) == entry.value
     try:

@@ -24,6 +24,7 @@ from typing import Any
 from sitecustomize import KEEPS, node_address, option
 
 ACTORS = (
+    "controller.actor",
     "options",
     "checkpoint_store",
     "breaker.actor",

@@ -81,7 +81,7 @@ def two_cpus() -> Iterator[Any]:
 
 
 @contextmanager
-def running_ray(variables: dict[str, str], **resources: int) -> Iterator[Any]:
+def running_ray(variables: dict[str, str], **resources: Any) -> Iterator[Any]:
     # Keep the path short, because it holds Unix sockets.
     place = tempfile.mkdtemp(prefix="ar", dir="/tmp")
     before = dict(os.environ)
@@ -105,7 +105,7 @@ def running_ray(variables: dict[str, str], **resources: int) -> Iterator[Any]:
         ):
             found = Nodes(
                 initialize_head=True,
-                head_node_args={**head, "include_log_monitor": False, "no_monitor": True},
+                head_node_args={"include_log_monitor": False, "no_monitor": True, **head},
             )
         ray.init(
             address=found.address, log_to_driver=False, logging_level="error", namespace="agentraft"
@@ -158,6 +158,16 @@ def environment(nodes: Any) -> dict[str, str]:
 def cluster(request: pytest.FixtureRequest, nodes: Any) -> Any:
     """Return the shared deployment, for tests that do not modify it."""
     return _for_the_folder(request, _deployment)
+
+
+@contextmanager
+def named(**settings: Any) -> Iterator[Cluster]:
+    """Launch a named deployment, and shut it down afterwards."""
+    cluster = Cluster.launch(**settings)
+    try:
+        yield cluster
+    finally:
+        cluster.shutdown()
 
 
 @contextmanager

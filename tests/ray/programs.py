@@ -74,8 +74,10 @@ def launch_and_close(directory: str) -> None:
                 niceness=niceness(cluster),
             )
             if hangs:
-                deployment._DRAIN_S = 1.0  # The drain cannot succeed, so keep it short.
-                os.kill(int(cluster.stats()["default/coordinator/0"]["pid"]), signal.SIGSTOP)
+                deployment._SHUTDOWN_S = 1.0  # The drain cannot succeed, so keep it short.
+                os.kill(
+                    int(cluster.stats()[f"{cluster.name}/coordinator/0"]["pid"]), signal.SIGSTOP
+                )
         cluster.close()  # A second close must be harmless.
         emit(
             **left_of({*actors, *below}, before),
@@ -136,9 +138,7 @@ def has_ended(pid: int) -> bool:
 
 def busy(name: str, directory: str, tally: str, count: str, seconds: str) -> None:
     """Map counting tasks until they finish or a signal arrives."""
-    with Cluster.launch(
-        name=name, directory=directory, workers=1, num_cpus=2, log_to_driver=False
-    ) as cluster:
+    with Cluster.launch(directory=directory, workers=1, num_cpus=2, log_to_driver=False) as cluster:
         emit(pids=[os.getpid(), *descendants()])
         inputs = {"tally": tally, "seconds": float(seconds)}
         tasks = [Task("count", inputs, id=f"{name}-{number}") for number in range(int(count))]
@@ -148,9 +148,7 @@ def busy(name: str, directory: str, tally: str, count: str, seconds: str) -> Non
 
 def leave_open(name: str, directory: str, tally: str, count: str, seconds: str) -> None:
     """Submit counting runs, then exit without waiting for them or closing the cluster."""
-    cluster = Cluster.launch(
-        name=name, directory=directory, workers=1, num_cpus=2, log_to_driver=False
-    )
+    cluster = Cluster.launch(directory=directory, workers=1, num_cpus=2, log_to_driver=False)
     emit(pids=[os.getpid(), *descendants()])
     for number in range(int(count)):
         cluster.submit(

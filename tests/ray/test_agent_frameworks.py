@@ -14,6 +14,7 @@ from agentraft_ray import Pipeline, Step, StepContext, Task, wrap
 from agentraft_ray.cluster import Cluster
 from agentraft_ray.testing.adapter_conformance import AgentSpec, PlannedCall, check_agent
 from tests.agents.drivers import FRAMEWORKS, driver_for
+from tests.ray.conftest import named
 
 pytestmark = pytest.mark.ray
 
@@ -31,7 +32,7 @@ AGENT = AgentSpec(
 @pytest.fixture(scope="module")
 def own(nodes: Any, module_directory: Path) -> Iterator[Cluster]:
     """Launch a separate deployment whose worker may be killed."""
-    with Cluster.launch(
+    with named(
         name="adapters", directory=module_directory, workers=1, worker_cpus=0.25, num_cpus=None
     ) as found:
         yield found

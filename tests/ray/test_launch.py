@@ -7,17 +7,17 @@ import subprocess
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from agentraft_ray import Task, wrap
+from agentraft_ray.actors import options
+from agentraft_ray.actors.controller.ray_platform import actor_names
 from agentraft_ray.cluster import Cluster
-from agentraft_ray.cluster import _ray_session as ray_session
 from agentraft_ray.cluster._settings import settings_of
-from agentraft_ray.errors import FingerprintMismatch, InvalidConfig
+from agentraft_ray.errors import AgentRaftError, FingerprintMismatch, InvalidConfig
 from tests.ray.pipelines import COUNT_3, COUNT_3_ASKING, QUICKSTART
 from tests.ray.programs import PROGRAM_S
 
@@ -69,7 +69,7 @@ def test_closed_cluster_leaves_no_process_thread_or_socket(
     for up in (first, second):
         assert (up["output"], up["actors"], up["servers"]) == (
             "A report on 5 words of findings.",
-            5,
+            6,
             1,
         )
         assert up["address"] == ["127.0.0.1"]
@@ -85,8 +85,7 @@ def test_launch_rejects_name_that_is_in_use(cluster: Cluster, tmp_path: Path) ->
     with pytest.raises(
         InvalidConfig,
         match=(
-            r"A cluster named 'default' is already running .* Join it with Cluster.connect\(\), or "
-            r"choose another name="
+            rf"A cluster named '{cluster.name}' is already running. Join it with Cluster.connect"
         ),
     ):
         Cluster.launch(directory=tmp_path)
@@ -95,51 +94,42 @@ def test_launch_rejects_name_that_is_in_use(cluster: Cluster, tmp_path: Path) ->
 def test_one_of_two_concurrent_launches_joins_the_other(
     nodes: Any, short_directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    both, check_capacity = threading.Barrier(2), ray_session.check_capacity
+    both, create = threading.Barrier(2), options.create
 
-    def check_capacity_together(*args: Any) -> None:
-        check_capacity(*args)
+    def create_together(*args: Any) -> Any:
         both.wait(150)
+        return create(*args)
 
-    def actors_of(cluster: Cluster) -> dict[str, int]:
-        return {name: statistics["pid"] for name, statistics in cluster.stats().items()}
-
-    monkeypatch.setattr(ray_session, "check_capacity", check_capacity_together)
-    with ExitStack() as opened:
-        with ThreadPoolExecutor(2) as threads:
-            programs = [
-                threads.submit(
-                    Cluster.auto,
-                    name="twice",
-                    directory=short_directory,
-                    workers=1,
-                    worker_cpus=0.1,
-                )
-                for _ in range(2)
-            ]
-        for program in programs:
-            # Clean up even if the other launch failed.
-            if program.exception() is None:
-                opened.enter_context(program.result())
-        launched, joined = sorted(
-            (program.result() for program in programs), key=lambda item: item._deployed is None
+    monkeypatch.setattr(options, "create", create_together)
+    with ThreadPoolExecutor(2) as threads:
+        first, second = threads.map(
+            lambda _: Cluster.auto(name="twice", directory=short_directory), range(2)
         )
-        before = actors_of(launched)
-        assert joined._deployed is None
-        joined.close()
-        assert actors_of(launched) == before
-        assert wrap(QUICKSTART, cluster=launched).run_sync(Task("who was first")).success
+    try:
+        first.close()
+        assert first._spec.cluster == second._spec.cluster
+        assert wrap(QUICKSTART, cluster=second).run_sync(Task("who was first")).success
+    finally:
+        second.shutdown()
+    assert actor_names("twice") == []
 
 
-def test_launch_reports_insufficient_cpus(cluster: Cluster, tmp_path: Path) -> None:
-    with pytest.raises(
-        InvalidConfig,
-        match=(
-            r"64 workers of 1 CPUs .* need 64.1 CPUs, but this Ray cluster has 8, of which .* "
-            r"Lower workers="
-        ),
-    ):
-        Cluster.launch(name="greedy", directory=tmp_path, workers=64, worker_cpus=1)
+def test_auto_rejects_settings_that_differ_from_deployment(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    resumed: list[bool] = []
+    monkeypatch.setattr(Cluster, "resume_all", lambda _: resumed.append(True))
+    with Cluster.auto(workers=2, verifiers=None, log_to_driver=False, resume_all=True) as joined:
+        assert (joined.name, resumed) == (cluster.name, [True])
+    monkeypatch.setenv("AGENTRAFT_MAX_RUNS", "8")
+    with pytest.raises(InvalidConfig, match=r"other values for encryption_key, max_runs, store\."):
+        Cluster.auto(workers=2, store="redis://:other@store:1", encryption_key="A" * 43 + "=")
+
+
+def test_named_deployment_needs_its_secrets_on_the_head(nodes: Any, short_directory: Path) -> None:
+    with pytest.raises(InvalidConfig, match="AGENTRAFT_ENCRYPTION_KEY must be set .* head node"):
+        Cluster.launch(name="secret", directory=short_directory, encryption_key="A" * 43 + "=")
+    assert actor_names("secret") == []
 
 
 def test_ray_client_address_is_rejected(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -165,7 +155,7 @@ def test_joining_missing_ray_cluster_fails_quickly(environment: dict[str, str]) 
 def test_unknown_deployment_error_lists_running_ones(cluster: Cluster) -> None:
     with pytest.raises(
         InvalidConfig,
-        match=r"No cluster named 'nobody' .* Running clusters: default.* Cluster.launch\(\)",
+        match=rf"No cluster named 'nobody' .* Running clusters: {cluster.name}.* Cluster.launch",
     ):
         Cluster.connect(name="nobody")
     with pytest.raises(InvalidConfig, match="cluster name must be .*, got 'a/b'"):
@@ -210,7 +200,7 @@ def test_invalid_settings_are_named_in_error(
     with pytest.raises(InvalidConfig, match=pattern) as caught:
         Cluster.launch(**{"directory": tmp_path, "workers": 1, "worker_cpus": 0.1, **bad})
     assert "short" not in str(caught.value), "the error must not quote the encryption key"
-    assert sorted({name.partition("/")[0] for name in actors()}) == ["default"]
+    assert sorted({name.partition("/")[0] for name in actor_names("")}) == [cluster.name]
 
 
 @pytest.mark.parametrize(
@@ -240,19 +230,16 @@ def test_another_process_can_join_follow_approve_and_map(
     )
     reports = run_program("visit", cluster.name, run.run_id, asking.run_id, env=environment)
     facts = {name: value for report in reports for name, value in report.items()}
-    assert (facts["output"], facts["approved"], facts["auto"]) == ({"n": 3}, {"n": 3}, "default")
+    assert (facts["output"], facts["approved"], facts["auto"]) == ({"n": 3}, {"n": 3}, cluster.name)
     assert facts["mapped"] == ["ONE", "TWO"]
     assert (run.result(150).output, asking.result(150).output) == ({"n": 3}, {"n": 3})
-    assert facts["apart"] == "alone", (
-        "the program that launched the cluster has started workers for it"
-    )
+    assert facts["apart"] == "alone", "the controller has started workers for it"
     with pytest.raises(
         FingerprintMismatch, match="has no import path.*a program that has the pipeline"
     ):
         cluster.handle(facts["left"])
 
 
-def actors() -> list[str]:
-    from agentraft_ray.cluster import _ray_session as ray_session
-
-    return ray_session.actor_names("")
+def test_exception_in_an_actor_arrives_with_its_traceback(cluster: Cluster) -> None:
+    with pytest.raises(AgentRaftError, match=r"(?s)failed in arguments: ValueError.*spec\.py"):
+        cluster.background.run(cluster._controller.call("arguments", "no role"))

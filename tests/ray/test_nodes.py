@@ -12,19 +12,18 @@ from typing import Any
 
 import pytest
 import ray
-from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from agentraft_ray import Pipeline, Step, Task, wrap
+from agentraft_ray.actors.controller.ray_platform import actor_names
 from agentraft_ray.cluster import Cluster
-from agentraft_ray.cluster import _deployment as deployment
 from agentraft_ray.errors import InvalidConfig
+from tests.drills.nodes import announce_drain, until
+from tests.ray.conftest import named
 from tests.ray.pipelines import (
     HANGING,
     LINGERING,
     ON_ACCELERATOR,
     ON_GPU,
-    QUICKSTART,
-    Patient,
     executions,
 )
 from tests.ray.programs import has_ended
@@ -95,8 +94,13 @@ def test_workers_are_spread_and_control_plane_is_colocated(
 ) -> None:
     """Check also that local nodes share the embedded store and GPU steps find the GPU."""
     here, there = nodes.head_node, add_node(num_cpus=4, num_gpus=1)
-    with Cluster.launch(
-        name="here", coordinators=4, directory=short_directory, workers=4, worker_cpus=0.1
+    with named(
+        name="here",
+        coordinators=4,
+        directory=short_directory,
+        workers=4,
+        verifiers=2,
+        worker_cpus=0.1,
     ) as cluster:
         places: dict[str, Counter[int]] = defaultdict(Counter)
         node_of = {
@@ -111,6 +115,7 @@ def test_workers_are_spread_and_control_plane_is_colocated(
             *nodes_with("GPU")
         ]
     assert places == {
+        "controller": {0: 1},
         "store": {0: 1},
         "breaker": {0: 1},
         "coordinator": {0: 4},
@@ -123,7 +128,7 @@ def test_worker_group_scales_up_and_down_with_demand(
     add_node: Callable[..., Any], short_directory: Path, nodes: Any
 ) -> None:
     add_node(resources={"seat": 3})
-    with Cluster.launch(
+    with named(
         name="scaled",
         directory=short_directory,
         workers=1,
@@ -134,26 +139,36 @@ def test_worker_group_scales_up_and_down_with_demand(
         results = list(cluster.map(LINGERING, [Task(f"task {number}") for number in range(18)]))
         assert len({result.output for result in results}) == 3
         deadline = time.monotonic() + 1000
-        while sum("seat" in name for name in cluster.stats()) > 1:
+        while any("seat" in name for name in actor_names("scaled")):
             assert time.monotonic() < deadline, "the idle workers were not stopped"
             time.sleep(0.1)
 
 
-def test_unavailable_resources_are_named_in_error(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+def test_steps_follow_labels_and_leave_a_draining_node(
+    add_node: Callable[..., Any], cluster: Cluster, tmp_path: Path
 ) -> None:
-    pipeline = Pipeline([Step("fly", lambda ctx: "up", resources={"wings": 2})])
-    # Shorten the wait for a suitable node.
-    monkeypatch.setitem(cluster._deployed._settings.__dict__, "startup_timeout_s", 1.0)
-    # Shorten each ping of the worker that never starts.
-    monkeypatch.setattr(deployment, "_CALL_S", 0.5)
-    for _ in range(2):
-        with pytest.raises(
-            InvalidConfig,
-            match="no worker for step 'fly'. It requires wings 2, which no node .* has. Add such",
-        ):
-            wrap(pipeline, cluster=cluster)
-    assert [name for name in cluster.stats() if "wings" in name] == []
+    def locate() -> str:
+        (tmp_path / "started").touch()
+        time.sleep(0.1)
+        return str(ray.get_runtime_context().get_node_id())
+
+    def move(ctx: Any) -> list[str]:
+        first = ctx.once("first", locate)
+        while (current := ctx.call(locate, name="locate")) == first:
+            pass
+        return [first, current]
+
+    with pytest.raises(InvalidConfig, match="Ray rejects the options of step 'move'"):
+        wrap(Pipeline([Step("move", move, ray_options={"memory": -1})]), cluster=cluster)
+    spot = add_node(num_cpus=1, labels={"market": "spot"})
+    step = Step("move", move, ray_options={"label_selector": {"market": "spot"}})
+    run = cluster.submit(Pipeline([step]), Task("move"))
+    until((tmp_path / "started").exists)
+    announce_drain(spot.node_id, 600)
+    other = add_node(num_cpus=1, labels={"market": "spot"})
+    result = run.result(150)
+    assert result.success, result.error
+    assert (result.output, result.steps[0].attempts) == ([spot.node_id, other.node_id], 1)
 
 
 def test_restarted_coordinator_knows_added_groups(
@@ -162,7 +177,7 @@ def test_restarted_coordinator_knows_added_groups(
     add_node(resources={"accelerator": 1})
     assert next(iter(cluster.map(ON_ACCELERATOR, [Task("before")]))).success
     for index in range(2):
-        os.kill(int(cluster.stats()[f"default/coordinator/{index}"]["pid"]), signal.SIGKILL)
+        os.kill(int(cluster.stats()[f"{cluster.name}/coordinator/{index}"]["pid"]), signal.SIGKILL)
     results = list(cluster.map(ON_ACCELERATOR, [Task(f"after {number}") for number in range(6)]))
     assert {result.output for result in results} == nodes_with("accelerator")
 
@@ -178,47 +193,3 @@ def test_hung_isolated_step_is_killed(cluster: Cluster, tmp_path: Path) -> None:
         if len(executions(tally)) == before:
             break
         assert time.monotonic() < deadline, "the hung step is still running"
-
-
-def test_verifier_starts_on_full_nodes_and_stuck_worker_is_logged(
-    add_node: Callable[..., Any],
-    short_directory: Path,
-    nodes: Any,
-    caplog: pytest.LogCaptureFixture,
-) -> None:
-    head = nodes.head_node.node_id
-    free = ray._private.state.available_resources_per_node()[head]["CPU"]
-    others = (
-        ray.remote(Others)
-        .options(
-            num_cpus=free, scheduling_strategy=NodeAffinitySchedulingStrategy(head, soft=False)
-        )
-        .remote()
-    )
-    ray.get(others.__ray_ready__.remote())
-    node = add_node(num_cpus=1)
-    with Cluster.launch(
-        name="full",
-        directory=short_directory,
-        workers=1,
-        worker_cpus=0.5,
-        verifier_cpus=0.5,
-        startup_timeout_s=60,
-    ) as cluster:
-        nodes.remove_node(node)
-        deadline = time.monotonic() + 60
-        while (
-            "full/worker//0 has waited 5 s for a node with 0.5 CPU free and is not running"
-            not in caplog.text
-        ):
-            assert time.monotonic() < deadline, caplog.text
-            time.sleep(0.1)
-        while "full/verifier/0" not in cluster.stats():
-            assert time.monotonic() < deadline, caplog.text
-            time.sleep(0.1)
-        ray.kill(others)
-        assert next(iter(cluster.map(QUICKSTART, [Task("go on")], verifier=Patient()))).success
-
-
-class Others:
-    """An unrelated actor that reserves CPUs on the Ray cluster."""

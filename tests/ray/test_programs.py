@@ -19,6 +19,7 @@ import pytest
 
 from agentraft_ray import Task, wrap
 from agentraft_ray.cluster import Cluster
+from tests.ray.conftest import named
 from tests.ray.pipelines import COUNT_20, executions
 from tests.ray.programs import has_ended, servers
 
@@ -137,7 +138,7 @@ def start(
 @contextmanager
 def successor(directory: Path, **settings: Any) -> Iterator[Cluster]:
     """Launch another cluster on the same data directory."""
-    with Cluster.launch(
+    with named(
         name="successor", directory=directory, workers=1, worker_cpus=0.1, **settings
     ) as cluster:
         yield cluster

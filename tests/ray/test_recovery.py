@@ -16,7 +16,7 @@ import pytest
 from agentraft_ray import EventType, RunResult, Task, wrap
 from agentraft_ray.actors.rpc.names import shard_of
 from agentraft_ray.cluster import Cluster
-from agentraft_ray.cluster._deployment import RayActorFactory
+from tests.ray.conftest import named
 from tests.ray.pipelines import AGENT, COUNT_20, FAN_OUT, QUICKSTART, executions
 
 pytestmark = pytest.mark.ray
@@ -31,7 +31,7 @@ def killable(nodes: Any, tmp_path_factory: pytest.TempPathFactory) -> Iterator[C
     import tempfile
 
     directory_name = tempfile.mkdtemp(prefix="ark", dir="/tmp")
-    with Cluster.launch(
+    with named(
         name="hardy",
         directory=directory_name,
         workers=2,
@@ -129,24 +129,9 @@ def test_new_pipelines_reuse_worker_sessions(killable: Cluster) -> None:
     assert int(killable.stats()[f"{killable.name}/worker//0"]["clients"]) <= killable.coordinators
 
 
-def test_process_exit_wakes_the_supervisor(killable: Cluster) -> None:
-    async def kill_and_wait() -> None:
-        factory, name = RayActorFactory(), f"{killable.name}/worker//1"
-        factory._handles[name] = None
-        pong = await factory.ping(name)
-        assert pong is not None
-        waiting = asyncio.create_task(factory.wait_for_change(600.0))
-        await factory.ping(name)  # This gives `wait_for_change` time to send its call.
-        await factory.ping(name)
-        assert not waiting.done()
-        os.kill(pong.pid, signal.SIGKILL)
-        await asyncio.wait_for(waiting, 120.0)
-
-    asyncio.run(kill_and_wait())
-    eventually(lambda: "hardy/worker//1" in killable.stats())
-
-
-@pytest.mark.parametrize("victim", ["coordinator/0", "worker//0", "verifier/0", "store", "breaker"])
+@pytest.mark.parametrize(
+    "victim", ["coordinator/0", "worker//0", "verifier/0", "store", "breaker", "controller"]
+)
 def test_runs_survive_actor_kill(victim: str, killable: Cluster, tmp_path: Path) -> None:
     pid = pid_of(killable, victim)
     mapping = Mapping(killable, tmp_path / "tally")

@@ -23,6 +23,7 @@ from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.telemetry.metrics import STEP_SECONDS
 from agentraft_ray.verifier import CallableVerifier
 from agentraft_ray.verifier.base import VerifyInput
+from tests.ray.conftest import named
 from tests.ray.telemetry import folder
 
 pytestmark = [pytest.mark.ray, pytest.mark.usefixtures("nodes_with_metrics")]
@@ -92,7 +93,7 @@ def test_run_on_ray_exports_trace_metrics_and_logs(short_directory: Path) -> Non
         "telemetry": "tests.ray.telemetry:set_up",
         "json_logs": True,
     }
-    with Cluster.launch(name="watched", directory=short_directory, **settings) as cluster:
+    with named(name="watched", directory=short_directory, **settings) as cluster:
         result = wrap(WATCHED, verifier=JUDGE, cluster=cluster).run_sync(
             Task("goal", id="watched-run")
         )
@@ -167,7 +168,7 @@ def test_spans_are_flushed_when_cluster_closes(
         "worker_cpus": 0.25,
         "telemetry": "tests.ray.telemetry:set_up_batches",
     }
-    with Cluster.launch(name="brief", directory=short_directory, **settings) as cluster:
+    with named(name="brief", directory=short_directory, **settings) as cluster:
         assert (
             wrap(brief, verifier=JUDGE, cluster=cluster)
             .run_sync(Task("goal", id="brief-run"))

@@ -427,6 +427,7 @@ class StepCall:
             if trace.kind == "model":
                 self.scope.mark_generated()
         try:
+            await execution.leave_if_evicted(self.bridge, self.scope)
             return await self.produce()
         except asyncio.CancelledError as error:
             self.is_cancelled = True

@@ -852,6 +852,7 @@ class EffectCall(_RunOnce):
         If the effect had already started, return the coordinator's reply instead.
         """
         execution, bridge, scope = self.execution, self.bridge, self.scope
+        await execution.leave_if_evicted(bridge, scope)  # Rules and leases may have taken long.
         # Clear the error of the previous try.
         self.details = self.details and replace(self.details, error="")
         with execution.opened(bridge, scope), execution.as_effect(scope):

@@ -92,6 +92,8 @@ class Recorder(Protocol):
 class HostedAttempt(Protocol):
     """The running step that an execution belongs to. It is used on the host's event loop."""
 
+    is_evicted: bool  # whether the step must continue in another process
+
     def bill(self) -> Cost:
         """Return the cost since the previous call of this method."""
 
@@ -106,7 +108,7 @@ class Pause(NamedTuple):
     """The reason why a step must be suspended.
 
     The reason is either `error` or the waits for child runs and entities in `children`. If
-    neither is set, the step is waiting for the answer to a question.
+    neither is set, the step is waiting for the answer to a question, or was evicted.
     """
 
     error: BaseException | None = None
@@ -773,6 +775,11 @@ class Execution:
             await self.stop()
         finally:
             del self._paused[scope]
+
+    async def leave_if_evicted(self, bridge: Bridge, scope: Scope) -> None:
+        """Suspend an evicted step before the call `scope`, unless that is part of an effect."""
+        if self._owner.is_evicted and not scope.is_in_effect:
+            await bridge.on_host(self.wait_outside(scope, Pause()))
 
     def was_suspended_in(self, scope: Scope) -> bool:
         """Return True if the step was suspended while a call inside `scope` was waiting."""

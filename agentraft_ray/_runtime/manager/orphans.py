@@ -49,6 +49,7 @@ class OrphanFinder(Generic[P]):
         *,
         fingerprints: Collection[bytes] | None = None,
         watch_waiting: bool = False,
+        leases_of: Callable[[str], Collection[str]] = lambda owner: (owner,),
     ) -> Adoption:
         """Resume the unfinished runs whose owner has no lease.
 
@@ -59,6 +60,7 @@ class OrphanFinder(Generic[P]):
             fingerprints: The pipelines whose runs are adopted. None means all.
             watch_waiting: Whether to also watch waiting runs that have a live owner, and continue
                 them when they receive a command.
+            leases_of: Returns the leases that must all have ended for an owner's runs to be free.
 
         Raises:
             StoreError: The store cannot be read.
@@ -76,10 +78,11 @@ class OrphanFinder(Generic[P]):
                     or not select(run_id, meta)
                 ):
                     continue
-                owner = meta.token.owner
-                if owner not in alive:
-                    alive[owner] = await self._logs.store.lease_alive(owner)
-                if not alive[owner] or (watch_waiting and meta.status == "parked"):
+                leases = leases_of(meta.token.owner)
+                for lease in leases:
+                    if lease not in alive:
+                        alive[lease] = await self._logs.store.lease_alive(lease)
+                if not any(map(alive.get, leases)) or (watch_waiting and meta.status == "parked"):
                     free.append((run_id, meta))
             wanted = await asyncio.gather(
                 *(self._is_adoptable(run_id, meta, fingerprints) for run_id, meta in free)

@@ -62,7 +62,7 @@ def main(faults: int, runs: int, kind: str) -> Results:
     verifier = GroundingVerifier() if kind == "grounding" else RulesVerifier()
     with (
         tempfile.TemporaryDirectory(prefix="detection-", ignore_cleanup_errors=True) as directory,
-        Cluster.launch(name="detection", directory=directory, log_to_driver=False) as cluster,
+        Cluster.launch(directory=directory, log_to_driver=False) as cluster,
     ):
         _measure(cluster, verifier, range(runs, runs + _WARM_UP_RUNS), 1)
         rerun, detect, detected, tokens = _measure(cluster, verifier, range(runs), faults)

@@ -11,6 +11,7 @@ import os
 import signal
 import time
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
@@ -105,14 +106,18 @@ def play(
     If `kill_at` is set, the coordinator is killed after that fraction of the steps.
     """
     server = EmbeddedServer(directory)
-    with Cluster.launch(
-        name="million",
-        directory=directory,
-        workers=workers,
-        worker_cpus=0.0,
-        verifier_cpus=0.0,
-        log_to_driver=False,
-    ) as cluster:
+    with (
+        Cluster.launch(
+            name="million",
+            directory=directory,
+            workers=workers,
+            worker_cpus=0.0,
+            verifier_cpus=0.0,
+            log_to_driver=False,
+        ) as cluster,
+        ExitStack() as stack,
+    ):
+        stack.callback(cluster.shutdown)
         coordinator = wrap(game.pipeline, verifier=game.verifier, cluster=cluster)
         watch, started = _Watch(cluster, server), time.monotonic()
         run = cluster.submit(coordinator, game.task())

@@ -59,7 +59,7 @@ class Timing(msgspec.Struct):
 def _cluster() -> Iterator[tuple[Cluster, Path]]:
     with (
         tempfile.TemporaryDirectory(prefix="arb") as root,
-        Cluster.launch(name="batch", directory=Path(root) / "store") as cluster,
+        Cluster.launch(directory=Path(root) / "store") as cluster,
     ):
         context = ray.data.DataContext.get_current()
         context.enable_progress_bars = context.print_on_execution_start = False

@@ -47,9 +47,7 @@ class Measurement(msgspec.Struct):
 @click.option("--latency", default=0.15, help="Seconds for each response.")
 def main(seconds: float, workers: int, limit: int, latency: float) -> Results:
     """Keep a rate limit under full load on a local cluster, and count requests at the server."""
-    with Cluster.launch(
-        name=f"limits-{secrets.token_hex(4)}", workers=workers, worker_cpus=0
-    ) as cluster:
+    with Cluster.launch(workers=workers, worker_cpus=0) as cluster:
         limits = {"openai": RateLimit(requests_per_minute=limit)}
         coordinator = wrap(
             "benchmarks.performance.rate_limits.work:pipeline",
