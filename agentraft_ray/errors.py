@@ -41,6 +41,7 @@ __all__ = [
     "OutputUndecided",
     "OwnershipLost",
     "PayloadTooLarge",
+    "PlanRejected",
     "RunCancelled",
     "RunExpired",
     "RunIdConflict",
@@ -100,6 +101,15 @@ class MissingExtra(InvalidConfig, ImportError):
     """A feature requires an optional dependency that is not installed.
 
     The message contains the install command.
+    """
+
+
+class PlanRejected(InvalidConfig):
+    """A batch was not changed, because its plan has risks that were not allowed.
+
+    Attributes:
+        batch: The name of the batch.
+        risks: The values of `allow` that would accept the plan.
     """
 
 

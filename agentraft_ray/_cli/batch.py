@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypedDict, TypeVar
 
 import click
 
@@ -54,7 +54,8 @@ from agentraft_ray.batch import (
     RowFilter,
     list_batches,
 )
-from agentraft_ray.batch._display import progress_text
+from agentraft_ray.batch._display import leftovers, progress_text
+from agentraft_ray.batch._plan import RISKS, BatchPlan, Risk
 from agentraft_ray.errors import BatchNotFound, InvalidConfig
 from agentraft_ray.pipeline import Pipeline
 
@@ -67,7 +68,6 @@ if TYPE_CHECKING:
 __all__ = ["batch"]
 
 T = TypeVar("T")
-_Progress = Callable[[BatchStatus], None]
 _Summary = tuple[BatchStatus, dict[str, int], BatchReport]
 
 _MAX_CAUSES = 10
@@ -79,12 +79,20 @@ _EXIT_CODES = """\b
 Exit codes of run, retry and status --wait:
   0    every row has succeeded
   1    rows have failed or were cancelled
-  2    invalid arguments or configuration
-  3    the remaining rows are waiting for a human or a service
+  2    invalid arguments or configuration, or a rejected plan
+  3    the remaining rows are held, or are waiting for a human or a service
   4    the batch is paused, for example by its budget or failure rate
   5    rows remain, and no process is running the batch
   130  interrupted; repeat the command to continue
 """
+
+
+class _Options(TypedDict):
+    """The arguments that `run`, `retry` and `fork` share."""
+
+    allow: tuple[Risk, ...]
+    on_plan: Callable[[BatchPlan], None]
+    progress: Callable[[BatchStatus], None]
 
 
 @click.group(epilog=_EXIT_CODES)
@@ -118,17 +126,27 @@ def _filter_options(command: Command) -> Command:
     @click.option(
         "--id", "ids", multiple=True, help="Select the row with this id. May be repeated."
     )
+    @click.option("--changed", is_flag=True, help="Select the rows whose input has changed.")
+    @click.option("--stale", is_flag=True, help="Select the rows of other pipeline versions.")
     @functools.wraps(command)
     def with_filters(
         *args: Any,
         statuses: tuple[Any, ...],
         cause: str | None,
         ids: tuple[str, ...],
+        changed: bool,
+        stale: bool,
         **kwargs: Any,
     ) -> Any:
         return command(
             *args,
-            filters=RowFilter(status=statuses or None, cause=cause, ids=ids or None),
+            filters=RowFilter(
+                status=statuses or None,
+                cause=cause,
+                ids=ids or None,
+                changed=changed or None,
+                stale=stale or None,
+            ),
             **kwargs,
         )
 
@@ -188,6 +206,14 @@ def _execution_options(command: Command) -> Command:
             default=None,
             help="Run on Ray (default if RAY_ADDRESS is set) or in this process.",
         ),
+        click.option("--dry-run", is_flag=True, help="Print the plan, and change nothing."),
+        click.option(
+            "--allow",
+            multiple=True,
+            type=click.Choice(RISKS),
+            metavar="RISK",
+            help=f"Accept a risk that stops the plan: {', '.join(RISKS)}. May be repeated.",
+        ),
         click.option("--quiet", is_flag=True, help="Do not show progress."),
     )
     command = prompt_options(command)
@@ -214,7 +240,7 @@ def run(
     goal: str | None,
     **options: Any,
 ) -> int:
-    """Run a batch, or continue it. Rows that have ended never run again.
+    """Run a batch, or continue it. Rows that have ended run again if their input has changed.
 
     PIPELINE is module:variable, or a name under [serve.pipelines] in agentraft.toml. INPUT is a
     Parquet, JSONL, CSV or TSV file, or a directory of them, on disk or at an s3:// URL. Without
@@ -238,7 +264,8 @@ def run(
     job = _Job(name, **options)
     return job.execute(
         pipeline or "",
-        lambda opened, progress: opened.run(progress=progress),
+        lambda opened: opened.plan(allow=job.allow),
+        lambda opened, shared: opened.run(**shared),
         rows=rows,
         id_column=id_column,
         answer_column=answer_column,
@@ -248,6 +275,7 @@ def run(
 
 @batch.command(epilog=_EXIT_CODES)
 @click.argument("name")
+@click.argument("rows", metavar="[INPUT]", required=False)
 @_filter_options
 @click.option(
     "--pipeline",
@@ -265,6 +293,7 @@ def run(
 @_execution_options
 def retry(
     name: str,
+    rows: str | None,
     filters: RowFilter,
     pipeline: str,
     step: str | None,
@@ -274,8 +303,8 @@ def retry(
 ) -> int:
     """Run rows again, by default the failed ones, with the current code of the pipeline.
 
-    Committed steps are kept unless their `version` has changed, and no effect runs twice. An output
-    or question that waits for a human is discarded.
+    Committed steps are kept unless they have changed, and no effect runs twice. An output or
+    question that waits for a human is discarded. Pass INPUT if you have corrected rows.
 
     \b
     Examples:
@@ -288,12 +317,15 @@ def retry(
     if all(value is None for value in filters.values()):
         filters["status"] = "failed"
 
-    def start(opened: AsyncBatch, progress: _Progress) -> Awaitable[BatchStatus]:
+    def start(opened: AsyncBatch, shared: _Options) -> Awaitable[BatchStatus]:
         if step is None:
-            return opened.retry(fresh=fresh, by=by, progress=progress, **filters)
-        return opened.fork(step, by=by, progress=progress, **filters)
+            return opened.retry(fresh=fresh, by=by, **shared, **filters)
+        return opened.fork(step, by=by, **shared, **filters)
 
-    return job.execute(pipeline, start)
+    def plan(opened: AsyncBatch) -> Awaitable[BatchPlan]:
+        return opened.plan("fork" if step else "retry", step or "", allow=job.allow, **filters)
+
+    return job.execute(pipeline, plan, start, rows=rows)
 
 
 class _Job:
@@ -309,6 +341,8 @@ class _Job:
         verifier: str,
         cluster: bool | None,
         quiet: bool,
+        dry_run: bool,
+        allow: tuple[Risk, ...],
         settings: RunOptions,
         printer: Printer,
         deployment: ClusterSettings,
@@ -323,6 +357,7 @@ class _Job:
             printer,
             deployment,
         )
+        self.allow, self._is_dry = allow, dry_run
         self._on_cluster = bool(os.environ.get("RAY_ADDRESS")) if cluster is None else cluster
         self._line = None if quiet else ProgressLine()
         self._limits = {**limits, "budget": budget_of(dict(map(pair, total)))}
@@ -330,12 +365,15 @@ class _Job:
     def execute(
         self,
         pipeline: str,
-        start: Callable[[AsyncBatch, _Progress], Awaitable[BatchStatus]],
+        plan: Callable[[AsyncBatch], Awaitable[BatchPlan]],
+        start: Callable[[AsyncBatch, _Options], Awaitable[BatchStatus]],
         **source: Any,
     ) -> int:
         """Call `start` with the batch, print the result, and return the exit code."""
         # A console script does not have the working directory on its path.
         sys.path.insert(0, str(Path.cwd()))
+        if self._is_dry:
+            return self._print_plan(pipeline, plan, source)
         with (
             only_results_on_stdout(),
             _sigterm_as_ctrl_c(),
@@ -377,6 +415,27 @@ class _Job:
             )
         return _exit_code(status)
 
+    def _print_plan(
+        self,
+        pipeline: str,
+        make: Callable[[AsyncBatch], Awaitable[BatchPlan]],
+        source: Mapping[str, Any],
+    ) -> int:
+        async def read(opened: AsyncBatch) -> BatchPlan:
+            if self._output is not None:
+                await opened.check_export(self._output)
+            return await make(opened)
+
+        with only_results_on_stdout(), file_errors(), self._coordinator(pipeline) as coordinator:
+            opened = coordinator.batch(name=self._name, **source, **self._limits).aio
+            plan = coordinator.connection.block_on(read(opened), may_block_loop=False)
+        if self._printer.as_json:
+            self._printer.document(plan.to_dict())
+        else:
+            for line in str(plan).splitlines():
+                self._printer.line(line)
+        return click.UsageError.exit_code if plan.stops else OK
+
     @contextmanager
     def _warnings(self) -> Iterator[None]:
         """Limit repeated warnings and tracebacks, unless the user has configured logging."""
@@ -392,7 +451,7 @@ class _Job:
             logger.removeHandler(handler)
 
     def _how_to_continue(self, status: BatchStatus, source: Mapping[str, Any]) -> str:
-        if source:
+        if "goal" in source:  # Only `run` has this option.
             return "Repeat the command to continue. Rows that have ended will not run again."
         return (
             "To continue without retrying any row a second time: agentraft batch retry "
@@ -400,16 +459,17 @@ class _Job:
         )
 
     async def _run(
-        self, opened: AsyncBatch, start: Callable[[AsyncBatch, _Progress], Awaitable[BatchStatus]]
+        self, opened: AsyncBatch, start: Callable[[AsyncBatch, _Options], Awaitable[BatchStatus]]
     ) -> _Summary:
-        status = await start(
-            opened,
-            lambda status: (
-                None
-                if self._line is None
-                else self._line.update(progress_text(status), status.done, status.total)
-            ),
-        )
+        def on_plan(plan: BatchPlan) -> None:
+            if self._line is not None:
+                self._printer.note(plan.summary)
+
+        def progress(status: BatchStatus) -> None:
+            if self._line is not None:
+                self._line.update(progress_text(status), status.done, status.total)
+
+        status = await start(opened, _Options(allow=self.allow, on_plan=on_plan, progress=progress))
         if self._output is not None and status.state in ("finished", "waiting"):
             await opened.export(self._output)
         return status, await opened.causes(), await opened.report(refresh=False)
@@ -434,7 +494,7 @@ class _Job:
             owns_store=True,
             lease_ttl_s=deployment.lease_ttl_s,
         )
-        if found.path:
+        if found.path and not self._is_dry:
             coordinator.connection.block_on(
                 coordinator.connection.call(keep(store, found)), may_block_loop=False
             )
@@ -581,6 +641,8 @@ def status_command(name: str, wait: bool, printer: Printer, deployment: ClusterS
 
     status, causes, report = _with_client(deployment, read, follows=wait)
     _print_status(printer, status, causes, report)
+    for note in leftovers(status):
+        printer.note(note)
     return _exit_code(status) if wait else OK
 
 
@@ -646,11 +708,31 @@ def rows_command(
 @batch.command()
 @click.argument("name")
 @click.argument("destination")
+@click.option(
+    "--input",
+    "inputs",
+    multiple=True,
+    metavar="COLUMN",
+    help="Add an input column. May be repeated.",
+)
+@click.option("--step", "steps", multiple=True, help="Add a step's output. May be repeated.")
+@click.option(
+    "--escape-formulas/--no-escape-formulas",
+    default=True,
+    help="Put an apostrophe before CSV text that a spreadsheet would evaluate (the default).",
+)
 @_filter_options
 @json_option
 @store_options
 def export(
-    name: str, destination: str, filters: RowFilter, printer: Printer, deployment: ClusterSettings
+    name: str,
+    destination: str,
+    inputs: tuple[str, ...],
+    steps: tuple[str, ...],
+    escape_formulas: bool,
+    filters: RowFilter,
+    printer: Printer,
+    deployment: ClusterSettings,
 ) -> int:
     """Write the results in the order of the input, replacing an earlier export.
 
@@ -665,12 +747,17 @@ def export(
 
     async def write(client: Client) -> tuple[int, BatchStatus]:
         opened = AsyncBatch(client, name)
-        return await opened.export(destination, **filters), await opened.status(refresh=False)
+        written = await opened.export(
+            destination, inputs=inputs, steps=steps, escape_formulas=escape_formulas, **filters
+        )
+        return written, await opened.status(refresh=False)
 
     with file_errors():
         written, status = _with_client(deployment, write)
     if status.state != "finished":
         printer.note(f"The batch has not finished: {progress_text(status)}")
+    for note in leftovers(status):
+        printer.note(note)
     return _print_count(printer, "Exported", written)
 
 
@@ -780,7 +867,7 @@ def _exit_code(status: BatchStatus) -> int:
         return SUSPENDED
     if status.failed or status.cancelled:
         return FAILED
-    return APPROVAL if status.waiting else OK
+    return APPROVAL if status.waiting or status.input_changed else OK
 
 
 def _print_count(printer: Printer, verb: str, rows: int) -> int:

@@ -74,6 +74,7 @@ class StepSpec(msgspec.Struct, frozen=True, omit_defaults=True):
             it. The function's result is stored with the verdict.
         vote_margin: The lead that wins a vote, or 0 for unanimous stages or no vote.
         voters: The voters of each stage. `max_retries` is then the number of further stages.
+        output_fields: A digest of the output classes' field names. It is not in the fingerprint.
     """
 
     name: str
@@ -91,6 +92,11 @@ class StepSpec(msgspec.Struct, frozen=True, omit_defaults=True):
     output_schema: str = ""
     may_be_empty: bool = False
     voters: tuple[tuple[str, ...], ...] = ()
+    output_fields: str = ""
+
+    def had_other_fields(self, output_fields: str) -> bool:
+        """Return True if the output's fields are known, and differ from these."""
+        return self.output_fields not in ("", output_fields)
 
     @property
     def votes(self) -> bool:
@@ -334,6 +340,7 @@ def identifying_part(spec: PlanSpec) -> PlanSpec:
         "max_errors": None,
         "timeout_s": None,
         "may_be_empty": False,
+        "output_fields": "",
     }
     policies = Policies(
         verifier=spec.policies.verifier,

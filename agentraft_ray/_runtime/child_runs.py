@@ -21,7 +21,7 @@ from agentraft_ray._runtime.lending import waits_for_run
 from agentraft_ray._runtime.outputs import output_types
 from agentraft_ray._runtime.run_log import RunLogs
 from agentraft_ray._util.blocking import runtime_threads
-from agentraft_ray._util.identity import digest_of_parts
+from agentraft_ray._util.identity import CHILD_RUN_ID, digest_of_parts
 from agentraft_ray.errors import AgentRaftError, NonRetryableError, RunNotFound
 from agentraft_ray.limits import Budget
 from agentraft_ray.pipeline import Pipeline, Task
@@ -48,7 +48,6 @@ _MAX_DEFINITIONS = 10_000
 # time.
 _MAX_IDLE_COORDINATORS = 16
 _MODULE = re.compile(r"\w+\.")  # A module has a different name when it is run as a script.
-_CHILD = re.compile(r"(.+)\.(\d+)\.[0-9a-f]{16}")
 
 ChildMode = Literal["start", "resume", "retry"]
 """How to start a child run, given what its parent's log records about it.
@@ -354,7 +353,7 @@ def child_record_id(run_id: str) -> bytes:
 
 def family_of(run_id: str) -> str:
     """Return the prefix that the ids of a top-level run and all its descendants share."""
-    found = _CHILD.fullmatch(run_id)
+    found = CHILD_RUN_ID.fullmatch(run_id)
     return (found[1] if found else run_id)[:_MAX_ORIGIN_CHARS]
 
 
@@ -364,7 +363,7 @@ def child_id(parent: str, *parts: bytes) -> str:
     Raises:
         AgentRaftError: Child runs are nested too deeply.
     """
-    found = _CHILD.fullmatch(parent)
+    found = CHILD_RUN_ID.fullmatch(parent)
     origin, depth = (found[1], int(found[2]) + 1) if found else (parent, 1)
     if depth > _MAX_DEPTH:
         raise AgentRaftError(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Any
 
 from msgspec.structs import replace
@@ -28,6 +28,7 @@ from agentraft_ray._protocol.records import (
     SampleRecorded,
     StepCommitted,
     SuspectCleared,
+    TaskRecord,
     encode_record,
 )
 from agentraft_ray._protocol.state import RunState, fold
@@ -41,7 +42,7 @@ from agentraft_ray.errors import FingerprintMismatch, LogCorrupted, RunIdConflic
 from agentraft_ray.taxonomy import FREE
 from agentraft_ray.telemetry._tracing import current_trace, tracing
 
-__all__ = ["first_step_to_run", "fork"]
+__all__ = ["fork", "step_identity"]
 
 NOTHING = CostBooked(FREE, 0.0)
 """The record that a fork stores in place of a record that it omits from the original run."""
@@ -68,7 +69,10 @@ class Sharing:
         FingerprintMismatch: A committed step before `at` has changed.
     """
 
-    def __init__(self, origin: RunState, records: list[Record], plan: Plan, at: int) -> None:
+    def __init__(
+        self, origin: RunState, records: list[Record], plan: Plan, at: int, changed: Collection[str]
+    ) -> None:
+        self._changed = changed
         self._origin, self._records, self._plan = origin, records, plan
         old = origin.plan
         self._new_indexes = {step: plan.index_of(old.name(step)) for step in range(old.size)}
@@ -132,9 +136,11 @@ class Sharing:
 
     def _is_same(self, step: int) -> bool:
         new_index = self._new_indexes[step]
-        return new_index is not None and _step_identity(self._plan, new_index) == _step_identity(
-            self._origin.plan, step
-        )
+        if new_index is None or self._plan.name(new_index) in self._changed:
+            return False
+        if self._origin.plan.step(step).had_other_fields(self._plan.step(new_index).output_fields):
+            return False
+        return step_identity(self._plan, new_index) == step_identity(self._origin.plan, step)
 
     def _check_unchanged(self, committed: list[int], needed: set[int], at: int) -> None:
         for step in committed:
@@ -261,7 +267,7 @@ def _accused_in(record: Record) -> Iterator[int]:
         yield from _steps_of(record)
 
 
-def _step_identity(plan: Plan, step: int) -> tuple[Any, ...]:
+def step_identity(plan: Plan, step: int) -> tuple[Any, ...]:
     """Return the properties that identify a step across plans, excluding its code.
 
     The pipeline's verifier is excluded too, because earlier verdicts stay valid under a new
@@ -273,19 +279,6 @@ def _step_identity(plan: Plan, step: int) -> tuple[Any, ...]:
         plan.policy_digest(step, ""),
         plan.step(step).version,
     )
-
-
-def first_step_to_run(origin: RunState, plan: Plan) -> str:
-    """Return the first step of `plan` that `origin` has not committed unchanged, or ""."""
-    for step in range(plan.size):
-        before = origin.plan.index_of(plan.name(step))
-        if (
-            before is None
-            or not origin.is_committed(before)
-            or _step_identity(plan, step) != _step_identity(origin.plan, before)
-        ):
-            return plan.name(step)
-    return ""
 
 
 _MAX_COPY_RECORDS = 500
@@ -301,6 +294,8 @@ async def fork(
     owner: str,
     *,
     new_keys: bool = False,
+    task: TaskRecord | None = None,
+    changed: Collection[str] = (),
 ) -> RunState:
     """Create a run that copies the log of `run_id` up to the point where `step` started.
 
@@ -315,6 +310,8 @@ async def fork(
         plan: The fork's plan, or None to keep the original plan.
         owner: The owner that claims the fork.
         new_keys: Whether the fork gets its own idempotency keys instead of the original run's.
+        task: A corrected task. The fork then copies only the effects.
+        changed: Steps whose outputs must not be kept, although `plan` shows no difference.
 
     Raises:
         RunNotFound: The original run does not exist.
@@ -335,7 +332,7 @@ async def fork(
     )
     admitted = RunAdmitted(
         new_id,
-        origin.task,
+        task or origin.task,
         plan.spec,
         plan.fingerprint,
         time.time(),
@@ -346,7 +343,7 @@ async def fork(
         step,
     )
     # Use a thread, because replaying a long log takes seconds and would delay lease renewals.
-    admitted, shared = await runtime_threads.run(_shared, origin, records, admitted, index)
+    admitted, shared = await runtime_threads.run(_shared, origin, records, admitted, index, changed)
     state = RunState(new_id)
     first = logs.cipher.encrypt(new_id, 0, encode_record(admitted))
     state.apply(admitted, first)
@@ -354,7 +351,7 @@ async def fork(
         [
             NewRun(
                 new_id,
-                logs.admission_of(origin),
+                logs.admission_of(state),
                 first,
                 state.head,
                 label=encode_label(logs.cipher, state),
@@ -469,7 +466,7 @@ async def _copied_blobs(
 
 
 def _shared(
-    origin: RunState, records: list[Record], admitted: RunAdmitted, at: int
+    origin: RunState, records: list[Record], admitted: RunAdmitted, at: int, edited: Collection[str]
 ) -> tuple[RunAdmitted, list[Record]]:
     """Return a fork's first record and the longest valid list of records to copy after it.
 
@@ -480,7 +477,10 @@ def _shared(
     """
     plan = plan_of(admitted.plan)
     problem: LogCorrupted | None = None
-    for shared in Sharing(origin, records, plan, at).candidates():
+    candidates: Iterable[list[Record]] = [[]]
+    if admitted.task == origin.task:
+        candidates = Sharing(origin, records, plan, at, edited).candidates()
+    for shared in candidates:
         if admitted.keys_of:
             shared += _later_effects(origin, records, shared, plan, at)  # noqa: PLW2901
         else:

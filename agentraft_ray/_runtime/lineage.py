@@ -7,7 +7,7 @@ runs, and has a term that increases whenever another run gains the right to star
 - An effect first records its start, and then checks that the term has not changed.
 
 In any order of these operations, either the effect does not run or the next run finds its start.
-A run that was never forked has no table.
+A run has no table until it is forked or its task is corrected.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from msgspec.structs import replace
 from agentraft_ray._protocol.messages import LedgerView
 from agentraft_ray._protocol.plan import Plan
 from agentraft_ray._protocol.records import ORPHANED, CallRecorded, TaskRecord
-from agentraft_ray._protocol.state import RunState
+from agentraft_ray._protocol.state import RunState, digest_of_task
 from agentraft_ray._runtime.run_log import RunLogs
 from agentraft_ray._runtime.stored_value import StoredValue, despite_outage
 from agentraft_ray._runtime.traces import CallReader
@@ -31,6 +31,9 @@ from agentraft_ray.errors import RunExpired, RunNotFound, StoreError
 from agentraft_ray.taxonomy import FREE
 
 _MAX_CONFLICTS = 100
+
+CORRECTED = "a corrected input"
+"""The value of `LedgerView.replaced_by` for a run whose task is outdated. It is no valid run id."""
 
 
 class _Lineage(msgspec.Struct):
@@ -42,6 +45,7 @@ class _Lineage(msgspec.Struct):
         origins: The origin of each fork, oldest fork first.
         holder: The run that has taken the current term, or "".
         unread: For each run, the runs that may have effects that it was not created with.
+        task: The digest of the task that a run must have to start effects, or None for any task.
     """
 
     admitted_at: float = 0.0
@@ -49,6 +53,10 @@ class _Lineage(msgspec.Struct):
     term: int = 0
     holder: str = ""
     unread: dict[str, set[str]] = {}
+    task: bytes | None = None
+
+    def excludes(self, task: TaskRecord) -> bool:
+        return self.task is not None and self.task != digest_of_task(task)
 
 
 class _Table:
@@ -98,6 +106,24 @@ async def add_fork(logs: RunLogs, origin: RunState, fork_id: str) -> None:
     raise table.contention()
 
 
+async def require_task(
+    logs: RunLogs, root: str, task: TaskRecord | None, *, if_restricted: bool = False
+) -> None:
+    """Allow effects only to those runs of a lineage that have this task, or with None to no run.
+
+    With `if_restricted`, a lineage that allows any task is left unchanged.
+    """
+    table, wanted = _Table(logs, root, "", 0.0), b"" if task is None else digest_of_task(task)
+    for _ in range(_MAX_CONFLICTS):
+        lineage = await table.read()
+        if lineage.task == wanted or (if_restricted and lineage.task is None):
+            return
+        lineage.task, lineage.term = wanted, lineage.term + 1
+        if await table.write(lineage):
+            return
+    raise table.contention()
+
+
 async def view_ledger(logs: RunLogs, state: RunState, *, reads_logs: bool) -> LedgerView:
     """Return whether a run may start effects and, if `reads_logs` is set, the effects it lacks."""
     return await despite_outage(partial(_view, logs, state, reads_logs=reads_logs))
@@ -109,6 +135,8 @@ async def _view(logs: RunLogs, state: RunState, *, reads_logs: bool) -> LedgerVi
     root_task = await _root_task(logs, state.task.parent) if reads_logs else None
     for _ in range(_MAX_CONFLICTS):
         lineage = await table.read()
+        if lineage.excludes(state.task):
+            replaced_by = CORRECTED
         if not lineage.origins or not reads_logs:
             return LedgerView(lineage.term, replaced_by, root_task=root_task)
         active = await _active_run(logs, lineage)
@@ -163,14 +191,17 @@ async def _replacing_ancestor(logs: RunLogs, child: str, parent: str) -> str:
         seen.add(parent)
         try:
             first = await logs.first_record(parent)
-            table, grandparent = _Table(logs, parent, first.keys_of, first.at), first.task.parent
+            table, task = _Table(logs, parent, first.keys_of, first.at), first.task
         except (RunNotFound, RunExpired):
-            table, grandparent = _Table(logs, parent, "", 0.0), ""
-        lineage = await table.read()
+            table, task = _Table(logs, parent, "", 0.0), None
+        lineage, grandparent = await table.read(), task.parent if task else ""
         if lineage.origins and (active := await _active_run(logs, lineage)) != parent:
             log = await _read_log(logs, active)
             if log is None or child not in log.state.children:
                 return active
+            task = log.state.task
+        if task is not None and lineage.excludes(task):
+            return CORRECTED
         child, parent = table.root, grandparent
     return ""
 

@@ -117,9 +117,24 @@ async def check_outputs_readable(logs: RunLogs, run_id: str, compiled: CompiledP
         RunNotFound: The run does not exist.
         RunExpired: The run's log has expired.
     """
-    types = compiled.output_types
-    if not any(step_type.has_classes for step_type in types):
-        return
+    for name, error in (await unreadable_outputs(logs, run_id, compiled)).items():
+        raise FingerprintMismatch(
+            f"run {run_id!r} was not resumed, because this version of the code cannot read "
+            f"its committed outputs: {error}. Resume it with the version that started it, or "
+            f"fork it at {name!r}.",
+            run_id=run_id,
+            changed=name,
+        )
+
+
+async def unreadable_outputs(
+    logs: RunLogs, run_id: str, compiled: CompiledPipeline
+) -> dict[str, str]:
+    """Return the error for each step whose stored output does not match its current classes."""
+    types = {output.step: output for output in compiled.output_types if output.has_classes}
+    errors: dict[str, str] = {}
+    if not types:
+        return errors
     outputs: dict[int, Payload] = {}
 
     def note(_: RunState, record: Record) -> None:
@@ -130,22 +145,14 @@ async def check_outputs_readable(logs: RunLogs, run_id: str, compiled: CompiledP
     outputs = {step: output for step, output in outputs.items() if state.is_committed(step)}
     outputs |= {step: proposal.output for step, proposal in state.proposed.items()}
     for step, output in sorted(outputs.items()):
-        declared = types[step % len(types)]
-        data = (
-            output.data
-            if output.data is not None or not declared.has_classes
-            else await logs.blob(run_id, output.digest)
-        )
-        if data is None or not declared.has_classes:
+        if (declared := types.get(state.plan.step(step).name)) is None:
             continue
+        # A stored value alone does not show that an optional key of a TypedDict was renamed.
+        if state.plan.step(step).had_other_fields(declared.fields_digest):
+            errors[state.plan.name(step)] = f"the output of step {declared.step!r} has other fields"
         try:
-            declared.decode(data)
+            if (data := output.data or await logs.blob(run_id, output.digest)) is not None:
+                declared.decode(data)
         except OutputMismatch as error:
-            name = state.plan.name(step)
-            raise FingerprintMismatch(
-                f"run {run_id!r} was not resumed, because this version of the code cannot read "
-                f"its committed outputs: {error}. Resume it with the version that started it, or "
-                f"fork it at {name!r}.",
-                run_id=run_id,
-                changed=name,
-            ) from error
+            errors[state.plan.name(step)] = str(error)
+    return errors

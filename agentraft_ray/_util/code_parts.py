@@ -28,7 +28,7 @@ from types import (
 )
 from typing import Any
 
-__all__ = ["Reachable", "code_parts", "nested_code"]
+__all__ = ["Reachable", "code_parts", "is_application", "nested_code"]
 
 _SCALARS = (str, bytes, int, float)
 _MUTABLE = (list, dict, set, deque, int)
@@ -61,6 +61,14 @@ def nested_code(code: CodeType) -> Iterator[CodeType]:
 
 def _package(module: object) -> str:
     return str(module).partition(".")[0]
+
+
+def is_application(module: object, home: str, file: str = "") -> bool:
+    """Return True if the module with this name is not installed, or is in the package of `home`."""
+    file = getattr(sys.modules.get(str(module)), "__file__", None) or file
+    if (package := _package(module)) == _OURS or package in sys.stdlib_module_names:
+        return False
+    return package == _package(home) or not re.search("(site|dist)-packages", file)
 
 
 def _is_literal(value: object) -> bool:
@@ -119,10 +127,7 @@ class Reachable:
         self._add([root], is_constant=True)
 
     def _is_application(self, module: object, file: str = "") -> bool:
-        file = getattr(sys.modules.get(str(module)), "__file__", None) or file
-        if (package := _package(module)) == _OURS or package in sys.stdlib_module_names:
-            return False
-        return package == self._home or not re.search("(site|dist)-packages", file)
+        return is_application(module, self._home, file)
 
     def _add(self, values: Iterable[object], *, is_constant: bool) -> None:
         for value in list(values):

@@ -9,10 +9,12 @@ from typing import NamedTuple
 from agentraft_ray.errors import InvalidConfig
 
 __all__ = [
+    "CHILD_RUN_ID",
     "GENESIS",
     "NO_OWNER",
     "OwnerToken",
     "chain",
+    "check_new_run_id",
     "check_run_id",
     "check_run_ids",
     "digest",
@@ -25,6 +27,9 @@ _RUN_ID = re.compile(r"[A-Za-z0-9._-]{1,128}")
 # The id of a batch row's run starts with the batch's name and the row's key.
 _BATCH_RUN_ID = re.compile(r"[^.]+\.[0-9a-f]{24}(?:\.|$)")
 _DIGEST_BYTES = 32
+
+CHILD_RUN_ID = re.compile(r"(.+)\.(\d+)\.[0-9a-f]{16}")
+"""The form of a child run's id, with the groups origin and depth."""
 
 GENESIS = bytes(_DIGEST_BYTES)
 """The head hash of an empty log."""
@@ -54,6 +59,21 @@ def check_run_id(run_id: str) -> str:
     if not isinstance(run_id, str) or not _RUN_ID.fullmatch(run_id):
         raise InvalidConfig(
             f"A run id must have 1 to 128 characters from A-Z a-z 0-9 . _ -, got {run_id!r}."
+        )
+    return run_id
+
+
+def check_new_run_id(run_id: str, parent: str = "") -> str:
+    """Validate and return the id that a caller has chosen for a run, or for a child of `parent`.
+
+    Raises:
+        InvalidConfig: The id is invalid, or has the form of a batch row's or a child run's id.
+    """
+    is_child = CHILD_RUN_ID.fullmatch(check_run_id(run_id)) is not None
+    if (is_child or is_batch_run(run_id)) and not (is_child and parent):
+        raise InvalidConfig(
+            "A run id must not have a form that is reserved for batch rows and child runs, got "
+            f"{run_id!r}. Replace its dots, or resume the existing run."
         )
     return run_id
 

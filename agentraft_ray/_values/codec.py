@@ -27,6 +27,7 @@ from agentraft_ray._values.instances import (
     builder_of,
     builtin_of,
     builtin_value,
+    check_stored_fields,
     extended,
     family_of,
     is_url,
@@ -151,7 +152,10 @@ class Codec:
     equal dicts have equal encodings and are decoded with sorted keys.
     """
 
-    def __init__(self, classes: Classes | None = None, *, sort_keys: bool = False) -> None:
+    def __init__(
+        self, classes: Classes | None = None, *, sort_keys: bool = False, is_exact: bool = False
+    ) -> None:
+        self._is_exact = is_exact  # see `check_stored_fields`
         self._classes = classes
         self._sort_keys = sort_keys
         self._read = msgspec.msgpack.Decoder(ext_hook=self._restore_extension).decode
@@ -351,7 +355,10 @@ class Codec:
             return content if kind is None else extended(kind, content, *rest)
         if code == _MEMBER:
             return rest[0] if kind is None else _member(kind, content, rest[0])
-        return content if kind is None else builder_of(kind)(content, rest)
+        if kind is None:
+            return content
+        check_stored_fields(kind, content, rest, is_exact=self._is_exact)
+        return builder_of(kind)(content, rest)
 
 
 def encode_output(value: Any, wanted: Any = None) -> bytes:

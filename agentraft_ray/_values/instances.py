@@ -23,6 +23,7 @@ import inspect
 import ipaddress
 import itertools
 import json
+import logging
 import math
 import pathlib
 import re
@@ -45,9 +46,12 @@ __all__ = [
     "builtin_of",
     "builtin_value",
     "check_model",
+    "check_stored_fields",
     "extended",
     "family_of",
+    "fields_declared_by",
     "is_data_class",
+    "is_from_sdk",
     "is_left_to_pydantic",
     "is_pydantic_directive",
     "is_url",
@@ -58,6 +62,9 @@ __all__ = [
     "stored_type_of",
 ]
 
+_log = logging.getLogger("agentraft_ray")
+
+_SDK_TYPES = ("openai.types.", "anthropic.types.", "google.genai.types.")
 _SCALARS = {bool, int, float, dt.datetime, dt.date, dt.timedelta}
 
 
@@ -402,6 +409,9 @@ class _Pydantic(Family):
                 whole = self._completed(kind, fields, unset)
                 fields = {name: value for name, value in whole.items() if name in declared}
                 extra = {name: value for name, value in whole.items() if name not in declared}
+                if extra and not has_extra:
+                    why = f"{kind.__name__} no longer has this field"
+                    raise TypeMismatch(*((f".{name}", why) for name in extra))
             instance = new(kind)
             set_attribute(instance, "__pydantic_fields_set__", set(given))
             set_attribute(instance, "__pydantic_extra__", extra if has_extra else None)
@@ -663,6 +673,39 @@ def builder_of(kind: Any) -> Builder:
     if family is None:
         raise TypeMismatch(("", f"{kind.__name__} is no longer a data class"))
     return family.builder(kind)
+
+
+@_cached_by_class
+def fields_declared_by(kind: Any) -> frozenset[str]:
+    """Return the names of a data class's fields. Other classes have none."""
+    family = family_of(kind)
+    return frozenset(() if family is None else family.names(kind))
+
+
+def is_from_sdk(module: str) -> bool:
+    """Return whether a module defines the response classes of a model provider's SDK."""
+    return f"{module}.".startswith(_SDK_TYPES)
+
+
+def check_stored_fields(
+    kind: type, stored: Mapping[str, Any], rest: Sequence[Any], *, is_exact: bool
+) -> None:
+    """Log a warning if a class has fields that the result of an earlier `Splitter` lacks.
+
+    Raises:
+        TypeMismatch: `is_exact` is set, or such a field may be a stored field under a new name.
+    """
+    declared, name = fields_declared_by(kind), kind.__name__
+    if not (added := declared.difference(stored, rest[0] if rest else ())):
+        return
+    # The SDKs keep the fields that their servers send before they declare them.
+    gone = [] if is_from_sdk(kind.__module__) else sorted(stored.keys() - declared)
+    if is_exact or gone:
+        raise TypeMismatch(
+            *((f".{field}", f"the stored {name} lacks this field") for field in sorted(added)),
+            *((f".{field}", f"{name} no longer has this field") for field in gone),
+        )
+    _log.warning("A recorded %s lacks the fields %s, which get defaults.", name, sorted(added))
 
 
 def _base_model() -> Any:

@@ -19,6 +19,7 @@ from collections import abc
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
+from agentraft_ray._util.identity import digest
 from agentraft_ray._values.annotations import (
     UNIONS,
     classes_within,
@@ -32,6 +33,7 @@ from agentraft_ray._values.codec import Codec, is_kept
 from agentraft_ray._values.instances import (
     TypeMismatch,
     family_of,
+    fields_declared_by,
     is_data_class,
     is_pydantic_directive,
     stored_type_of,
@@ -63,6 +65,8 @@ class OutputType:
         flaw: The reason why the annotation cannot be resolved, or "".
     """
 
+    _is_exact = True  # No verifier or reviewer has seen a field that was added later.
+
     def __init__(self, fn: Callable[..., Any], step: str = "", *, votes: bool = False) -> None:
         """Read the output type from the return annotation of `fn`.
 
@@ -89,7 +93,7 @@ class OutputType:
         # A cycle would hold a nested function, and the data that it captures, until a garbage
         # collection.
         weak = weakref.proxy(self)
-        self._codec = Codec(weak, sort_keys=votes)
+        self._codec = Codec(weak, sort_keys=votes, is_exact=self._is_exact)
         self._validator = TypeValidator(functools.partial(OutputType._types_of, weak))
 
     @classmethod
@@ -135,6 +139,12 @@ class OutputType:
             else:
                 waiting.extend(typing.get_args(part))
         return {value for value in found if isinstance(value, str)}
+
+    @property
+    def fields_digest(self) -> str:
+        """A digest of the field names of the classes within the type, or "" if there are none."""
+        names = [sorted({*own, *fields_declared_by(kind)}) for kind, own in self._types.items()]
+        return digest(ascii(sorted(names)).encode()).hex()[:12] if any(names) else ""
 
     @property
     def has_classes(self) -> bool:

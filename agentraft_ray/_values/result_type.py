@@ -7,12 +7,9 @@ import importlib
 import sys
 from typing import Any
 
-from agentraft_ray._values.instances import TypeMismatch
+from agentraft_ray._values.instances import TypeMismatch, is_from_sdk
 from agentraft_ray._values.output_type import OutputType, class_at
 from agentraft_ray.errors import NonRetryableError
-
-# These SDKs import their response classes lazily, so a replay may have to import them.
-_SDK_TYPES = ("openai.types.", "anthropic.types.", "google.genai.types.")
 
 
 class ReceiptType(OutputType):
@@ -21,6 +18,8 @@ class ReceiptType(OutputType):
     An instance of the declared class is not validated again, because SDKs return values that their
     own types do not list. An instance of a class that cannot be found is stored as plain data.
     """
+
+    _is_exact = False  # An effect cannot run again to produce an added field.
 
     def encode(self, value: Any) -> bytes:
         """Encode a result, or raise OutputNotEncodable. Plain data takes the declared type."""
@@ -31,20 +30,20 @@ class ReceiptType(OutputType):
         """Decode a result. See `OutputType.decode`."""
         with contextlib.suppress(TypeMismatch):
             value = self._codec.decode(data)
-            if not is_new or _is_from_sdk(type(value).__module__):
+            if not is_new or is_from_sdk(type(value).__module__):
                 return value
         return super().decode(data, is_new=is_new)
 
     def name_of(self, kind: type) -> str | None:
         """Return the name that identifies a class in encoded results, or None."""
-        return (_is_from_sdk(kind.__module__) and self._path_of(kind)) or super().name_of(kind)
+        return (is_from_sdk(kind.__module__) and self._path_of(kind)) or super().name_of(kind)
 
     def find(self, name: str) -> type | None:
         """Return the class with this encoded name, or None."""
         module, is_path, qualified = name.partition("::")
         if not is_path:
             return super().find(name)
-        if _is_from_sdk(module):
+        if is_from_sdk(module):  # The SDKs import their response classes lazily.
             with contextlib.suppress(ImportError):
                 importlib.import_module(module)
         outer = qualified.partition("/")[0]
@@ -78,7 +77,3 @@ class ResultType(ReceiptType):
                 "to the function's return annotation, or return plain data."
             )
         return path
-
-
-def _is_from_sdk(module: str) -> bool:
-    return f"{module}.".startswith(_SDK_TYPES)

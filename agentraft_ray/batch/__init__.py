@@ -1,7 +1,8 @@
 """Batch jobs, which run a pipeline on each row of a table. See `Coordinator.batch`."""
 
-from agentraft_ray.batch._batch import AsyncBatch, Batch, RowFilter, list_batches
+from agentraft_ray.batch._batch import AsyncBatch, Batch, list_batches
 from agentraft_ray.batch._input import BatchInput
+from agentraft_ray.batch._plan import BatchPlan, Risk
 from agentraft_ray.batch._report import AnswerCounts, BatchReport
 from agentraft_ray.batch._results import (
     ROW_STATUSES,
@@ -11,6 +12,7 @@ from agentraft_ray.batch._results import (
     PauseKind,
     RowStatus,
 )
+from agentraft_ray.batch._selection import RowFilter
 
 __all__ = [
     "ROW_STATUSES",
@@ -18,11 +20,13 @@ __all__ = [
     "AsyncBatch",
     "Batch",
     "BatchInput",
+    "BatchPlan",
     "BatchReport",
     "BatchRow",
     "BatchState",
     "BatchStatus",
     "PauseKind",
+    "Risk",
     "RowFilter",
     "RowStatus",
     "list_batches",

@@ -16,13 +16,21 @@ from collections.abc import (
     Callable,
     Collection,
     Coroutine,
-    Iterable,
     Iterator,
     Mapping,
     Sequence,
 )
 from dataclasses import replace as replace_field
-from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypedDict, TypeVar, Unpack
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Concatenate,
+    Literal,
+    NamedTuple,
+    ParamSpec,
+    TypeVar,
+    Unpack,
+)
 
 from msgspec import msgpack
 from msgspec.structs import replace
@@ -38,17 +46,31 @@ from agentraft_ray._util.retries import retry
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray.batch._answers import Compare
 from agentraft_ray.batch._coordinator_port import CoordinatorPort
-from agentraft_ray.batch._display import batch_html
+from agentraft_ray.batch._display import batch_html, leftovers
 from agentraft_ray.batch._drift import warn_about_drift
 from agentraft_ray.batch._driver import BatchDriver
 from agentraft_ray.batch._export import Exporter, check_destination, input_urls
 from agentraft_ray.batch._grading import Grader
-from agentraft_ray.batch._input import BatchInput, RowReader, key_of, text_of_id
+from agentraft_ray.batch._included import Included
+from agentraft_ray.batch._input import BatchInput, RowReader
 from agentraft_ray.batch._limits import LAST_FAILURE, pause, publish_budget, unpause
 from agentraft_ray.batch._outcomes import FINISHED, read_output, refresh
+from agentraft_ray.batch._plan import Allow, BatchPlan, Risk, checked_risks, reject
+from agentraft_ray.batch._planner import Planner, Request, mixing
 from agentraft_ray.batch._report import BatchReport, report_of
 from agentraft_ray.batch._results import ROW_STATUSES, BatchRow, BatchState, BatchStatus, RowStatus
-from agentraft_ray.batch._schema import arrow_schema, arrow_table, concatenated, data_frame, merged
+from agentraft_ray.batch._revisions import cancelled
+from agentraft_ray.batch._schema import (
+    Record,
+    arrow_schema,
+    arrow_table,
+    column_types,
+    concatenated,
+    data_frame,
+    merged,
+    record_of,
+)
+from agentraft_ray.batch._selection import RowFilter, Selection, positions_of, statuses_of
 from agentraft_ray.batch._table import (
     CHUNK_ROWS,
     BatchSettings,
@@ -58,6 +80,7 @@ from agentraft_ray.batch._table import (
     Redo,
     batch_names,
 )
+from agentraft_ray.batch._versions import Version
 from agentraft_ray.client import Client
 from agentraft_ray.errors import (
     AgentRaftError,
@@ -75,7 +98,7 @@ if TYPE_CHECKING:
     import ray.data
 
 
-__all__ = ["AsyncBatch", "Batch", "RowFilter", "list_batches"]
+__all__ = ["AsyncBatch", "Batch", "list_batches"]
 
 _log = logging.getLogger("agentraft_ray")
 
@@ -92,23 +115,13 @@ _CANCEL_RETRY_S = 0.2
 _CHANGEABLE: tuple[RowStatus, ...] = ("running", "waiting", "failed", "cancelled")
 
 
-class RowFilter(TypedDict, total=False):
-    """The keyword arguments that select rows. A row must match all that are given.
+class _Command(NamedTuple):
+    """A `run`, or with `filters` a retry or fork. Without a `runner`, rows are only queued."""
 
-    Attributes:
-        status: One or several statuses.
-        ids: Values of the id column. Methods that change rows raise `InvalidConfig` for an
-            unknown id; methods that read rows skip it.
-        positions: Values of `BatchRow.position`.
-        cause: A value of `BatchRow.cause`.
-        where: A function that returns True for the rows to select.
-    """
-
-    status: RowStatus | Collection[RowStatus] | None
-    ids: Iterable[object] | None
-    positions: Iterable[int] | None
-    cause: str | None
-    where: Callable[[BatchRow], bool] | None
+    runner: CoordinatorPort | None
+    allow: frozenset[Risk]
+    filters: RowFilter | None = None
+    redo: Redo = Redo()
 
 
 class AsyncBatch:
@@ -148,6 +161,7 @@ class AsyncBatch:
         self._drives = 0
         self._source = source
         self._is_consumed = False
+        self._is_applied = False  # Whether a plan for the input has been applied.
         self._settings = settings or {}
         # See `_process`.
         self._shared: dict[
@@ -177,33 +191,35 @@ class AsyncBatch:
         self,
         *,
         output: str | os.PathLike[str] | None = None,
+        allow: Allow = (),
+        on_plan: Callable[[BatchPlan], None] | None = None,
         progress: Callable[[BatchStatus], None] | None = None,
     ) -> BatchStatus:
         """Run the rows until each has ended or is waiting, or until the batch pauses.
 
-        Call it again to continue after a crash, a pause or a decision. Rows that have ended never
-        run again, and new rows of the input are added.
+        Call it again to continue after a crash, a pause or a decision. The input is then compared
+        with the batch first (see `plan`): new rows are added, and changed rows run again unless
+        they are held.
 
         Args:
             output: Where to `export` the results, if the state is "finished" or "waiting".
+            allow: The risks to accept; see `BatchPlan.stops`.
+            on_plan: Called with an accepted plan, before any row changes.
             progress: Called twice a second and at the end, on the event loop that runs the batch.
 
         Returns:
             The status. Check `state`: a paused batch is returned, not raised.
 
         Raises:
+            PlanRejected: The plan has a risk that is not allowed.
             InvalidConfig: The input or output is invalid, or `id_column` has changed.
             StoreError: The store is unavailable or full. Run the batch again once the store is
                 available.
         """
         if output is not None:
             await self.check_export(output)
-        if self._is_consumed:
-            raise InvalidConfig(
-                "The input iterator of this batch is already partly consumed. Create the batch "
-                "again with a new iterator."
-            )
-        status = await self._call(lambda table: self._run(table, self._source, progress))
+        command = _Command(self._require_runner(), checked_risks(allow))
+        status = await self._call(lambda table: self._execute(table, command, on_plan, progress))
         if status.state == "interrupted":
             message = (
                 "Batch %s has %d rows that could not start, or that its input no longer contains. "
@@ -214,45 +230,149 @@ class AsyncBatch:
             await self.export(output)
         return status
 
-    async def _run(
+    async def plan(
+        self,
+        command: Literal["run", "retry", "fork"] = "run",
+        step: str = "",
+        *,
+        pipeline: Pipeline | str | None = None,
+        allow: Allow = (),
+        **filters: Unpack[RowFilter],
+    ) -> BatchPlan:
+        """Return the plan of a command without applying it. This reads the whole input.
+
+        Args:
+            command: The method to plan.
+            step: The step of a fork.
+            pipeline: See `retry`.
+            allow: See `run`.
+            filters: The rows of a retry or fork; see `RowFilter`.
+
+        Raises:
+            InvalidConfig: The input is invalid, or the command does not take these arguments.
+        """
+        if command == "run" and not (step or pipeline or filters):
+            planned = _Command(self._require_runner(), checked_risks(allow))
+        elif command == ("fork" if step else "retry"):
+            planned = await self._command(Redo(step=step), pipeline, allow, filters)
+        else:
+            raise InvalidConfig(
+                "command must be 'run' without a selection, 'retry' without a step, or 'fork' "
+                f"with a step, got {command!r}."
+            )
+
+        async def make(table: BatchTable) -> BatchPlan:
+            version = Version.of(planned.runner.compiled) if planned.runner else None
+            async with self._planner(table, planned, version, may_stream=False) as (planner, _):
+                return await planner.plan()
+
+        return await self._call(make)
+
+    @contextlib.asynccontextmanager
+    async def _planner(
+        self, table: BatchTable, command: _Command, version: Version | None, *, may_stream: bool
+    ) -> AsyncIterator[tuple[Planner, RowReader | None]]:
+        """Yield a planner that has its input, and the reader of the rows that the user passed."""
+        runner, filters, source = command.runner, command.filters, self._source
+        if self._is_consumed:
+            if filters is None or not self._is_applied:
+                raise InvalidConfig(
+                    "The input iterator of this batch is already partly consumed. Create the batch "
+                    "again with a new iterator."
+                )
+            source = None
+        head = await _head_of(table, may_be_new=source is not None and filters is None)
+        if runner is not None:  # Reject invalid settings before any row is changed.
+            self._configure(replace(head), runner)
+        if head.size:
+            await self._refresh(table)
+            head = await table.head()
+        selection, current = None, head.version if version is None else version.id
+        if filters is not None:
+            among: list[RowStatus] = [*FINISHED, "waiting"]
+            among += ["running"] if filters.get("stale") else []
+            selection = await self._selection(table, filters, among, current, requires_ids=True)
+        # A pipeline that was passed to this command may have another name.
+        is_own = runner is self._runner
+        name = runner.compiled.plan.spec.name if runner and is_own else head.pipeline
+        request = Request(name, current, command.allow, selection, command.redo)
+        with contextlib.closing(Planner(self._client.logs, table, head, request)) as planner:
+            reader = None
+            if source is not None:
+                self._is_consumed = isinstance(source, Iterator)
+                reader = await self._reader(source, head)
+                if may_stream and not head.size and filters is None:
+                    planner.stream(reader)
+                else:
+                    await planner.read(reader)
+            elif runner is not None and head.source and "stored_input" not in command.allow:
+                try:
+                    await planner.read(await self._reader(head.source, head), is_reference=True)
+                except (InvalidConfig, OSError) as error:
+                    planner.note_unreadable(error)
+            yield planner, reader
+
+    async def _reader(self, source: BatchInput, head: Head) -> RowReader:
+        limits = self._require_runner().compiled.limits
+        return await user_threads.run(RowReader, source, self._settings_over(head), limits)
+
+    async def _execute(
         self,
         table: BatchTable,
-        source: BatchInput | None,
+        command: _Command,
+        on_plan: Callable[[BatchPlan], None] | None,
         progress: Callable[[BatchStatus], None] | None,
     ) -> BatchStatus:
-        on_head = (
-            None
-            if progress is None
-            else lambda head: progress(_status_of(self.name, head, is_driven=True))
-        )
-        self._is_consumed = self._is_consumed or isinstance(source, Iterator)
-        try:
-            async with self._driving(table, source, is_whole=True) as (runner, head, reader):
-                await BatchDriver(runner, table, head, on_head).run(reader)
-                await warn_about_drift(self._client.logs, table, runner.compiled)
-        except asyncio.CancelledError:
-            with contextlib.suppress(StoreError, BatchNotFound):
-                await self._refresh(table, ["running"])
-            raise
+        """Plan a command, apply the plan, and run the rows."""
+        runner = command.runner
+        version = Version.of(runner.compiled) if runner else None
+
+        def on_head(head: Head) -> None:
+            if progress is not None:
+                progress(_status_of(self.name, head, is_driven=True))
+
+        async with self._planner(table, command, version, may_stream=True) as (planner, reader):
+            self._announce(await planner.plan(), on_plan)
+            await planner.apply()
+            if runner is None or version is None:
+                return await self._status(table)
+            self._is_rewrapped |= runner is not self._runner
+            self._runner, self._is_applied = runner, True
+            adds = reader is not None and command.filters is None
+            start = functools.partial(_start, command, self._source, reader)
+            try:
+                async with self._driving(table, version, command.allow, start) as head:
+                    driver = BatchDriver(runner, table, head, version, on_head)
+                    await driver.run(planner.rows(head.salt), completes_input=adds)
+                    await warn_about_drift(self._client.logs, table, runner.compiled)
+            except asyncio.CancelledError:
+                with contextlib.suppress(StoreError, BatchNotFound):
+                    await self._refresh(table, ["running"])
+                raise
         status = await self._status(table)
-        if isinstance(source, Iterator) and status.state != "paused":
+        if self._is_consumed and adds and status.state != "paused":
             self._source, self._is_consumed = None, False
-        if status.state == "paused":
-            # A failure may quote a row.
-            _log.warning(
-                "Batch %s is paused. %s", self.name, status.reason.partition(LAST_FAILURE)[0]
-            )
-        if status.input_changed and source is not None:
-            message = (
-                "%d rows of batch %s have changed since they ran, and keep their results. Give "
-                "them new ids to run them again."
-            )
-            _log.warning(message, status.input_changed, self.name)
+        _warn_about(status)
         if progress is not None:
             progress(status)
         return status
 
-    async def process(self, rows: BatchInput) -> pa.Table:
+    def _announce(self, plan: BatchPlan, on_plan: Callable[[BatchPlan], None] | None) -> None:
+        reject(self.name, plan.stops)
+        _log.info("Batch %s: %s", self.name, plan.summary)
+        if on_plan is not None:
+            on_plan(plan)
+        for warning in plan.warnings():
+            _log.warning("Batch %s: %s", self.name, warning)
+
+    def _checked_version(self, head: Head, allow: frozenset[Risk]) -> Version:
+        """Return the version for blocks of rows, which have no plan. Raises PlanRejected."""
+        version = Version.of(self._require_runner().compiled)
+        if "mixed_versions" not in allow:
+            reject(self.name, mixing(head, version.id, head.stale(version.id)))
+        return version
+
+    async def process(self, rows: BatchInput, *, allow: Allow = ()) -> pa.Table:
         """Add rows to the batch, run them, and return their results in the order of `rows`.
 
         Many processes may call this concurrently, each with its own block of rows, and they share
@@ -260,22 +380,36 @@ class AsyncBatch:
         row whose id has already run with different content is returned as failed. Unlike `run`,
         this does not end a pause: rows that could not start are returned as pending.
 
+        Args:
+            rows: The block of rows.
+            allow: "mixed_versions" to run the rows although the batch has stale rows.
+
         Returns:
             One result for each row, in the schema of `to_arrow`.
         """
         require_extra("Batch.process", "batch")
-        return await self._call(lambda table: self._process(table, rows))
+        return await self._call(lambda table: self._process(table, rows, checked_risks(allow)))
 
-    async def _process(self, table: BatchTable, source: BatchInput) -> pa.Table:
-        async with self._driving(table, source, is_whole=False) as (runner, head, reader):
-            assert reader is not None
+    async def _process(
+        self, table: BatchTable, source: BatchInput, allow: frozenset[Risk]
+    ) -> pa.Table:
+        runner, head = self._require_runner(), await _head_of(table, may_be_new=True)
+        version, reader = self._checked_version(head, allow), await self._reader(source, head)
+        for warning in BatchPlan(skipped=reader.skipped).warnings():
+            _log.warning("Batch %s: %s", self.name, warning)
+
+        def on_start(head: Head) -> None:
+            _note_input(head, source)
+            head.is_source_partial = True
+
+        async with self._driving(table, version, allow, on_start) as head:
             # Concurrent calls share one set of slots and one table, so that their writes do not
             # conflict.
             limit = head.settings.max_concurrency
             table, slots = self._shared.setdefault(
                 (asyncio.get_running_loop(), limit), (table, asyncio.Semaphore(limit))
             )
-            placed = await BatchDriver(runner, table, head).process(reader, slots)
+            placed = await BatchDriver(runner, table, head, version).process(reader, slots)
         head, results = await table.head(), []
         for start in range(0, len(placed), CHUNK_ROWS):
             part = placed[start : start + CHUNK_ROWS]
@@ -296,11 +430,16 @@ class AsyncBatch:
                     )
                 elif entry.status == "pending" and head.pause is not None:
                     row = replace_field(row, cause=f"paused:{head.pause[0]}", reason=head.pause[1])
-                results.append(row)
-        return arrow_table(results, head.columns)
+                results.append(record_of(row, head.columns))
+        return arrow_table(results, column_types(head.columns))
 
     async def map_dataset(
-        self, dataset: ray.data.Dataset, *, keep_columns: Sequence[str] = (), actors: int = 1
+        self,
+        dataset: ray.data.Dataset,
+        *,
+        keep_columns: Sequence[str] = (),
+        actors: int = 1,
+        allow: Allow = (),
     ) -> ray.data.Dataset:
         """Return a lazy Ray Dataset with the result of each row.
 
@@ -313,6 +452,7 @@ class AsyncBatch:
             keep_columns: Input columns to append to the columns of `schema`.
             actors: The number of Ray Data actors that submit rows. Each has up to `max_concurrency`
                 rows in progress, and reserves no CPU.
+            allow: See `process`.
 
         Raises:
             InvalidConfig: The coordinator has no cluster or has an `on_event` hook, the batch was
@@ -345,10 +485,10 @@ class AsyncBatch:
             )
 
         async def start(table: BatchTable) -> Head:
-            await table.create()
-            await table.change_head(lambda head: self._configure(head, runner))
-            await publish_budget(self._client.logs, table)
-            return await table.change_head(unpause)
+            risks = checked_risks(allow)
+            version = self._checked_version(await _head_of(table, may_be_new=True), risks)
+            async with self._driving(table, version, risks, unpause) as head:
+                return head
 
         limit = (await self._call(start)).settings.max_concurrency
         return await user_threads.run(
@@ -363,42 +503,39 @@ class AsyncBatch:
 
     @contextlib.asynccontextmanager
     async def _driving(
-        self, table: BatchTable, source: BatchInput | None, *, is_whole: bool
-    ) -> AsyncIterator[tuple[CoordinatorPort, Head, RowReader | None]]:
-        """Open the input, store the settings, and hold a lease while the batch runs."""
-        runner = self._require_runner()
+        self,
+        table: BatchTable,
+        version: Version,
+        allow: frozenset[Risk],
+        on_start: Callable[[Head], None],
+    ) -> AsyncIterator[Head]:
+        """Store the settings, and hold a lease while the batch runs."""
+        runner, stored = self._require_runner(), await _head_of(table, may_be_new=True)
+        if not stored.salt:
+            await table.create()
+        await version.store(table)
         async with contextlib.AsyncExitStack() as stack:
-            stored, reader = None, None
-            with contextlib.suppress(*(() if source is None else (BatchNotFound,))):
-                stored = await table.head()
-            if source is not None:
-                reader = await user_threads.run(
-                    RowReader, source, self._settings_over(stored), runner.compiled.limits
-                )
-            if stored is None:
-                await table.create()
             owner = await stack.enter_async_context(
                 Owner(self._client.store, self._client.lease_ttl_s, "batch-")
             )
-            is_driven = stored is not None and await self._is_driven(stored)
+            is_driven = await self._is_driven(stored)
 
             def start(head: Head) -> None:
                 self._configure(head, runner)
-                head.inputs = tuple(dict.fromkeys(input_urls(source) + head.inputs))[:_MAX_INPUTS]
+                _use_version(head, version.id)
+                if "mixed_versions" in allow:
+                    head.mixed_version = version.id
                 head.drivers = (*head.drivers, owner.id)[-_MAX_DRIVERS:]
-                if is_whole or not is_driven:
+                if not is_driven:
                     head.started = (time.time(), head.ended)
-                if is_whole:
-                    unpause(head)
-                if is_whole and reader is not None:
-                    head.is_read, head.expected = False, reader.total
+                on_start(head)
 
             head = await table.change_head(start)
             await publish_budget(self._client.logs, table, reconciles=not is_driven)
             self._drives += 1
             stack.push_async_callback(self._end_drive, runner)
             stack.enter_context(waits_for_run())
-            yield runner, head, reader
+            yield head
 
     async def _end_drive(self, runner: CoordinatorPort) -> None:
         self._drives -= 1
@@ -413,16 +550,16 @@ class AsyncBatch:
             )
         return self._runner
 
-    def _settings_over(self, stored: Head | None) -> BatchSettings:
-        settings = replace(BatchSettings() if stored is None else stored.settings, **self._settings)
-        if stored is not None and stored.size and settings.id_column != stored.settings.id_column:
+    def _settings_over(self, stored: Head) -> BatchSettings:
+        settings = replace(stored.settings, **self._settings)
+        if stored.size and settings.id_column != stored.settings.id_column:
             raise InvalidConfig(
                 f"id_column must stay {stored.settings.id_column!r} for batch {self.name!r}, got "
                 f"{settings.id_column!r}. Changing it would run every row again. Use another "
                 "batch name."
             )
         column = settings.answer_column
-        if stored is not None and stored.size and column != stored.settings.answer_column:
+        if stored.size and column != stored.settings.answer_column:
             raise InvalidConfig(
                 f"answer_column must stay {stored.settings.answer_column!r} for batch "
                 f"{self.name!r}, got {column!r}. Its steps may have seen that column. Use another "
@@ -575,33 +712,35 @@ class AsyncBatch:
         refreshes: bool = True,
         requires_ids: bool = False,
     ) -> AsyncGenerator[list[Entry], None]:
-        statuses, cause, where = (
-            _statuses_of(filters, among),
-            filters.get("cause"),
-            filters.get("where"),
-        )
+        version = ""
+        if filters.get("stale") is not None:
+            runner = self._runner
+            version = Version.of(runner.compiled).id if runner else (await table.head()).version
+        selection = await self._selection(table, filters, among, version, requires_ids=requires_ids)
         if refreshes:
             await self._refresh(table)
-        positions = await _positions_of(table, filters, requires_ids=requires_ids)
-        async for chunk in (
-            table.scan(statuses, start) if positions is None else _entries_at(table, positions)
-        ):
-            entries = [
-                row
-                for row in chunk
-                if row.status in statuses and row.position >= start and cause in (None, row.cause)
-            ]
-            yield (
-                entries
-                if where is None
-                else [entry for entry in entries if where(await self._row(table, entry))]
-            )
+        async for entries in selection.chunks(start):
+            yield entries
+
+    async def _selection(
+        self,
+        table: BatchTable,
+        filters: RowFilter,
+        among: Collection[RowStatus],
+        version: str,
+        *,
+        requires_ids: bool,
+    ) -> Selection:
+        statuses, row_of = statuses_of(filters, among), functools.partial(self._row, table)
+        positions = await positions_of(table, filters, requires_ids=requires_ids)
+        return Selection(table, filters, statuses, positions, version, row_of)
 
     async def _row(self, table: BatchTable, entry: Entry, *, with_inputs: bool = False) -> BatchRow:
-        run_id, inputs = table.run_id(entry) if entry.has_run else None, None
+        run_id, inputs, result = table.run_id(entry) if entry.has_run else None, None, entry.result
         if with_inputs and run_id is not None:
             with contextlib.suppress(RunNotFound, RunExpired):
-                inputs = decode_output((await self._client.logs.first_record(run_id)).task.inputs)
+                source = table.run_id(entry, (result or entry).generation)
+                inputs = decode_output((await self._client.logs.first_record(source)).task.inputs)
         return BatchRow(
             id=entry.id,
             position=entry.position,
@@ -611,15 +750,20 @@ class AsyncBatch:
             attempts=entry.attempts,
             cost=entry.cost.cost().view(),
             effects=tuple(effect.action(table.run_id(entry)) for effect in entry.effects),
-            output=await self._output(table, entry) if entry.status == "succeeded" else None,
+            output=await self._output(table, entry),
             run_id=run_id,
             input_changed=entry.input_changed,
+            outdated=entry.is_outdated,
+            accepted=(result.accepted or None) if result else None,
+            pipeline_version=((result or entry).version or None) if run_id else None,
             inputs=inputs,
             answer=None if entry.answer is None else decode_output(entry.answer),
         )
 
     async def _output(self, table: BatchTable, entry: Entry) -> Any:
-        data, run_id = entry.output, table.run_id(entry)
+        if (result := entry.result) is None:
+            return None
+        data, run_id = result.output, table.run_id(entry, result.generation)
         try:
             data = data or await read_output(self._client, await self._client.logs.fold(run_id))
         except (RunNotFound, RunExpired) as error:
@@ -634,13 +778,25 @@ class AsyncBatch:
         ).decode(data)
 
     async def _each_chunk(
-        self, table: BatchTable, filters: RowFilter, take: Callable[[list[BatchRow]], object]
+        self,
+        table: BatchTable,
+        filters: RowFilter,
+        columns: Mapping[str, str],
+        included: Included,
+        take: Callable[[list[Record]], object],
     ) -> int:
         """Pass the selected rows to a blocking function in chunks, and return their number."""
+
+        def convert(rows: list[BatchRow], cells: list[Record]) -> None:
+            take([record_of(row, columns) | more for row, more in zip(rows, cells, strict=True)])
+
         count = 0
         async for entries in self._select(table, filters):
-            await runtime_threads.run(take, [await self._row(table, entry) for entry in entries])
+            rows = [await self._row(table, entry) for entry in entries]
+            cells = [await included.cells(table, entry) for entry in entries]
+            await runtime_threads.run(convert, rows, cells)
             count += len(entries)
+        included.check_names()
         return count
 
     async def schema(self) -> pa.Schema:
@@ -650,41 +806,70 @@ class AsyncBatch:
         """
 
         async def read(table: BatchTable) -> pa.Schema:
-            head = Head(b"", 0.0)
-            with contextlib.suppress(*(() if self._runner is None else (BatchNotFound,))):
-                head = await table.head()
+            head = await _head_of(table, may_be_new=self._runner is not None)
             if self._runner is not None:
                 self._configure(head, self._runner)
-            return arrow_schema(head.columns)
+            return arrow_schema(column_types(head.columns))
 
         return await self._call(read)
 
-    async def to_arrow(self, **filters: Unpack[RowFilter]) -> pa.Table:
-        """Return the selected rows as a `pyarrow.Table`, in the order of the input."""
+    async def to_arrow(
+        self, *, inputs: Sequence[str] = (), steps: Sequence[str] = (), **filters: Unpack[RowFilter]
+    ) -> pa.Table:
+        """Return the selected rows as a `pyarrow.Table`, in the order of the input.
+
+        Args:
+            inputs: See `export`.
+            steps: See `export`.
+            filters: See `RowFilter`.
+        """
 
         async def read(table: BatchTable) -> pa.Table:
-            columns = (await table.head()).columns
-            tables = [arrow_table([], columns)]
+            head, included = await table.head(), Included(self._client, inputs, steps)
+            types = column_types(head.columns, included.names)
+            tables = [arrow_table([], types)]
             await self._each_chunk(
-                table, filters, lambda rows: tables.append(arrow_table(rows, columns))
+                table,
+                filters,
+                head.columns,
+                included,
+                lambda rows: tables.append(arrow_table(rows, types)),
             )
             return concatenated(tables)
 
         return await self._call(read)
 
-    async def to_pandas(self, **filters: Unpack[RowFilter]) -> pd.DataFrame:
-        """Return the selected rows as a data frame with nullable integers and booleans."""
-        require_extra("Batch.to_pandas", "batch")
-        return data_frame(await self.to_arrow(**filters))
+    async def to_pandas(
+        self, *, inputs: Sequence[str] = (), steps: Sequence[str] = (), **filters: Unpack[RowFilter]
+    ) -> pd.DataFrame:
+        """Return the selected rows as a data frame with nullable integers and booleans.
 
-    async def to_ray(self, **filters: Unpack[RowFilter]) -> ray.data.Dataset:
-        """Return the selected rows as a Ray Dataset, whose blocks are in Ray's object store."""
+        Args:
+            inputs: See `export`.
+            steps: See `export`.
+            filters: See `RowFilter`.
+        """
+        require_extra("Batch.to_pandas", "batch")
+        return data_frame(await self.to_arrow(inputs=inputs, steps=steps, **filters))
+
+    async def to_ray(
+        self, *, inputs: Sequence[str] = (), steps: Sequence[str] = (), **filters: Unpack[RowFilter]
+    ) -> ray.data.Dataset:
+        """Return the selected rows as a Ray Dataset, whose blocks are in Ray's object store.
+
+        Args:
+            inputs: See `export`.
+            steps: See `export`.
+            filters: See `RowFilter`.
+        """
         with importing_extra("Batch.to_ray", "cluster"):
             from agentraft_ray.batch._ray_dataset import DatasetBuilder  # noqa: PLC0415
 
         async def read(table: BatchTable) -> ray.data.Dataset:
-            builder = DatasetBuilder((await table.head()).columns)
-            await self._each_chunk(table, filters, builder.add)
+            head, included = await table.head(), Included(self._client, inputs, steps)
+            types = column_types(head.columns, included.names)
+            builder = DatasetBuilder(types)
+            await self._each_chunk(table, filters, head.columns, included, builder.add)
             return await runtime_threads.run(builder.build)
 
         return await self._call(read)
@@ -698,13 +883,23 @@ class AsyncBatch:
         await runtime_threads.run(check_destination, destination, uid, inputs)
 
     async def export(
-        self, destination: str | os.PathLike[str], **filters: Unpack[RowFilter]
+        self,
+        destination: str | os.PathLike[str],
+        *,
+        inputs: Sequence[str] = (),
+        steps: Sequence[str] = (),
+        escape_formulas: bool = True,
+        **filters: Unpack[RowFilter],
     ) -> int:
         """Write the selected rows in the order of the input, replacing an earlier export.
 
         Args:
             destination: A path or `s3://` URL. It names a `.parquet`, `.jsonl` or `.csv` file, or
                 a directory for files named `part-00000.parquet` and so on.
+            inputs: Input columns to add as `inputs_<name>`. Values other than text become JSON.
+            steps: Steps whose outputs to add as `steps_<name>`, in the same form.
+            escape_formulas: Whether to put an apostrophe before CSV text that a spreadsheet would
+                evaluate.
             filters: See `RowFilter`.
 
         Returns:
@@ -713,14 +908,18 @@ class AsyncBatch:
         Raises:
             InvalidConfig: The destination is invalid, is part of an input, or holds other data.
             OSError: The files cannot be written.
-            RunExpired: See `rows`.
+            RunExpired: A large output, an input or a step has expired with its run.
         """
         await self.check_export(destination)
 
         async def write(table: BatchTable) -> int:
-            head = await table.head()
-            with contextlib.closing(Exporter(destination, head.uid, head.columns)) as exporter:
-                count = await self._each_chunk(table, filters, exporter.write)
+            head, included = await table.head(), Included(self._client, inputs, steps)
+            types = column_types(head.columns, included.names)
+            exporter = Exporter(destination, head.uid, types, escapes=escape_formulas)
+            with contextlib.closing(exporter):
+                count = await self._each_chunk(
+                    table, filters, head.columns, included, exporter.write
+                )
                 await runtime_threads.run(exporter.commit)
             return count
 
@@ -734,29 +933,34 @@ class AsyncBatch:
         pipeline: Pipeline | str | None = None,
         fresh: bool = False,
         by: str = "",
+        allow: Allow = (),
+        on_plan: Callable[[BatchPlan], None] | None = None,
         progress: Callable[[BatchStatus], None] | None = None,
         **filters: Unpack[RowFilter],
     ) -> BatchStatus:
-        """Run rows again: the failed rows, unless `status`, `cause`, `ids` or `positions` is given.
+        """Run rows again: the failed rows, unless a filter other than `where` is given.
 
         Committed steps that have not changed are kept, and no effect runs twice. An output or
         question that waits for a human is discarded. A row that has succeeded runs again only if
-        one of its steps has changed. Invalid rows need a corrected input and `run` instead.
+        it is stale or its input has changed. A held row must be selected by `ids`, `positions` or
+        `changed`. Like `run`, this compares the input first, but it adds no rows.
 
         Args:
             pipeline: A changed pipeline or its import path, which this object uses from now on. A
-                step has changed if its name, goal, `version`, `after`, verifier or output type has.
+                step has changed if its name, goal, `version`, `after`, verifier, output type,
+                static prompt or model has.
             fresh: See `Coordinator.retry`.
             by: The name to record in the logs.
+            allow: See `run`.
+            on_plan: See `run`.
             progress: See `run`.
             filters: See `RowFilter`.
 
         Returns:
             The status when the rows have ended or wait again, or the batch has paused.
         """
-        if all(filters.get(name) is None for name in ("status", "cause", "ids", "positions")):
-            filters["status"] = "failed"
-        return await self._redo("", pipeline, fresh, by, progress, filters)
+        command = await self._command(Redo(fresh=fresh, by=by), pipeline, allow, filters)
+        return await self._call(lambda table: self._execute(table, command, on_plan, progress))
 
     async def fork(
         self,
@@ -764,18 +968,22 @@ class AsyncBatch:
         *,
         pipeline: Pipeline | str | None = None,
         by: str = "",
+        allow: Allow = (),
+        on_plan: Callable[[BatchPlan], None] | None = None,
         progress: Callable[[BatchStatus], None] | None = None,
         **filters: Unpack[RowFilter],
     ) -> BatchStatus:
         """Run a step and its dependents again for the selected rows, and replace their results.
 
         By default this includes the rows that have succeeded, but not those that are pending or
-        running. Effects do not run again.
+        running. Effects do not run again, and a result stays until its replacement succeeds.
 
         Args:
             step: The name of the first step to run again.
             pipeline: A changed pipeline or its import path; see `retry`.
             by: The name to record in the logs.
+            allow: See `run`.
+            on_plan: See `run`.
             progress: See `run`.
             filters: See `RowFilter`.
 
@@ -787,52 +995,23 @@ class AsyncBatch:
         """
         if not step:
             raise InvalidConfig("step must be the name of a step, got ''.")
-        return await self._redo(step, pipeline, False, by, progress, filters)
+        command = await self._command(Redo(step=step, by=by), pipeline, allow, filters)
+        return await self._call(lambda table: self._execute(table, command, on_plan, progress))
 
-    async def _redo(
-        self,
-        step: str,
-        pipeline: Pipeline | str | None,
-        fresh: bool,
-        by: str,
-        progress: Callable[[BatchStatus], None] | None,
-        filters: RowFilter,
-    ) -> BatchStatus:
+    async def _command(
+        self, redo: Redo, pipeline: Pipeline | str | None, allow: Allow, filters: RowFilter
+    ) -> _Command:
+        """Validate the arguments of a retry or fork."""
+        step, given = redo.step, {name for name, value in filters.items() if value is not None}
+        if not step and given <= {"where"}:
+            filters["status"] = "failed"
         runner = self._runner if pipeline is None else await self._rewrapped(pipeline)
         if step and runner is not None and runner.compiled.plan.index_of(step) is None:
             raise InvalidConfig(
                 f"step must be a step of pipeline {runner.compiled.plan.spec.name!r}, got {step!r}."
             )
-        if runner is not None:  # reject an invalid pipeline before any row is marked
-            self._configure(await self._call(BatchTable.head), runner)
-        self._runner, self._is_rewrapped = runner, self._is_rewrapped or pipeline is not None
-
-        def mark(selected: Entry, _: Head, entry: Entry) -> Entry | None:
-            if (entry.status, entry.generation) != (selected.status, selected.generation):
-                return None
-            # The row was cancelled before it started, so it must be read from the input again.
-            if not entry.has_run:
-                return (
-                    replace(entry, status="pending", cause="", reason="")
-                    if entry.status == "cancelled"
-                    else None
-                )
-            discards = entry.status == "waiting" and entry.cause.startswith(("approval", "answer"))
-            return replace(
-                entry, status="pending", redo=Redo(entry.status, step, discards, fresh, by)
-            )
-
-        async def redo(table: BatchTable) -> BatchStatus:
-            among: list[RowStatus] = [*FINISHED, "waiting"]
-            async for entries in self._select(table, filters, among, requires_ids=True):
-                await table.update_many(
-                    [(entry.position, functools.partial(mark, entry)) for entry in entries]
-                )
-            return await (
-                self._status(table) if runner is None else self._run(table, None, progress)
-            )
-
-        return await self._call(redo)
+        is_named = bool(given & {"ids", "positions"} or filters.get("changed"))
+        return _Command(runner, checked_risks(allow), filters, replace(redo, is_named=is_named))
 
     async def _rewrapped(self, pipeline: Pipeline | str) -> CoordinatorPort:
         self._require_runner()
@@ -850,25 +1029,9 @@ class AsyncBatch:
         Without a filter, the batch is also paused, so that the rest of its input is not read.
         """
 
-        def unqueue(_: Head, entry: Entry) -> Entry | None:
-            if entry.status != "pending":
-                return None
-            if entry.redo is None:
-                return replace(
-                    entry,
-                    status="cancelled",
-                    cause="RunCancelled",
-                    reason="The row was cancelled before it started.",
-                )
-            return replace(
-                entry,
-                status=entry.redo.status,
-                redo=None,
-            )
-
         async def cancel_row(table: BatchTable, entry: Entry) -> bool:
             if entry.status == "pending":
-                entry = await table.update(entry.position, unqueue)
+                entry = await table.update(entry.position, lambda _, now: cancelled(now))
             if entry.status not in FINISHED:
                 await _cancel_run(self._client, table.run_id(entry), by)
             return True
@@ -969,6 +1132,42 @@ class AsyncBatch:
         await self._call(delete)
 
 
+async def _head_of(table: BatchTable, *, may_be_new: bool) -> Head:
+    """Return the head of a batch, or an empty head without a salt if the batch is new."""
+    with contextlib.suppress(*([BatchNotFound] if may_be_new else [])):
+        return await table.head()
+    return Head(b"", 0.0)
+
+
+def _start(command: _Command, source: object, reader: RowReader | None, head: Head) -> None:
+    head.started = (time.time(), head.ended)
+    unpause(head)
+    if reader is not None:
+        _note_input(head, source)
+        head.source = next(iter(input_urls(source)), "")
+        head.is_source_partial = "partial_input" in command.allow
+        if command.filters is None:
+            head.is_read, head.expected = False, reader.total
+
+
+def _note_input(head: Head, source: object) -> None:
+    head.inputs = tuple(dict.fromkeys(input_urls(source) + head.inputs))[:_MAX_INPUTS]
+
+
+def _use_version(head: Head, version: str) -> None:
+    if head.version != version:
+        head.version, head.canary_started, head.canary_marks = version, 0, b""
+
+
+def _warn_about(status: BatchStatus) -> None:
+    name = status.name
+    if status.state == "paused":
+        # A failure may quote a row.
+        _log.warning("Batch %s is paused. %s", name, status.reason.partition(LAST_FAILURE)[0])
+    for note in leftovers(status):
+        _log.warning("Batch %s: %s", name, note)
+
+
 async def _cancel_run(client: Client, run_id: str, by: str) -> None:
     await retry(
         lambda: client.cancel(run_id, by=by),
@@ -976,51 +1175,6 @@ async def _cancel_run(client: Client, run_id: str, by: str) -> None:
         delays_s=[_CANCEL_RETRY_S],
         max_attempts=_CANCEL_TRIES,
     )
-
-
-def _statuses_of(filters: RowFilter, among: Collection[RowStatus]) -> list[RowStatus]:
-    if unknown := set(filters) - set(RowFilter.__annotations__):
-        raise TypeError(
-            f"A row filter must be one of {', '.join(RowFilter.__annotations__)}, got "
-            f"{unknown.pop()!r}."
-        )
-    given = filters.get("status")
-    wanted = ROW_STATUSES if given is None else (given,) if isinstance(given, str) else tuple(given)
-    if not set(wanted) <= set(ROW_STATUSES):
-        raise InvalidConfig(
-            f"status must be one or more of {', '.join(ROW_STATUSES)}, got {given!r}."
-        )
-    return [status for status in among if status in wanted]
-
-
-async def _positions_of(
-    table: BatchTable, filters: RowFilter, *, requires_ids: bool
-) -> list[int] | None:
-    ids, given = filters.get("ids"), filters.get("positions")
-    positions = None if given is None else set(map(int, given))
-    if isinstance(ids, (str, bytes)):
-        raise InvalidConfig(f"ids must be a list of ids, got {ids!r:.100}.")
-    if ids is not None:
-        salt, found = (await table.head()).salt, set[int]()
-        by_key = {
-            key_of(salt, text): row_id for row_id in ids if (text := text_of_id(row_id)) is not None
-        }
-        keys = list(by_key)
-        for start in range(0, len(keys), CHUNK_ROWS):
-            chunk = keys[start : start + CHUNK_ROWS]
-            known = await table.positions_of(chunk)
-            if requires_ids and (unknown := [by_key[key] for key in chunk if key not in known]):
-                raise InvalidConfig(
-                    f"The batch has no row with the id {unknown[0]!r:.100}, so no row was changed."
-                )
-            found.update(known.values())
-        positions = found if positions is None else positions & found
-    return None if positions is None else sorted(positions)
-
-
-async def _entries_at(table: BatchTable, positions: Sequence[int]) -> AsyncIterator[list[Entry]]:
-    for start in range(0, len(positions), CHUNK_ROWS):
-        yield await table.entries(positions[start : start + CHUNK_ROWS])
 
 
 def _status_of(name: str, head: Head, *, is_driven: bool) -> BatchStatus:
@@ -1047,6 +1201,7 @@ def _status_of(name: str, head: Head, *, is_driven: bool) -> BatchStatus:
         name=name,
         pipeline=head.pipeline,
         fingerprint=head.fingerprint.hex(),
+        pipeline_version=head.version,
         state=state,
         pause_kind=pause_kind,
         reason=reason,
@@ -1058,7 +1213,9 @@ def _status_of(name: str, head: Head, *, is_driven: bool) -> BatchStatus:
         succeeded=counts["succeeded"],
         failed=counts["failed"],
         cancelled=counts["cancelled"],
-        input_changed=head.input_changed,
+        input_changed=head.changed,
+        stale=head.stale(head.version),
+        outdated=head.outdated,
         cost=head.cost.cost().view(),
         budget_tokens=head.settings.budget_tokens,
         budget_usd=head.settings.budget_usd,

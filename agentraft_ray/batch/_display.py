@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 from agentraft_ray._util.display import cost_text, html_table
 from agentraft_ray.batch._results import BatchRow, BatchStatus
 
-__all__ = ["batch_html", "progress_text"]
+__all__ = ["batch_html", "leftovers", "progress_text"]
 
 _MAX_CAUSES = 10
 
@@ -25,6 +25,22 @@ def progress_text(status: BatchStatus) -> str:
     if status.state == "running":
         parts += [f"{status.running:,} running", f"{status.rows_per_s:,.1f} rows/s"]
     return ", ".join(parts)
+
+
+def leftovers(status: BatchStatus) -> Iterator[str]:
+    """Describe the rows that do not reflect the latest input and pipeline."""
+    if status.input_changed:
+        yield (
+            f"{status.input_changed:,} rows have not run with their changed input. Select them "
+            "with changed=True (--changed)."
+        )
+    if status.stale:
+        yield (
+            f"{status.stale:,} rows belong to another version of the pipeline or its prompts. "
+            "Select them with stale=True (--stale)."
+        )
+    if status.outdated:
+        yield f"{status.outdated:,} rows keep an earlier result, which is marked as outdated."
 
 
 def batch_html(status: BatchStatus, causes: Mapping[str, int], rows: Sequence[BatchRow]) -> str:

@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
-import re
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass
@@ -20,9 +19,11 @@ from typing import Any
 from msgspec.structs import replace
 
 from agentraft_ray._protocol.records import Wait, waits_only_for_humans
+from agentraft_ray._runtime.run_log import GradedTask
 from agentraft_ray._runtime.window import OnWaiting, RunWait, RunWindow, undecided
-from agentraft_ray._util.blocking import user_threads
+from agentraft_ray._values.codec import decode_output
 from agentraft_ray.batch._coordinator_port import CoordinatorPort
+from agentraft_ray.batch._generations import Generations
 from agentraft_ray.batch._grading import Grader
 from agentraft_ray.batch._input import InputRow, RowReader
 from agentraft_ray.batch._limits import admit, is_failing, note_end, pause, run_budget
@@ -36,14 +37,15 @@ from agentraft_ray.batch._outcomes import (
     refresh,
     wait_text,
 )
-from agentraft_ray.batch._redo import apply_redo
+from agentraft_ray.batch._planner import check_ids
 from agentraft_ray.batch._results import RowStatus
+from agentraft_ray.batch._revisions import registered
 from agentraft_ray.batch._table import CHUNK_ROWS, BatchTable, Entry, Head, Transaction
+from agentraft_ray.batch._versions import Version
 from agentraft_ray.checkpoint.base import RunMeta
 from agentraft_ray.errors import (
     AgentRaftError,
     DurabilityUnverified,
-    InvalidConfig,
     LogCorrupted,
     RunExpired,
     RunNotFound,
@@ -65,8 +67,9 @@ _ADMISSION_POLL_S = 0.1
 _BREAKER_COOLDOWNS = 3
 # How long another driver may take to create the run of a row that it has marked as running.
 _CREATION_GRACE_S = 1.0
-_GENERATED_ID = re.compile(r"[0-9a-f]{12}")  # The form of the random default of `Task.id`.
 _OUTAGES = (StoreUnavailable, StoreFull, DurabilityUnverified)
+
+_Chunks = AsyncIterator[list[InputRow]]
 
 
 def rows_per_block(max_concurrency: int) -> int:
@@ -106,6 +109,7 @@ class BatchDriver:
         coordinator: CoordinatorPort,
         table: BatchTable,
         head: Head,
+        version: Version,
         on_head: Callable[[Head], None] | None = None,
     ) -> None:
         self._coordinator = coordinator
@@ -114,14 +118,17 @@ class BatchDriver:
         self._head = head
         self._on_head = on_head
         self._budget = run_budget(head.settings, coordinator.compiled.plan)
+        self._version = version
+        self._generations = Generations(coordinator, table, version, self._budget)
         self._grader = Grader(self._client, table, coordinator.compiled.functions[-1])
         self._rows: dict[int, _Work] = {}
+        self._unresumable: set[int] = set()  # The positions of rows that wait because of an error.
         self._starts: dict[int, asyncio.Future[Entry | None]] = {}
         self._has_changed = asyncio.Event()
 
-    async def run(self, reader: RowReader | None) -> None:
-        """Continue the unfinished rows, run the new rows, and wait for other drivers."""
-        await self._supervised(self._run(reader))
+    async def run(self, chunks: _Chunks, *, completes_input: bool) -> None:
+        """Continue the unfinished rows, run the given rows, and wait for other drivers."""
+        await self._supervised(self._run(chunks, completes_input=completes_input))
 
     async def process(
         self, reader: RowReader, slots: asyncio.Semaphore
@@ -130,29 +137,30 @@ class BatchDriver:
         rows: list[tuple[InputRow, int]] = []
 
         async def items() -> AsyncIterator[_Work]:
-            async for row, entry in self._register(reader):
+            async for row, entry in self._register(reader.chunks(self._head.salt)):
                 rows.append((row, entry.position))
                 if (
                     entry.status not in FINISHED
                     and row.content == entry.content
                     and row.task is not None
                 ):
-                    yield _Work(entry, row.task)
+                    yield _Work(entry, _task_of(row))
 
         await self._supervised(self._drain(items(), slots))
         return rows
 
-    async def _run(self, reader: RowReader | None) -> None:
+    async def _run(self, chunks: _Chunks, *, completes_input: bool) -> None:
         async def items() -> AsyncIterator[_Work]:
             async for work in self._unfinished(is_first=True):
                 yield work
-            if reader is not None and self._head.pause is None:
-                async for row, entry in self._register(reader):
+            if self._head.pause is None:
+                async for row, entry in self._register(chunks):
                     if self._head.pause is not None:
                         return
                     if entry.status == "pending" and not entry.has_run:
-                        yield _Work(entry, row.task)
-                await self._table.change_head(_mark_read)
+                        yield _Work(entry, _task_of(row))
+                if completes_input:
+                    await self._table.change_head(_mark_read)
 
         await self._drain(items())
         # Repeat until nothing changes, to finish the rows of other drivers and to handle decisions
@@ -180,30 +188,16 @@ class BatchDriver:
 
     # --- finding rows ---
 
-    async def _register(self, reader: RowReader) -> AsyncIterator[tuple[InputRow, Entry]]:
+    async def _register(self, chunks: _Chunks) -> AsyncIterator[tuple[InputRow, Entry]]:
         is_first = True
-        while rows := await user_threads.run(reader.read, self._head.salt):
+        async for rows in chunks:
             if is_first:
-                await self._check_ids(rows[0])
+                await check_ids(self._table, rows[0])
             is_first = False
             for pair in zip(
                 rows, await self._table.transact(partial(_register, rows)), strict=True
             ):
                 yield pair
-
-    async def _check_ids(self, row: InputRow) -> None:
-        """Raise InvalidConfig if the batch's first task reappears with a new random id.
-
-        The input was then created again without fixed ids, so every task would run twice.
-        """
-        if _GENERATED_ID.fullmatch(row.id or "") and not await self._table.positions_of([row.key]):
-            for first in await self._table.entries([0]):
-                if first.content == row.content and _GENERATED_ID.fullmatch(first.id or ""):
-                    raise InvalidConfig(
-                        f"The tasks of batch {self._table.name!r} must keep their ids, got "
-                        f"{row.id!r} for the task that had {first.id!r}. Pass Task(id=...), "
-                        "because the default is random."
-                    )
 
     async def _unfinished(self, *, is_first: bool) -> AsyncIterator[_Work]:
         """Yield the rows that can continue without being read from the input again.
@@ -220,7 +214,13 @@ class BatchDriver:
                     yield _Work(entry)
 
     async def _continuable(self, entries: Sequence[Entry], *, is_first: bool) -> list[Entry]:
-        entries = [entry for entry in entries if entry.has_run and entry.position not in self._rows]
+        entries = [
+            entry
+            for entry in entries
+            if entry.has_run
+            and entry.position not in self._rows
+            and not (entry.status == "waiting" and entry.position in self._unresumable)
+        ]
         idle = {
             self._table.run_id(row): row
             for row in entries
@@ -348,7 +348,11 @@ class BatchDriver:
             if is_stopped or is_replaced:
                 answers[position] = None
                 continue
-            verdict = admit(transaction.head, entry) if entry.status == "pending" else entry
+            verdict = (
+                admit(transaction.head, entry, self._version.id)
+                if entry.status == "pending"
+                else entry
+            )
             if verdict == "wait":
                 break
             answers[position] = None if verdict == "paused" else verdict
@@ -414,17 +418,35 @@ class BatchDriver:
 
     async def _run_row(self, work: _Work, on_waiting: OnWaiting) -> None:
         try:
-            if work.entry.redo is not None:
-                work.entry = await apply_redo(
-                    self._coordinator, self._table, work.entry, self._budget
-                )
-            elif work.entry.status == "waiting" and not work.entry.needs_decision:
+            self._unresumable.discard(work.entry.position)
+            while work.entry.redo is not None and work.entry.status == "running":
+                may_be_new = self._may_be_new(work.entry)
+                work.entry = await self._generations.advance(work.entry, may_be_new=may_be_new)
+            if work.entry.status not in ("running", "waiting"):
+                return
+            if work.entry.status == "waiting" and not work.entry.needs_decision:
                 work.entry = await self._table.update(work.entry.position, _resumed)
+            if work.entry.version != self._version.id:
+                await self._note_version(work)
             await self._execute(work, on_waiting)
         except _OUTAGES:
             raise
         except AgentRaftError as error:
             await self._record_error(work, error)
+
+    async def _note_version(self, work: _Work) -> None:
+        """Record that a run continues with other prompts. Raises FingerprintMismatch."""
+        run_id, generation = self._table.run_id(work.entry), work.entry.generation
+
+        def add(_: Head, entry: Entry) -> Entry | None:
+            version = self._version.added_to(entry.version)
+            return replace(entry, version=version) if entry.generation == generation else None
+
+        with contextlib.suppress(RunNotFound):  # This driver may be about to create the run.
+            if await self._client.has_ended(run_id):
+                return
+            await self._client.check_pipeline_unchanged(run_id, self._coordinator.compiled)
+        await self._table.update(work.entry.position, add)
 
     async def _execute(self, work: _Work, on_waiting: OnWaiting) -> None:
         """Follow a run until it ends or cannot continue, and record its waits and its result."""
@@ -507,6 +529,7 @@ class BatchDriver:
                 return
         try:
             await self._record(work, status="waiting", cause=cause, reason=reason)
+            self._unresumable.add(position)
         except (RunNotFound, RunExpired, LogCorrupted) as unreadable:
             never_started = isinstance(unreadable, RunNotFound) and self._may_be_new(work.entry)
             await self._table.update(
@@ -585,29 +608,15 @@ class BatchDriver:
 async def _register(rows: Sequence[InputRow], transaction: Transaction) -> list[Entry]:
     entries = []
     for row, old in zip(rows, await transaction.find([row.key for row in rows]), strict=True):
-        status: RowStatus = "failed" if row.task is None else "pending"
-        entry = Entry(
-            transaction.head.size if old is None else old.position,
-            row.id,
-            row.key,
-            row.content,
-            status,
-            row.cause,
-            row.reason,
-            answer=row.answer,
-        )
-        if old is None:
-            transaction.add(entry)
-        else:
-            if old.has_run or old.status == "cancelled":
-                is_changed = old.has_run and old.content != row.content
-                # The result of a changed row belongs to the earlier content, and so to its answer.
-                answer = old.answer if is_changed else row.answer
-                grades = old.grades if answer == old.answer else None
-                entry = replace(old, input_changed=is_changed, answer=answer, grades=grades)
-            transaction.put(entry)
-        entries.append(entry)
+        entries.append(entry := registered(old, row, transaction.head.size))
+        (transaction.add if old is None else transaction.put)(entry)
     return entries
+
+
+def _task_of(row: InputRow) -> Task | None:
+    if (task := row.task) is None:
+        return None
+    return (GradedTask if task.is_graded else Task)(task.goal, decode_output(task.inputs), task.id)
 
 
 def _mark_read(head: Head) -> None:

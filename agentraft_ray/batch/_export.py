@@ -19,13 +19,12 @@ from typing import IO, Any
 from agentraft_ray._util.extras import require_extra
 from agentraft_ray._util.locations import Location, open_location
 from agentraft_ray._values.instances import json_value
-from agentraft_ray.batch._results import BatchRow
 from agentraft_ray.batch._schema import (
+    Record,
     arrow_schema,
     arrow_table,
-    column_names,
+    column_types,
     concatenated,
-    record_of,
 )
 from agentraft_ray.errors import InvalidConfig
 
@@ -34,6 +33,10 @@ __all__ = ["Exporter", "check_destination", "input_urls"]
 _SUFFIXES = (".parquet", ".jsonl", ".csv")
 _PART = re.compile(r"part-\d{5,}\.parquet")
 _BATCH_KEY = b"agentraft.batch"  # The Parquet metadata that holds `Head.uid`.
+_IDENTIFYING_COLUMNS = 13  # The exports of all releases start with the same columns.
+# Spreadsheets may skip leading space, and also accept the full-width forms of these characters.
+_FORMULA = re.compile(r"[\t\r\n]|\s*[-=+@\uff0d\uff1d\uff0b\uff20]")
+_NEGATIVE_NUMBER = re.compile(r"-[0-9]+(\.[0-9]+)?([eE][-+]?[0-9]+)?")
 _MAX_PART_BYTES = 32 * 1024 * 1024
 _MAX_GROUP_BYTES = 4 * 1024 * 1024  # The maximum size of a Parquet row group in memory.
 _MAX_LINE_BYTES = 64 * 1024 * 1024
@@ -136,7 +139,7 @@ def _is_export(folder: Location, name: str, batch: str) -> bool:
             )
     except (ValueError, AttributeError, csv.Error):
         return False
-    return [column for column in columns if not column.startswith("output_")] == column_names({})
+    return list(columns)[:_IDENTIFYING_COLUMNS] == list(column_types({}))[:_IDENTIFYING_COLUMNS]
 
 
 def _overlaps(destination: str | os.PathLike[str], source: str) -> bool:
@@ -151,8 +154,14 @@ class Exporter:
     """A writer of one file or of numbered Parquet files, which replace an earlier export."""
 
     def __init__(
-        self, destination: str | os.PathLike[str], batch: str, columns: Mapping[str, str]
+        self,
+        destination: str | os.PathLike[str],
+        batch: str,
+        columns: Mapping[str, str],
+        *,
+        escapes: bool,
     ) -> None:
+        self._escapes = escapes
         self._batch = batch
         self._columns = columns
         self._suffix = _suffix(destination)
@@ -163,7 +172,7 @@ class Exporter:
         self._parquet: Any = None
         self._group: list[Any] = []
 
-    def write(self, rows: Sequence[BatchRow]) -> None:
+    def write(self, rows: Sequence[Record]) -> None:
         """Append rows."""
         file = self._file or self._start_file()
         if self._parquet is not None:
@@ -173,11 +182,17 @@ class Exporter:
             if not self._suffix and file.tell() >= _MAX_PART_BYTES:
                 self._end_file()
             return
-        records = [json_value(record_of(row, self._columns)) for row in rows]
+        records = [json_value(row) for row in rows]
         if self._suffix == ".jsonl":
             file.writelines(json.dumps(record, ensure_ascii=False) + "\n" for record in records)
         else:
-            csv.writer(file).writerows(map(_csv_cell, record.values()) for record in records)
+            csv.writer(file).writerows(map(self._csv_cell, record.values()) for record in records)
+
+    def _csv_cell(self, value: object) -> object:
+        if isinstance(value, str) and self._escapes and _FORMULA.match(value):
+            return value if _NEGATIVE_NUMBER.fullmatch(value) else f"'{value}"
+        is_json = isinstance(value, (list, dict, bool))
+        return json.dumps(value, ensure_ascii=False) if is_json else value
 
     def _start_file(self) -> IO[Any]:
         folder = Path(self._location.url if self._is_local else tempfile.gettempdir())
@@ -195,7 +210,7 @@ class Exporter:
         else:
             self._file = path.open("w", encoding="utf-8", newline="")
             if self._suffix == ".csv":
-                csv.writer(self._file).writerow(column_names(self._columns))
+                csv.writer(self._file).writerow(self._columns)
         return self._file
 
     def _write_group(self) -> None:
@@ -233,7 +248,3 @@ class Exporter:
         self._end_file()
         for path in self._staged:
             path.unlink(missing_ok=True)
-
-
-def _csv_cell(value: Any) -> Any:
-    return json.dumps(value, ensure_ascii=False) if isinstance(value, (list, dict, bool)) else value

@@ -19,14 +19,18 @@ import time
 import urllib.parse
 import weakref
 import zlib
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
-from dataclasses import dataclass
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sized
 from functools import partial
 from pathlib import Path
 from typing import IO, Any, NamedTuple, Protocol, cast
 
+import msgspec
+from msgspec.structs import replace
+
+from agentraft_ray._protocol.records import TaskRecord
 from agentraft_ray._runtime.outputs import TASK_INPUTS
-from agentraft_ray._runtime.run_log import GradedTask, task_record
+from agentraft_ray._runtime.run_log import task_record
+from agentraft_ray._util.blocking import user_threads
 from agentraft_ray._util.extras import importing_extra
 from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray._util.locations import open_location
@@ -75,14 +79,13 @@ class _Unreadable(NamedTuple):
     text: str
 
 
-@dataclass(frozen=True, slots=True)
-class InputRow:
+class InputRow(msgspec.Struct, frozen=True, array_like=True):
     """A row with its identity. An invalid row has no task, and a cause and reason instead."""
 
     id: str | None
     key: str
     content: bytes
-    task: Task | None
+    task: TaskRecord | None
     cause: str = ""
     reason: str = ""
     answer: bytes | None = None
@@ -156,6 +159,8 @@ class RowReader:
         InvalidConfig: The source is not supported, or its first rows lack the id or the goal.
     """
 
+    skipped: tuple[str, ...] = ()
+
     def __init__(self, source: BatchInput, settings: BatchSettings, limits: Limits) -> None:
         self._settings = settings
         self._limits = limits
@@ -211,13 +216,18 @@ class RowReader:
                 if not more:
                     break
 
+    async def chunks(self, salt: bytes) -> AsyncIterator[list[InputRow]]:
+        """Yield the rows in chunks, which are read in a thread."""
+        while rows := await user_threads.run(self.read, salt):
+            yield rows
+
     def read(self, salt: bytes) -> list[InputRow]:
         """Return the next rows, or an empty list at the end."""
         records, self._ahead = self._ahead or self._take(), []
         return [self._row(record, salt) for record in records]
 
     def _row(self, record: Any, salt: bytes) -> InputRow:
-        row_id, task, problem = None, None, ("", "")
+        row_id, task, stored, problem = None, None, None, ("", "")
         column, answer = self._settings.id_column, None
         record, known = _split(record, self._settings.answer_column)
         try:
@@ -246,9 +256,9 @@ class RowReader:
                         _canonical(decode_output(encode_output(task.inputs, TASK_INPUTS)))
                     )
                 ).hex()[:24]
-                task = Task(task.goal, task.inputs, row_id)
-        if task is not None and self._settings.answer_column is not None:
-            task = GradedTask(task.goal, task.inputs, task.id)
+        if stored is not None:
+            is_graded = self._settings.answer_column is not None
+            stored = replace(stored, id=row_id or "", is_graded=is_graded)
         identity = f"\0{content.hex()}" if row_id is None else row_id
         occurrence = self._count(key_of(salt, identity))
         if occurrence and row_id is not None:
@@ -260,7 +270,7 @@ class RowReader:
             row_id,
             key_of(salt, identity, occurrence),
             content,
-            None if problem[0] else task,
+            None if problem[0] else stored,
             *problem,
             answer,
         )

@@ -86,7 +86,7 @@ def _covers(head: Head, rows: int) -> bool:
     )
 
 
-def admit(head: Head, entry: Entry) -> Entry | Literal["wait", "paused"]:
+def admit(head: Head, entry: Entry, version: str) -> Entry | Literal["wait", "paused"]:
     """Return a pending row's entry marked as running, or the reason why it cannot start."""
     settings, running = head.settings, head.counts["running"]
     _check_canary(head)
@@ -107,7 +107,8 @@ def admit(head: Head, entry: Entry) -> Entry | Literal["wait", "paused"]:
         entry,
         status="running",
         turn=_next_turn(head),
-        started_at=int(time.time()),
+        started_at=entry.started_at if entry.has_run else int(time.time()),
+        version=entry.version if entry.has_run else version,
     )
 
 

@@ -29,6 +29,7 @@ __all__ = [
     "FINISHED",
     "RunOutcome",
     "applied",
+    "entry_with",
     "error_text",
     "lost",
     "outcome_from",
@@ -85,7 +86,8 @@ async def read_output(client: Client, state: RunState) -> bytes:
     return (await client.outputs_of(state, None).fetch((last,)))[last]
 
 
-def _entry_with(entry: Entry, outcome: RunOutcome) -> Entry:
+def entry_with(entry: Entry, outcome: RunOutcome) -> Entry:
+    """Return a row with the outcome of its run."""
     result, totals, waits = outcome.result, outcome.result.totals, outcome.waits
     cost, charged, attempts = entry.earlier or (NOTHING, NOTHING, 0)
     inherited_cost, inherited_charge = map(Amount.of, totals.inherited)
@@ -118,6 +120,7 @@ def _entry_with(entry: Entry, outcome: RunOutcome) -> Entry:
             for effect in result.effects
         ),
         output=totals.output,
+        kept=None if result.success else entry.kept,
         score=totals.score,
         accepted=totals.accepted,
         extra=entry.earlier_extra + Amount.of(totals.extra),
@@ -155,14 +158,15 @@ def applied(
     )
     if is_outdated:
         return None
-    new = _entry_with(entry, outcome)
+    new = entry_with(entry, outcome)
     if new.status not in FINISHED:
         new = replace(new, **overrides)
     has_ended = new.status in FINISHED and (
         entry.status not in FINISHED or new.log_index > entry.log_index
     )
     if has_ended and (exhausted := batch_stop(outcome.result.error_fields)):
-        new = replace(new, status="pending", redo=Redo("failed"))
+        if not new.input_changed:
+            new = replace(new, status="pending", redo=Redo(origin="budget"))
         limits = (head.settings.budget_tokens, head.settings.budget_usd)
         if exhausted in zip(BATCH_RESOURCES, limits, strict=True):  # It may have been raised since.
             pause(head, "budget", f"A row has stopped at {new.reason}.")

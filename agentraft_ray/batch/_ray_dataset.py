@@ -8,8 +8,7 @@ from typing import Any
 import ray
 import ray.data
 
-from agentraft_ray.batch._results import BatchRow
-from agentraft_ray.batch._schema import arrow_table, concatenated
+from agentraft_ray.batch._schema import Record, arrow_table, concatenated
 
 __all__ = ["DatasetBuilder"]
 
@@ -24,7 +23,7 @@ class DatasetBuilder:
         self._tables = [arrow_table([], columns)]
         self._blocks: list[Any] = []
 
-    def add(self, rows: Sequence[BatchRow]) -> None:
+    def add(self, rows: Sequence[Record]) -> None:
         """Append rows."""
         if sum(table.nbytes for table in self._tables) >= _BLOCK_BYTES:
             self._blocks.append(ray.put(concatenated(self._tables)))

@@ -42,11 +42,17 @@ class BatchRow:
         effects: The effects that the row has started, whatever its status. Their values are JSON
             data. A result or arguments of more than 2,000 characters become abbreviated text, the
             arguments under the key "...".
-        output: The output of the last step if the row has succeeded, otherwise None.
+        output: The output of the last step in the latest run that has succeeded, or None.
         run_id: The row's current run, or None if it has not started or is invalid.
         input_changed: Whether the latest input has different content under this id. The result
             belongs to the earlier content.
-        inputs: The inputs of the row's task, if they were requested and its log still exists.
+        outdated: Whether `output` belongs to an earlier input, or a retry or fork that should
+            replace it has not succeeded.
+        accepted: How `output` was accepted: "at once", "human", or its last repair, such as
+            "extract: retry 1". None if the row has no output.
+        pipeline_version: The version that produced `output`, or else that ran the row. If the row
+            continued with other prompts, the versions are joined by "+".
+        inputs: The inputs of that run, if they were requested and its log still exists.
         answer: The row's value in `answer_column`, or None if it has no known answer.
     """
 
@@ -61,6 +67,9 @@ class BatchRow:
     output: Any = None
     run_id: str | None = None
     input_changed: bool = False
+    outdated: bool = False
+    accepted: str | None = None
+    pipeline_version: str | None = None
     inputs: Any = field(default=None, repr=False)
     answer: Any = field(default=None, repr=False)
 
@@ -83,6 +92,7 @@ class BatchStatus:
         name: The name of the batch.
         pipeline: The name of the pipeline that ran it last.
         fingerprint: The fingerprint of that pipeline, in hexadecimal.
+        pipeline_version: A digest of the fingerprint, static prompts, models and output fields.
         state: "running" while a process runs it. "paused" after a limit or `Batch.pause` stopped
             it. "interrupted" if rows remain and no process runs it. "waiting" if only waiting rows
             remain. Otherwise "finished", even if rows have failed.
@@ -98,6 +108,8 @@ class BatchStatus:
         failed: The number of rows that have failed, including invalid rows.
         cancelled: The number of rows that were cancelled.
         input_changed: The number of rows whose content has changed since they ran.
+        stale: The number of rows whose result or unfinished run has another pipeline version.
+        outdated: The number of rows with `BatchRow.outdated`.
         cost: The cost so far. A row in progress is counted when it ends or waits.
         budget_tokens: The budget in tokens, or None.
         budget_usd: The budget in US dollars, or None.
@@ -110,6 +122,7 @@ class BatchStatus:
     name: str
     pipeline: str
     fingerprint: str
+    pipeline_version: str
     state: BatchState
     pause_kind: PauseKind | None
     reason: str
@@ -122,6 +135,8 @@ class BatchStatus:
     failed: int
     cancelled: int
     input_changed: int
+    stale: int
+    outdated: int
     cost: CostView
     budget_tokens: int | None
     budget_usd: float | None

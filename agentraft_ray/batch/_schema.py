@@ -24,14 +24,18 @@ from agentraft_ray.batch._results import BatchRow
 from agentraft_ray.errors import InvalidConfig
 
 __all__ = [
+    "Record",
     "arrow_schema",
     "arrow_table",
-    "column_names",
+    "cell_text",
+    "column_types",
     "concatenated",
     "data_frame",
     "merged",
     "record_of",
 ]
+
+Record = dict[str, Any]
 
 _OUTPUT = ""  # The field name that stands for the whole output.
 _TYPES: dict[type, str] = {
@@ -60,6 +64,9 @@ _FIXED = {
     "effects": "list:effect",
     "run_id": "text",
     "input_changed": "bool",
+    "outdated": "bool",
+    "accepted": "text",
+    "pipeline_version": "text",
     "output": "text",
 }
 
@@ -130,20 +137,25 @@ def _type_name(annotation: Any) -> str:
     return _TYPES.get(kind, "json") if isinstance(kind, type) else "json"
 
 
-def _all_columns(columns: Mapping[str, str]) -> dict[str, str]:
-    return _FIXED | {f"output_{name}": kind for name, kind in columns.items() if name != _OUTPUT}
+def column_types(columns: Mapping[str, str], included: Sequence[str] = ()) -> dict[str, str]:
+    """Return the type of every column, given the output columns and the included columns."""
+    outputs = {f"output_{name}": kind for name, kind in columns.items() if name != _OUTPUT}
+    return _FIXED | outputs | dict.fromkeys(included, "text")
 
 
-def column_names(columns: Mapping[str, str]) -> list[str]:
-    """Return the names of all columns."""
-    return list(_all_columns(columns))
+def cell_text(value: Any) -> str | None:
+    """Return the cell of an included column: text and None unchanged, and other values as JSON."""
+    plain = json_value(value)
+    return plain if plain is None or isinstance(plain, str) else _json(plain)
 
 
-def record_of(row: BatchRow, columns: Mapping[str, str]) -> dict[str, Any]:
+def record_of(row: BatchRow, columns: Mapping[str, str]) -> Record:
     """Convert a row to a record of the result schema. Missing or mistyped fields become None."""
     output = decode_output(encode_output(row.output))  # Convert the output to plain data.
     text = output if columns.get(_OUTPUT) == "text" and isinstance(output, str) else _json(output)
-    is_null = row.status != "succeeded" or (output is None and columns.get(_OUTPUT) == "text")
+    is_null = (row.status != "succeeded" and not row.outdated) or (
+        output is None and columns.get(_OUTPUT) == "text"
+    )
     fields = (
         output
         if isinstance(output, dict)
@@ -174,6 +186,9 @@ def record_of(row: BatchRow, columns: Mapping[str, str]) -> dict[str, Any]:
         ],
         "run_id": row.run_id,
         "input_changed": row.input_changed,
+        "outdated": row.outdated,
+        "accepted": row.accepted,
+        "pipeline_version": row.pipeline_version,
         "output": None if is_null else text,
         **{
             f"output_{name}": _converted(fields.get(name), kind)
@@ -229,18 +244,14 @@ def _arrow_type(kind: str) -> Any:
     return pa.timestamp("us", "UTC") if kind == "timestamp" else types.get(kind, pa.string())
 
 
-def arrow_schema(columns: Mapping[str, str]) -> Any:
-    """Return the `pyarrow.Schema` of the results."""
-    return _pyarrow().schema(
-        [(name, _arrow_type(kind)) for name, kind in _all_columns(columns).items()]
-    )
+def arrow_schema(types: Mapping[str, str]) -> Any:
+    """Return the `pyarrow.Schema` for the result of `column_types`."""
+    return _pyarrow().schema([(name, _arrow_type(kind)) for name, kind in types.items()])
 
 
-def arrow_table(rows: Sequence[BatchRow], columns: Mapping[str, str]) -> Any:
-    """Return rows as a `pyarrow.Table`."""
-    return _pyarrow().Table.from_pylist(
-        [record_of(row, columns) for row in rows], arrow_schema(columns)
-    )
+def arrow_table(records: Sequence[Record], types: Mapping[str, str]) -> Any:
+    """Return records as a `pyarrow.Table`."""
+    return _pyarrow().Table.from_pylist(records, arrow_schema(types))
 
 
 def concatenated(tables: Sequence[Any]) -> Any:

@@ -6,6 +6,7 @@
 | `r<position>` | the entry of a row |
 | `k<key>` | the position of the row with this key |
 | `s<page>` | the statuses of 1,024 rows, one byte each |
+| `v<version>` | the digests of the steps of a pipeline version |
 
 Every change is an optimistic transaction on the whole table. The counters are sums over the
 entries and change only with them, so a change that is applied twice counts once.
@@ -28,6 +29,7 @@ from typing import Any, Literal, NamedTuple, TypeVar
 import msgspec
 
 from agentraft_ray._protocol.impact import UNKNOWN_REPLY, FirstReply
+from agentraft_ray._protocol.records import TaskRecord
 from agentraft_ray._runtime.metering.batch_account import stored_account
 from agentraft_ray._runtime.run_log import RunLogs
 from agentraft_ray._util.identity import digest_of_parts
@@ -45,10 +47,12 @@ __all__ = [
     "BatchSettings",
     "BatchTable",
     "Change",
+    "Correction",
     "Entry",
     "Grade",
     "Head",
     "Redo",
+    "Result",
     "StoredEffect",
     "Transaction",
     "batch_names",
@@ -186,13 +190,34 @@ class Redo(msgspec.Struct, frozen=True, omit_defaults=True):
         status: The status of the row before the request.
         step: The step to fork at, or "" to choose it.
         discards: Whether to discard an output or question that waits for a human.
+        origin: The source of the request: the user, a changed input, or a stop by the budget.
+        is_named: Whether the user selected the row explicitly, so that it is not held.
     """
 
-    status: RowStatus
+    status: RowStatus = "failed"
     step: str = ""
     discards: bool = False
     fresh: bool = False
     by: str = ""
+    origin: Literal["user", "input", "budget"] = "user"
+    is_named: bool = False
+
+
+class Correction(msgspec.Struct, frozen=True, array_like=True):
+    """An input that differs from the input of a row's run. `task` is None if it cannot run."""
+
+    content: bytes
+    task: TaskRecord | None
+    answer: bytes | None
+
+
+class Result(msgspec.Struct, frozen=True, array_like=True):
+    """The result of a generation that has succeeded. See `Entry` for the fields."""
+
+    generation: int
+    version: str
+    accepted: str
+    output: bytes | None
 
 
 class StoredEffect(NamedTuple):
@@ -252,6 +277,9 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
         blocked: The number of blocked calls.
         first_output: The encoded first reply of a graded row, if it is small and not the output.
         grades: The grades of the first reply and of the result, or None until they are determined.
+        version: The id of the run's `Version`, or several ids joined by "+".
+        kept: The result of an earlier generation, until a later one succeeds.
+        is_gone: Whether the latest complete input lacked the row.
     """
 
     position: int
@@ -272,7 +300,6 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
     output: bytes | None = None
     score: float = 0.0
     needs_decision: bool = False
-    input_changed: bool = False
     redo: Redo | None = None
     turn: int = 0
     answer: bytes | None = None
@@ -283,6 +310,43 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
     first_reply: FirstReply = UNKNOWN_REPLY
     first_output: bytes | None = None
     grades: tuple[Grade, Grade] | None = None
+    version: str = ""
+    correction: Correction | None = None
+    kept: Result | None = None
+    is_gone: bool = False
+
+    @property
+    def input_changed(self) -> bool:
+        """True if the latest input differs from the input of the row's run."""
+        return self.correction is not None
+
+    @property
+    def has_effects(self) -> bool:
+        """True if an effect of the row has happened or may have happened."""
+        return any(effect.status != "failed" for effect in self.effects)
+
+    @property
+    def result(self) -> Result | None:
+        """The result of the latest generation that has succeeded."""
+        if (self.redo or self).status != "succeeded":
+            return self.kept
+        return Result(self.generation, self.version, self.accepted, self.output)
+
+    @property
+    def is_outdated(self) -> bool:
+        """True if the row has a result that a later input or request should have replaced."""
+        return self.result is not None and (self.status != "succeeded" or self.input_changed)
+
+    @property
+    def live_version(self) -> str | None:
+        """The version of the row's unfinished run or else of its result, or None without either."""
+        if self.status in ("running", "waiting"):
+            return self.version
+        return None if (result := self.result) is None else result.version
+
+    def is_stale(self, version: str) -> bool:
+        """Return True if the row's unfinished run or result has another version."""
+        return self.live_version not in (None, version)
 
     @property
     def is_in_review(self) -> bool:
@@ -298,7 +362,8 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
     @property
     def has_run(self) -> bool:
         """True if the row may have a run. Invalid and unstarted rows have no run."""
-        return self.log_index > 0 or self.generation > 0 or self.status in ("running", "waiting")
+        is_active = self.status in ("running", "waiting") or self.redo is not None
+        return is_active or self.log_index > 0 or self.generation > 0
 
 
 class Head(msgspec.Struct):
@@ -323,6 +388,11 @@ class Head(msgspec.Struct):
             command line can load its pipeline.
         retention_s: How long the batch stays after its last change once it has finished, or 0.
         inputs: The files and directories that the batch has read most recently.
+        source: The location of the latest input, or "" if it was not in files.
+        is_source_partial: Whether that input was allowed to lack rows.
+        version: The id of the `Version` that last ran the batch.
+        versions: The number of rows by `Entry.live_version`.
+        mixed_version: The version that the user has allowed to run beside stale rows.
     """
 
     salt: bytes
@@ -338,7 +408,8 @@ class Head(msgspec.Struct):
     counts: dict[RowStatus, int] = msgspec.field(
         default_factory=lambda: dict.fromkeys(ROW_STATUSES, 0)
     )
-    input_changed: int = 0
+    changed: int = 0
+    outdated: int = 0
     cost: Amount = NOTHING
     charged: Amount = NOTHING
     drivers: tuple[str, ...] = ()
@@ -355,6 +426,25 @@ class Head(msgspec.Struct):
     definition: bytes = b""
     retention_s: int = 0
     inputs: tuple[str, ...] = ()
+    source: str = ""
+    is_source_partial: bool = False
+    version: str = ""
+    versions: dict[str, int] = {}
+    mixed_version: str = ""
+
+    def stale(self, version: str) -> int:
+        """Return the number of rows whose unfinished run or result has another version."""
+        return sum(self.versions.values()) - self.versions.get(version, 0)
+
+    def count(self, entry: Entry, increment: int) -> None:
+        """Add a row to the counts of rows, or with -1 remove it."""
+        self.counts[entry.status] += increment
+        self.changed += increment * entry.input_changed
+        self.outdated += increment * entry.is_outdated
+        if version := entry.live_version:
+            self.versions[version] = self.versions.get(version, 0) + increment
+            if not self.versions[version]:
+                del self.versions[version]
 
     @property
     def uid(self) -> str:
@@ -414,8 +504,7 @@ class Transaction:
         """Replace a row that was loaded."""
         head, old = self.head, self.get(entry.position)
         if entry != old:
-            head.counts[old.status] -= 1
-            head.input_changed -= old.input_changed
+            head.count(old, -1)
             head.cost, head.charged = head.cost - old.cost, head.charged - old.charged
             self._store(entry)
 
@@ -427,8 +516,7 @@ class Transaction:
 
     def _store(self, entry: Entry) -> None:
         head = self.head
-        head.counts[entry.status] += 1
-        head.input_changed += entry.input_changed
+        head.count(entry, 1)
         head.cost, head.charged = head.cost + entry.cost, head.charged + entry.charged
         page, offset = self._values.get(_page_of(entry.position), b""), entry.position % _PAGE_ROWS
         self._set(
@@ -467,9 +555,9 @@ class BatchTable:
         self._last: asyncio.Future[Any] | None = None
         self._writer: asyncio.Task[None] | None = None
 
-    def run_id(self, entry: Entry, *, next_generation: bool = False) -> str:
+    def run_id(self, entry: Entry, generation: int | None = None) -> str:
         """Return the id of a row's run, in the form that `is_batch_run` recognizes."""
-        generation = entry.generation + next_generation
+        generation = entry.generation if generation is None else generation
         return f"{self.name}.{entry.key}" + (f".{generation}" if generation else "")
 
     # --- reading ---

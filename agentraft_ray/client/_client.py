@@ -41,7 +41,7 @@ from agentraft_ray._runtime.outputs import RunOutputs, types_in_log
 from agentraft_ray._runtime.recovery import changed_pipeline, check_outputs_readable
 from agentraft_ray._runtime.run_log import RunLogs, is_partial
 from agentraft_ray._runtime.traces import ActionCache, CallReader
-from agentraft_ray._util.identity import check_run_id
+from agentraft_ray._util.identity import check_new_run_id, check_run_id
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray.checkpoint.base import (
     ArchiveReport,
@@ -841,7 +841,7 @@ class Client:
         if plan is None:
             plan = await self.logs.admitted_plan(run_id)
             plan.require_index(step, run_id)
-        wanted = check_run_id(new_id or f"{run_id[:115]}-{uuid.uuid4().hex[:12]}")
+        wanted = check_new_run_id(new_id) if new_id else f"{run_id[:115]}-{uuid.uuid4().hex[:12]}"
         async with Owner(self.store, self.lease_ttl_s, "client-") as owner:
             try:
                 await fork(self.logs, run_id, step, wanted, plan, owner.id, new_keys=new_keys)

@@ -21,7 +21,7 @@ from agentraft_ray._runtime.observers import EventHook, EventSink
 from agentraft_ray._runtime.run_log import run_id_of
 from agentraft_ray._runtime.window import OnWaiting, RunWindow, undecided
 from agentraft_ray._util.event_loop import EventLoopThread
-from agentraft_ray._util.identity import check_run_id
+from agentraft_ray._util.identity import check_new_run_id, check_run_id
 from agentraft_ray.batch._batch import AsyncBatch, Batch
 from agentraft_ray.batch._input import BatchInput
 from agentraft_ray.batch._table import checked_settings
@@ -142,7 +142,7 @@ class Coordinator:
             RunIdConflict: The id belongs to another task.
         """
         return await self.connection.run(
-            check_run_id(run_id_of(task, run_id)), task, budget, self.on_event
+            check_new_run_id(run_id_of(task, run_id), task.parent), task, budget, self.on_event
         )
 
     def run_sync(self, task: Task, *, run_id: str | None = None) -> RunResult:
@@ -189,7 +189,9 @@ class Coordinator:
             return None if self.on_event is None else self.on_event(event)
 
         work = asyncio.create_task(
-            self.connection.run(check_run_id(run_id_of(task, run_id)), task, None, hook)
+            self.connection.run(
+                check_new_run_id(run_id_of(task, run_id), task.parent), task, None, hook
+            )
         )
         work.add_done_callback(lambda _: queue.put_nowait(None))
         try:
@@ -264,6 +266,7 @@ class Coordinator:
                 rows has failed or waits with a rejected output. By default it pauses when nearly
                 all of 60 rows are failed, rejected or undecided. 1 disables both checks.
             canary: The number of rows that must end within `max_failure_rate` before others start.
+                Each new version of the pipeline has its own canary.
 
         Raises:
             InvalidConfig: The name or a setting is invalid.
@@ -298,7 +301,7 @@ class Coordinator:
         Returns:
             A handle for awaiting and managing the run.
         """
-        run_id = check_run_id(run_id_of(task, run_id))
+        run_id = check_new_run_id(run_id_of(task, run_id), task.parent)
         return RunHandle(
             self, run_id, await self.connection.submit(run_id, task, budget, self.on_event)
         )
@@ -610,7 +613,7 @@ async def follow_item(
     coordinator: Coordinator, item: Task | str, on_waiting: OnWaiting | None
 ) -> RunResult:
     """Run a task, or resume a run by its id. See `ManagerConnection.run`."""
-    run_id, task = (item.id, item) if isinstance(item, Task) else (item, None)
+    run_id, task = (check_new_run_id(item.id), item) if isinstance(item, Task) else (item, None)
     return await coordinator.connection.run(
         check_run_id(run_id), task, None, coordinator.on_event, on_waiting
     )

@@ -23,6 +23,7 @@ from agentraft_ray._runtime.run_log import task_record
 from agentraft_ray._util.identity import check_run_id, digest_of_parts
 from agentraft_ray._util.import_paths import import_object, path_of
 from agentraft_ray.batch._batch import AsyncBatch
+from agentraft_ray.batch._plan import RISKS
 from agentraft_ray.batch._results import BatchStatus
 from agentraft_ray.checkpoint.base import CheckpointStore
 from agentraft_ray.client._client import Client
@@ -494,7 +495,8 @@ class _Jobs:
                 yield Task(f"Evaluate task {job.task_id}", {"job": data}, row_id)
 
         batch = self._batch(rows())
-        status = await batch.run(progress=self._campaign.on_progress)
+        # Each round passes only its jobs. They have no effects, and `_result` checks their code.
+        status = await batch.run(allow=RISKS, progress=self._campaign.on_progress)
         found = {}
         for row in await batch.rows(refresh=False):
             if row.id in indexes and row.status == "failed":

@@ -15,6 +15,7 @@ from typing import Annotated, Any, ClassVar, Literal, Self
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_validator
 from pydantic.alias_generators import to_camel
 
+from agentraft_ray.batch._plan import Risk
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.limits import MAX_RETENTION_S
 
@@ -416,6 +417,11 @@ class BatchSpec(Model):
         ge=0,
         le=1,
         description="The share of failed rows at which the batch pauses. By default, nearly all.",
+    )
+    allow: list[Risk] | None = Field(
+        default=None,
+        max_length=4,
+        description="The risks to accept if the batch continues with another input or image.",
     )
     schedule: str | None = Field(
         default=None,

@@ -72,6 +72,9 @@ class RowView(BaseModel):
     effects: list[str]
     run_id: str | None
     input_changed: bool
+    outdated: bool
+    accepted: str | None
+    pipeline_version: str | None
     inputs: dict[str, str] | None = None
     output: dict[str, str] | None = None
     digest: str | None = None
@@ -197,6 +200,7 @@ class BatchPages(AsyncBatch):
         return kept
 
     async def _view(self, table: BatchTable, entry: Entry) -> RowView:
+        result = entry.result
         row = RowView(
             position=entry.position,
             id=entry.id,
@@ -211,9 +215,12 @@ class BatchPages(AsyncBatch):
             ],
             run_id=table.run_id(entry) if entry.has_run else None,
             input_changed=entry.input_changed,
+            outdated=entry.is_outdated,
+            accepted=(result.accepted or None) if result else None,
+            pipeline_version=(result or entry).version or None,
         )
-        if entry.status == "succeeded" and entry.output is not None:
-            row.output = _preview(decode_output(entry.output))
+        if result is not None and result.output is not None and entry.status != "waiting":
+            row.output = _preview(decode_output(result.output))
         try:
             await self._add_from_log(row, table, entry)
         except StoreError:

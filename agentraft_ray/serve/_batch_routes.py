@@ -17,7 +17,9 @@ from agentraft_ray.batch import (
     RowStatus,
     list_batches,
 )
-from agentraft_ray.batch._table import Entry
+from agentraft_ray.batch._plan import BatchPlan
+from agentraft_ray.batch._revisions import is_held
+from agentraft_ray.batch._table import Entry, Redo
 from agentraft_ray.errors import AgentRaftError, StoreError
 from agentraft_ray.serve._auth import Principal, approve, check_pipeline_access
 from agentraft_ray.serve._batch_pages import BatchPages, CausePage, RowPage, RowSort
@@ -58,6 +60,12 @@ class RowSelection(BaseModel):
     start: Position = Field(0, description="The `next` value of the previous response.")
 
 
+class RowRetry(RowSelection):
+    """The rows to run again."""
+
+    dry_run: bool = Field(False, description="Whether to only return the plan.")
+
+
 class RowApproval(RowSelection):
     """The rows to approve."""
 
@@ -85,6 +93,12 @@ class RowsChanged(BaseModel):
     rows: int
     skipped: list[SkippedRow]
     next: int | None
+
+
+class RowsQueued(RowsChanged):
+    """The result of a retry, with the plan for the rows that were not skipped."""
+
+    plan: BatchPlan
 
 
 def _batch(
@@ -140,6 +154,8 @@ async def list_batch_rows(
     row_id: Annotated[
         str | None, Query(alias="id", max_length=2_000, description="The exact id of a row.")
     ] = None,
+    changed: Annotated[bool | None, Query(description="Whether the input has changed.")] = None,
+    stale: Annotated[bool | None, Query(description="Whether the pipeline has changed.")] = None,
     sort: Annotated[
         RowSort,
         Query(
@@ -160,35 +176,54 @@ async def list_batch_rows(
     A row that changes between two requests may move to another page.
     """
     filters = RowFilter(
-        status=status or None, cause=cause, ids=None if row_id is None else [row_id]
+        status=status or None,
+        cause=cause,
+        ids=None if row_id is None else [row_id],
+        changed=changed,
+        stale=stale,
     )
     return await batch.row_page(filters, sort, descending=descending, after=after, limit=limit)
 
 
 @batch_router.post(
-    "/{name}/retry", status_code=202, response_model=RowsChanged, responses=problems(404)
+    "/{name}/retry", status_code=202, response_model=RowsQueued, responses=problems(404)
 )
 async def retry_batch_rows(
-    principal: Operator, batch: NamedBatch, selection: RowSelection, services: Serving
-) -> RowsChanged:
+    principal: Operator, batch: NamedBatch, selection: RowRetry, services: Serving
+) -> RowsQueued:
     """Queue failed, cancelled and waiting rows to run again.
 
     An output or question that is waiting for a human is discarded. The process that is running the
     batch starts the rows within its limits. If no process is running it, the next
-    `agentraft batch run` starts them.
+    `agentraft batch run` starts them. A held row must be selected by its position, and may also
+    have succeeded.
     """
     positions: list[int] = []
+    is_named = selection.positions is not None
 
     async def collect(entry: Entry, run_id: str | None) -> str | None:
         if run_id is None and entry.status == "failed":
             return "The row is invalid. Correct the input, and run the batch again."
+        if entry.status == "succeeded" and not entry.input_changed:
+            return "The row has succeeded."
+        if is_held(entry, Redo(is_named=is_named)):
+            return (
+                "The row is held, because its input has changed. Check it, and select it directly."
+            )
         positions.append(entry.position)
         return None
 
     among: tuple[RowStatus, ...] = ("waiting", "failed", "cancelled")
+    among += ("succeeded",) if is_named else ()
     result = await _for_each(services, principal, batch, selection, among, collect)
-    await batch.retry(by=principal.name, positions=positions, status=among)
-    return result
+    plans: list[BatchPlan] = []
+    if selection.dry_run:
+        plans.append(await batch.plan("retry", positions=positions, status=among))
+    else:
+        await batch.retry(
+            by=principal.name, on_plan=plans.append, positions=positions, status=among
+        )
+    return RowsQueued(**dict(result), plan=plans[0])
 
 
 @batch_router.post(

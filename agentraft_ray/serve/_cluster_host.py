@@ -10,6 +10,7 @@ from contextlib import asynccontextmanager
 from agentraft_ray._protocol.plan import PlanSpec
 from agentraft_ray._runtime.definitions import definition_in, document_name
 from agentraft_ray._util.blocking import runtime_threads
+from agentraft_ray._util.identity import check_new_run_id
 from agentraft_ray._util.periodic import repeat
 from agentraft_ray.actors.breaker.actor import statuses_in
 from agentraft_ray.client import Client
@@ -86,7 +87,7 @@ class ClusterHost:
         if known is None:
             raise not_served(name, self._coordinators)
         return await self._cluster.background.wait(
-            self._cluster.accept(known.compiled, run_id, task)
+            self._cluster.accept(known.compiled, check_new_run_id(run_id), task)
         )
 
     async def resume(self, run_id: str) -> bool:

@@ -19,7 +19,7 @@ from agentraft_ray._runtime.lease import Owner
 from agentraft_ray._runtime.managed_run import RunRequest
 from agentraft_ray._runtime.manager import AtCapacity, RunManager
 from agentraft_ray._runtime.run_log import task_record
-from agentraft_ray._util.identity import check_run_id
+from agentraft_ray._util.identity import check_new_run_id
 from agentraft_ray._util.outages import SCOPE
 from agentraft_ray._util.periodic import repeat
 from agentraft_ray.breaker import BreakerState, ScopeStatus
@@ -270,7 +270,7 @@ class LocalHost:
             raise not_served(name, self._references)
         record = task_record(task, known.compiled.limits)
         submission = RunRequest(
-            check_run_id(run_id),
+            check_new_run_id(run_id),
             self._pipelines[known.fingerprint],
             record,
             trace=current_trace(),

@@ -32,12 +32,12 @@ async def test_steps_never_see_the_answers(as_tasks: bool) -> None:
     assert [row.answer for row in found] == [0, None, "c"]
 
 
-async def test_answer_can_be_corrected_unless_the_row_has_changed() -> None:
+async def test_corrected_answer_alone_runs_no_row_again() -> None:
     async with coordinator_of(Step("columns", columns)) as coordinator:
         await batch_of(coordinator, tickets(2, expected=1), answer_column="expected").run()
         batch = batch_of(coordinator, [{"id": 0, "expected": 2}, {"id": 1, "expected": 2, "x": 1}])
         await batch.run()
-        assert [(row.answer, row.attempts) for row in await batch.rows()] == [(2, 1), (1, 1)]
+        assert [(row.answer, row.attempts) for row in await batch.rows()] == [(2, 1), (2, 2)]
 
 
 async def test_answer_column_that_steps_could_see_is_rejected() -> None:

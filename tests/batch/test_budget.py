@@ -98,7 +98,10 @@ async def test_sdk_calls_of_two_drivers_share_the_budget(
     async with one, two:
         rows, budget = tickets(16), Budget(tokens=1_000)
         await batch_of(one, rows[:8], budget=budget).run()
-        await asyncio.gather(batch_of(one, rows[8:12]).run(), batch_of(two, rows[12:]).run())
+        await asyncio.gather(
+            batch_of(one, rows[8:12]).run(allow="partial_input"),
+            batch_of(two, rows[12:]).run(allow="partial_input"),
+        )
         status = await batch_of(one, None).status()
     assert (sum(used), status.cost.tokens, status.pause_kind) == (1_050, 1_050, "budget")
 
@@ -168,3 +171,16 @@ async def test_calls_of_a_lost_process_stay_charged() -> None:
         assert ((await batch.run()).pause_kind, spender.tokens) == ("budget", 700)
         await batch.delete()
         assert await stored.read() is None
+
+
+async def test_row_that_the_budget_stopped_can_be_cancelled_and_retried() -> None:
+    async with coordinator_of(Spender().step("loop", 3)) as coordinator:
+        batch = batch_of(coordinator, tickets(1), budget=Budget(tokens=100))
+        assert (await batch.run()).pending == 1
+        assert await batch.cancel() == 1
+        batch = batch_of(coordinator, tickets(1), budget=Budget(tokens=1_000))
+        await batch.run()
+        assert [(row.status, row.cause) for row in await batch.rows()] == [
+            ("cancelled", "RunCancelled")
+        ]
+        assert (await batch.retry(status="cancelled")).succeeded == 1

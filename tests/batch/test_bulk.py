@@ -11,6 +11,7 @@ import pytest
 
 from agentraft_ray import NonRetryableError, Pipeline, RedisCheckpointStore, Step, StepContext, Task
 from agentraft_ray._runtime.commands import cancel_command, push
+from agentraft_ray._runtime.forking import fork
 from agentraft_ray.batch import AsyncBatch
 from agentraft_ray.errors import InvalidConfig, StoreUnavailable
 from tests.batch.shop import Shop, batch_of, coordinator_of, tickets, until
@@ -86,7 +87,7 @@ async def test_next_batch_run_completes_an_interrupted_retry(
 ) -> None:
     shop = Shop()
     async with coordinator_of(*shop.steps(needs_approval=True)) as coordinator:
-        batch, fork = batch_of(coordinator, tickets(1)), coordinator.client.fork
+        batch = batch_of(coordinator, tickets(1))
         await batch.run()
 
         async def fork_and_fail(*args: Any, **kwargs: Any) -> str:
@@ -94,7 +95,7 @@ async def test_next_batch_run_completes_an_interrupted_retry(
             raise StoreUnavailable("lost")
 
         with monkeypatch.context() as patch, pytest.raises(StoreUnavailable):
-            patch.setattr(coordinator.client, "fork", fork_and_fail)
+            patch.setattr("agentraft_ray.batch._generations.fork", fork_and_fail)
             await batch.retry(status="waiting")
         assert (await batch.run()).waiting == 1
         assert len(await coordinator.client.store.open_runs()) == 1
@@ -254,7 +255,7 @@ async def test_unfinished_rows_of_another_pipeline_wait_for_a_retry() -> None:
         await batch_of(old, None).approve()
         async with coordinator_of(*shop.steps("-v2"), store=old.client.store) as new:
             batch = batch_of(new, tickets(2))
-            await batch.run()
+            await batch.run(allow="mixed_versions")
             assert [(row.status, row.cause) for row in await batch.rows()] == [
                 ("waiting", "FingerprintMismatch"),
                 ("succeeded", ""),

@@ -319,7 +319,7 @@ async def test_reopened_batch_protects_all_its_inputs(tmp_path: Path, output: st
         for number, day in enumerate(["monday", "tuesday"]):
             (tmp_path / day).mkdir()
             (tmp_path / day / "rows.jsonl").write_text(json.dumps({"id": number}))
-            await (batch := batch_of(coordinator, tmp_path / day)).run()
+            await (batch := batch_of(coordinator, tmp_path / day)).run(allow="partial_input")
         before = contents(tmp_path)
         with pytest.raises(InvalidConfig, match="outside the input"):
             await coordinator.batch(name=batch.name).aio.export(tmp_path / output)

@@ -21,14 +21,15 @@ from hypothesis.internal.conjecture.engine import ConjectureRunner
 from hypothesis.stateful import run_state_machine_as_test
 
 from tests.checkpoint.servers import binaries, running
-from tests.operations.machine import Operations
+from tests.operations.batch_machine import BatchOperations
+from tests.operations.machine import Machine, Operations
 from tests.operations.mutants import BUGS
 from tests.operations.routes import WAYS
 from tests.operations.world import Counts
 
 STORES = ("memory", "valkey")
+MACHINES = {"runs": Operations, "batches": BatchOperations}
 _SEQUENCES_PER_SEED = 50
-_MAX_OPERATIONS = 6
 
 
 @dataclass
@@ -51,13 +52,18 @@ def _store_url(store: str) -> Iterator[str | None]:
 
 
 def search(
-    seed: int, sequences: int, store: str, bug: str | None = None, shrink: bool = False
+    seed: int,
+    sequences: int,
+    store: str,
+    subject: str,
+    bug: str | None = None,
+    shrink: bool = False,
 ) -> Report:
     """Run the sequences of one seed, up to the first failure."""
     report, started = Report(), time.process_time()
     settings = hypothesis.settings(
         max_examples=sequences,
-        stateful_step_count=_MAX_OPERATIONS,
+        stateful_step_count=MACHINES[subject].max_operations,
         phases=[Phase.generate, Phase.shrink] if shrink else [Phase.generate],
         database=None,
         deadline=None,
@@ -67,8 +73,8 @@ def search(
     )
 
     @hypothesis.seed(seed)
-    def machine() -> Operations:
-        state = Operations(url, report.counts)
+    def machine() -> Machine:
+        state = MACHINES[subject](url, report.counts)
         report.sequences.append(state.history)
         return state
 
@@ -81,7 +87,9 @@ def search(
         try:
             run_state_machine_as_test(machine, settings=settings)
         except Exception as error:
-            options = f"--store {store} --shrink" + (f" --bug {bug}" if bug else "")
+            options = f"--store {store} --subject {subject} --shrink" + (
+                f" --bug {bug}" if bug else ""
+            )
             report.failure = (
                 f"{''.join(format_exception(error, limit=-3))}\nTo repeat and shorten it: "
                 f'make operations SEQUENCES={sequences} SEED={seed} ARGS="{options}"'
@@ -98,12 +106,20 @@ def search(
 @click.option(
     "--store", type=click.Choice(STORES), help="By default, every fifth seed uses Valkey."
 )
+@click.option("--subject", type=click.Choice(list(MACHINES)), help="By default, seeds alternate.")
 @click.option("--bug", type=click.Choice(list(BUGS)), help="Plant this bug.")
 @click.option("--shrink", is_flag=True, help="Shorten a failing sequence, which can take minutes.")
 @click.option("--jobs", default=1, help="The number of processes.")
 @click.help_option("-h", "--help")
 def main(
-    *, sequences: int, seed: int, store: str | None, bug: str | None, shrink: bool, jobs: int
+    *,
+    sequences: int,
+    seed: int,
+    store: str | None,
+    subject: str | None,
+    bug: str | None,
+    shrink: bool,
+    jobs: int,
 ) -> None:
     """Check generated sequences of operations against the tally of an outside service."""
     for framework in WAYS:
@@ -113,9 +129,10 @@ def main(
     sizes = [min(left, _SEQUENCES_PER_SEED) for left in range(sequences, 0, -_SEQUENCES_PER_SEED)]
     seeds = range(seed, seed + len(sizes))
     stores = [store or STORES[number % 5 == 4] for number in seeds]
+    subjects = [subject or list(MACHINES)[number % 2] for number in seeds]
     reports: list[Report] = []
     with ProcessPoolExecutor(jobs) as pool:
-        results = pool.map(partial(search, bug=bug, shrink=shrink), seeds, sizes, stores)
+        results = pool.map(partial(search, bug=bug, shrink=shrink), seeds, sizes, stores, subjects)
         for number, name, report in zip(seeds, stores, results, strict=True):
             print(f"seed {number} ({name}): {report.failure or 'passed'}", flush=True)
             reports.append(report)

@@ -19,7 +19,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, rule
 
 from agentraft_ray._runtime.journal.execution import Backoff
-from agentraft_ray.checkpoint import InMemoryCheckpointStore, RedisCheckpointStore
+from agentraft_ray.checkpoint import InMemoryCheckpointStore, RedisCheckpointStore, RunStore
 from tests.operations.agent import Agent
 from tests.operations.bank import FAULTS, LARGE_AMOUNT, ORDERS, SPARE_ORDER, Refund
 from tests.operations.oracle import Violation, holders, require
@@ -93,7 +93,7 @@ def operation(kind: Any = rule, /, **strategies: st.SearchStrategy[Any]) -> Any:
 
     def decorate(method: Callable[..., Awaitable[None]]) -> Any:
         @functools.wraps(method)
-        def apply(self: Operations, *args: Any, **kwargs: Any) -> None:
+        def apply(self: Machine, *args: Any, **kwargs: Any) -> None:
             name = method.__name__
             arguments = [*map(repr, args), *(f"{key}={value!r}" for key, value in kwargs.items())]
             self.history.append(f"state.{name}({', '.join(arguments)})")
@@ -111,14 +111,14 @@ def operation(kind: Any = rule, /, **strategies: st.SearchStrategy[Any]) -> Any:
     return decorate
 
 
-class Operations(RuleBasedStateMachine):
+class Machine(RuleBasedStateMachine):
     """A sequence of operations on the memory store, or on the server at `url`."""
 
     def __init__(self, url: str | None = None, counts: Counts | None = None) -> None:
         super().__init__()
         self.history: list[str] = []
         self.has_failed = False
-        self._stack = stack = ExitStack()
+        self.stack = stack = ExitStack()
         for name in _DELAYS:
             stack.enter_context(patch(f"agentraft_ray._runtime.{name}", 0.002))
         stack.enter_context(patch.object(Backoff.__init__, "__defaults__", (0.0, 0.002)))
@@ -130,8 +130,12 @@ class Operations(RuleBasedStateMachine):
             if url is None
             else RedisCheckpointStore(url, prefix=uuid.uuid4().hex, durability="trust-server")
         )
-        self.world = World(store, Counts() if counts is None else counts)
+        self.world = self.create_world(store, Counts() if counts is None else counts)
         stack.callback(lambda: self.wait(self.world.close()))
+
+    def create_world(self, store: RunStore, counts: Counts) -> Any:
+        """Return an object with `counts`, and the async methods `check`, `settle` and `close`."""
+        raise NotImplementedError
 
     def wait(self, work: Awaitable[None]) -> None:
         self.has_failed = True
@@ -142,9 +146,18 @@ class Operations(RuleBasedStateMachine):
         self.has_failed = False
 
     def teardown(self) -> None:
-        with self._stack:
-            if self.world.tickets and not self.has_failed:
+        with self.stack:
+            if self.history and not self.has_failed:
                 self.wait(self.world.settle())
+
+
+class Operations(Machine):
+    """A sequence of operations on single runs."""
+
+    max_operations = 6
+
+    def create_world(self, store: RunStore, counts: Counts) -> World:
+        return World(store, counts)
 
     def _run_in(self, pick: int, *statuses: str) -> Run:
         return _pick((run for run in self.world.runs if run.status in statuses), pick)

@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from operator import methodcaller as call
 from typing import Any, NamedTuple
 
+from msgspec.structs import replace
+
+from agentraft_ray._protocol.plan import StepSpec
 from agentraft_ray._runtime import forking, lineage, traces
 from agentraft_ray._runtime.entities import table
 from agentraft_ray._runtime.journal import guarded_effects
@@ -15,22 +19,27 @@ from agentraft_ray._runtime.journal.guarded_effects import GuardedEffectCall
 from agentraft_ray._runtime.journal.identity import EffectIds
 from agentraft_ray._runtime.journal.step_journal import StepJournal
 from agentraft_ray._runtime.journal.write_requests import WriteRequests
+from agentraft_ray.batch import _batch, _generations, _planner, _versions
+from agentraft_ray.batch._export import Exporter
+from agentraft_ray.batch._table import Entry
 from agentraft_ray.guard import Guard
 from agentraft_ray.guard._calls import CallQuery
 from tests.operations.agent import Agent
 from tests.operations.bank import LARGE_AMOUNT, Refund
 from tests.operations.machine import Operations
+from tests.operations.payouts import Mishap, Release
 from tests.operations.tickets import Code
 from tests.operations.world import Trouble
 from tests.simulator.mutants import Bug, always, planted, returns_later
 
-Sequence = Callable[[Operations], object]
+Sequence = Callable[[Any], object]
 
 
 class Mutant(NamedTuple):
     rule: str
     planted: Bug
     sequence: Sequence
+    subject: str = "runs"
 
 
 def paying(*amounts: int, route: str = "plain/direct", **options: Any) -> Code:
@@ -211,5 +220,76 @@ BUGS = {
         "progress",
         planted((EffectIds, "find", uses_the_first_id)),
         start(paying(20, 20, policy="repeatable")),
+    ),
+}
+
+
+def in_batch(rule: str, patch: Any, *operations: Sequence) -> Mutant:
+    return Mutant(rule, planted(patch), chain(*operations), "batches")
+
+
+def clears_the_result(original: Any) -> Any:
+    return lambda *args: replace(original(*args), kept=None)
+
+
+PAID, UNPAID = call("start", Release()), call("start", Release(), "before paying")
+IN_REVIEW = call("start", Release(needs_approval=True, family="TypedDict"))
+CORRECT, APPROVE = call("edit_input", "a", 30), call("approve_batch")
+
+BUGS |= {
+    "retry_ignores_the_input": in_batch(
+        "input",
+        (_planner, "compared", lambda _: lambda entry, row: entry),
+        UNPAID,
+        call("edit_input", "a", 30, "retry"),
+    ),
+    "earlier_input_may_act": in_batch(
+        "input",
+        (lineage._Lineage, "excludes", always(False)),
+        IN_REVIEW,
+        APPROVE,
+        call("run_batch", mishap=Mishap("before paying")),
+        CORRECT,
+        call("cancel_row", "a"),
+        call("retry_by_run_id"),
+    ),
+    "renamed_field_is_read": in_batch(
+        "input",
+        (StepSpec, "had_other_fields", always(False)),
+        IN_REVIEW,
+        APPROVE,
+        call("edit_code", "field"),
+    ),
+    "paid_row_not_held": in_batch("held", (Entry, "has_effects", lambda _: False), PAID, CORRECT),
+    "failed_fork_clears_the_result": in_batch(
+        "result",
+        (_generations, "_next_generation", clears_the_result),
+        PAID,
+        call("fork_batch", "decide", {}, Mishap("deciding")),
+    ),
+    "outdated_result_unmarked": in_batch(
+        "label", (Entry, "is_outdated", lambda _: False), PAID, CORRECT
+    ),
+    "prompt_edit_unnoticed": in_batch(
+        "label", (_versions, "static_prompts", always([])), PAID, call("edit_code", "prompt")
+    ),
+    "changed_step_kept": in_batch(
+        "label",
+        (_generations.Generations, "_changed_steps", returns_later(frozenset())),
+        UNPAID,
+        call("edit_code", "verifier", "retry"),
+    ),
+    "rejected_plan_applied": in_batch(
+        "plan",
+        (_batch, "reject", always(None)),
+        PAID,
+        call("edit_code", "prompt"),
+        call("edit_input", "c", 30),
+    ),
+    "formula_exported": in_batch(
+        "export",
+        (Exporter, "_csv_cell", lambda _: lambda self, value: value),
+        PAID,
+        call("export_batch"),
     ),
 }

@@ -18,6 +18,12 @@ RULES = {
     "replaced": "A run that a fork has replaced starts no effect.",
     "question": "A question needs an approval, an abstention, an unknown effect or a divergence.",
     "lease": "A run waits for an entity exactly while another run's unknown effect holds it.",
+    "input": "A batch row pays only the amount of its latest input.",
+    "held": "A row that has paid runs with another input only if the user has selected it.",
+    "result": "A row never loses its result.",
+    "label": "A result names the version that produced it, and whether it is outdated.",
+    "plan": "A dry run predicts the plan, and a rejected plan changes nothing.",
+    "export": "An export has each row once, with the input of its result and without formulas.",
     "hang": "Every operation returns.",
     "progress": "Once faults stop, each ticket succeeds and all its permitted actions happen.",
 }

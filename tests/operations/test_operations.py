@@ -6,8 +6,8 @@ import pytest
 
 from tests.operations.agent import Agent
 from tests.operations.bank import Refund
-from tests.operations.campaign import STORES, search
-from tests.operations.machine import Operations
+from tests.operations.campaign import MACHINES, STORES, search
+from tests.operations.machine import Machine, Operations
 from tests.operations.mutants import BUGS, Sequence, chain, paying, start
 from tests.operations.oracle import RULES, Violation
 from tests.operations.routes import ROUTES
@@ -15,8 +15,8 @@ from tests.operations.tickets import Code
 from tests.operations.world import Trouble
 
 
-def play(sequence: Sequence) -> Operations:
-    state = Operations()
+def play(sequence: Sequence, subject: str = "runs") -> Machine:
+    state = MACHINES[subject]()
     try:
         sequence(state)
     finally:
@@ -26,8 +26,9 @@ def play(sequence: Sequence) -> Operations:
 
 @pytest.mark.smoke
 @pytest.mark.parametrize("store", STORES)
-def test_generated_sequences(store: str) -> None:
-    report = search(STORES.index(store), 8, store)
+@pytest.mark.parametrize("subject", MACHINES)
+def test_generated_sequences(store: str, subject: str) -> None:
+    report = search(STORES.index(store), 8, store, subject)
     assert not report.failure, report.failure
     assert report.counts["outcome", "payment"]
 
@@ -43,17 +44,17 @@ def test_route_pays_once(route: str) -> None:
 @pytest.mark.parametrize("name", BUGS)
 def test_planted_bug_is_caught(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     bug = BUGS[name]
-    play(bug.sequence)
+    play(bug.sequence, bug.subject)
     if bug.rule == "hang":
         monkeypatch.setattr("tests.operations.machine._HUNG_S", 1)
     with bug.planted(), pytest.raises(Violation) as caught:
-        play(bug.sequence)
+        play(bug.sequence, bug.subject)
     assert caught.value.args[0] == bug.rule, caught.value
 
 
 @pytest.mark.slow
 def test_campaign_reports_how_to_repeat_a_failure() -> None:
-    failure = search(0, 50, "memory", "direct_call_unguarded").failure
+    failure = search(0, 50, "memory", "runs", "direct_call_unguarded").failure
     assert "state.start(" in failure
     assert "make operations SEQUENCES=50 SEED=0" in failure
 

@@ -318,7 +318,8 @@ async def test_interactive_runs_get_threads_before_batch_runs() -> None:
     )
     runs = []
     for run_id in (*(f"batch.{row:024x}" for row in range(5)), "chat"):
-        runs.append(asyncio.ensure_future(coordinator.run(Task("go", id=run_id))))
+        run = coordinator.connection.run(run_id, Task("go", id=run_id), None, coordinator.on_event)
+        runs.append(asyncio.ensure_future(run))
         await until(lambda: started.count("step_start") == len(runs), "the step is dispatched")
     gate.set()
     await asyncio.gather(*runs)

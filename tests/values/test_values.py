@@ -51,6 +51,7 @@ from agentraft_ray import (
 )
 from agentraft_ray._values import annotations
 from agentraft_ray._values.output_type import OutputType
+from agentraft_ray._values.result_type import ReceiptType
 from agentraft_ray.actors.definitions import pickled
 from agentraft_ray.errors import OutputMismatch, OutputNotEncodable
 from agentraft_ray.verifier import CallableVerifier
@@ -723,7 +724,8 @@ async def test_incompatible_class_change_error_names_step_and_class() -> None:
     with pytest.raises(OutputMismatch, match="price: expected str, got float"):
         release([("price", str)]).decode(written)
     new = release([("price", float), ("currency", str, "EUR")])
-    assert new.decode(written) == new.annotation(10.0, "EUR")
+    with pytest.raises(OutputMismatch, match="currency: the stored Offer lacks"):
+        new.decode(written)
 
 
 class Offer(pydantic.BaseModel):
@@ -739,11 +741,27 @@ class Offer(pydantic.BaseModel):
         pydantic.create_model("Offer", price=int),
     ],
 )
-def test_stored_output_loads_into_compatibly_changed_class(
-    earlier: Any,
+def test_receipt_gains_fields_with_a_warning(
+    earlier: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
-    read = declaring(Offer).decode(declaring(earlier).encode(earlier(price=3)))
+    read = ReceiptType.of_annotation(Offer).decode(declaring(earlier).encode(earlier(price=3)))
+    assert "lacks the fields ['label']" in caplog.text
     assert (type(read), read.price, read.label, read._seen) == (Offer, 3, "for 3", False)
+
+
+@pytest.mark.parametrize("reader", [OutputType, ReceiptType])
+@pytest.mark.parametrize(
+    "later",
+    [
+        dataclasses.make_dataclass("Offer", [("euros", int, 0)]),
+        pydantic.create_model("Offer", euros=(int, 0)),
+        pydantic.create_model("Offer"),
+    ],
+)
+def test_stored_field_is_never_dropped(reader: Any, later: Any) -> None:
+    earlier = pydantic.create_model("Offer", price=int)
+    with pytest.raises(OutputMismatch, match="price: Offer no longer has"):
+        reader.of_annotation(later).decode(declaring(earlier).encode(earlier(price=3)))
 
 
 def test_context_outputs_behave_like_a_dict() -> None:

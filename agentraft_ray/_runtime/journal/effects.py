@@ -50,6 +50,7 @@ from agentraft_ray._runtime.journal.outcomes import (
 from agentraft_ray._runtime.journal.recording import encode_actions
 from agentraft_ray._runtime.journal.scopes import Scope, agent_step
 from agentraft_ray._runtime.journal.write_requests import WriteRequests
+from agentraft_ray._runtime.lineage import CORRECTED
 from agentraft_ray._runtime.sanitize import described
 from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray._util.outages import Outage
@@ -697,6 +698,12 @@ class EffectCall(_RunOnce):
             and (await self.bridge.on_host(execution.read(reply.position))).is_performed
         ):
             return
+        if ledger.replaced_by == CORRECTED:
+            message = (
+                f"the effect {name!r} did not start, because the input of this batch row has "
+                "changed. Retry the row by its id."
+            )
+            await self.abort(NonRetryableError(message))
         if ledger.replaced_by:
             message = (
                 f"the effect {name!r} did not start, because run {ledger.replaced_by!r} has "

@@ -144,7 +144,7 @@ class BatchPage {
     const facts = [
       ["Rows ended", doneOf(batch)], ["Time left", batch.eta_s !== null && `about ${duration(batch.eta_s)}`],
       ["Rate", batch.state === "running" && `${number(batch.rows_per_s, 1)} rows/s`], ["Cost", money(batch.cost)], ["Tokens", number(batch.cost.tokens)],
-      ["Budget", budget.filter(Boolean).join(", ")], ["Changed inputs", batch.input_changed && number(batch.input_changed)], ["Pipeline", batch.pipeline],
+      ["Budget", budget.filter(Boolean).join(", ")], ["Changed inputs", batch.input_changed && number(batch.input_changed)], ["Stale rows", batch.stale && number(batch.stale)], ["Pipeline", batch.pipeline],
     ];
     const isIdle = batch.state === "paused" || batch.state === "interrupted";
     keepingFocus(this.head, () => replace(this.head, h("div", { class: "row" }, h("h1", {}, batch.name), badge(batch.state),
@@ -208,7 +208,7 @@ class BatchPage {
     return h("tr", { "data-position": row.position, class: box.checked ? "is-selected" : null },
       session.may("operate") && cell("pick", box), cell("position dim", number(row.position)),
       h("th", { scope: "row", class: "id" }, row.run_id ? h("a", { href: runLink(row.run_id), "data-key": row.run_id }, label) : label),
-      cell("status", badge(row.status), row.input_changed && h("div", { class: "dim" }, "input changed")),
+      cell("status", badge(row.status), row.input_changed && h("div", { class: "dim" }, "input changed"), row.outdated && h("div", { class: "dim" }, "outdated result")),
       cell("given", this.fields(Object.entries(row.inputs ?? {}), `input-${row.position}`)), cell("result", this.fields(result.filter(Boolean), `output-${row.position}`)),
       cell("attempts", number(row.attempts)), cell("cost", money(row.cost), h("div", { class: "dim" }, count(row.cost.tokens, "token"))),
       cell("seconds", row.attempts ? duration(row.cost.seconds) : ""));

@@ -702,6 +702,17 @@ spec:
                 minimum: 0
                 type: number
                 description: The share of failed rows at which the batch pauses. By default, nearly all.
+              allow:
+                items:
+                  enum:
+                  - mixed_versions
+                  - partial_input
+                  - repeated_effects
+                  - stored_input
+                  type: string
+                maxItems: 4
+                type: array
+                description: The risks to accept if the batch continues with another input or image.
               schedule:
                 maxLength: 128
                 pattern: ^(@(yearly|monthly|weekly|daily|hourly)|[-\w*?/,]+( [-\w*?/,]+){4})$

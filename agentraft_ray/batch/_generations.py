@@ -1,0 +1,221 @@
+"""The runs of a row, one for each generation. Every operation is safe to repeat after a crash.
+
+A row has at most one run that can make progress: an unfinished run is cancelled before it is
+forked, and the fork inherits its effects and idempotency keys.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from dataclasses import dataclass
+from functools import partial
+
+from msgspec.structs import replace
+
+from agentraft_ray._protocol.budget import batch_stop
+from agentraft_ray._protocol.plan import Plan, identifying_part
+from agentraft_ray._protocol.records import TaskRecord
+from agentraft_ray._protocol.state import RunState
+from agentraft_ray._runtime.compiled_pipeline import budget_spec
+from agentraft_ray._runtime.forking import fork, step_identity
+from agentraft_ray._runtime.lease import Owner
+from agentraft_ray._runtime.lineage import require_task
+from agentraft_ray._runtime.recovery import unreadable_outputs
+from agentraft_ray._runtime.run_log import is_partial
+from agentraft_ray._util.retries import retry
+from agentraft_ray.batch._coordinator_port import CoordinatorPort
+from agentraft_ray.batch._limits import publish_budget
+from agentraft_ray.batch._outcomes import entry_with, outcome_from
+from agentraft_ray.batch._table import BatchTable, Entry, Head, Redo
+from agentraft_ray.batch._versions import Version
+from agentraft_ray.errors import AgentRaftError, RunExpired, RunIdConflict, RunWaiting
+from agentraft_ray.limits import Budget
+
+__all__ = ["Generations"]
+
+_POLL_S = 0.2
+_TIMEOUT_S = 120.0  # How long to wait for a cancelled run to end, including its effects in flight.
+_FORK_TRIES = 5
+
+
+@dataclass(frozen=True)
+class Generations:
+    """The executor of the `Redo` requests that a plan has left on rows."""
+
+    coordinator: CoordinatorPort
+    table: BatchTable
+    version: Version
+    budget: Budget | None
+
+    @property
+    def _plan(self) -> Plan:
+        plan = self.coordinator.compiled.plan
+        return plan if self.budget is None else plan.within(budget_spec(self.budget))
+
+    async def advance(self, entry: Entry, *, may_be_new: bool) -> Entry:
+        """Reopen or fork a row's run, and return the row without its request.
+
+        The request stays if another plan has changed the row meanwhile. `may_be_new` means that a
+        missing run was never created.
+        """
+        assert entry.redo is not None
+        new = replace(await self._next(entry, entry.redo, may_be_new=may_be_new), redo=None)
+
+        def switch(_: Head, now: Entry) -> Entry | None:
+            return new if now == entry else None
+
+        return await self.table.update(entry.position, switch)
+
+    async def _next(self, entry: Entry, redo: Redo, *, may_be_new: bool) -> Entry:
+        client, run_id = self.coordinator.client, self.table.run_id(entry)
+        task = None if entry.correction is None else entry.correction.task
+        if may_be_new and await client.store.meta(run_id) is None:
+            if task is None:
+                return replace(entry, status="pending")
+            # Take the id, because another driver may be about to submit the earlier input.
+            with contextlib.suppress(RunIdConflict):
+                await client.logs.admit(run_id, task, self._plan)
+        state = await client.logs.fold(run_id)
+        root, latest = self.table.run_id(entry, 0), (entry.correction or state).task
+        await require_task(client.logs, root, latest, if_restricted=not entry.input_changed)
+        if latest is None:
+            return entry
+        if not await self._needs_fork(entry, redo, state):
+            await self._reopen(entry, redo, state)
+            return replace(entry, version=self.version.id)
+        if state.finished is None:
+            await self._cancel(run_id, redo.by)
+            state = await client.logs.fold(run_id)
+        last = entry_with(replace(entry, redo=None), await outcome_from(client, state))
+        if task is not None and last.has_effects and not redo.is_named:
+            return entry  # The plan did not know about this effect yet.
+        generation = await retry(
+            partial(self._fork, entry, redo, state, task),
+            retry_on=RunIdConflict,  # another process is copying the same fork
+            delays_s=[_POLL_S],
+            max_attempts=_FORK_TRIES,
+        )
+        return _next_generation(last, generation, self.version.id)
+
+    async def _needs_fork(self, entry: Entry, redo: Redo, state: RunState) -> bool:
+        following = self.table.run_id(entry, entry.generation + 1)
+        return bool(
+            entry.correction
+            or redo.step
+            or (redo.discards and state.committed < state.plan.size)
+            or state.plan.fingerprint != self._plan.fingerprint
+            or await self._changed_steps(entry, state)
+            # A fork from before a crash has already replaced the run.
+            or await self.coordinator.client.store.meta(following) is not None
+        )
+
+    async def _changed_steps(self, entry: Entry, state: RunState) -> set[str]:
+        """Return the steps with a stored output that this version would not have produced."""
+        old, new, logs = state.plan, self._plan, self.coordinator.client.logs
+        edited = await self.version.changed_steps(self.table, entry.version)
+        before, after = (
+            {step.name: replace(step, parents=()) for step in identifying_part(plan.spec).block}
+            for plan in (old, new)
+        )
+        edited |= {name for name, step in after.items() if step != before.get(name)}
+        return set(await unreadable_outputs(logs, state.run_id, self.coordinator.compiled)) | {
+            old.name(step)
+            for step in range(old.size)
+            if (state.is_committed(step) or step in state.proposed)
+            and (index := new.index_of(old.name(step))) is not None
+            and (
+                old.step(step).name in edited
+                or old.policies.verifier != new.policies.verifier
+                or step_identity(old, step) != step_identity(new, index)
+            )
+        }
+
+    async def _reopen(self, entry: Entry, redo: Redo, state: RunState) -> None:
+        logs, end = self.coordinator.client.logs, state.finished
+        if end is None or end.outcome == "succeeded":
+            return
+        if end.error is not None and batch_stop(end.error.fields) is not None:
+            # The process that raised the budget may have crashed before publishing it.
+            await publish_budget(logs, self.table)
+        elif state.index > entry.log_index:
+            return
+        try:
+            await self.coordinator.reopen(
+                state.run_id, budget=self.budget, by=redo.by, fresh=redo.fresh
+            )
+        except AgentRaftError:
+            # If the log has grown, another process has already reopened the run.
+            if (await logs.meta(state.run_id)).index <= state.index:
+                raise
+
+    async def _fork(
+        self, entry: Entry, redo: Redo, origin: RunState, task: TaskRecord | None
+    ) -> int:
+        """Create the next run of a row unless it exists, and return its generation."""
+        client, plan = self.coordinator.client, self._plan
+        changed = await self._changed_steps(entry, origin) | {redo.step}
+        kept = set(map(origin.plan.name, filter(origin.is_committed, range(origin.plan.size))))
+        kept = kept - changed if task is None else set()
+        names = map(plan.name, range(plan.size))
+        step = next((name for name in names if name not in kept), plan.name(plan.size - 1))
+        wanted, generation = (step, task or origin.task, plan.fingerprint), entry.generation + 1
+        while meta := await client.store.meta(new_id := self.table.run_id(entry, generation)):
+            if await self.table.entries([entry.position]) != [entry]:
+                return generation  # `advance` discards the result.
+            with contextlib.suppress(RunExpired):
+                first = await client.logs.first_record(new_id)
+                if first.forked_from is not None and first.forked_from[0] == origin.run_id:
+                    found = (first.forked_at, first.task, first.fingerprint)
+                    if found != wanted or meta.outcome == "cancelled":
+                        await self._cancel(new_id, redo.by)
+                    elif is_partial(first.forked_from, meta):
+                        break
+                    else:
+                        return generation
+            generation += 1
+        async with Owner(client.store, client.lease_ttl_s, "client-") as owner:
+            await fork(
+                client.logs, origin.run_id, step, new_id, plan, owner.id, task=task, changed=changed
+            )
+        return generation
+
+    async def _cancel(self, run_id: str, by: str) -> None:
+        """Cancel a run and wait until it has ended."""
+        client = self.coordinator.client
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_TIMEOUT_S):
+                while True:
+                    epoch = (await client.logs.meta(run_id)).token.epoch
+                    await client.cancel(run_id, by=by, command_id=f"batch-{epoch}")
+                    await self.coordinator.connection.changed(run_id)
+                    if await client.has_ended(run_id):
+                        return
+                    await asyncio.sleep(_POLL_S)
+        raise RunWaiting(
+            f"Run {run_id} was cancelled but has not ended after {_TIMEOUT_S:.0f} s. Retry the row "
+            "again.",
+            run_id=run_id,
+        )
+
+
+def _next_generation(last: Entry, generation: int, version: str) -> Entry:
+    source = last.correction or last
+    return replace(
+        last,
+        status="running",
+        cause="",
+        reason="",
+        generation=generation,
+        version=version,
+        content=source.content,
+        answer=source.answer,
+        correction=None,
+        kept=last.result,
+        output=None,
+        needs_decision=False,
+        log_index=0,
+        earlier=(last.cost, last.charged, last.attempts),
+        earlier_extra=last.extra,
+        grades=None,
+    )

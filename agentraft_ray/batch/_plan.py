@@ -1,0 +1,107 @@
+"""The plan of a `run`, `retry` or `fork`, as the user sees it."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from dataclasses import asdict, dataclass, field
+from typing import Any, Literal, get_args
+
+from agentraft_ray.errors import InvalidConfig, PlanRejected
+
+__all__ = ["RISKS", "Allow", "BatchPlan", "Risk", "checked_risks", "reject"]
+
+Risk = Literal["mixed_versions", "partial_input", "repeated_effects", "stored_input"]
+"""A reason why a plan stops, unless it is passed as `allow`."""
+
+Allow = Risk | Collection[Risk]
+
+RISKS: tuple[Risk, ...] = get_args(Risk)
+
+_MAX_LISTED = 10
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class BatchPlan:
+    """The changes that a command would make. Each row is in one of the first five counts.
+
+    A retry or fork that has no input to compare counts only the rows that it selects.
+
+    Attributes:
+        new: The rows that have not started, or None if a first run streams its input.
+        unchanged: The rows that belong to none of the other classes.
+        changed: The rows whose input differs from the input that they ran with.
+        stale: The rows whose result or unfinished run belongs to another version of the pipeline.
+        gone: The rows that the input no longer contains.
+        again: The number of rows that will run again.
+        held: The number of changed or gone rows that run again only if they are selected by id.
+        held_ids: The ids of the first ten held rows.
+        up_to_date: The number of selected rows that do not run, because they have succeeded with
+            this input and version.
+        skipped: The parts of the input that were not read.
+        stops: The reasons why the plan is rejected, by the value of `allow` that accepts each.
+    """
+
+    new: int | None = 0
+    unchanged: int = 0
+    changed: int = 0
+    stale: int = 0
+    gone: int = 0
+    again: int = 0
+    held: int = 0
+    held_ids: tuple[str, ...] = ()
+    up_to_date: int = 0
+    skipped: tuple[str, ...] = ()
+    stops: dict[Risk, str] = field(default_factory=dict)
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return the plan as plain data for JSON."""
+        return asdict(self)
+
+    @property
+    def summary(self) -> str:
+        """One line with the counts."""
+        if self.new is None:
+            return "Plan: all rows are new."
+        return (
+            f"Plan: {self.new:,} new, {self.unchanged:,} unchanged, {self.changed:,} changed, "
+            f"{self.stale:,} stale, {self.gone:,} gone; {self.again:,} to run again."
+        )
+
+    def warnings(self) -> Iterator[str]:
+        """Yield a description of each part that the plan leaves out. They contain no row data."""
+        if self.held:
+            yield (
+                f"{self.held:,} rows are held, because they are gone or invalid, or have changed "
+                "after an effect or a cancellation. Check them, and retry them by id."
+            )
+        if self.up_to_date:
+            yield (
+                f"{self.up_to_date:,} selected rows do not run again, because no change was found "
+                "since they succeeded. Fork them at a step, or raise its version."
+            )
+        if self.skipped:
+            names = "; ".join(self.skipped[:_MAX_LISTED])
+            yield f"{len(self.skipped):,} parts of the input were skipped: {names}"
+
+    def __str__(self) -> str:
+        held = [f"Held: {', '.join(map(repr, self.held_ids))}"] if self.held_ids else []
+        return "\n".join([self.summary, *self.warnings(), *held, *_stop_texts(self.stops)])
+
+
+def _stop_texts(stops: dict[Risk, str]) -> list[str]:
+    return [f"{text}, or pass allow={risk!r} (--allow {risk})." for risk, text in stops.items()]
+
+
+def reject(batch: str, stops: dict[Risk, str]) -> None:
+    """Raise PlanRejected if there are any reasons to stop."""
+    if stops:
+        message = " ".join([f"Batch {batch!r} was not changed.", *_stop_texts(stops)])
+        raise PlanRejected(message, batch=batch, risks=tuple(stops))
+
+
+def checked_risks(allow: Allow) -> frozenset[Risk]:
+    """Return the values of an `allow` argument, or raise InvalidConfig."""
+    given = {allow} if isinstance(allow, str) else set(allow)
+    if not given <= set(RISKS):
+        raise InvalidConfig(f"allow must be one or more of {', '.join(RISKS)}, got {allow!r}.")
+    return frozenset(risk for risk in RISKS if risk in given)

@@ -1,0 +1,277 @@
+"""The planner of `run`, `retry` and `fork`, which classifies all rows before it changes any.
+
+Each row is changed on its own, so an interrupted plan is completed by planning again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import re
+from collections import Counter
+from collections.abc import AsyncIterator
+from dataclasses import dataclass
+from functools import partial
+
+from msgspec.structs import replace
+
+from agentraft_ray._runtime.lineage import require_task
+from agentraft_ray._runtime.run_log import RunLogs
+from agentraft_ray.batch._input import InputRow, RowReader
+from agentraft_ray.batch._outcomes import FINISHED
+from agentraft_ray.batch._plan import BatchPlan, Risk
+from agentraft_ray.batch._revisions import compared, queued
+from agentraft_ray.batch._selection import Selection
+from agentraft_ray.batch._spool import Edit, Spool
+from agentraft_ray.batch._table import BatchTable, Entry, Head, Redo
+from agentraft_ray.errors import InvalidConfig, RunExpired, RunNotFound
+
+__all__ = ["Planner", "Request", "check_ids", "mixing"]
+
+_MAX_HELD_IDS = 10
+_GENERATED_ID = re.compile(r"[0-9a-f]{12}")  # The form of the random default of `Task.id`.
+
+
+@dataclass(frozen=True, slots=True)
+class Request:
+    """A command to plan.
+
+    Attributes:
+        pipeline: The name of the pipeline that will run the rows.
+        version: The id of its `Version`.
+        selection: The rows to run again as `redo` describes, or None to run the new rows.
+    """
+
+    pipeline: str
+    version: str
+    allow: frozenset[Risk]
+    selection: Selection | None
+    redo: Redo
+
+
+class Planner:
+    """The maker of one plan. Call `read` if there is an input, then `plan`, `apply` and `rows`."""
+
+    def __init__(self, logs: RunLogs, table: BatchTable, head: Head, request: Request) -> None:
+        self._logs, self._table, self._head, self._request = logs, table, head, request
+        self._spool = Spool(logs)
+        self._counts = Counter[str]()  # The fields of `BatchPlan`.
+        self._risks = Counter[str]()
+        self._held_ids: list[str] = []
+        self._has_input = False
+        self._has_reference = False
+        self._unreadable = ""
+        self._stream: RowReader | None = None
+        self._skipped: tuple[str, ...] = ()
+
+    def close(self) -> None:
+        self._spool.close()
+
+    def stream(self, reader: RowReader) -> None:
+        """Use the input of a batch without rows, which needs no comparison."""
+        self._stream, self._skipped = reader, reader.skipped
+
+    async def read(self, reader: RowReader, *, is_reference: bool = False) -> None:
+        """Read the whole input.
+
+        A reference is a file that the user has not passed this time. It may have been reused for
+        other data, so it can stop the plan but changes no row.
+        """
+        adds, is_first = self._request.selection is None and not is_reference, True
+        async for rows in reader.chunks(self._head.salt):
+            if is_first and adds:
+                await check_ids(self._table, rows[0])
+            is_first = False
+            positions = await self._table.positions_of([row.key for row in rows])
+            for row in rows:
+                position = positions.get(row.key)
+                if position is not None and position >= self._head.size:
+                    position = None  # Another driver has just added the row.
+                if position is None and not is_reference:
+                    self._counts["new"] += 1
+                    self._risks["added"] += adds and row.task is not None
+                if position is not None or adds:
+                    self._spool.add_row(row, position)
+        self._has_input, self._has_reference = not is_reference, is_reference
+        self._skipped = () if is_reference else reader.skipped
+
+    def note_unreadable(self, error: Exception) -> None:
+        """Note that the reference cannot be read, so that any row may have changed."""
+        self._has_reference, self._unreadable = True, type(error).__name__
+
+    async def plan(self) -> BatchPlan:
+        """Classify the rows, without changing the batch."""
+        if self._stream is not None:
+            return BatchPlan(new=self._stream.total, skipped=self._skipped)
+        selection = self._request.selection
+        is_whole = selection is None or self._has_input or self._has_reference
+        if self._head.size:
+            chunks = self._table.scan() if is_whole or not selection else selection.chunks()
+            async for entries in chunks:
+                for entry in entries:
+                    if entry.position < self._head.size:
+                        await self._classify(entry, is_selected=not is_whole)
+        stops = {risk: text for risk, text in self._stops().items() if not self._allows(risk)}
+        return BatchPlan(
+            **self._counts, held_ids=tuple(self._held_ids), skipped=self._skipped, stops=stops
+        )
+
+    def _allows(self, risk: Risk) -> bool:
+        return risk in self._request.allow
+
+    def _compared(self, entry: Entry, row: InputRow | None) -> Entry:
+        if not self._has_input:
+            return entry
+        if row is None:
+            return entry if self._allows("partial_input") else replace(entry, is_gone=True)
+        return compared(entry, row)
+
+    def _queued(self, entry: Entry, *, is_selected: bool) -> Entry:
+        return queued(entry, self._request.redo if is_selected else None, self._request.version)
+
+    async def _classify(self, old: Entry, *, is_selected: bool) -> None:
+        selection, row = self._request.selection, self._spool.row_at(old.position)
+        seen = self._compared(old, row)
+        is_selected = is_selected or (selection is not None and await selection.matches(seen))
+        new = self._queued(seen, is_selected=is_selected)
+        if new != old:
+            self._spool.add_edit(Edit(old.position, old.status, old.generation, is_selected))
+        is_missing = self._has_input and row is None
+        is_startable = not new.has_run and (
+            new.status == "pending" or (new.status == "failed" and bool(row and row.task))
+        )
+        if self._has_input and row and not new.log_index and (is_selected or selection is None):
+            self._spool.start(old.position)
+            self._risks["starting"] += is_startable
+        kind = self._kind(seen, is_missing=is_missing, is_startable=is_startable)
+        self._counts[kind] += 1
+        if new.redo is not None:
+            self._counts["again"] += 1
+        elif new.input_changed or (is_selected and new.is_gone):
+            self._counts["held"] += 1
+            self._held_ids += [str(new.id)][: _MAX_HELD_IDS - len(self._held_ids)]
+        elif is_selected and new.status == "succeeded":
+            self._counts["up_to_date"] += 1
+        self._count_risks(old, new, row)
+
+    def _kind(self, entry: Entry, *, is_missing: bool, is_startable: bool) -> str:
+        if is_missing or entry.is_gone:
+            return "gone"
+        if entry.input_changed:
+            return "changed"
+        if is_startable:
+            return "new"
+        return "stale" if entry.is_stale(self._request.version) else "unchanged"
+
+    def _count_risks(self, old: Entry, new: Entry, row: InputRow | None) -> None:
+        risks, will_run = self._risks, new.has_run and new.status not in FINISHED
+        risks["stale"] += new.redo is None and new.is_stale(self._request.version)
+        risks["starting"] += new.redo is not None and old.redo is None
+        if old.is_gone or not (old.has_run or old.status == "pending"):
+            return
+        risks["known"] += 1
+        if self._has_input and row is None:
+            risks["lost"] += 1
+            risks["lost_unfinished"] += will_run
+            risks["lost_effects"] += old.has_effects or will_run
+        elif self._has_reference and will_run:
+            is_edited = row is not None and row.content != (old.correction or old).content
+            is_lost = row is None and not self._head.is_source_partial
+            risks["edited"] += is_edited or is_lost or bool(self._unreadable)
+
+    def _stops(self) -> dict[Risk, str]:
+        head, request, risks = self._head, self._request, self._risks
+        stops: dict[Risk, str] = {}
+        if head.pipeline != request.pipeline and head.stale(request.version):
+            stops["mixed_versions"] = (
+                f"Its rows belong to pipeline {head.pipeline!r}, not {request.pipeline!r}. Use "
+                "another batch name"
+            )
+        elif request.selection is None and (risks["added"] or risks["starting"]):
+            stops |= mixing(head, request.version, risks["stale"])
+        if 2 * risks["lost"] > risks["known"]:
+            stops["partial_input"] = (
+                f"The input lacks {risks['lost']:,} of the {risks['known']:,} known rows. Check "
+                "the input and its ids"
+            )
+        elif risks["lost_unfinished"]:
+            stops["partial_input"] = (
+                f"The input lacks {risks['lost_unfinished']:,} rows whose runs would continue. "
+                "Cancel them"
+            )
+        are_distinct = head.settings.id_column is not None and self._allows("partial_input")
+        if risks["added"] and risks["lost_effects"] and not are_distinct:
+            stops["repeated_effects"] = (
+                f"{risks['lost_effects']:,} rows that may have effects are gone, and "
+                f"{risks['added']:,} new rows may be the same rows under other ids. Restore their "
+                "ids (without an id column, their content)"
+            )
+        if risks["edited"]:
+            problem = f"is unreadable ({self._unreadable})" if self._unreadable else "has changed"
+            stops["stored_input"] = (
+                f"{risks['edited']:,} rows would run with their stored input, but {head.source!r} "
+                f"{problem}. Pass the current input"
+            )
+        return stops
+
+    async def apply(self) -> None:
+        """Record the changed inputs, and queue the rows that run again."""
+        for edits in self._spool.edits():
+            rows = [self._spool.row_at(edit.position) for edit in edits]
+            positions = [edit.position for edit in edits]
+            corrected = []
+            if self._has_input:
+                for old, row in zip(await self._table.entries(positions), rows, strict=True):
+                    if (new := self._compared(old, row)).correction != old.correction:
+                        corrected.append(new)
+            await asyncio.gather(*map(self._fence, corrected))
+            changes = [partial(self._edited, *pair) for pair in zip(edits, rows, strict=True)]
+            await self._table.update_many(list(zip(positions, changes, strict=True)))
+            # A driver that had not seen the correction may have restored the earlier task.
+            await asyncio.gather(*map(self._fence, corrected))
+
+    def _edited(self, edit: Edit, row: InputRow | None, _: Head, entry: Entry) -> Entry:
+        is_same = (entry.status, entry.generation) == (edit.status, edit.generation)
+        return self._queued(self._compared(entry, row), is_selected=edit.is_selected and is_same)
+
+    async def _fence(self, entry: Entry) -> None:
+        """Allow effects only to those runs of a row that have its latest input."""
+        with contextlib.suppress(RunNotFound, RunExpired):
+            source = entry.correction or await self._logs.first_record(self._table.run_id(entry))
+            await require_task(self._logs, self._table.run_id(entry, 0), source.task)
+
+    async def rows(self, salt: bytes) -> AsyncIterator[list[InputRow]]:
+        """Yield the rows of the input that may need a first run, in chunks."""
+        if self._stream is not None:
+            async for rows in self._stream.chunks(salt):
+                yield rows
+        for rows in self._spool.starting():
+            yield rows
+            await asyncio.sleep(0)  # An in-memory store never yields.
+
+
+def mixing(head: Head, version: str, stale: int) -> dict[Risk, str]:
+    """Return the reason, if any, why `version` may not start rows beside `stale` other rows."""
+    if not stale or head.mixed_version == version:
+        return {}
+    return {
+        "mixed_versions": (
+            f"{stale:,} rows belong to another version of the pipeline or its prompts. Run them "
+            "again with retry(stale=True) (batch retry --stale)"
+        )
+    }
+
+
+async def check_ids(table: BatchTable, row: InputRow) -> None:
+    """Raise InvalidConfig if the batch's first task reappears with a new random id.
+
+    The input was then created again without fixed ids, so every task would run twice.
+    """
+    if _GENERATED_ID.fullmatch(row.id or "") and not await table.positions_of([row.key]):
+        for first in await table.entries([0]):
+            if first.content == row.content and _GENERATED_ID.fullmatch(first.id or ""):
+                raise InvalidConfig(
+                    f"The tasks of batch {table.name!r} must keep their ids, got {row.id!r} for "
+                    f"the task that had {first.id!r}. Pass Task(id=...), because the default is "
+                    "random."
+                )

@@ -1,0 +1,85 @@
+"""The rules by which an input or a request changes one row. They read no other row."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from agentraft_ray.batch._input import InputRow
+from agentraft_ray.batch._table import Correction, Entry, Redo
+
+__all__ = ["cancelled", "compared", "is_held", "queued", "registered"]
+
+
+def registered(old: Entry | None, row: InputRow, position: int) -> Entry:
+    """Return the entry for a row that a driver is about to run. A new row gets `position`."""
+    if old is None or not (old.has_run or old.status == "cancelled"):
+        return Entry(
+            position if old is None else old.position,
+            row.id,
+            row.key,
+            row.content,
+            "failed" if row.task is None else "pending",
+            row.cause,
+            row.reason,
+            answer=row.answer,
+        )
+    if old.correction is not None and old.correction.task is not None:
+        return old
+    # Only a plan reads the whole input, and can tell a correction from a duplicate id.
+    return compared(old, replace(row, task=None))
+
+
+def compared(entry: Entry, row: InputRow) -> Entry:
+    """Return an entry that records how the latest input differs from the input of its run."""
+    entry, known, redo = replace(entry, is_gone=False), entry.correction, entry.redo
+    if not entry.has_run or entry.content == row.content:
+        grades = entry.grades if row.answer == entry.answer else None
+        entry = replace(entry, correction=None, answer=row.answer, grades=grades)
+        return _unqueued(entry) if redo and redo.origin == "input" else entry
+    if redo and (known is None or known.content != row.content):
+        redo = replace(redo, is_named=False)  # The user selected the row with another input.
+    return replace(entry, correction=Correction(row.content, row.task, row.answer), redo=redo)
+
+
+def queued(entry: Entry, request: Redo | None, version: str) -> Entry:
+    """Return an entry that is queued if it must run again. `request` is set if it is selected."""
+    redo = request or entry.redo
+    if is_held(entry, redo):
+        return _unqueued(entry)
+    if not entry.has_run:
+        is_revived = request is not None and entry.status == "cancelled"
+        return replace(entry, status="pending", cause="", reason="") if is_revived else entry
+    if entry.redo is not None:
+        return entry
+    is_current = entry.status == "succeeded" and entry.version == version
+    if entry.correction is None and (request is None or (is_current and not request.step)):
+        return entry
+    discards = entry.status == "waiting" and entry.cause.startswith(("approval", "answer"))
+    redo = replace(request or Redo(origin="input"), status=entry.status, discards=discards)
+    return replace(entry, status="pending", redo=redo)
+
+
+def is_held(entry: Entry, redo: Redo | None) -> bool:
+    """Return True if a row may not run again for this request, or without any request."""
+    if entry.correction is not None and entry.correction.task is None:
+        return True
+    if redo is not None and redo.is_named:
+        return False
+    is_cancelled = entry.status == "cancelled" and redo is None
+    return entry.is_gone or (entry.input_changed and (entry.has_effects or is_cancelled))
+
+
+def _unqueued(entry: Entry) -> Entry:
+    if entry.redo is None or entry.status != "pending":
+        return entry
+    return replace(entry, status=entry.redo.status, redo=None)
+
+
+def cancelled(entry: Entry) -> Entry:
+    """Return a row that is no longer pending. A withdrawn retry restores the earlier status."""
+    redo = entry.redo
+    if entry.status != "pending" or (redo is not None and redo.origin != "budget"):
+        return _unqueued(entry)
+    when = "before it started" if redo is None else "after the batch's budget stopped it"
+    reason = f"The row was cancelled {when}."
+    return replace(entry, status="cancelled", cause="RunCancelled", reason=reason, redo=None)

@@ -1,0 +1,117 @@
+"""The selection of a batch's rows by filters."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Sequence
+from dataclasses import dataclass
+from typing import TypedDict
+
+from agentraft_ray.batch._input import key_of, text_of_id
+from agentraft_ray.batch._results import ROW_STATUSES, BatchRow, RowStatus
+from agentraft_ray.batch._table import CHUNK_ROWS, BatchTable, Entry
+from agentraft_ray.errors import InvalidConfig
+
+__all__ = ["RowFilter", "Selection", "positions_of", "statuses_of"]
+
+
+class RowFilter(TypedDict, total=False):
+    """The keyword arguments that select rows. A row must match all that are given.
+
+    Attributes:
+        status: One or several statuses.
+        ids: Values of the id column. Methods that change rows raise `InvalidConfig` for an
+            unknown id; methods that read rows skip it.
+        positions: Values of `BatchRow.position`.
+        cause: A value of `BatchRow.cause`.
+        changed: A value of `BatchRow.input_changed`.
+        stale: Whether the row's result or unfinished run has another version than the pipeline.
+        where: A function that returns True for the rows to select.
+    """
+
+    status: RowStatus | Collection[RowStatus] | None
+    ids: Iterable[object] | None
+    positions: Iterable[int] | None
+    cause: str | None
+    changed: bool | None
+    stale: bool | None
+    where: Callable[[BatchRow], bool] | None
+
+
+@dataclass(frozen=True, slots=True)
+class Selection:
+    """A `RowFilter` with its statuses and ids resolved. Rows of other versions are stale."""
+
+    table: BatchTable
+    filters: RowFilter
+    statuses: Collection[RowStatus]
+    positions: set[int] | None
+    version: str
+    row_of: Callable[[Entry], Awaitable[BatchRow]]
+
+    async def matches(self, entry: Entry) -> bool:
+        """Return True if a row is selected."""
+        filters, where = self.filters, self.filters.get("where")
+        return (
+            entry.status in self.statuses
+            and (self.positions is None or entry.position in self.positions)
+            and filters.get("cause") in (None, entry.cause)
+            and filters.get("changed") in (None, entry.input_changed)
+            and filters.get("stale") in (None, entry.is_stale(self.version))
+            and (where is None or bool(where(await self.row_of(entry))))
+        )
+
+    async def chunks(self, start: int = 0) -> AsyncIterator[list[Entry]]:
+        """Yield the selected rows in order, from a starting position."""
+        async for chunk in (
+            self.table.scan(self.statuses, start)
+            if self.positions is None
+            else _entries_at(self.table, sorted(at for at in self.positions if at >= start))
+        ):
+            yield [entry for entry in chunk if await self.matches(entry)]
+
+
+def statuses_of(filters: RowFilter, among: Collection[RowStatus]) -> list[RowStatus]:
+    """Validate a filter, and return the statuses of `among` that it selects."""
+    if unknown := set(filters) - set(RowFilter.__annotations__):
+        raise TypeError(
+            f"A row filter must be one of {', '.join(RowFilter.__annotations__)}, got "
+            f"{unknown.pop()!r}."
+        )
+    given = filters.get("status")
+    wanted = ROW_STATUSES if given is None else (given,) if isinstance(given, str) else tuple(given)
+    if not set(wanted) <= set(ROW_STATUSES):
+        raise InvalidConfig(
+            f"status must be one or more of {', '.join(ROW_STATUSES)}, got {given!r}."
+        )
+    return [status for status in among if status in wanted]
+
+
+async def positions_of(
+    table: BatchTable, filters: RowFilter, *, requires_ids: bool
+) -> set[int] | None:
+    """Return the positions that a filter names, directly or by id, or None if it names none."""
+    ids, given = filters.get("ids"), filters.get("positions")
+    positions = None if given is None else set(map(int, given))
+    if isinstance(ids, (str, bytes)):
+        raise InvalidConfig(f"ids must be a list of ids, got {ids!r:.100}.")
+    if ids is not None:
+        salt, found = (await table.head()).salt, set[int]()
+        by_key = {
+            key_of(salt, text): row_id for row_id in ids if (text := text_of_id(row_id)) is not None
+        }
+        keys = list(by_key)
+        for start in range(0, len(keys), CHUNK_ROWS):
+            chunk = keys[start : start + CHUNK_ROWS]
+            known = await table.positions_of(chunk)
+            if requires_ids and (unknown := [by_key[key] for key in chunk if key not in known]):
+                raise InvalidConfig(
+                    f"The batch has no row with the id {unknown[0]!r:.100}, so no row was changed."
+                )
+            found.update(known.values())
+        positions = found if positions is None else positions & found
+    return positions
+
+
+async def _entries_at(table: BatchTable, positions: Sequence[int]) -> AsyncIterator[list[Entry]]:
+    for start in range(0, len(positions), CHUNK_ROWS):
+        yield await table.entries(positions[start : start + CHUNK_ROWS])

@@ -1,0 +1,55 @@
+"""The version of a pipeline: its fingerprint, and each step's prompts, models and output fields."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from msgspec import msgpack
+
+from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline
+from agentraft_ray._util.identity import digest
+from agentraft_ray._util.static_prompts import static_prompts
+from agentraft_ray.batch._table import BatchTable, Transaction
+
+__all__ = ["Version"]
+
+
+@dataclass(frozen=True, slots=True)
+class Version:
+    """The id that rows store, and a digest for each step of the parts outside the fingerprint."""
+
+    id: str
+    steps: dict[str, str]
+
+    @classmethod
+    def of(cls, compiled: CompiledPipeline) -> Version:
+        steps = {
+            spec.name: _digest(static_prompts(step.fn), spec.voters, spec.output_fields)
+            for spec, step in zip(compiled.plan.spec.block, compiled.functions, strict=True)
+        }
+        return cls(_digest(compiled.plan.fingerprint, steps), steps)
+
+    def added_to(self, ids: str) -> str:
+        """Return the version of a row that has run under `ids`, and continues under this one."""
+        return ids if self.id in ids.split("+") else f"{ids}+{self.id}"
+
+    async def store(self, table: BatchTable) -> None:
+        """Store the digests of the steps, so that later versions can be compared with them."""
+        field = f"v{self.id}"
+
+        async def write(transaction: Transaction) -> None:
+            transaction.writes[field] = msgpack.encode(self.steps)
+
+        if not (await table.read([field]))[1]:
+            await table.transact(write)
+
+    async def changed_steps(self, table: BatchTable, ids: str) -> set[str]:
+        """Return the steps that differ in a row's version, or all steps if that is unknown."""
+        fields = [f"v{part}" for part in ids.split("+") if part != self.id]
+        found = (await table.read(fields))[1] if fields else {}
+        others = [msgpack.decode(found[field]) if field in found else {} for field in fields]
+        return {name for steps in others for name, _ in self.steps.items() - steps.items()}
+
+
+def _digest(*parts: object) -> str:
+    return digest(ascii(parts).encode()).hex()[:12]
