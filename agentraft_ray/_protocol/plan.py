@@ -74,7 +74,8 @@ class StepSpec(msgspec.Struct, frozen=True, omit_defaults=True):
             it. The function's result is stored with the verdict.
         vote_margin: The lead that wins a vote, or 0 for unanimous stages or no vote.
         voters: The voters of each stage. `max_retries` is then the number of further stages.
-        output_fields: A digest of the output classes' field names. It is not in the fingerprint.
+        output_keys: A digest of the keys of the output's TypedDicts, because a stored dict does not
+            show that a key was renamed. The fingerprint omits it, so that older logs still match.
     """
 
     name: str
@@ -92,11 +93,11 @@ class StepSpec(msgspec.Struct, frozen=True, omit_defaults=True):
     output_schema: str = ""
     may_be_empty: bool = False
     voters: tuple[tuple[str, ...], ...] = ()
-    output_fields: str = ""
+    output_keys: str = ""
 
-    def had_other_fields(self, output_fields: str) -> bool:
-        """Return True if the output's fields are known, and differ from these."""
-        return self.output_fields not in ("", output_fields)
+    def had_other_keys(self, output_keys: str) -> bool:
+        """Return True if the output's keys are known, and differ from these."""
+        return self.output_keys not in ("", output_keys)
 
     @property
     def votes(self) -> bool:
@@ -340,7 +341,7 @@ def identifying_part(spec: PlanSpec) -> PlanSpec:
         "max_errors": None,
         "timeout_s": None,
         "may_be_empty": False,
-        "output_fields": "",
+        "output_keys": "",
     }
     policies = Policies(
         verifier=spec.policies.verifier,

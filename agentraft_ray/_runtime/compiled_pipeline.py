@@ -376,7 +376,7 @@ def plan_of_pipeline(pipeline: Pipeline, verifier: Verifier, settings: RunSettin
                 output.schema,
                 step.may_be_empty,
                 stages,
-                output.fields_digest,
+                output.keys_digest,
             )
         )
     own = tuple(map(_own_identity, pipeline.block))

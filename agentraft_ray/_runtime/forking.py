@@ -138,7 +138,7 @@ class Sharing:
         new_index = self._new_indexes[step]
         if new_index is None or self._plan.name(new_index) in self._changed:
             return False
-        if self._origin.plan.step(step).had_other_fields(self._plan.step(new_index).output_fields):
+        if self._origin.plan.step(step).had_other_keys(self._plan.step(new_index).output_keys):
             return False
         return step_identity(self._plan, new_index) == step_identity(self._origin.plan, step)
 

@@ -144,12 +144,13 @@ async def unreadable_outputs(
     state = await logs.fold(run_id, note)
     outputs = {step: output for step, output in outputs.items() if state.is_committed(step)}
     outputs |= {step: proposal.output for step, proposal in state.proposed.items()}
+    # This includes steps that have not run, whose outputs would contradict the stored plan.
+    for step, spec in enumerate(state.plan.spec.block):
+        if spec.name in types and spec.had_other_keys(types[spec.name].keys_digest):
+            errors[state.plan.name(step)] = f"a TypedDict of step {spec.name!r} has other keys"
     for step, output in sorted(outputs.items()):
         if (declared := types.get(state.plan.step(step).name)) is None:
             continue
-        # A stored value alone does not show that an optional key of a TypedDict was renamed.
-        if state.plan.step(step).had_other_fields(declared.fields_digest):
-            errors[state.plan.name(step)] = f"the output of step {declared.step!r} has other fields"
         try:
             if (data := output.data or await logs.blob(run_id, output.digest)) is not None:
                 declared.decode(data)

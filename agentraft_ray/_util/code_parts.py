@@ -68,7 +68,7 @@ def is_application(module: object, home: str, file: str = "") -> bool:
     file = getattr(sys.modules.get(str(module)), "__file__", None) or file
     if (package := _package(module)) == _OURS or package in sys.stdlib_module_names:
         return False
-    return package == _package(home) or not re.search("(site|dist)-packages", file)
+    return package in (_package(home), "__main__") or not re.search("(site|dist)-packages", file)
 
 
 def _is_literal(value: object) -> bool:

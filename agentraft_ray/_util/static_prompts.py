@@ -44,7 +44,8 @@ class _Search:
         elif depth < _MAX_DEPTH and (id(value), is_text) not in self._seen:
             self._seen[id(value), is_text] = value
             for part, is_part_text in self._parts(value, is_text=is_text):
-                yield from self.texts(part, depth + 1, is_text=is_part_text)
+                if not _is_proxy(part):
+                    yield from self.texts(part, depth + 1, is_text=is_part_text)
 
     def _parts(self, value: object, *, is_text: bool) -> Iterator[tuple[object, bool]]:
         match value:
@@ -81,7 +82,7 @@ class _Search:
                 yield literal, isinstance(literal, str) and literal != function.__doc__
             names = sorted({name for part in parts for name in part.co_names})
             variables |= {name: function.__globals__.get(name) for name in names}
-            for module in [item for item in variables.values() if isinstance(item, ModuleType)]:
+            for module in [item for item in variables.values() if type(item) is ModuleType]:
                 if is_application(module.__name__, self._home):
                     yield from _variables({name: vars(module).get(name) for name in names})
             parameters = reversed(code.co_varnames[: code.co_argcount])
@@ -92,8 +93,15 @@ class _Search:
 
 def _variables(variables: dict[str, object]) -> Iterator[tuple[object, bool]]:
     for name, value in variables.items():
+        if _is_proxy(value):
+            continue
         is_named = name == "system_message" or _VARIABLE.search(name) is not None
         if isinstance(value, str):
             yield value, is_named or (name.isupper() and len(value.split()) >= _MIN_WORDS)
         elif not isinstance(value, dict | list | tuple) or (is_named and name.isupper()):
             yield value, is_named
+
+
+def _is_proxy(value: object) -> bool:
+    """Return True if `isinstance` would load a lazy object, which can fail outside its step."""
+    return any("__class__" in vars(base) for base in type(value).__mro__[:-1])

@@ -25,6 +25,7 @@ from agentraft_ray._values.annotations import (
     classes_within,
     field_types,
     is_routine,
+    is_typed_dict,
     namespace_of,
     parts_of,
     return_type,
@@ -141,10 +142,17 @@ class OutputType:
         return {value for value in found if isinstance(value, str)}
 
     @property
-    def fields_digest(self) -> str:
-        """A digest of the field names of the classes within the type, or "" if there are none."""
-        names = [sorted({*own, *fields_declared_by(kind)}) for kind, own in self._types.items()]
-        return digest(ascii(sorted(names)).encode()).hex()[:12] if any(names) else ""
+    def field_names(self) -> list[list[str]]:
+        """The sorted names of the fields of each class within the type."""
+        return sorted(
+            sorted({*own, *fields_declared_by(kind)}) for kind, own in self._types.items()
+        )
+
+    @property
+    def keys_digest(self) -> str:
+        """A digest of the keys of the TypedDicts within the type, or "" if there are none."""
+        keys = sorted(sorted(own) for kind, own in self._types.items() if is_typed_dict(kind))
+        return digest(ascii(keys).encode()).hex()[:12] if keys else ""
 
     @property
     def has_classes(self) -> bool:

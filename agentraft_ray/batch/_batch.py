@@ -56,7 +56,7 @@ from agentraft_ray.batch._input import BatchInput, RowReader
 from agentraft_ray.batch._limits import LAST_FAILURE, pause, publish_budget, unpause
 from agentraft_ray.batch._outcomes import FINISHED, read_output, refresh
 from agentraft_ray.batch._plan import Allow, BatchPlan, Risk, checked_risks, reject
-from agentraft_ray.batch._planner import Planner, Request, mixing
+from agentraft_ray.batch._planner import Planner, PlanRequest, mixing
 from agentraft_ray.batch._report import BatchReport, report_of
 from agentraft_ray.batch._results import ROW_STATUSES, BatchRow, BatchState, BatchStatus, RowStatus
 from agentraft_ray.batch._revisions import cancelled
@@ -80,7 +80,7 @@ from agentraft_ray.batch._table import (
     Redo,
     batch_names,
 )
-from agentraft_ray.batch._versions import Version
+from agentraft_ray.batch._versions import PipelineVersion
 from agentraft_ray.client import Client
 from agentraft_ray.errors import (
     AgentRaftError,
@@ -262,7 +262,7 @@ class AsyncBatch:
             )
 
         async def make(table: BatchTable) -> BatchPlan:
-            version = Version.of(planned.runner.compiled) if planned.runner else None
+            version = PipelineVersion.of(planned.runner.compiled) if planned.runner else None
             async with self._planner(table, planned, version, may_stream=False) as (planner, _):
                 return await planner.plan()
 
@@ -270,7 +270,12 @@ class AsyncBatch:
 
     @contextlib.asynccontextmanager
     async def _planner(
-        self, table: BatchTable, command: _Command, version: Version | None, *, may_stream: bool
+        self,
+        table: BatchTable,
+        command: _Command,
+        version: PipelineVersion | None,
+        *,
+        may_stream: bool,
     ) -> AsyncIterator[tuple[Planner, RowReader | None]]:
         """Yield a planner that has its input, and the reader of the rows that the user passed."""
         runner, filters, source = command.runner, command.filters, self._source
@@ -295,7 +300,7 @@ class AsyncBatch:
         # A pipeline that was passed to this command may have another name.
         is_own = runner is self._runner
         name = runner.compiled.plan.spec.name if runner and is_own else head.pipeline
-        request = Request(name, current, command.allow, selection, command.redo)
+        request = PlanRequest(name, current, command.allow, selection, command.redo)
         with contextlib.closing(Planner(self._client.logs, table, head, request)) as planner:
             reader = None
             if source is not None:
@@ -325,7 +330,7 @@ class AsyncBatch:
     ) -> BatchStatus:
         """Plan a command, apply the plan, and run the rows."""
         runner = command.runner
-        version = Version.of(runner.compiled) if runner else None
+        version = PipelineVersion.of(runner.compiled) if runner else None
 
         def on_head(head: Head) -> None:
             if progress is not None:
@@ -365,9 +370,9 @@ class AsyncBatch:
         for warning in plan.warnings():
             _log.warning("Batch %s: %s", self.name, warning)
 
-    def _checked_version(self, head: Head, allow: frozenset[Risk]) -> Version:
+    def _checked_version(self, head: Head, allow: frozenset[Risk]) -> PipelineVersion:
         """Return the version for blocks of rows, which have no plan. Raises PlanRejected."""
-        version = Version.of(self._require_runner().compiled)
+        version = PipelineVersion.of(self._require_runner().compiled)
         if "mixed_versions" not in allow:
             reject(self.name, mixing(head, version.id, head.stale(version.id)))
         return version
@@ -505,7 +510,7 @@ class AsyncBatch:
     async def _driving(
         self,
         table: BatchTable,
-        version: Version,
+        version: PipelineVersion,
         allow: frozenset[Risk],
         on_start: Callable[[Head], None],
     ) -> AsyncIterator[Head]:
@@ -715,7 +720,9 @@ class AsyncBatch:
         version = ""
         if filters.get("stale") is not None:
             runner = self._runner
-            version = Version.of(runner.compiled).id if runner else (await table.head()).version
+            version = (
+                PipelineVersion.of(runner.compiled).id if runner else (await table.head()).version
+            )
         selection = await self._selection(table, filters, among, version, requires_ids=requires_ids)
         if refreshes:
             await self._refresh(table)

@@ -41,7 +41,7 @@ from agentraft_ray.batch._planner import check_ids
 from agentraft_ray.batch._results import RowStatus
 from agentraft_ray.batch._revisions import registered
 from agentraft_ray.batch._table import CHUNK_ROWS, BatchTable, Entry, Head, Transaction
-from agentraft_ray.batch._versions import Version
+from agentraft_ray.batch._versions import PipelineVersion
 from agentraft_ray.checkpoint.base import RunMeta
 from agentraft_ray.errors import (
     AgentRaftError,
@@ -109,7 +109,7 @@ class BatchDriver:
         coordinator: CoordinatorPort,
         table: BatchTable,
         head: Head,
-        version: Version,
+        version: PipelineVersion,
         on_head: Callable[[Head], None] | None = None,
     ) -> None:
         self._coordinator = coordinator

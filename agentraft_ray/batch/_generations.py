@@ -28,7 +28,7 @@ from agentraft_ray.batch._coordinator_port import CoordinatorPort
 from agentraft_ray.batch._limits import publish_budget
 from agentraft_ray.batch._outcomes import entry_with, outcome_from
 from agentraft_ray.batch._table import BatchTable, Entry, Head, Redo
-from agentraft_ray.batch._versions import Version
+from agentraft_ray.batch._versions import PipelineVersion
 from agentraft_ray.errors import AgentRaftError, RunExpired, RunIdConflict, RunWaiting
 from agentraft_ray.limits import Budget
 
@@ -45,7 +45,7 @@ class Generations:
 
     coordinator: CoordinatorPort
     table: BatchTable
-    version: Version
+    version: PipelineVersion
     budget: Budget | None
 
     @property
@@ -126,6 +126,7 @@ class Generations:
             and (index := new.index_of(old.name(step))) is not None
             and (
                 old.step(step).name in edited
+                or old.step(step).had_other_keys(new.step(index).output_keys)
                 or old.policies.verifier != new.policies.verifier
                 or step_identity(old, step) != step_identity(new, index)
             )

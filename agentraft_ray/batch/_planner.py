@@ -26,19 +26,19 @@ from agentraft_ray.batch._spool import Edit, Spool
 from agentraft_ray.batch._table import BatchTable, Entry, Head, Redo
 from agentraft_ray.errors import InvalidConfig, RunExpired, RunNotFound
 
-__all__ = ["Planner", "Request", "check_ids", "mixing"]
+__all__ = ["PlanRequest", "Planner", "check_ids", "mixing"]
 
 _MAX_HELD_IDS = 10
 _GENERATED_ID = re.compile(r"[0-9a-f]{12}")  # The form of the random default of `Task.id`.
 
 
 @dataclass(frozen=True, slots=True)
-class Request:
+class PlanRequest:
     """A command to plan.
 
     Attributes:
         pipeline: The name of the pipeline that will run the rows.
-        version: The id of its `Version`.
+        version: The id of its `PipelineVersion`.
         selection: The rows to run again as `redo` describes, or None to run the new rows.
     """
 
@@ -52,7 +52,7 @@ class Request:
 class Planner:
     """The maker of one plan. Call `read` if there is an input, then `plan`, `apply` and `rows`."""
 
-    def __init__(self, logs: RunLogs, table: BatchTable, head: Head, request: Request) -> None:
+    def __init__(self, logs: RunLogs, table: BatchTable, head: Head, request: PlanRequest) -> None:
         self._logs, self._table, self._head, self._request = logs, table, head, request
         self._spool = Spool(logs)
         self._counts = Counter[str]()  # The fields of `BatchPlan`.

@@ -277,7 +277,7 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
         blocked: The number of blocked calls.
         first_output: The encoded first reply of a graded row, if it is small and not the output.
         grades: The grades of the first reply and of the result, or None until they are determined.
-        version: The id of the run's `Version`, or several ids joined by "+".
+        version: The id of the run's `PipelineVersion`, or several ids joined by "+".
         kept: The result of an earlier generation, until a later one succeeds.
         is_gone: Whether the latest complete input lacked the row.
     """
@@ -390,7 +390,7 @@ class Head(msgspec.Struct):
         inputs: The files and directories that the batch has read most recently.
         source: The location of the latest input, or "" if it was not in files.
         is_source_partial: Whether that input was allowed to lack rows.
-        version: The id of the `Version` that last ran the batch.
+        version: The id of the `PipelineVersion` that last ran the batch.
         versions: The number of rows by `Entry.live_version`.
         mixed_version: The version that the user has allowed to run beside stale rows.
     """

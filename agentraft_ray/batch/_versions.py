@@ -11,20 +11,20 @@ from agentraft_ray._util.identity import digest
 from agentraft_ray._util.static_prompts import static_prompts
 from agentraft_ray.batch._table import BatchTable, Transaction
 
-__all__ = ["Version"]
+__all__ = ["PipelineVersion"]
 
 
 @dataclass(frozen=True, slots=True)
-class Version:
+class PipelineVersion:
     """The id that rows store, and a digest for each step of the parts outside the fingerprint."""
 
     id: str
     steps: dict[str, str]
 
     @classmethod
-    def of(cls, compiled: CompiledPipeline) -> Version:
+    def of(cls, compiled: CompiledPipeline) -> PipelineVersion:
         steps = {
-            spec.name: _digest(static_prompts(step.fn), spec.voters, spec.output_fields)
+            spec.name: _digest(static_prompts(step.fn), spec.voters, step.output_type.field_names)
             for spec, step in zip(compiled.plan.spec.block, compiled.functions, strict=True)
         }
         return cls(_digest(compiled.plan.fingerprint, steps), steps)

@@ -24,6 +24,7 @@ import msgspec
 from agentraft_ray._runtime.window import undecided
 from agentraft_ray._util.retries import retry
 from agentraft_ray.batch import AsyncBatch, BatchStatus, list_batches
+from agentraft_ray.batch._display import leftovers
 from agentraft_ray.batch._limits import LAST_FAILURE
 from agentraft_ray.client import Client
 from agentraft_ray.errors import AgentRaftError, BatchNotFound
@@ -291,5 +292,7 @@ def _report_of(name: str, status: BatchStatus | None, message: str) -> JobReport
         tokens=status.cost.tokens,
         usd=status.cost.usd,
         # A failure may quote a row, which must not be copied to etcd.
-        message=message or status.reason.partition(LAST_FAILURE)[0].strip(),
+        message=message
+        or status.reason.partition(LAST_FAILURE)[0].strip()
+        or " ".join(leftovers(status)),
     )

@@ -42,7 +42,7 @@ class JobReport(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True)
     Attributes:
         batch: The name of the batch in the store.
         state: A `BatchStatus.state`, or "pending" until the batch exists.
-        message: Why the batch is paused or its driver has failed.
+        message: Why the batch is paused or its driver has failed, or which rows are out of date.
     """
 
     batch: str

@@ -14,6 +14,7 @@ import pytest
 from agentraft_ray import Coordinator, NonRetryableError, Pipeline, Step, StepContext, Task
 from agentraft_ray.errors import EffectNotPerformed, InvalidConfig, PlanRejected, RunExpired
 from tests.batch.shop import Shop, batch_of, coordinator_of, tickets, until
+from tests.operations.payouts import CLASSES
 
 pytestmark = pytest.mark.usefixtures("fast_polling")
 
@@ -185,7 +186,7 @@ async def test_open_run_of_another_pipeline_is_tried_only_once() -> None:
         await batch_of(old, tickets(1)).run()
         [row] = await batch_of(old, None).rows()
         logs, run_id = old.client.logs, str(row.run_id)
-        await logs.claim(run_id, "crashed", await logs.meta(run_id))
+        await logs.claim(run_id, "crashed", await logs.meta(run_id), 0)
         async with coordinator_of(writer("new"), store=old.client.store) as new:
             assert (await batch_of(new, None).run()).waiting == 1
 
@@ -237,3 +238,22 @@ async def test_export_includes_inputs_and_steps(tmp_path: Path) -> None:
         with pytest.raises(RunExpired, match="without them"):
             await batch.export(path, inputs=["id"])
         assert column("id") == texts
+
+
+@pytest.mark.parametrize("family", CLASSES)
+async def test_class_of_a_failed_step_may_change(family: str) -> None:
+    def step(field: str) -> Step:
+        def decide(ctx: StepContext) -> Any:
+            if field == "broken":
+                raise NonRetryableError("a bug")
+            return {"text": "Refund", field: 20}
+
+        decide.__annotations__["return"] = CLASSES[family](field)
+        return Step("decide", decide, needs_approval=True)
+
+    async with coordinator_of(step("broken")) as coordinator:
+        batch = batch_of(coordinator, tickets(1))
+        await batch.run()
+        await batch.retry(pipeline=Pipeline([step("amount")], "shop"))
+        await batch.approve()
+        assert (await batch.run()).succeeded == 1

@@ -9,12 +9,12 @@ from typing import Any
 import pytest
 
 from agentraft_ray import Step, StepContext, agents, llm, recorded
-from agentraft_ray.batch._versions import Version
+from agentraft_ray.batch._versions import PipelineVersion
 from tests.batch.shop import coordinator_of
 
 
 def version_of(function: Any) -> str:
-    return Version.of(coordinator_of(Step("ask", function)).compiled).id
+    return PipelineVersion.of(coordinator_of(Step("ask", function)).compiled).id
 
 
 def plain(text: str, name: str) -> Any:
@@ -70,10 +70,11 @@ def test_version_follows_prompt_and_model(
 
 
 def test_version_ignores_state_and_credentials() -> None:
+    unbound = type("Proxy", (), {"__class__": property(lambda _: 1 / 0)})()
     prompts, token = list[str](), "one"
 
     def ask(ctx: StepContext) -> str:
-        return str(prompts) + token
+        return f"{prompts} {token} {unbound}"
 
     before, token = version_of(ask), "two"
     prompts.append("Be very brief.")

@@ -96,6 +96,22 @@ def test_failed_batch_rows_can_be_retried_and_exported(agentraft: Agentraft, pro
     assert re.search(r"a +orders +finished +3 +3", agentraft("batch", "list").out)
 
 
+def test_edited_input_is_planned_first(agentraft: Agentraft, project: Path) -> None:
+    (project / "broken-plan0").touch()
+    command = run_command(project, "plan", 1)
+    assert "Plan: 1 new" in agentraft(*command, "--dry-run").out
+    agentraft(*command, code=1)
+    (project / "broken-plan0").unlink()
+    (project / "plan.csv").write_text("order,street\nplan0,=Elm\n")
+    assert "--allow stored_input" in agentraft("batch", "retry", "plan", code=2).err
+    agentraft("batch", "retry", "plan", "--dry-run", code=2)
+    agentraft("batch", "retry", "plan", "--dry-run", "--allow", "stored_input")
+    assert agentraft(*command, "--dry-run", "--json").document["changed"] == 1
+    assert "1 changed" in agentraft("batch", "retry", "plan", "plan.csv").err
+    agentraft("batch", "export", "plan", "planned.csv", "--input", "street", "--step", "ship")
+    assert (project / "planned.csv").read_text().endswith(",'=Elm,shipped plan0\n")
+
+
 def test_failing_rows_do_not_flood_the_terminal(
     agentraft: Agentraft, project: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

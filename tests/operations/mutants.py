@@ -255,7 +255,7 @@ BUGS |= {
     ),
     "renamed_field_is_read": in_batch(
         "input",
-        (StepSpec, "had_other_fields", always(False)),
+        (StepSpec, "had_other_keys", always(False)),
         IN_REVIEW,
         APPROVE,
         call("edit_code", "field"),

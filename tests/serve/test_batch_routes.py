@@ -8,6 +8,7 @@ import pytest
 
 from agentraft_ray import Pipeline, Step, Task
 from agentraft_ray.serve._auth import Approval, new_token
+from tests.batch.shop import Shop, batch_of, coordinator_of, tickets
 from tests.serve.batches import add_invalid_rows, plain, reviewed, run_orders
 from tests.serve.served import BOSS, READER, SENDER, TOKENS, Served, big, served
 
@@ -106,6 +107,22 @@ async def test_retry_queues_rows_for_the_next_run() -> None:
         assert (await post(server, "cancel", positions=[5]))["rows"] == 1
         batch = await run_orders(server.services.client, plain, 7)
         assert [row.status for row in await batch.rows(positions=[1, 5])] == ["succeeded", "failed"]
+
+
+async def test_held_row_is_retried_only_by_its_position() -> None:
+    shop = Shop()
+    shop.failing = {"0"}
+    async with (
+        served(drives=False) as server,
+        coordinator_of(*shop.steps(), store=server.services.client.store) as coordinator,
+    ):
+        for note in ("old", "new"):
+            await batch_of(coordinator, tickets(1, note=note), name="orders").run()
+        assert len((await get(server, "/rows", changed=True))["rows"]) == 1
+        assert "held" in (await post(server, "retry", status=["failed"]))["skipped"][0]["reason"]
+        for is_dry, pending in ((True, 0), (False, 1)):
+            plan = (await post(server, "retry", positions=[0], dry_run=is_dry))["plan"]
+            assert (plan["again"], (await get(server))["pending"]) == (1, pending)
 
 
 def two_reviewers(approval: Approval) -> int:
