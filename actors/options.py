@@ -1,4 +1,4 @@
-"""The Ray actor classes and their options. No other module calls `ray.remote`."""
+"""The Ray actor classes and their options."""
 
 from __future__ import annotations
 
@@ -17,7 +17,6 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 from agentraft_ray._util.event_loop import EventLoopThread
 from agentraft_ray._util.import_paths import import_object
 from agentraft_ray.actors.rpc.names import NAMESPACE
-from agentraft_ray.actors.rpc.tls import CertificateAuthority
 
 __all__ = ["create"]
 
@@ -35,9 +34,7 @@ def facade(actor_class: type[Any], *, has_own_loop: bool) -> type[Any]:
         self.own_loop = EventLoopThread("agentraft work") if has_own_loop else None
         if self.own_loop is not None:
             self.own_loop.call(_lower_priority)
-        authority, *args = joined(half, other)
-        self.actor = actor_class(*args, observing=observing)
-        self.actor.authority = authority
+        self.actor = actor_class(*joined(half, other), observing=observing)
 
     public = [
         name
@@ -113,7 +110,6 @@ CLASSES = {
     "coordinator": "agentraft_ray.actors.coordinator:CoordinatorActor",
     "worker": "agentraft_ray.actors.worker:WorkerActor",
     "verifier": "agentraft_ray.actors.verifier:VerifierActor",
-    "vllm": "agentraft_ray.actors.vllm:VLLMVerifierActor",
 }
 """The import path of each role's class. They are plain classes that do not depend on Ray."""
 
@@ -130,7 +126,7 @@ _CONTROL = (
     "wait_forever",
 )
 _USER_CODE_ROLES = ("worker", "verifier")  # These roles run user code.
-# The minimum niceness of user code, so that steps do not starve a coordinator. See decision 0033.
+# The minimum niceness of user code, so that steps do not starve a coordinator.
 _USERS_NICENESS = 5
 _MAX_CONTROL_CALLS = 16
 _MAX_WORK_CALLS = 10_000  # The actors limit their own concurrency.
@@ -146,7 +142,6 @@ def create(
     role: str,
     name: str,
     args: tuple[Any, ...],
-    authority: CertificateAuthority,
     *,
     num_cpus: float = 0.0,
     num_gpus: float = 0.0,
@@ -182,4 +177,4 @@ def create(
         options["scheduling_strategy"] = NodeAffinitySchedulingStrategy(node_id, soft=False)
     if detached:
         options["lifetime"] = "detached"
-    return _remote(role).options(**options).remote(*split((authority, *args)), observing=observing)
+    return _remote(role).options(**options).remote(*split(args), observing=observing)

@@ -400,8 +400,6 @@ class AsyncBatch:
     ) -> pa.Table:
         runner, head = self._require_runner(), await _head_of(table, may_be_new=True)
         version, reader = self._checked_version(head, allow), await self._reader(source, head)
-        for warning in BatchPlan(skipped=reader.skipped).warnings():
-            _log.warning("Batch %s: %s", self.name, warning)
 
         def on_start(head: Head) -> None:
             _note_input(head, source)

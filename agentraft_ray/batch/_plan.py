@@ -37,7 +37,7 @@ class BatchPlan:
         held_ids: The ids of the first ten held rows.
         up_to_date: The number of selected rows that do not run, because they have succeeded with
             this input and version.
-        skipped: The parts of the input that were not read.
+        skipped: The files of the input that were not read.
         stops: The reasons why the plan is rejected, by the value of `allow` that accepts each.
     """
 
@@ -59,16 +59,18 @@ class BatchPlan:
 
     @property
     def summary(self) -> str:
-        """One line with the counts."""
-        if self.new is None:
-            return "Plan: all rows are new."
-        return (
-            f"Plan: {self.new:,} new, {self.unchanged:,} unchanged, {self.changed:,} changed, "
-            f"{self.stale:,} stale, {self.gone:,} gone; {self.again:,} to run again."
-        )
+        """One line with the counts and the first skipped files."""
+        counts = "all rows are new"
+        if self.new is not None:
+            counts = (
+                f"{self.new:,} new, {self.unchanged:,} unchanged, {self.changed:,} changed, "
+                f"{self.stale:,} stale, {self.gone:,} gone; {self.again:,} to run again"
+            )
+        names = ", ".join(self.skipped[:_MAX_LISTED])
+        return f"Plan: {counts}." + (names and f" Skipped {len(self.skipped):,} files: {names}")
 
     def warnings(self) -> Iterator[str]:
-        """Yield a description of each part that the plan leaves out. They contain no row data."""
+        """Yield a description of the rows that do not run, without any of their data."""
         if self.held:
             yield (
                 f"{self.held:,} rows are held, because they are gone or invalid, or have changed "
@@ -79,9 +81,6 @@ class BatchPlan:
                 f"{self.up_to_date:,} selected rows do not run again, because no change was found "
                 "since they succeeded. Fork them at a step, or raise its version."
             )
-        if self.skipped:
-            names = "; ".join(self.skipped[:_MAX_LISTED])
-            yield f"{len(self.skipped):,} parts of the input were skipped: {names}"
 
     def __str__(self) -> str:
         held = [f"Held: {', '.join(map(repr, self.held_ids))}"] if self.held_ids else []

@@ -12,7 +12,13 @@ from typing import Any
 import pytest
 
 from agentraft_ray import Coordinator, NonRetryableError, Pipeline, Step, StepContext, Task
-from agentraft_ray.errors import EffectNotPerformed, InvalidConfig, PlanRejected, RunExpired
+from agentraft_ray.errors import (
+    EffectNotPerformed,
+    FingerprintMismatch,
+    InvalidConfig,
+    PlanRejected,
+    RunExpired,
+)
 from tests.batch.shop import Shop, batch_of, coordinator_of, tickets, until
 from tests.operations.payouts import CLASSES
 
@@ -241,7 +247,7 @@ async def test_export_includes_inputs_and_steps(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("family", CLASSES)
-async def test_class_of_a_failed_step_may_change(family: str) -> None:
+async def test_class_may_change_until_an_output_is_stored(family: str) -> None:
     def step(field: str) -> Step:
         def decide(ctx: StepContext) -> Any:
             if field == "broken":
@@ -256,4 +262,14 @@ async def test_class_of_a_failed_step_may_change(family: str) -> None:
         await batch.run()
         await batch.retry(pipeline=Pipeline([step("amount")], "shop"))
         await batch.approve()
-        assert (await batch.run()).succeeded == 1
+        async with coordinator_of(step("euros"), store=coordinator.client.store) as renamed:
+            with pytest.raises(FingerprintMismatch, match="cannot read"):
+                await renamed.resume(str((await batch.rows())[0].run_id))
+        async with coordinator_of(step("amount"), store=coordinator.client.store) as other:
+            assert (await batch_of(other, None).run()).succeeded == 1
+
+
+async def test_plan_names_skipped_files(payouts: Coordinator, tmp_path: Path) -> None:
+    (tmp_path / "in.jsonl").write_text('{"id": 1}')
+    (tmp_path / "_SUCCESS").touch()
+    assert str(await batch_of(payouts, tmp_path).plan()).endswith("Skipped 1 files: _SUCCESS")
