@@ -77,6 +77,8 @@ class Generations:
             with contextlib.suppress(RunIdConflict):
                 await client.logs.admit(run_id, task, self._plan)
         state = await client.logs.fold(run_id)
+        if await self.table.entries([entry.position]) != [entry]:
+            return entry  # Another driver may be running the row. `advance` discards the result.
         root, latest = self.table.run_id(entry, 0), (entry.correction or state).task
         await require_task(client.logs, root, latest, if_restricted=not entry.input_changed)
         if latest is None:
@@ -87,7 +89,7 @@ class Generations:
         if state.finished is None:
             await self._cancel(run_id, redo.by)
             state = await client.logs.fold(run_id)
-        last = entry_with(replace(entry, redo=None), await outcome_from(client, state))
+        last = entry_with(entry, await outcome_from(client, state))
         if task is not None and last.has_effects and not redo.is_named:
             return entry  # The plan did not know about this effect yet.
         generation = await retry(
@@ -96,7 +98,7 @@ class Generations:
             delays_s=[_POLL_S],
             max_attempts=_FORK_TRIES,
         )
-        return _next_generation(last, generation, self.version.id)
+        return _next_generation(replace(last, redo=None), generation, self.version.id)
 
     async def _needs_fork(self, entry: Entry, redo: Redo, state: RunState) -> bool:
         following = self.table.run_id(entry, entry.generation + 1)
@@ -113,7 +115,9 @@ class Generations:
     async def _changed_steps(self, entry: Entry, state: RunState) -> set[str]:
         """Return the steps with a stored output that this version would not have produced."""
         old, new, logs = state.plan, self._plan, self.coordinator.client.logs
-        edited = await self.version.changed_steps(self.table, entry.version)
+        # One more record is the reopening by this request, before a crash.
+        version = entry.version_at(state.index - 1)
+        edited = await self.version.changed_steps(self.table, version)
         before, after = (
             {step.name: replace(step, parents=()) for step in identifying_part(plan.spec).block}
             for plan in (old, new)

@@ -120,6 +120,7 @@ def entry_with(entry: Entry, outcome: RunOutcome) -> Entry:
             for effect in result.effects
         ),
         output=totals.output,
+        version=entry.version_at(totals.log_index),
         kept=None if result.success else entry.kept,
         score=totals.score,
         accepted=totals.accepted,

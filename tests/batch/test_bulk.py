@@ -245,7 +245,9 @@ async def test_row_that_was_retried_by_its_run_id_is_updated() -> None:
         await batch.run()
         shop.failing = set()
         await coordinator.retry(str((await batch.rows())[0].run_id))
-        assert (await batch.status()).succeeded == 1
+        status = await batch.status()
+        assert (status.succeeded, status.stale) == (1, 1)
+        assert (await batch.retry(stale=True)).stale == 0
 
 
 async def test_unfinished_rows_of_another_pipeline_wait_for_a_retry() -> None:
