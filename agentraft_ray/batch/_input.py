@@ -13,12 +13,16 @@ import sqlite3
 import sys
 import time
 import weakref
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from collections.abc import AsyncIterator, Iterable, Mapping
 from typing import Any, Protocol, cast
 
+import msgspec
+from msgspec.structs import replace
+
+from agentraft_ray._protocol.records import TaskRecord
 from agentraft_ray._runtime.outputs import TASK_INPUTS
-from agentraft_ray._runtime.run_log import GradedTask, task_record
+from agentraft_ray._runtime.run_log import task_record
+from agentraft_ray._util.blocking import user_threads
 from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray._values.codec import MAX_NESTING, Codec, decode_output, encode_output
 from agentraft_ray._values.instances import json_value, python_scalar
@@ -51,14 +55,13 @@ BatchInput = str | os.PathLike[str] | Iterable[Any] | _Table
 """A path or URL, an iterable of rows, a pandas or Arrow table, or a Ray Dataset."""
 
 
-@dataclass(frozen=True, slots=True)
-class InputRow:
+class InputRow(msgspec.Struct, frozen=True, array_like=True):
     """A row with its identity. An invalid row has no task, and a cause and reason instead."""
 
     id: str | None
     key: str
     content: bytes
-    task: Task | None
+    task: TaskRecord | None
     cause: str = ""
     reason: str = ""
     answer: bytes | None = None
@@ -187,13 +190,18 @@ class RowReader:
                 if not more:
                     break
 
+    async def chunks(self, salt: bytes) -> AsyncIterator[list[InputRow]]:
+        """Yield the rows in chunks, which are read in a thread."""
+        while rows := await user_threads.run(self.read, salt):
+            yield rows
+
     def read(self, salt: bytes) -> list[InputRow]:
         """Return the next rows, or an empty list at the end."""
         records, self._ahead = self._ahead or self._take(), []
         return [self._row(record, salt) for record in records]
 
     def _row(self, record: Any, salt: bytes) -> InputRow:
-        row_id, task, problem = None, None, ("", "")
+        row_id, task, stored, problem = None, None, None, ("", "")
         column, answer = self._settings.id_column, None
         record, known = _split(record, self._settings.answer_column)
         try:
@@ -222,9 +230,9 @@ class RowReader:
                         _canonical(decode_output(encode_output(task.inputs, TASK_INPUTS)))
                     )
                 ).hex()[:24]
-                task = Task(task.goal, task.inputs, row_id)
-        if task is not None and self._settings.answer_column is not None:
-            task = GradedTask(task.goal, task.inputs, task.id)
+        if stored is not None:
+            is_graded = self._settings.answer_column is not None
+            stored = replace(stored, id=row_id or "", is_graded=is_graded)
         identity = f"\0{content.hex()}" if row_id is None else row_id
         occurrence = self._count(key_of(salt, identity))
         if occurrence and row_id is not None:
@@ -236,7 +244,7 @@ class RowReader:
             row_id,
             key_of(salt, identity, occurrence),
             content,
-            None if problem[0] else task,
+            None if problem[0] else stored,
             *problem,
             answer,
         )
