@@ -77,7 +77,7 @@ class Journal:
         """Add the record at a log position, replacing any earlier outcome with the same path."""
         if record.stage in ("waived", "shown"):
             self.acknowledged.add(record.id)
-        if record.stage == "void":
+        if record.stage == "void" or record.is_repeat:  # Another call has a repeat's receipt.
             self.effects.pop(record.path, None)
         elif record.stage == "discarded":
             self.outcomes.pop(record.path, None)

@@ -347,8 +347,10 @@ class Execution:
             turn = self._new_wait()
             self._order.replay(path, turn)
             await cancellation.wait(turn)
+            # Behind a call that the step did not cancel, a timeout has had extra time to fire.
+            is_delayed = entry.is_cancelled and self._lapsed_s > lapsed_before_s
             is_late = entry.is_inherited and (
-                path in self._unordered or self._order.is_overtaken(path)
+                is_delayed or path in self._unordered or self._order.is_overtaken(path)
             )
             with self._order.overtaking() if is_late else nullcontext():
                 if record.stage == "cancelled" and not await self._await_cancellation(

@@ -59,6 +59,8 @@ CAUGHT_BY = {
 
 REGRESSIONS = {
     32609854: "an equal call takes over an effect after an outage",
+    33700389: "a timeout fires while its call waits behind an old cancellation",
+    33700531: "a call that was told of a repeat does not own the receipt",
     2746: "a cancelled model call that runs in a retry receives the hint",
     3259: "a denial in the turn of a replayed effect survives a rejection",
     3489: "an effect that was requested at two paths is not reported as skipped",
