@@ -345,7 +345,8 @@ class World:
         elif call.tool in NEEDS_APPROVAL:
             self._decisions[call.tool, argument] = call.granted
         # `reserve` uses a `ctx.once` name, whose repeats receive the first result.
-        if call.tool in ONCE_PER_ARGUMENT and call.tool != "reserve":
+        is_denied = call.tool in NEEDS_APPROVAL and not call.granted
+        if call.tool in ONCE_PER_ARGUMENT and call.tool != "reserve" and not is_denied:
             self._effect_calls[call_id] = (call.tool, argument)
         return self._spec.tool_name(call), {"input": argument}
 
