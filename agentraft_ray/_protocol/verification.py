@@ -457,9 +457,8 @@ def _proposal(run: Run, attempt: Attempt, certificate: Certificate | None) -> Ou
 
 def _propose(run: Run, attempt: Attempt, certificate: Certificate) -> None:
     """Pass an output to a human, because it needs approval or the verifiers cannot decide."""
-    is_refuted = certificate.kind == "reject" or certificate.is_disagreement
-    outcome = "success" if certificate.passed else "exhausted" if is_refuted else "abstained"
-    run.release(attempt, outcome)
+    outcome = {"pass": "success", "reject": "exhausted"}.get(certificate.kind, "abstained")
+    run.release(attempt, "disputed" if certificate.is_disagreement else outcome)
     attempt.certificate, attempt.is_probe = certificate, False
     run.persist(_proposal(run, attempt, certificate))
     if certificate.passed or run.policies.on_undecided == "ask":

@@ -31,12 +31,15 @@ __all__ = [
 
 _PROBE_TTL_IN_CALLS = 1.5  # A probe's permit must outlive its request to the provider.
 
-Outcome = Literal["success", "failure", "rejected", "exhausted", "abstained", "error", "released"]
+Outcome = Literal[
+    "success", "failure", "rejected", "exhausted", "disputed", "abstained", "error", "released"
+]
 """The outcome of the work done under a permit.
 
 - "failure": a service failed in a way that affects all runs, such as a refused key.
 - "rejected": the output was rejected, and a retry follows.
-- "exhausted": the last attempt was rejected, or its voters did not agree.
+- "exhausted": the last attempt was rejected.
+- "disputed": the voters of the last stage did not agree.
 - "abstained": the verifier abstained in the last attempt.
 - "error": the code raised. Only the plain breaker counts this.
 - "released": there is no information.
@@ -108,7 +111,7 @@ class BreakerPolicy:
 
     def is_failure(self, outcome: str) -> bool:
         """Return True if an attempt's outcome counts toward `failure_threshold`."""
-        is_rejection = outcome in ("rejected", "exhausted")
+        is_rejection = outcome in ("rejected", "exhausted", "disputed")
         return outcome == "failure" or (is_rejection and not self.counts_runs)
 
     @property

@@ -64,7 +64,11 @@ class StartOrder(msgspec.Struct, gc=False, array_like=True):
 
     def is_broken_at(self, turn: int) -> bool:
         """Return True if nearly all of `WINDOW` consecutive runs around a turn did not pass."""
-        return any(
-            window.count(Mark.PASSED) + window.count(Mark.OPEN) / _OPEN_PER_PASSED <= _MAX_PASSED
-            for window in self.windows(turn, WINDOW)
-        )
+        return any(map(_is_broken, self.windows(turn, WINDOW)))
+
+
+def _is_broken(window: bytearray) -> bool:
+    # A vote ends at its first disagreement, so among undecided runs the open ones tend to pass.
+    is_undecided = window.count(Mark.UNDECIDED) > window.count(Mark.FAILED)
+    expected = window.count(Mark.OPEN) / (1 if is_undecided else _OPEN_PER_PASSED)
+    return window.count(Mark.PASSED) + expected <= _MAX_PASSED

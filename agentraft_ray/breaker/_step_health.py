@@ -9,7 +9,12 @@ from agentraft_ray.breaker._start_order import Mark, StartOrder
 
 __all__ = ["StepHealth"]
 
-_MARKS = {"success": Mark.PASSED, "exhausted": Mark.FAILED, "abstained": Mark.UNDECIDED}
+_MARKS = {
+    "success": Mark.PASSED,
+    "exhausted": Mark.FAILED,
+    "disputed": Mark.UNDECIDED,
+    "abstained": Mark.UNDECIDED,
+}
 
 
 @dataclass(slots=True)

@@ -62,3 +62,27 @@ async def test_rows_that_fail_after_an_approval_count() -> None:
         await batch.run()
         await batch.approve(positions=range(80))
         assert (await batch.run()).pause_kind == "failure_rate"
+
+
+@pytest.mark.slow
+async def test_disagreements_that_end_before_the_agreements_stop_nothing() -> None:
+    released = asyncio.Event()
+
+    async def answer(ctx: StepContext) -> str:
+        if ctx.voter == "c":  # The third voter is needed only if the first two agree.
+            await released.wait()
+        return f"bad {ctx.voter}" if ctx.task.inputs["id"] % 8 else "good"
+
+    steps = Step("answer", answer, vote=Vote(voters=[["a", "b", "c"]]))
+    events: list[str] = []
+    async with coordinator_of(
+        steps, on_event=lambda event: events.append(str(event.type))
+    ) as coordinator:
+        batch = batch_of(coordinator, tickets(80), max_concurrency=80)
+        running = asyncio.create_task(batch.run())
+        while not events or (await batch.status()).waiting < 70:
+            await asyncio.sleep(0.02)
+        assert (await batch.status()).pause_kind is None
+        released.set()
+        assert (await running).succeeded == 10
+    assert not [name for name in events if "circuit" in name.lower()]
