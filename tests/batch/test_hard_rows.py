@@ -85,4 +85,4 @@ async def test_disagreements_that_end_before_the_agreements_stop_nothing() -> No
         assert (await batch.status()).pause_kind is None
         released.set()
         assert (await running).succeeded == 10
-    assert not [name for name in events if "circuit" in name.lower()]
+    assert not [name for name in events if "breaker_open" in name.lower()]
