@@ -22,6 +22,7 @@ from agentraft_ray._runtime.lease import Owner
 from agentraft_ray._runtime.lineage import view_ledger
 from agentraft_ray._runtime.managed_run import ManagedRun, RunReport, RunRequest
 from agentraft_ray._runtime.manager import OUTAGES, AtCapacity, RunManager
+from agentraft_ray._runtime.notices import Notice
 from agentraft_ray._runtime.rate_limits import warn_unused
 from agentraft_ray._runtime.run_log import RunLogs
 from agentraft_ray._util.retries import retry
@@ -36,6 +37,7 @@ from agentraft_ray.actors.rpc.messages import (
     UNKNOWN_DEFINITION,
     EventNotification,
     Loaded,
+    Overloaded,
     Reply,
     RunSubmission,
     StepRequest,
@@ -200,6 +202,7 @@ class CoordinatorActor(ControlledActor):
             lambda _: self.executor,
             self.pipelines.find,
             persistent=True,
+            on_notice=self._pass_notice,
             max_runs=spec.max_runs,
             capacity_wait_s=self.timings.capacity_wait_s,
         )
@@ -341,6 +344,17 @@ class CoordinatorActor(ControlledActor):
         await self._ready()
         request: tuple[Call, LeaseRequest] = decode(message, tuple[Call, LeaseRequest])
         return encode(await self.manager.leases.handle(run_id, *request))
+
+    async def report_overload(self, run_id: str) -> None:
+        """Notify a run's clients that one of its calls was refused or has timed out."""
+        await self._ready()
+        self._pass_notice(run_id, "overload")
+
+    def _pass_notice(self, run_id: str, notice: Notice) -> None:
+        if notice == "overload" and (live := self.scheduler.runs.get(run_id)) is not None:
+            for follower in live.followers:
+                if isinstance(follower, _RemoteFollower):
+                    self.subscriptions.put(follower.client, Overloaded(run_id))
 
     async def ledger(self, run_id: str, reads_logs: bool) -> bytes:
         """Return a run's encoded `LedgerView`, or an encoded None if it is no longer active."""
@@ -587,10 +601,9 @@ class CoordinatorActor(ControlledActor):
     def _statistics(self) -> Statistics:
         pools = [self.verifier_pool, *self.pools.values()]
         statistics: Statistics = {
-            "runs": len(self.scheduler.runs),
-            "waiting": sum(
-                live.state.parked is not None for live in list(self.scheduler.runs.values())
-            ),
+            "runs": len(self.scheduler.runs) + len(self.manager.unloaded),
+            "waiting": len(self.manager.unloaded)
+            + sum(live.state.parked is not None for live in list(self.scheduler.runs.values())),
             "arriving": len(self.manager.pending),
             "stuck": len(self.manager.stuck),
             "commits": self.scheduler.commits,
@@ -639,6 +652,7 @@ class _RemoteFollower:
     subscriptions: Subscriptions
     client: str
     is_cancelled = False
+    allows_unloading = True
 
     def attached(self, run_id: str, index: int, admitted: RunState | None) -> None:
         self.subscriptions.put(self.client, SubscriptionStarted(run_id, index))

@@ -5,6 +5,7 @@ A worker owns no run state. If it dies, its steps run on another worker.
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import logging
 import os
@@ -161,6 +162,11 @@ class CoordinatorRecorder:
             await self._request("ledger", reads_logs), LedgerView | None
         )
         return view
+
+    async def report_overload(self) -> None:
+        """Notify the run's owner that a call was refused or has timed out."""
+        with contextlib.suppress(PeerLost):
+            await self._peer().call("report_overload", self._run_id)
 
     async def lease(self, request: LeaseRequest) -> LeaseReply:
         """Perform an operation on the entity leases of a call."""

@@ -115,6 +115,16 @@ _PERFORMANCE = Suite(
             "Does a batch run in constant memory, and as fast as Ray Data?",
             ("cluster",),
         ),
+        "adaptive": Entry(
+            "performance.adaptive.command:main",
+            "Does a batch find the right concurrency by itself?",
+            ("cluster", "openai"),
+        ),
+        "waiting": Entry(
+            "performance.waiting.command:main",
+            "How much memory does a run hold while it waits for a human?",
+            ("bench", "cluster"),
+        ),
         "rate-limits": Entry(
             "performance.rate_limits.command:main",
             "Does a rate limit hold across workers, and is it used in full?",

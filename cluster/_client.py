@@ -24,6 +24,7 @@ import uvloop
 from agentraft_ray._protocol.records import decode_record, needs_human
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline, budget_spec
+from agentraft_ray._runtime.notices import Notices
 from agentraft_ray._runtime.observers import EventHook, EventSequencer
 from agentraft_ray._runtime.outputs import PastType, RunOutputs, types_in_log
 from agentraft_ray._runtime.run_log import RunLogs, task_record
@@ -43,6 +44,7 @@ from agentraft_ray.actors.rpc.messages import (
     Loaded,
     Notification,
     Outcome,
+    Overloaded,
     RunSubmission,
     StepsOnDemand,
     SubmissionAccepted,
@@ -135,7 +137,9 @@ class CoordinatorClient:
         *,
         pauses_s: Sequence[float] = _PAUSES_S,
         max_lost_s: float = _MAX_LOST_S,
+        notices: Notices | None = None,
     ) -> None:
+        self.notices = notices or Notices()
         self._client = client
         self._peer = peer
         self._pauses_s = pauses_s
@@ -323,7 +327,10 @@ class CoordinatorClient:
         """Deliver a batch of notifications."""
         notifications: list[Notification] = decode(message, _NOTIFICATIONS)
         for notification in notifications:
-            self._deliver(notification)
+            if isinstance(notification, Overloaded):
+                self.notices.send(notification.run_id, "overload")
+            else:
+                self._deliver(notification)
         if self._channel is not None:
             self._channel.send(_ACKNOWLEDGEMENT)
 
@@ -567,8 +574,11 @@ class ClusterClient:
             EncryptingCipher(spec.encryption_key) if spec.encryption_key else NoCipher()
         )
         self._store = self._new_store()
+        self.notices = Notices()
         self._coordinator_clients = [
-            CoordinatorClient(self._client, self._peer(names.coordinator(self.name, index)))
+            CoordinatorClient(
+                self._client, self._peer(names.coordinator(self.name, index)), notices=self.notices
+            )
             for index in range(self.coordinators)
         ]
 

@@ -84,6 +84,7 @@ class ClusterConnection:
         # A picklable function that recreates this coordinator in another process.
         self._join = join
         self.cluster = cluster
+        self.notices = cluster.notices
         self._compiled = compiled
         self._background: set[asyncio.Task[RunResult]] = set()
         self._followed: Counter[str] = Counter()

@@ -18,7 +18,7 @@ from agentraft_ray.errors import AgentRaftError
 
 __all__ = ["BATCHED_METHODS", "CallClient", "CallServer"]
 
-BATCHED_METHODS = frozenset({"lease_entities", "ledger", "record", "recorded"})
+BATCHED_METHODS = frozenset({"lease_entities", "ledger", "record", "recorded", "report_overload"})
 """The coordinator's methods that running steps call. They accept and return plain values."""
 
 _Call = tuple[int, str, list[Any]]

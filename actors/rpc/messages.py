@@ -43,6 +43,7 @@ __all__ = [
     "Loaded",
     "Notification",
     "Outcome",
+    "Overloaded",
     "Pong",
     "Reply",
     "ReplyBatch",
@@ -303,7 +304,13 @@ class Failed(_Message, frozen=True, tag=4):
     fields: dict[str, str | int | float | bool | None] = {}
 
 
-Notification = Outcome | EventNotification | SubscriptionStarted | Failed
+class Overloaded(_Message, frozen=True, tag=5):
+    """A notification that a call of a batch's run was refused or has timed out."""
+
+    run_id: str
+
+
+Notification = Outcome | EventNotification | SubscriptionStarted | Failed | Overloaded
 
 
 def outcome_of(state: RunState, output: bytes | None, resume_at: float | None = None) -> Outcome:

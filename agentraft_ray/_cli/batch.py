@@ -159,7 +159,7 @@ def _execution_options(command: Command) -> Command:
             "--concurrency",
             "max_concurrency",
             type=click.IntRange(1),
-            help="The maximum number of rows in progress (default 100).",
+            help="The maximum number of rows in progress (default: adaptive).",
         ),
         click.option(
             "--max-failure-rate",

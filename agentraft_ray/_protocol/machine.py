@@ -234,6 +234,18 @@ class RunMachine(Run):
             attempt.phase in EXTERNAL_WAIT_PHASES for attempt in self.attempts.values()
         )
 
+    @property
+    def is_restorable(self) -> bool:
+        """Whether the run waits for decisions that a new machine would also wait for.
+
+        A new machine finds a step's child runs by replaying the step, which a question prevents.
+        """
+        return not (self.has_ready or self.running_effects or self.deferred) and all(
+            attempt.phase in (Phase.GATE, Phase.APPROVAL, Phase.ANSWER)
+            and not (attempt.children and self.state.questions.get(attempt.step))
+            for attempt in self.attempts.values()
+        )
+
     def waits_for(self, call: Call) -> bool:
         """Return True if the reply to `call` is still needed. If not, the call can be skipped."""
         return call.token == self.token and call.number in self._calls

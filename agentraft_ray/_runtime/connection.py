@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from typing import Any, NamedTuple, Protocol, TypeVar
 
+from agentraft_ray._runtime.notices import Notices
 from agentraft_ray._runtime.observers import EventHook
 from agentraft_ray._runtime.window import OnWaiting
 from agentraft_ray.limits import Budget
@@ -29,6 +30,8 @@ class ManagerConnection(Protocol):
 
     In the methods below, a `task` of None refers to a run that must already exist.
     """
+
+    notices: Notices
 
     @property
     def map_dataset(self) -> MapDataset | None:

@@ -140,6 +140,10 @@ class LocalRecorder:
         """Return the result of `view_ledger` for the run, or None if the attempt is over."""
         return await view_ledger(self._manager.logs, self._run.state, reads_logs=reads_logs)
 
+    async def report_overload(self) -> None:
+        """Notify the run's owner that a call was refused or has timed out."""
+        self._manager.on_overload(self._run)
+
     async def lease(self, request: LeaseRequest) -> LeaseReply:
         """Perform an operation on the entity leases of a call."""
         return await self._manager.leases.handle(self._run.run_id, self._call, request)

@@ -8,6 +8,8 @@ from collections.abc import Awaitable
 from dataclasses import dataclass, field
 from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 
+import msgspec
+
 from agentraft_ray._protocol.messages import Announce
 from agentraft_ray._protocol.plan import BudgetSpec, Plan
 from agentraft_ray._protocol.records import TaskRecord
@@ -20,7 +22,16 @@ from agentraft_ray.checkpoint.encryption import Cipher
 from agentraft_ray.result import Commits
 from agentraft_ray.telemetry._tracing import RunTrace
 
-__all__ = ["Follower", "ManagedRun", "P", "PendingRun", "PipelineFinder", "RunReport", "RunRequest"]
+__all__ = [
+    "Follower",
+    "ManagedRun",
+    "P",
+    "PendingRun",
+    "PipelineFinder",
+    "RunReport",
+    "RunRequest",
+    "UnloadedRun",
+]
 
 P = TypeVar("P", bound=HostedPipeline)
 P_co = TypeVar("P_co", bound=HostedPipeline, covariant=True)
@@ -57,6 +68,10 @@ class Follower(Protocol):
     @property
     def is_cancelled(self) -> bool:
         """True while the task that waits for the run is being cancelled."""
+
+    @property
+    def allows_unloading(self) -> bool:
+        """False if the follower keeps using the run that was passed to `waiting`."""
 
     def attached(self, run_id: str, index: int, admitted: RunState | None) -> None:
         """Start receiving events from log position `index`. Earlier events are in the log.
@@ -209,3 +224,39 @@ class ManagedRun(ActiveRun, Generic[P]):
         self.followers.pop(follower, None)
         if follower in self.listeners:
             self.listeners = [other for other in self.listeners if other != follower]
+
+
+class UnloadedRun(msgspec.Struct, Generic[P]):
+    """A waiting run that a manager owns, but whose state is only in its log.
+
+    `epoch`, `index` and `head` describe the last acknowledged write. A single follower without
+    events is stored directly in `notified`, because a dict would double the size.
+    """
+
+    hosted: P
+    context: contextvars.Context
+    notified: Follower | dict[Follower, bool]
+    epoch: int
+    index: int
+    head: bytes
+    wake_at: float | None
+
+    @classmethod
+    def of(cls, run: ManagedRun[P]) -> UnloadedRun[P]:
+        """Return the unloaded form of a run."""
+        log, is_single = run.acknowledged, list(run.followers.values()) == [False]
+        notified = next(iter(run.followers)) if is_single else dict(run.followers)
+        return cls(
+            run.hosted,
+            run.context,
+            notified,
+            log.token.epoch,
+            log.index,
+            log.head,
+            run.machine.wake_at,
+        )
+
+    @property
+    def followers(self) -> dict[Follower, bool]:
+        """The callers to notify, and whether each has requested events."""
+        return self.notified if isinstance(self.notified, dict) else {self.notified: False}

@@ -54,11 +54,12 @@ from agentraft_ray._runtime.outputs import History, RunOutputs, task_copy
 from agentraft_ray._runtime.run_log import append_entry
 from agentraft_ray._runtime.sanitize import described, summary, type_mismatch_verdict
 from agentraft_ray._util.identity import is_batch_run
+from agentraft_ray._util.outages import OVERLOADS
 from agentraft_ray.checkpoint.base import Answer, AnswerKind, AppendEntry, Command, RunStore
 from agentraft_ray.checkpoint.encryption import Cipher
 from agentraft_ray.errors import OutputMismatch, StoreError
 from agentraft_ray.result import Commits
-from agentraft_ray.taxonomy import Cost, VerdictKind, VerificationResult
+from agentraft_ray.taxonomy import Cost, FailureCause, VerdictKind, VerificationResult
 from agentraft_ray.telemetry._tracing import RunTrace
 from agentraft_ray.verifier.base import Spending, VerifyInput, fault
 
@@ -264,6 +265,9 @@ class SchedulerHost(Protocol[R_contra]):
     def on_batch_change(self, run: R_contra) -> None:
         """Charge the batch of a run that has advanced or left."""
 
+    def on_overload(self, run: R_contra) -> None:
+        """Handle a batch's run whose step or verifier was refused or has timed out."""
+
     def on_ending(self, run: R_contra) -> None:
         """Cancel the children of a run that is about to end, then call `Scheduler.append`."""
 
@@ -443,6 +447,8 @@ class Scheduler(Generic[R]):
             return
         known = run.hosted.block[step % run.hosted.width]
         try:
+            if run.batch and _shows_overload(event):
+                self.host.on_overload(run)
             if type(event) is StepReturned:
                 known.has_returned = True
             elif type(event) is VerdictReturned:
@@ -550,7 +556,16 @@ class Scheduler(Generic[R]):
         """Fire the timers that are due."""
         self._deliver()
         now = self._seen_time()
-        # Prune the timers when most of them belong to finished runs.
+        self.prune_timers()
+        while self._timers and self._timers[0][0] <= now:
+            due, run_id = heapq.heappop(self._timers)
+            run = self.runs.get(run_id)
+            if run is not None and run.wake_at == due:
+                run.wake_at = None
+                self.answered(run, Tick(), -1)
+
+    def prune_timers(self) -> None:
+        """Remove the timers of runs that have left, if they are the majority."""
         if len(self._timers) > _TIMERS_PER_RUN * len(self.runs) + _TIMERS_SPARE:
             runs = self.runs
             self._timers = [
@@ -559,12 +574,6 @@ class Scheduler(Generic[R]):
                 if timer[1] in runs and runs[timer[1]].wake_at == timer[0]
             ]
             heapq.heapify(self._timers)
-        while self._timers and self._timers[0][0] <= now:
-            due, run_id = heapq.heappop(self._timers)
-            run = self.runs.get(run_id)
-            if run is not None and run.wake_at == due:
-                run.wake_at = None
-                self.answered(run, Tick(), -1)
 
     @property
     def next_tick(self) -> float | None:
@@ -722,6 +731,16 @@ class Scheduler(Generic[R]):
         self._events.append(
             (run, _noted(run, command.step, VerdictReturned(command.call, verdict)))
         )
+
+
+def _shows_overload(event: AnyEvent) -> bool:
+    if type(event) is StepRaised:
+        return event.cause is FailureCause.TIMED_OUT or (
+            event.outage is not None and event.outage.kind in OVERLOADS
+        )
+    if type(event) is VerdictReturned and event.result is not None:
+        return event.result.failure is not None and event.result.failure.kind in OVERLOADS
+    return False
 
 
 def _noted(run: ActiveRun, step: int, event: VerdictReturned) -> VerdictReturned:

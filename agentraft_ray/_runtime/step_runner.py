@@ -51,6 +51,7 @@ from agentraft_ray._runtime.rejections import is_incomplete, rejection_in
 from agentraft_ray._runtime.sanitize import described, plain_text, summary_if_quoting, traceback_of
 from agentraft_ray._runtime.step_threads import StepThreads
 from agentraft_ray._util.blocking import default_executor, in_thread
+from agentraft_ray._util.identity import is_batch_run
 from agentraft_ray._util.in_evaluation import in_evaluation
 from agentraft_ray._util.loop_watchdog import WatchedLoop
 from agentraft_ray._util.running_step import propagate_to_thread_pools, running_step
@@ -228,6 +229,11 @@ class RunningStep:
         """Note a response from the journal. This implements `CallMeter`."""
         if (meter := self._open_meter()) is not None:
             meter.replayed(request, response)
+
+    def note_overload(self) -> None:
+        """Let the run's batch lower its concurrency. This works in any thread."""
+        if not self._is_closed and is_batch_run(self._ctx.run_id):
+            asyncio.run_coroutine_threadsafe(self._host.recorder().report_overload(), self._loop)
 
     def _open_meter(self) -> StepMeter | None:
         is_budgeted = bool(self._replay.budget or self._replay.batch_budget)

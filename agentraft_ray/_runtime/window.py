@@ -64,8 +64,8 @@ class RunWindow:
     Args:
         follow: Runs a task, or resumes a run by its id; see `ManagerConnection.run`.
         undecided: Returns the ids of the given waiting runs that have not received a decision.
-        max_concurrency: The maximum number of runs in progress. None selects the default, and logs
-            a warning when that is reached.
+        max_concurrency: The maximum number of runs in progress, or a function that returns it.
+            None selects the default, and logs a warning when that is reached.
         on_change: Called by the consumer whenever it is about to wait, so that it can report
             progress.
 
@@ -77,10 +77,10 @@ class RunWindow:
         self,
         follow: Callable[[Task | str, OnWaiting], Awaitable[RunResult]],
         undecided: Callable[[Sequence[str]], Awaitable[set[str]]],
-        max_concurrency: int | None,
+        max_concurrency: int | Callable[[], int] | None,
         on_change: Callable[[], None] = lambda: None,
     ) -> None:
-        if max_concurrency is not None and max_concurrency < 1:
+        if isinstance(max_concurrency, int) and max_concurrency < 1:
             raise InvalidConfig(f"max_concurrency must be at least 1, got {max_concurrency}.")
         self._follow = follow
         self._undecided = undecided
@@ -193,12 +193,13 @@ class RunWindow:
         return ended
 
     def _has_capacity(self) -> bool:
-        has_capacity = self._unreturned - len(self._waiting) < self._limit
+        limit = self._limit() if callable(self._limit) else self._limit
+        has_capacity = self._unreturned - len(self._waiting) < limit
         if not has_capacity and self._at_limit is not None:
             self._at_limit.log(
                 "map has reached its default limit of %d runs at a time. Set max_concurrency= to "
                 "change it.",
-                self._limit,
+                limit,
             )
         return has_capacity
 

@@ -24,6 +24,7 @@ import msgspec
 from agentraft_ray.taxonomy import FaultKind
 
 __all__ = [
+    "OVERLOADS",
     "SCOPE",
     "Outage",
     "causes_of",
@@ -32,12 +33,19 @@ __all__ = [
     "http_response_of",
     "is_bedrock_error",
     "is_model_error",
+    "is_overload_status",
     "outage_of",
     "retry_after_s",
 ]
 
 SCOPE = "outage:"
 """The prefix of breaker scopes that let one run probe a service for all waiting runs."""
+
+
+OVERLOADS = frozenset(
+    {FaultKind.RATE_LIMITED, FaultKind.OVERLOADED, FaultKind.TIMEOUT, FaultKind.BUSY}
+)
+"""The faults that fewer concurrent requests can prevent."""
 
 
 class Outage(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -216,6 +224,11 @@ def is_model_error(error: BaseException) -> bool:
     return is_bedrock_error(error) or any(
         kind.__module__.startswith(_MODEL_CLIENTS) for kind in type(error).__mro__
     )
+
+
+def is_overload_status(status: int) -> bool:
+    """Return True if a model server's HTTP status means that it has too many requests."""
+    return _REFUSED_BY_MODELS.get(status) in OVERLOADS
 
 
 def outage_of(

@@ -37,6 +37,7 @@ from agentraft_ray._util.extras import importing_extra, require_extra
 from agentraft_ray._util.retries import retry
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray.batch._answers import Compare
+from agentraft_ray.batch._concurrency import INITIAL_CONCURRENCY
 from agentraft_ray.batch._coordinator_port import CoordinatorPort
 from agentraft_ray.batch._display import batch_html
 from agentraft_ray.batch._drift import warn_about_drift
@@ -49,6 +50,7 @@ from agentraft_ray.batch._outcomes import FINISHED, read_output, refresh
 from agentraft_ray.batch._report import BatchReport, report_of
 from agentraft_ray.batch._results import ROW_STATUSES, BatchRow, BatchState, BatchStatus, RowStatus
 from agentraft_ray.batch._schema import arrow_schema, arrow_table, concatenated, data_frame, merged
+from agentraft_ray.batch._slots import RowSlots
 from agentraft_ray.batch._table import (
     CHUNK_ROWS,
     BatchSettings,
@@ -151,7 +153,7 @@ class AsyncBatch:
         self._settings = settings or {}
         # See `_process`.
         self._shared: dict[
-            tuple[asyncio.AbstractEventLoop, int], tuple[BatchTable, asyncio.Semaphore]
+            tuple[asyncio.AbstractEventLoop, int | None], tuple[BatchTable, RowSlots]
         ] = {}
 
     def __repr__(self) -> str:
@@ -273,7 +275,7 @@ class AsyncBatch:
             # conflict.
             limit = head.settings.max_concurrency
             table, slots = self._shared.setdefault(
-                (asyncio.get_running_loop(), limit), (table, asyncio.Semaphore(limit))
+                (asyncio.get_running_loop(), limit), (table, RowSlots(limit))
             )
             placed = await BatchDriver(runner, table, head).process(reader, slots)
         head, results = await table.head(), []
@@ -350,7 +352,7 @@ class AsyncBatch:
             await publish_budget(self._client.logs, table)
             return await table.change_head(unpause)
 
-        limit = (await self._call(start)).settings.max_concurrency
+        limit = (await self._call(start)).settings.max_concurrency or INITIAL_CONCURRENCY
         return await user_threads.run(
             runner.connection.map_dataset,
             dataset,
@@ -1043,6 +1045,7 @@ def _status_of(name: str, head: Head, *, is_driven: bool) -> BatchStatus:
     elapsed_s = (time.time() if state == "running" else head.updated_at) - started_at
     rate = (head.ended - ended_before) / elapsed_s if elapsed_s > 0 else 0.0
     pause_kind, reason = head.pause if head.pause is not None and state == "paused" else (None, "")
+    concurrency, bottleneck = head.pace if head.pace and state == "running" else (None, None)
     return BatchStatus(
         name=name,
         pipeline=head.pipeline,
@@ -1063,6 +1066,8 @@ def _status_of(name: str, head: Head, *, is_driven: bool) -> BatchStatus:
         budget_tokens=head.settings.budget_tokens,
         budget_usd=head.settings.budget_usd,
         rows_per_s=rate,
+        concurrency=concurrency,
+        bottleneck=bottleneck,
         eta_s=(pending + counts["running"]) / rate
         if state == "running" and rate and total is not None
         else None,

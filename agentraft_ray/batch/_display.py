@@ -24,6 +24,8 @@ def progress_text(status: BatchStatus) -> str:
     parts.append(cost_text(status.cost))
     if status.state == "running":
         parts += [f"{status.running:,} running", f"{status.rows_per_s:,.1f} rows/s"]
+        if status.bottleneck is not None:
+            parts.append(f"bottleneck: {status.bottleneck}")
     return ", ".join(parts)
 
 

@@ -20,8 +20,10 @@ from typing import Any
 from msgspec.structs import replace
 
 from agentraft_ray._protocol.records import Wait, waits_only_for_humans
+from agentraft_ray._runtime.notices import Notice
 from agentraft_ray._runtime.window import OnWaiting, RunWait, RunWindow, undecided
 from agentraft_ray._util.blocking import user_threads
+from agentraft_ray.batch._concurrency import INITIAL_CONCURRENCY, AdaptiveConcurrency
 from agentraft_ray.batch._coordinator_port import CoordinatorPort
 from agentraft_ray.batch._grading import Grader
 from agentraft_ray.batch._input import InputRow, RowReader
@@ -38,6 +40,7 @@ from agentraft_ray.batch._outcomes import (
 )
 from agentraft_ray.batch._redo import apply_redo
 from agentraft_ray.batch._results import RowStatus
+from agentraft_ray.batch._slots import RowSlots
 from agentraft_ray.batch._table import CHUNK_ROWS, BatchTable, Entry, Head, Transaction
 from agentraft_ray.checkpoint.base import RunMeta
 from agentraft_ray.errors import (
@@ -84,6 +87,7 @@ class _Work:
     entry: Entry
     task: Task | None = None
     is_started: bool = False
+    has_command: bool = False  # Whether a decision arrived while the row was being released.
     wait: RunWait | None = None
     woken: asyncio.Future[None] | None = None
     on_end: Callable[[], None] = lambda: None  # called before the result of its run is copied
@@ -118,14 +122,17 @@ class BatchDriver:
         self._rows: dict[int, _Work] = {}
         self._starts: dict[int, asyncio.Future[Entry | None]] = {}
         self._has_changed = asyncio.Event()
+        self._concurrency = AdaptiveConcurrency(head.settings.max_concurrency)
+        # By run id: the rows being followed, and the positions of the rows left to a human.
+        self._executing: dict[str, _Work] = {}
+        self._released: dict[str, int] = {}
+        self._decided: asyncio.Queue[int] = asyncio.Queue()
 
     async def run(self, reader: RowReader | None) -> None:
         """Continue the unfinished rows, run the new rows, and wait for other drivers."""
         await self._supervised(self._run(reader))
 
-    async def process(
-        self, reader: RowReader, slots: asyncio.Semaphore
-    ) -> list[tuple[InputRow, int]]:
+    async def process(self, reader: RowReader, slots: RowSlots) -> list[tuple[InputRow, int]]:
         """Run exactly the given rows, one per slot, and return them with their batch positions."""
         rows: list[tuple[InputRow, int]] = []
 
@@ -139,6 +146,7 @@ class BatchDriver:
                 ):
                     yield _Work(entry, row.task)
 
+        self._concurrency = slots.rule
         await self._supervised(self._drain(items(), slots))
         return rows
 
@@ -167,16 +175,44 @@ class BatchDriver:
     async def _supervised(self, work: Awaitable[None]) -> None:
         tasks = [
             asyncio.ensure_future(coroutine)
-            for coroutine in (work, self._admit_queued(), self._watch())
+            for coroutine in (work, self._admit_queued(), self._watch(), self._continue_decided())
         ]
         try:
-            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            with self._coordinator.connection.notices.listening(self._on_notice):
+                done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             done.pop().result()
         finally:
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
             await self._table.flush()
+
+    def _on_notice(self, run_id: str, notice: Notice) -> None:
+        if notice == "overload" and run_id in self._executing:
+            self._concurrency.refuse(self._executing[run_id].entry.position)
+        elif run_id in self._executing:
+            self._executing[run_id].has_command = True
+        elif notice == "changed" and run_id in self._released:
+            self._decided.put_nowait(self._released.pop(run_id))
+
+    async def _continue_decided(self) -> None:
+        """Follow released rows again as soon as they receive a decision."""
+
+        async def items() -> AsyncIterator[Task | str]:
+            while True:
+                yield str(await self._decided.get())
+
+        async def follow(position: Task | str, _: OnWaiting) -> RunResult:
+            for entry in await self._table.entries([int(str(position))]):
+                is_free = entry.position not in self._rows and self._head.pause is None
+                if is_free and entry.status == "waiting":
+                    self._rows[entry.position] = _Work(entry)
+                    await self._follow(position, _stop_following)
+            self._decided.task_done()
+            return RunResult(str(position), success=True)
+
+        window = RunWindow(follow, self._undecided, lambda: self._concurrency.limit)
+        await _exhaust(window, items())
 
     # --- finding rows ---
 
@@ -269,30 +305,24 @@ class BatchDriver:
             and time.time() - entry.started_at < remembered_s
         )
 
-    async def _drain(
-        self, items: AsyncIterator[_Work], slots: asyncio.Semaphore | None = None
-    ) -> None:
+    async def _drain(self, items: AsyncIterator[_Work], slots: RowSlots | None = None) -> None:
         async def positions() -> AsyncIterator[str]:
             async for work in items:
                 if work.entry.position not in self._rows:
                     self._rows[work.entry.position] = work
                     yield str(work.entry.position)
 
-        limit = self._head.settings.max_concurrency
+        limit = self._head.settings.max_concurrency or INITIAL_CONCURRENCY
         if slots is None:
-            window = RunWindow(self._follow, self._undecided, limit)
+            window = RunWindow(self._follow, self._undecided, lambda: self._concurrency.limit)
         else:
             # Queue a whole block for the slots. Otherwise concurrent blocks would end together and
             # leave the slots empty.
             window = RunWindow(
                 partial(self._follow_in_slot, slots), self._undecided, rows_per_block(limit)
             )
-        async with contextlib.aclosing(window.results(positions())) as results:
-            async for result in results:
-                # The errors of rows are stored in the table, so this error concerns the whole
-                # batch.
-                if result.error is not None:
-                    result.raise_for_error()
+        await _exhaust(window, positions())
+        await self._decided.join()
 
     async def _undecided(self, positions: Sequence[str]) -> set[str]:
         works = (self._rows.get(int(position)) for position in positions)
@@ -339,6 +369,10 @@ class BatchDriver:
         self, positions: Sequence[int], transaction: Transaction
     ) -> tuple[Head, dict[int, Entry | None]]:
         answers: dict[int, Entry | None] = {}
+        head, rule = transaction.head, self._concurrency
+        if head.has_effects:
+            rule.note_effect()
+        head.pace = (rule.limit, rule.bottleneck)
         for position in positions:
             entry, work = transaction.get(position), self._rows.get(position)
             # The start may have been cancelled while this change was queued.
@@ -350,6 +384,8 @@ class BatchDriver:
                 continue
             verdict = admit(transaction.head, entry) if entry.status == "pending" else entry
             if verdict == "wait":
+                is_canary = 0 < head.settings.canary <= (head.canary_started or 0)
+                head.pace = (rule.limit, "canary" if is_canary else "budget")
                 break
             answers[position] = None if verdict == "paused" else verdict
             if isinstance(verdict, Entry):
@@ -377,7 +413,7 @@ class BatchDriver:
     # --- following a row ---
 
     async def _follow_in_slot(
-        self, slots: asyncio.Semaphore, position: Task | str, on_waiting: OnWaiting
+        self, slots: RowSlots, position: Task | str, on_waiting: OnWaiting
     ) -> RunResult:
         """Follow a row's run while holding a slot that is shared with other drivers.
 
@@ -409,6 +445,13 @@ class BatchDriver:
                 await self._run_row(work, on_waiting)
         finally:
             del self._rows[work.entry.position]
+            self._concurrency.discard(work.entry.position)
+            run_id = self._table.run_id(work.entry)
+            self._executing.pop(run_id, None)
+            if work.entry.is_in_review and work.has_command:
+                self._decided.put_nowait(work.entry.position)
+            elif work.entry.is_in_review:
+                self._released[run_id] = work.entry.position
             self._has_changed.set()
         return RunResult(str(position), success=True)
 
@@ -433,6 +476,8 @@ class BatchDriver:
         budget = None if task is None else self._budget
 
         def note(wait: RunWait) -> None:
+            if waits_only_for_humans(wait.waits):
+                self._concurrency.end(entry.position, time.monotonic())
             work.wait = wait
             work.wake()
 
@@ -441,6 +486,8 @@ class BatchDriver:
             coordinator.connection.run(run_id, task, budget, coordinator.on_event, note)
         )
         running.add_done_callback(work.wake)
+        self._executing[run_id] = work
+        self._concurrency.start(entry.position, time.monotonic())
         try:
             while not running.done():
                 work.woken = asyncio.get_running_loop().create_future()
@@ -467,6 +514,7 @@ class BatchDriver:
                 await asyncio.wait([work.woken], timeout=_TICK_S if is_stuck else None)
         finally:
             await _cancel(running)
+        self._concurrency.end(entry.position, time.monotonic())
         work.on_end()
         result = running.result()
         if result.status == "waiting" and not result.is_parked:
@@ -495,6 +543,8 @@ class BatchDriver:
         work.entry = await self._table.update(
             work.entry.position, partial(applied, work.entry, outcome, **overrides)
         )
+        if work.entry.effects:
+            self._concurrency.note_effect()
         self._has_changed.set()
         await self._grader.graded(work.entry, work.task)
 
@@ -643,6 +693,14 @@ def _redo_failed(reason: str, _: Head, entry: Entry) -> Entry | None:
         return None
     status = entry.redo.status
     return replace(entry, status=status, redo=None, reason=f"The row cannot run again: {reason}")
+
+
+async def _exhaust(window: RunWindow, positions: AsyncIterator[Task | str]) -> None:
+    async with contextlib.aclosing(window.results(positions)) as results:
+        async for result in results:
+            # The errors of rows are stored in the table, so this error concerns the whole batch.
+            if result.error is not None:
+                result.raise_for_error()
 
 
 def _stop_following(wait: RunWait) -> None:

@@ -158,6 +158,7 @@ def applied(
     new = _entry_with(entry, outcome)
     if new.status not in FINISHED:
         new = replace(new, **overrides)
+    head.has_effects |= bool(new.effects)
     has_ended = new.status in FINISHED and (
         entry.status not in FINISHED or new.log_index > entry.log_index
     )

@@ -7,6 +7,7 @@ from typing import Any, Literal, get_args
 
 from agentraft_ray._util.display import cost_text, html_facts
 from agentraft_ray._values.codec import output_as_json
+from agentraft_ray.batch._concurrency import Bottleneck
 from agentraft_ray.taxonomy import CostView
 from agentraft_ray.trace import Action
 
@@ -103,6 +104,12 @@ class BatchStatus:
         budget_usd: The budget in US dollars, or None.
         rows_per_s: The rate at which rows have ended since the batch was last started.
         eta_s: The estimated seconds until a running batch ends, or None.
+        concurrency: The current limit on the rows in progress in one process, or None unless the
+            batch is running.
+        bottleneck: Why a running batch does not run more rows at once, or None. "ramp_up": the
+            limit is still growing. "overload": calls were refused or timed out. "latency": more
+            rows only made each row slower. "input": rows are not read and started fast enough.
+            Otherwise the name of a limit: "max_concurrency", "effects", "canary" or "budget".
         created_at: When the batch was created, in seconds since the epoch.
         updated_at: When it last changed, in seconds since the epoch.
     """
@@ -127,6 +134,8 @@ class BatchStatus:
     budget_usd: float | None
     rows_per_s: float
     eta_s: float | None
+    concurrency: int | None
+    bottleneck: Bottleneck | None
     created_at: float
     updated_at: float
 
@@ -148,6 +157,7 @@ class BatchStatus:
                 ("rows ended", ended),
                 *counts,
                 ("cost", cost_text(self.cost)),
+                ("bottleneck", self.bottleneck),
                 ("time left", None if self.eta_s is None else f"about {self.eta_s:,.0f} s"),
             ]
         )

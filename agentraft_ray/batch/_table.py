@@ -31,6 +31,7 @@ from agentraft_ray._protocol.impact import UNKNOWN_REPLY, FirstReply
 from agentraft_ray._runtime.metering.batch_account import stored_account
 from agentraft_ray._runtime.run_log import RunLogs
 from agentraft_ray._util.identity import digest_of_parts
+from agentraft_ray.batch._concurrency import Bottleneck
 from agentraft_ray.batch._results import ROW_STATUSES, PauseKind, RowStatus
 from agentraft_ray.breaker._start_order import StartOrder
 from agentraft_ray.errors import BatchNotFound, InvalidConfig
@@ -128,7 +129,7 @@ class BatchSettings(msgspec.Struct, frozen=True):
     budget_tokens: int | None = None
     budget_usd: float | None = None
     reserve: Amount = NOTHING
-    max_concurrency: int = 100
+    max_concurrency: int | None = None
     max_failure_rate: float | None = None
     canary: int = 0
     answer_column: str | None = None
@@ -313,6 +314,8 @@ class Head(msgspec.Struct):
         started: The time at which the batch was last started, and the value of `ended` at that
             time.
         ended: How often a row has stopped running.
+        pace: The concurrency limit and the bottleneck of the driver that last started rows.
+        has_effects: Whether any row has started an effect.
         largest: The most that any one row has been charged.
         sampled: The number of rows that have succeeded or were charged.
         order: The outcomes of the latest rows, in their order of starting.
@@ -345,6 +348,8 @@ class Head(msgspec.Struct):
     started: tuple[float, int] = (0.0, 0)
     ended: int = 0
     pause: tuple[PauseKind, str] | None = None
+    pace: tuple[int, Bottleneck] | None = None
+    has_effects: bool = False
     largest: Amount = NOTHING
     sampled: int = 0
     order: StartOrder = msgspec.field(default_factory=StartOrder)

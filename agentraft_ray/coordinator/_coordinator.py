@@ -259,7 +259,8 @@ class Coordinator:
             budget: The `tokens` and `usd` that all rows together may spend, over all restarts and
                 retries. `reserve` is the most that one attempt can cost. `Budget()` removes it.
             max_concurrency: The maximum number of rows in progress in each process that runs the
-                batch. Defaults to 100.
+                batch. The actual limit adapts to refusals and latency. By default it starts at 100
+                and grows up to 4,000, unless rows have effects.
             max_failure_rate: The batch pauses when more than this share of 20 to 100 consecutive
                 rows has failed or waits with a rejected output. By default it pauses when nearly
                 all of 60 rows are failed, rejected or undecided. 1 disables both checks.

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import contextvars
 import logging
 import threading
 import time
@@ -26,6 +27,7 @@ from agentraft_ray._runtime.executor import LocalExecutor, LocalPipeline
 from agentraft_ray._runtime.lease import Owner
 from agentraft_ray._runtime.managed_run import ManagedRun, RunReport, RunRequest
 from agentraft_ray._runtime.manager import RunManager
+from agentraft_ray._runtime.notices import Notices
 from agentraft_ray._runtime.observers import EventHook, EventSequencer, Mirror
 from agentraft_ray._runtime.recovery import changed_pipeline
 from agentraft_ray._runtime.run_log import Acknowledged, AcknowledgedLogs, task_record
@@ -57,27 +59,49 @@ _INTERRUPT_DRAIN_S = 10.0  # The time for an interrupted `run_sync` to release i
 
 
 class _Host:
-    """One event loop's `RunManager`, and the asyncio tasks that await its background runs."""
+    """One event loop's `RunManager`, and the callers that follow its background runs."""
 
     def __init__(self, manager: RunManager[LocalPipeline], hosted: LocalPipeline) -> None:
         self.manager = manager
         self.hosted = hosted
-        self.background: dict[str, asyncio.Task[RunResult]] = {}
+        self.background: dict[str, _BackgroundCaller] = {}
+        self.loop = asyncio.get_running_loop()
+        self._keeper: asyncio.Task[None] | None = None
+        self._has_no_background = asyncio.Event()
         self.callers = 0
         self.has_no_callers = asyncio.Event()
 
-    def forget(self, run_id: str, work: asyncio.Task[RunResult]) -> None:
-        if self.background.get(run_id) is work:
+    def keep(self, run_id: str, caller: _BackgroundCaller) -> asyncio.Task[None]:
+        """Add a background run, and return the task whose cancellation suspends all of them."""
+        self.background[run_id] = caller
+        if self._keeper is None or self._keeper.done() or self._keeper.cancelling():
+            self._keeper = asyncio.create_task(self._keep(), name="background runs")
+        return self._keeper
+
+    def forget(self, run_id: str, caller: _BackgroundCaller) -> None:
+        if self.background.get(run_id) is caller:
             del self.background[run_id]
+        if not self.background:
+            self._has_no_background.set()
+
+    async def _keep(self) -> None:
+        try:
+            while self.background:
+                self._has_no_background.clear()
+                await self._has_no_background.wait()
+        except asyncio.CancelledError:
+            tasks = [caller.suspend() for caller in self.background.values()]
+            await asyncio.gather(*tasks, return_exceptions=True)
+            raise
 
     async def close(self) -> None:
         # Let new tasks start, because a task that is cancelled before it starts would not release
         # its run.
         await asyncio.sleep(0)
-        background = list(self.background.values())
-        for work in background:
-            work.cancel()
-        await asyncio.gather(*background, return_exceptions=True)
+        if self._keeper is not None:
+            if not self._keeper.cancelling():
+                self._keeper.cancel()
+            await asyncio.wait([self._keeper])
         left = await self.manager.close()
         if self.callers:  # Callers may still be waiting for cancelled steps and event hooks.
             self.has_no_callers.clear()
@@ -152,8 +176,8 @@ class _Caller:
         Cancelling this call suspends the run, unless another caller is also waiting for it.
         """
         manager = self._host.manager
-        self._task = asyncio.current_task()
         try:
+            self._begin_waiting()
             await self._wait()
             return await self._result()
         except (StoreError, RunWaiting) as error:
@@ -171,6 +195,9 @@ class _Caller:
             raise
         finally:
             await self._leave()
+
+    def _begin_waiting(self) -> None:
+        self._task = asyncio.current_task()
 
     async def _wait(self) -> None:
         if self._outcome is None:
@@ -229,6 +256,8 @@ class _Caller:
 
     # The `Follower` interface.
 
+    allows_unloading = False  # `RunWindow` limits the number of waiting runs with such callers.
+
     @property
     def is_cancelled(self) -> bool:
         return self._task is not None and self._task.cancelling() > 0
@@ -277,6 +306,72 @@ class _Caller:
         self._end(error, run)
 
 
+class _BackgroundCaller(_Caller):
+    """The caller of a submitted run. It has no task until the run ends or its result is awaited."""
+
+    __slots__ = ("work",)
+    allows_unloading = True
+
+    def __init__(self, host: _Host, client: Client, run_id: str, hook: EventHook | None) -> None:
+        super().__init__(host, client, run_id, hook, _keep_following)
+        self.work: asyncio.Task[RunResult] | None = None
+
+    async def start(self, submission: RunRequest[LocalPipeline]) -> bool:
+        created = await super().start(submission)
+        if (other := self._host.background.get(self._run_id)) is not None:
+            other._working()  # The host keeps only the latest of concurrent submissions.
+        self._task = self._host.keep(self._run_id, self)
+        if self._outcome is not None:
+            self._working()
+        # The tasks must have started before the event loop can shut down, or they would not
+        # release the run.
+        await asyncio.sleep(0)
+        return created
+
+    async def task(self) -> asyncio.Task[RunResult]:
+        """Return the task that awaits the result. This works on any event loop."""
+        if self.work is not None or self._host.loop is asyncio.get_running_loop():
+            return self._working()
+        return await asyncio.wrap_future(
+            asyncio.run_coroutine_threadsafe(self.task(), self._host.loop)
+        )
+
+    def suspend(self) -> asyncio.Task[RunResult]:
+        """Suspend the run after the host's task was cancelled, and return the task to wait for."""
+        work = self._working()
+        if work is self._task and not work.cancelling():  # Otherwise it cancels itself.
+            work.cancel()
+        return work
+
+    def _working(self) -> asyncio.Task[RunResult]:
+        if self.work is None:
+            self.work = self._host.loop.create_task(
+                self.result(), name=f"run {self._run_id}", context=contextvars.Context()
+            )
+            self.work.add_done_callback(lambda _: self._host.forget(self._run_id, self))
+        return self.work
+
+    def _begin_waiting(self) -> None:
+        if self.is_cancelled:
+            raise asyncio.CancelledError
+        super()._begin_waiting()
+
+    async def _leave(self) -> None:
+        try:
+            await super()._leave()
+        finally:
+            self._run = self._outcome = None  # A handle keeps only the result alive.
+
+    def _end(self, outcome: RunReport | RunResult | Exception, run: ManagedRun[Any] | None) -> None:
+        super()._end(outcome, run)
+        if self._task is not None:
+            self._working()
+
+
+def _keep_following(_: RunWait) -> None:
+    pass
+
+
 class _LoopState:
     """One event loop's `_Host`, and the number of `run_sync` calls that use the loop."""
 
@@ -316,6 +411,7 @@ class LocalConnection:
         self._mirror = mirror
         self._owns_store = owns_store
         self._recorder = recorder
+        self.notices = Notices()
         self._known = AcknowledgedLogs()
         self._loops: dict[asyncio.AbstractEventLoop, _LoopState] = {}
         self._loops_lock = threading.Lock()
@@ -344,40 +440,34 @@ class LocalConnection:
         self, run_id: str, task: Task | None, budget: Budget | None, hook: EventHook | None
     ) -> Submitted:
         """Start or resume a run in the background."""
-        created, work = await self._follow(run_id, task, budget, hook)
+        created, caller = await self._follow(run_id, task, budget, hook)
 
         async def result() -> RunResult:
-            nonlocal work
-            if work.cancelled():  # Cancelled by `close`, or when its event loop ended.
-                _, work = await self._follow(run_id, None, None, hook)
-            return await background_result(work, run_id, self._compiled.plan.size)
+            nonlocal caller
+            # The task is cancelled by `close`, or when its event loop ends.
+            if caller.work is not None and caller.work.cancelled():
+                _, caller = await self._follow(run_id, None, None, hook)
+            return await background_result(await caller.task(), run_id, self._compiled.plan.size)
 
         return Submitted(created, result)
 
     async def _follow(
         self, run_id: str, task: Task | None, budget: Budget | None, hook: EventHook | None
-    ) -> tuple[bool, asyncio.Task[RunResult]]:
-        """Submit a run, and return whether it was created and the task that awaits it."""
+    ) -> tuple[bool, _BackgroundCaller]:
+        """Submit a run, and return whether it was created and the caller that follows it."""
         host = await self._open()
         submission, created = (
             self._submission(host, run_id, task, budget, in_background=True),
             False,
         )
-        work = host.background.get(run_id)
-        if work is None or work.done():
-            caller = _Caller(host, self._client, run_id, hook, lambda _: None)
+        caller = host.background.get(run_id)
+        if caller is None or (caller.work is not None and caller.work.done()):
+            caller = _BackgroundCaller(host, self._client, run_id, hook)
             created = await caller.start(submission)
-            work = host.background[run_id] = asyncio.create_task(
-                caller.result(), name=f"run {run_id}"
-            )
-            work.add_done_callback(lambda done: host.forget(run_id, done))
-            # The task must have started before the event loop can shut down, or it would not
-            # release the run.
-            await asyncio.sleep(0)
         elif submission.task is not None:
             # This raises RunIdConflict if the id belongs to another task.
             await self._client.logs.admit(run_id, submission.task, host.hosted.plan)
-        return created, work
+        return created, caller
 
     def _submission(
         self,
@@ -503,6 +593,7 @@ class LocalConnection:
             known=self._known,
             mirror=self._mirror,
             collects_commits=True,
+            on_notice=self.notices.send,
         )
         return _Host(manager, self._make_pipeline())
 

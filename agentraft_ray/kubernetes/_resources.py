@@ -412,8 +412,8 @@ class BatchSpec(Model):
     budget: BatchBudget | None = Field(
         default=None, description="The limits on what all rows together may spend."
     )
-    max_concurrency: int = Field(
-        default=100, ge=1, description="The maximum number of rows in progress."
+    max_concurrency: int | None = Field(
+        default=None, ge=1, description="The ceiling of the adaptive number of rows in progress."
     )
     max_failure_rate: float | None = Field(
         default=None,

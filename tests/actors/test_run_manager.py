@@ -902,3 +902,33 @@ async def test_no_step_starts_if_run_is_taken_over_during_creation(
     await client.submit(client.host([Step("work", work)]), "run")
     await until(lambda: is_watched(actor, "run"), "the coordinator watches the other owner's run")
     assert not ran
+
+
+# --- Unloaded runs and notices ---
+
+
+async def test_unloaded_run_notifies_its_subscribers(cluster: LocalCluster) -> None:
+    client, actor = await cluster.client(), cluster.actor(COORDINATOR)
+    compiled = client.host([quick("a", needs_approval=True)])
+    subscribers = {f"r{n}": await client.submit(compiled, f"r{n}") for n in range(40)}
+    await until(lambda: len(actor.manager.unloaded) == 8, "the oldest runs are unloaded")
+    assert actor._statistics()["waiting"] == 40
+    approved, repeated, *_ = actor.manager.unloaded
+    other = await cluster.client()
+    assert (await other.run(compiled, repeated, until_waiting=True)).status == "waiting"
+    for run_id in (approved, repeated):
+        await client.decide(run_id, "approve", "a")
+        assert (await client.result(subscribers[run_id])).success
+
+
+async def test_overload_in_a_running_step_reaches_the_client(cluster: LocalCluster) -> None:
+    client, run_id, seen = await cluster.client(), f"batch.{'0' * 24}", []
+
+    async def refused(ctx: Any) -> str:
+        ctx.host.note_overload()
+        await until(lambda: seen, "the notice")
+        return "The call has succeeded."
+
+    with client.client_of(run_id).notices.listening(lambda *notice: seen.append(notice)):
+        assert (await client.run(client.host([Step("a", refused)]), run_id)).success
+    assert seen == [(run_id, "overload")]

@@ -106,6 +106,8 @@ class SimulatedExecutor:
             done.add_done_callback(partial(self._acknowledge, event.number))
             scheduler.record(run, event, done)
         elif run is not None:
+            if (call := getattr(event, "call", None)) and call.token == run.machine.token:
+                run.calls.pop(call.number, None)
             scheduler.answered(run, event, step)
 
     def _acknowledge(self, number: int, done: asyncio.Future[CallAcknowledged | None]) -> None:

@@ -46,6 +46,7 @@ from agentraft_ray._runtime.lease import Owner
 from agentraft_ray._runtime.manager import RunManager
 from agentraft_ray._runtime.manager.orphans import OrphanFinder
 from agentraft_ray._runtime.manager.ownership import OwnershipChecks
+from agentraft_ray._runtime.manager.unloading import RunUnloader
 from agentraft_ray._runtime.recovery import Recovered, Recovery
 from agentraft_ray._runtime.scheduler import Scheduler
 from agentraft_ray._util.identity import OwnerToken
@@ -640,6 +641,7 @@ BUGS: dict[str, Bug] = {
     ),
     "queue_not_read": planted((RunManager, "deliver", returns_later(None))),
     "refused_run_forgotten": planted((RunManager, "on_refused", always(None))),
+    "unloaded_run_never_checked": planted((RunUnloader, "check", returns_later(None))),
     "timer_not_set": planted((RunManager, "on_timer", always(None))),
     "lost_end_unnoticed": planted((OrphanFinder, "resume_lost", returns_later(None))),
     "lapse_unnoticed": planted((Owner, "_renew", counts_no_lapses)),

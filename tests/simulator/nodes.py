@@ -65,6 +65,7 @@ class _Caller:
     """A `Follower` that checks that it is only notified about durable records."""
 
     is_cancelled = False
+    allows_unloading = True
 
     def __init__(self, world: World, *, until_waiting: bool) -> None:
         self.has_ended = asyncio.Event()
@@ -134,6 +135,10 @@ class Node:
     def is_paused(self) -> bool:
         return self.is_up and self.loop.is_paused
 
+    def owns(self, run_id: str) -> bool:
+        """Return True if the process executes a run, or has unloaded it."""
+        return self.is_up and (run_id in self.manager.runs or run_id in self.manager.unloaded)
+
     # --- the process ---
 
     def boot(self) -> None:
@@ -158,6 +163,7 @@ class Node:
             on_event=listener,
             poll_s=_POLL_S,
             drain_s=_DRAIN_S,
+            max_loaded=(None, 0, 0, 1, 0, None, 0)[world.seed % 7],
         )
         self.manager.world = world
         world.note("boot", owner.id)
@@ -207,8 +213,8 @@ class Node:
 
     def _unattended(self) -> list[str]:
         """Return the unfinished runs that no live process executes and this one does not hold."""
-        managers = [
-            node.manager
+        nodes = [
+            node
             for node in self.world.nodes
             if node.is_up and not node.is_paused and not node.manager.owner.is_late
         ]
@@ -216,7 +222,7 @@ class Node:
         return [
             run
             for run in open_runs
-            if not self.manager.holds(run) and not any(run in manager.runs for manager in managers)
+            if not self.manager.holds(run) and not any(node.owns(run) for node in nodes)
         ]
 
     def submit(

@@ -151,10 +151,7 @@ class Operators:
                 and ": " not in wait.detail
             ):
                 self._decide(log, log.step_named(wait.detail.removesuffix(" before it runs")), b"")
-        if (
-            any(node.is_up and log.run in node.manager.runs for node in world.nodes)
-            and world.healed
-        ):
+        if any(node.owns(log.run) for node in world.nodes) and world.healed:
             self._failed.discard(log.run)
         if log.run in self._failed or (
             log.parked is not None
@@ -299,11 +296,9 @@ class Operators:
         if is_new:
             world.note("command", run, event)
             world.seen[f"command {event.kind}"] += 1
-        if (
-            is_new
-            and world.is_calm
-            and any(run in node.manager.runs for node in world.nodes if node.is_up)
-        ):
+            if any(node.is_up and run in node.manager.unloaded for node in world.nodes):
+                world.seen[f"{event.kind} for an unloaded run"] += 1
+        if is_new and world.is_calm and any(node.owns(run) for node in world.nodes):
             world.after(_DELIVERY_S, self._check_delivered, run, command.id)
 
     def _check_delivered(self, run: str, command_id: str) -> None:

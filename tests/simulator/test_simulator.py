@@ -104,6 +104,7 @@ def test_smoke_seeds_cover_all_faults_records_and_outcomes(
         "answered twice",
         "answered while cancelled",
     }
+    expected |= {f"{kind} for an unloaded run" for kind in ("approve", "answer", "cancel", "wake")}
     expected |= {"effect after a rejection", "effect after a rollback", "fork after an effect"}
     expected |= {
         "replay after a rewind",

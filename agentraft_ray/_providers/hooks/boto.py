@@ -77,8 +77,11 @@ def hook_endpoint(module: ModuleType) -> None:
     @functools.wraps(original)
     def attempt(endpoint: Any, request: Any, operation_model: Any, context: Any) -> Any:
         response, error = original(endpoint, request, operation_model, context)
-        if error is not None and operation_model.name in _PAID and (exchange := _exchange.get()):
-            exchange.failed(error)
+        if operation_model.name in _PAID and (exchange := _exchange.get()):
+            if error is None:
+                exchange.responded(response[0].status_code)
+            else:
+                exchange.failed(error)
         return response, error
 
     module.Endpoint._do_get_response = attempt

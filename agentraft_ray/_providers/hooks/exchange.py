@@ -22,7 +22,7 @@ from agentraft_ray._providers.responses import (
     interpret,
 )
 from agentraft_ray._providers.responses.values import Json
-from agentraft_ray._util.outages import outage_of
+from agentraft_ray._util.outages import OVERLOADS, is_overload_status, outage_of
 from agentraft_ray._util.running_step import blocked_submitter, thread_origin
 
 T = TypeVar("T")
@@ -110,6 +110,9 @@ class CallMeter(Protocol):
 
     async def admit(self, exchange: Exchange) -> CallPermit | None:
         """Wait until the limits allow a call. This suspends only if the request is async."""
+
+    def note_overload(self) -> None:
+        """Note a request that was refused or timed out, even if its SDK will retry it."""
 
     def replayed(self, request: ModelRequest, response: ModelResponse) -> None:
         """Note a response that a recorder has supplied without a call."""
@@ -219,9 +222,16 @@ class Exchange:
         self.data = body
         self._charge(response)
 
+    def responded(self, status: int) -> None:
+        """Report the HTTP status of one of the SDK's attempts."""
+        if is_overload_status(status) and (meter := inherited(current_meter)) is not None:
+            meter.note_overload()
+
     def failed(self, error: BaseException) -> None:
         """Report a request without a response. It is charged unless it never reached the server."""
         outage = outage_of(error)
+        if outage and outage.kind in OVERLOADS and (meter := inherited(current_meter)) is not None:
+            meter.note_overload()
         if not isinstance(error, Exception) or (outage is not None and not outage.is_harmless):
             self._charge(None)
 

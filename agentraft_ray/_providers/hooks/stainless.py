@@ -226,6 +226,7 @@ def _supplied(httpx: ModuleType, request: Any, data: WireData) -> Any:
 
 
 def _reported(response: Any, exchange: Exchange) -> Any:
+    exchange.responded(response.status_code)
     if response.is_success and exchange.request.is_streamed:
         exchange.open_stream()
         _Tap(response, exchange)

@@ -36,7 +36,7 @@ from agentraft_ray._runtime.journal.recording import ArgumentEncoder
 from agentraft_ray._runtime.journal.scopes import Scope
 from agentraft_ray._runtime.journal.step_budget import StepBudget
 from agentraft_ray._runtime.sanitize import described
-from agentraft_ray._util.outages import Outage
+from agentraft_ray._util.outages import OVERLOADS, Outage
 from agentraft_ray._util.running_step import has_event_loop
 from agentraft_ray.limits import Limits
 from agentraft_ray.pipeline import Pipeline, Task
@@ -72,6 +72,9 @@ class Recorder(Protocol):
     async def ledger(self, *, reads_logs: bool) -> LedgerView | None:
         """Return the result of `view_ledger` for the run, or None if the attempt is over."""
 
+    async def report_overload(self) -> None:
+        """Notify the run's owner that a call was refused or has timed out."""
+
     async def lease(self, request: LeaseRequest) -> LeaseReply:
         """Perform an operation on the entity leases of a call; see `EntityLeases`."""
 
@@ -94,6 +97,9 @@ class HostedAttempt(Protocol):
 
     def bill(self) -> Cost:
         """Return the cost since the previous call of this method."""
+
+    def note_overload(self) -> None:
+        """Note a call that was refused or has timed out."""
 
     def suspend(self) -> None:
         """Stop the step without raising in its code. `Execution.pause` holds the reason."""
@@ -711,6 +717,8 @@ class Execution:
                 b"", error, replace(outage, is_harmless=True, has_answered=name in self._succeeded)
             )
             await self.wait_outside(scope, Pause(error, waited_s))
+        if outage.kind in OVERLOADS:
+            self._owner.note_overload()
         if not waited_s:
             ctx = self.host.ctx
             message = "run %s: call %r of step %r is waiting for an unavailable service: %s"

@@ -127,6 +127,7 @@ class RunAdmitter(Generic[P]):
                 is_ours
                 and request.run_id not in self._held.active
                 and request.run_id not in self._held.pending
+                and request.run_id not in self._held.unloaded
             ):
                 self._starter.start_new(request, admission, is_missed=is_missed)
                 continue
@@ -145,7 +146,8 @@ class RunAdmitter(Generic[P]):
             else request.hosted.plan.within(request.budget)
         )
         # A known run is restored, which detects a lost log.
-        owner = self._owner.id if self._known.get(request.run_id) is None else ""
+        is_known = request.run_id in self._held.unloaded or self._known.get(request.run_id)
+        owner = "" if is_known else self._owner.id
         return PendingSubmission(
             self._logs, request.run_id, request.task, plan, owner, request.trace, tracing()
         )

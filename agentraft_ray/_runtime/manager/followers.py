@@ -24,6 +24,7 @@ from agentraft_ray._runtime.manager.inboxes import InboxReader
 from agentraft_ray._runtime.manager.ownership import OwnershipChecks
 from agentraft_ray._runtime.manager.restoring import RunRestorer
 from agentraft_ray._runtime.manager.tasks import BackgroundTasks
+from agentraft_ray._runtime.manager.unloading import RunUnloader
 from agentraft_ray._runtime.run_log import RunLogs
 from agentraft_ray._runtime.scheduler import Scheduler
 from agentraft_ray.checkpoint.base import Command
@@ -46,6 +47,7 @@ class RunFollowers(Generic[P]):
         inboxes: InboxReader[P],
         restorer: RunRestorer[P],
         ownership: OwnershipChecks[P],
+        unloader: RunUnloader[P],
         on_event: Callable[[str, Announce], None] | None,
     ) -> None:
         self._logs = logs
@@ -56,6 +58,7 @@ class RunFollowers(Generic[P]):
         self._inboxes = inboxes
         self._restorer = restorer
         self._ownership = ownership
+        self._unloader = unloader
         self._on_event = on_event
         # Runs with an unreported wait, and whether to check each one's owner.
         self._unreported: dict[ManagedRun[P], bool] = {}
@@ -63,6 +66,10 @@ class RunFollowers(Generic[P]):
 
     def attach(self, request: RunRequest[P]) -> bool:
         """Follow an existing run, restoring it if needed. Return False, as no run is created."""
+        if request.restart:
+            self._restorer.reload(request.run_id, request.hosted)
+        elif request.follower is None and request.run_id in self._held.unloaded:
+            return False
         run = self._held.active.get(request.run_id)
         if (
             run is not None
@@ -129,6 +136,11 @@ class RunFollowers(Generic[P]):
         if run is not None and follower in run.followers:
             run.remove(follower)
             self._drop_if_unfollowed(run)
+        if (unloaded := self._held.unloaded.get(run_id)) is not None:
+            unloaded.notified = followers = unloaded.followers
+            followers.pop(follower, None)
+            if not followers and not self._held.persistent:
+                self._restorer.remove_unloaded(run_id)
 
     def _drop_if_unfollowed(self, run: ManagedRun[P]) -> None:
         if not run.followers and not self._held.persistent:
@@ -225,6 +237,7 @@ class RunFollowers(Generic[P]):
         self._drop_if_unfollowed(run)
         if not run.is_gone:
             self._rest(run)
+            self._unloader.offer(run)
 
     def _rest(self, run: ManagedRun[P]) -> None:
         if needs_human(run.state.parked or (), run.machine.wake_at):

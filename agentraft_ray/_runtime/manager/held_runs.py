@@ -8,7 +8,7 @@ from collections import OrderedDict
 from collections.abc import Sequence
 from typing import Generic, TypeVar
 
-from agentraft_ray._runtime.managed_run import ManagedRun, P, PendingRun, RunRequest
+from agentraft_ray._runtime.managed_run import ManagedRun, P, PendingRun, RunRequest, UnloadedRun
 from agentraft_ray._runtime.run_log import MAX_REMEMBERED_RUNS
 from agentraft_ray._util.throttled_log import ThrottledWarning
 from agentraft_ray.errors import AgentRaftError, RunWaiting, StoreUnavailable
@@ -24,6 +24,7 @@ class HeldRuns(Generic[P]):
     Attributes:
         active: The scheduler's runs.
         pending: The runs that are being restored or watched.
+        unloaded: The waiting runs whose state is not in memory.
     """
 
     def __init__(
@@ -41,6 +42,7 @@ class HeldRuns(Generic[P]):
         self._at_capacity = ThrottledWarning()
         self.max_remembered = max(max_runs or 0, MAX_REMEMBERED_RUNS)
         self.pending: dict[str, PendingRun[P]] = {}
+        self.unloaded: dict[str, UnloadedRun[P]] = {}
         self.admitting: dict[str, int] = {}  # the number of submissions in flight, by run id
         # The reason why a run's pipeline is unavailable, by run id.
         self.stuck: OrderedDict[str, str] = OrderedDict()
@@ -63,8 +65,13 @@ class HeldRuns(Generic[P]):
         return len(self.active) + len(self.pending) + len(self.admitting)
 
     def holds(self, run_id: str) -> bool:
-        """Return True if the run is active here, being restored or watched, or being created."""
-        return run_id in self.active or run_id in self.pending or run_id in self.admitting
+        """Return True if the run is active, unloaded, pending or being created."""
+        return (
+            run_id in self.active
+            or run_id in self.unloaded
+            or run_id in self.pending
+            or run_id in self.admitting
+        )
 
     async def capacity_for(self, new: Sequence[RunRequest[P]], *, may_wait: bool) -> int:
         """Return how many submissions fit within `max_runs`, waiting briefly if none does."""
@@ -77,7 +84,7 @@ class HeldRuns(Generic[P]):
             }
             free, count = self.max_runs - self.count + len(self._resting), 0
             for request in new:
-                free -= request.run_id not in self.pending
+                free -= request.run_id not in self.pending and request.run_id not in self.unloaded
                 if free < 0:
                     break
                 count += 1

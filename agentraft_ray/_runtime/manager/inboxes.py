@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Generic
 
@@ -26,7 +26,9 @@ class InboxReader(Generic[P]):
         scheduler: Scheduler[ManagedRun[P]],
         appends: AppendQueue[ManagedRun[P]],
         tasks: BackgroundTasks,
+        reload: Callable[[str], None],
     ) -> None:
+        self._reload = reload
         self._logs = logs
         self._scheduler = scheduler
         self._appends = appends
@@ -42,7 +44,11 @@ class InboxReader(Generic[P]):
 
         The inbox is read again when the run is next claimed.
         """
-        if commands and run is not None and not run.is_gone:
+        if not commands or run is None:
+            return
+        if run.is_gone:
+            self._reload(run.run_id)  # It may have been unloaded during the read.
+        else:
             self.wake_parent_soon(run, commands)
             self._appends.after(self._scheduler.take, run.run_id, commands)
 

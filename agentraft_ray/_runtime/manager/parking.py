@@ -48,6 +48,7 @@ class RunParker(Generic[P]):
             state.token.owner == self._owner.id
             and run_id not in self._held.active
             and run_id not in self._held.pending
+            and run_id not in self._held.unloaded
         ):
             machine = RunMachine(state, encrypt=logs.cipher.encrypt, listening=False)
             machine.drain(self._scheduler.clock())

@@ -15,15 +15,23 @@ from agentraft_ray._protocol.records import needs_operator, waits_only_for_human
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._runtime.lease import Owner
 from agentraft_ray._runtime.log_watcher import Condition, LogWatcher
-from agentraft_ray._runtime.managed_run import ManagedRun, P, PendingRun, PipelineFinder, RunReport
+from agentraft_ray._runtime.managed_run import (
+    ManagedRun,
+    P,
+    PendingRun,
+    PipelineFinder,
+    RunReport,
+    UnloadedRun,
+)
 from agentraft_ray._runtime.manager.held_runs import HeldRuns
 from agentraft_ray._runtime.manager.parking import RunParker
 from agentraft_ray._runtime.manager.starting import RunStarter
 from agentraft_ray._runtime.manager.tasks import OUTAGES, BackgroundTasks
 from agentraft_ray._runtime.outputs import RunOutputs
 from agentraft_ray._runtime.recovery import Recovery, check_outputs_readable
-from agentraft_ray._runtime.run_log import RunLogs
+from agentraft_ray._runtime.run_log import Acknowledged, RunLogs
 from agentraft_ray._runtime.scheduler import Scheduler
+from agentraft_ray._util.identity import OwnerToken
 from agentraft_ray.checkpoint.base import Answer, AnswerKind, RunMeta
 from agentraft_ray.errors import (
     FingerprintMismatch,
@@ -87,7 +95,7 @@ class RunRestorer(Generic[P]):
         return sum(
             self.add(PendingRun(run_id, {}, hosted, passive=passive))
             for run_id in run_ids
-            if run_id not in self._held.active
+            if run_id not in self._held.active and run_id not in self._held.unloaded
         )
 
     def restart(self, run_id: str, hosted: P | None = None) -> None:
@@ -96,6 +104,22 @@ class RunRestorer(Generic[P]):
         if run is not None:
             self._scheduler.drop(run)
             self.recover_again(run, hosted=hosted)
+
+    def reload(self, run_id: str, hosted: P | None = None) -> None:
+        """Restore a run if it is unloaded, optionally with another pipeline."""
+        if run_id in self._held.unloaded:
+            run = self.remove_unloaded(run_id)
+            pending = PendingRun(
+                run_id, run.followers, hosted or run.hosted, run.context, passive=True
+            )
+            self._add_again(pending, run.hosted)
+
+    def remove_unloaded(self, run_id: str) -> UnloadedRun[P]:
+        """Remove and return an unloaded run, and remember where its log ended."""
+        run = self._held.unloaded.pop(run_id)
+        token = OwnerToken(run.epoch, self._owner.id)
+        self._recovery.known.remember(run_id, Acknowledged(token, run.index, run.head))
+        return run
 
     def recover_again(
         self,
@@ -118,13 +142,17 @@ class RunRestorer(Generic[P]):
             passive,
             is_released=run.is_draining,
         )
+        self._add_again(pending, run.hosted)
+
+    def _add_again(self, pending: PendingRun[P], hosted: P) -> None:
         pending.yields_until = (
-            asyncio.get_running_loop().time() + run.hosted.compiled.limits.verifier_park_retry_s
+            asyncio.get_running_loop().time() + hosted.compiled.limits.verifier_park_retry_s
         )
         self.add(pending)
 
     def add(self, new: PendingRun[P]) -> bool:
         """Start restoring a run and return True, or merge `new` into a restoration in progress."""
+        self.reload(new.run_id)
         pending = self._held.pending.setdefault(new.run_id, new)
         if pending is not new:
             pending.hosted, pending.rewound = (

@@ -29,7 +29,9 @@ from agentraft_ray._runtime.manager.parking import RunParker
 from agentraft_ray._runtime.manager.restoring import RunRestorer
 from agentraft_ray._runtime.manager.starting import RunStarter
 from agentraft_ray._runtime.manager.tasks import BackgroundTasks
+from agentraft_ray._runtime.manager.unloading import RunUnloader
 from agentraft_ray._runtime.metering.accounts import BudgetAccounts
+from agentraft_ray._runtime.notices import Notice
 from agentraft_ray._runtime.observers import Mirror
 from agentraft_ray._runtime.recovery import Recovery
 from agentraft_ray._runtime.run_log import AcknowledgedLogs, RunLogs
@@ -63,9 +65,11 @@ class RunManager(Generic[P]):
         mirror: A checkpoint store to update after each append.
         collects_commits: Whether reports include the verdict of each step.
         on_event: Called with the events of all runs.
+        on_notice: Called with a run id and a `Notice`.
         clock: Returns seconds since the epoch. Timers use the running event loop.
         poll_s: Overrides the interval at which the store is polled, for simulations.
         drain_s: Overrides the time in which a run must stop, for simulations.
+        max_loaded: Overrides the number of waiting runs that stay in memory, for simulations.
     """
 
     def __init__(
@@ -82,10 +86,13 @@ class RunManager(Generic[P]):
         mirror: Mirror | None = None,
         collects_commits: bool = False,
         on_event: Callable[[str, Announce], None] | None = None,
+        on_notice: Callable[[str, Notice], None] = lambda *_: None,
         clock: Callable[[], float] | None = None,
         poll_s: float | None = None,
         drain_s: float | None = None,
+        max_loaded: int | None = None,
     ) -> None:
+        self.on_notice = on_notice
         self.logs = logs
         self.store = logs.store
         self.owner = owner
@@ -121,7 +128,7 @@ class RunManager(Generic[P]):
         self.recovery = Recovery(logs, owner.id, self.known)
 
         # Each part uses only the parts before it.
-        self._inboxes = InboxReader(logs, self.scheduler, self.appends, self._tasks)
+        self._inboxes = InboxReader(logs, self.scheduler, self.appends, self._tasks, self._reload)
         self._parker = RunParker(logs, owner, self.scheduler, self._tasks, self._held)
         starter = RunStarter(
             logs,
@@ -147,6 +154,15 @@ class RunManager(Generic[P]):
             find_pipeline,
         )
         self._ownership = OwnershipChecks(logs, owner, self.scheduler, self._restorer)
+        self._unloader = RunUnloader(
+            self.store,
+            self.scheduler,
+            self.appends,
+            self.known,
+            self._held,
+            self._restorer,
+            max_loaded,
+        )
         orphans = OrphanFinder(logs, owner, self._held, self._restorer)
         self._followers = RunFollowers(
             logs,
@@ -157,6 +173,7 @@ class RunManager(Generic[P]):
             self._inboxes,
             self._restorer,
             self._ownership,
+            self._unloader,
             on_event,
         )
         admitter = RunAdmitter(
@@ -173,6 +190,7 @@ class RunManager(Generic[P]):
         # The members of the parts that hosts and executors use.
         self.spawn = self._tasks.spawn
         self.pending = self._held.pending
+        self.unloaded = self._held.unloaded
         self.stuck = self._held.stuck
         self.holds = self._held.holds
         self.submit = admitter.submit
@@ -188,8 +206,8 @@ class RunManager(Generic[P]):
 
     @property
     def held(self) -> int:
-        """The number of runs that are active, being restored or watched, or being created."""
-        return self._held.count
+        """The number of runs that are active, unloaded, pending or being created."""
+        return self._held.count + len(self.unloaded)
 
     # --- commands ---
 
@@ -207,11 +225,17 @@ class RunManager(Generic[P]):
                 self.pending[run_id].wake()
             elif run_id in self._held.admitting:
                 self._held.missed.add(run_id)
+            elif run_id not in self.unloaded:
+                self.on_notice(run_id, "changed")
         results = await asyncio.gather(*map(self._inboxes.read, active), return_exceptions=True)
         await self._ownership.check_waiting(active)
+        await self._unloader.check(run_ids)
         for result in results:
             if isinstance(result, BaseException):
                 raise result
+
+    def _reload(self, run_id: str) -> None:
+        self._restorer.reload(run_id)
 
     async def _check_all(self) -> None:
         run_ids = list(self.runs)
@@ -220,7 +244,14 @@ class RunManager(Generic[P]):
             for run_id, commands in (await self.store.inboxes(list(runs))).items():
                 self._inboxes.take(runs[run_id], commands)
             await self._ownership.check_waiting(runs)
+            for run in filter(None, runs.values()):  # A run may have been busy at its turn.
+                self._unloader.offer(run)
             await asyncio.sleep(0)  # Yield explicitly, because an in-memory store never does.
+        self._unloader.tick()  # The event loop's timers are late after the machine was suspended.
+        run_ids = list(self.unloaded)
+        for start in range(0, len(run_ids), CHUNK_RUNS):
+            await self._unloader.check(run_ids[start : start + CHUNK_RUNS])
+            await asyncio.sleep(0)
 
     # --- calls from the scheduler and the executor ---
 
@@ -259,6 +290,10 @@ class RunManager(Generic[P]):
     def on_batch_change(self, run: ManagedRun[P]) -> None:
         """Charge the batch of a run that has advanced or left."""
         self.accounts.batch(run.batch).note(run)
+
+    def on_overload(self, run: ManagedRun[P]) -> None:
+        """Report that a call of a batch's run was refused or has timed out."""
+        self.on_notice(run.run_id, "overload")
 
     def on_ending(self, run: ManagedRun[P]) -> None:
         """Cancel the child runs of a run that is about to end, then append its end."""
@@ -354,6 +389,7 @@ class RunManager(Generic[P]):
     def _tick(self) -> None:
         self._timer = None
         self.appends.after(self.scheduler.tick)
+        self._unloader.tick()
         if (due := self.scheduler.next_tick) is not None:
             self.on_timer(due)
 
@@ -393,6 +429,9 @@ class RunManager(Generic[P]):
             The number of runs that were not released within twice `drain_s`.
         """
         self.appends.after(self.scheduler.drain)
+        for run_id in list(self.unloaded):
+            for follower in self._restorer.remove_unloaded(run_id).followers:
+                follower.failed(run_id, self._held.closed_error(run_id), None)
         for pending in self.pending.values():
             pending.wake()
         with contextlib.suppress(TimeoutError):

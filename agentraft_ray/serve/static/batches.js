@@ -142,7 +142,7 @@ class BatchPage {
     const { batch } = this;
     const budget = [batch.budget_usd !== null && `$${number(batch.budget_usd, 4)}`, batch.budget_tokens !== null && count(batch.budget_tokens, "token")];
     const facts = [
-      ["Rows ended", doneOf(batch)], ["Time left", batch.eta_s !== null && `about ${duration(batch.eta_s)}`],
+      ["Rows ended", doneOf(batch)], ["Bottleneck", batch.bottleneck !== null && batch.bottleneck], ["Time left", batch.eta_s !== null && `about ${duration(batch.eta_s)}`],
       ["Rate", batch.state === "running" && `${number(batch.rows_per_s, 1)} rows/s`], ["Cost", money(batch.cost)], ["Tokens", number(batch.cost.tokens)],
       ["Budget", budget.filter(Boolean).join(", ")], ["Changed inputs", batch.input_changed && number(batch.input_changed)], ["Pipeline", batch.pipeline],
     ];

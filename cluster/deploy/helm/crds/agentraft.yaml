@@ -695,10 +695,9 @@ spec:
                 - rule: has(self.usd) || has(self.tokens)
                   message: budget must set usd or tokens.
               maxConcurrency:
-                default: 100
-                description: The maximum number of rows in progress.
                 minimum: 1
                 type: integer
+                description: The ceiling of the adaptive number of rows in progress.
               maxFailureRate:
                 maximum: 1
                 minimum: 0

@@ -1,0 +1,41 @@
+"""The concurrency limit that the drivers of one batch share on one event loop."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+
+from agentraft_ray.batch._concurrency import AdaptiveConcurrency
+
+__all__ = ["RowSlots"]
+
+
+class RowSlots:
+    """A first-in, first-out semaphore whose size is the current limit of `rule`."""
+
+    def __init__(self, max_concurrency: int | None) -> None:
+        self.rule = AdaptiveConcurrency(max_concurrency)
+        self._taken = 0
+        self._queue: deque[asyncio.Future[None]] = deque()
+
+    async def acquire(self) -> None:
+        """Wait for a free slot, and take it."""
+        self._queue.append(granted := asyncio.get_running_loop().create_future())
+        self._grant()
+        try:
+            await granted
+        except asyncio.CancelledError:
+            if not granted.cancelled():
+                self.release()
+            raise
+
+    def release(self) -> None:
+        """Return a slot."""
+        self._taken -= 1
+        self._grant()
+
+    def _grant(self) -> None:
+        while self._queue and self._taken < self.rule.limit:
+            if not (granted := self._queue.popleft()).cancelled():
+                self._taken += 1
+                granted.set_result(None)

@@ -1,0 +1,1 @@
+"""The throughput of a batch with the default, adaptive concurrency."""

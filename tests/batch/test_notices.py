@@ -1,0 +1,86 @@
+"""A running batch reacts to refused calls, to effects and to decisions on released rows."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import httpx
+import openai
+import pytest
+
+from agentraft_ray import Pipeline, Step, StepContext
+from agentraft_ray._runtime import window
+from agentraft_ray.testing.model_server import ModelServer, Reply
+from tests.runtime.test_manager_losses import until
+from tests.runtime.test_unloading import wrapped
+
+pytestmark = pytest.mark.slow
+
+
+async def status_at_last_row(work: Any, rows: int, **settings: Any) -> Any:
+    seen = []
+
+    async def step(ctx: StepContext) -> str:
+        await work(ctx)
+        if ctx.task.inputs["n"] == rows - 1:
+            seen.append(await batch.status())
+        return "The row is done."
+
+    async with wrapped(Pipeline([step])) as coordinator:
+        batch = coordinator.batch(
+            [{"n": n} for n in range(rows)], name="b", goal="Go", **settings
+        ).aio
+        assert (await batch.run()).succeeded == rows
+    return seen[0]
+
+
+@pytest.mark.parametrize("retried_by", ["sdk", "call", "step"])
+async def test_refusal_lowers_the_limit(retried_by: str) -> None:
+    replies = iter([Reply(status=429, headers={"retry-after-ms": "1"})])
+    async with (
+        ModelServer(lambda _: next(replies, Reply(text="Done."))) as server,
+        openai.AsyncOpenAI(base_url=server.base_url("openai"), api_key="unused") as sdk,
+        httpx.AsyncClient(base_url=server.base_url("openai")) as http,
+    ):
+        body: Any = {"model": "m", "messages": [{"role": "user", "content": "Go"}]}
+
+        async def post() -> None:
+            (await http.post("/chat/completions", json=body)).raise_for_status()
+
+        async def work(ctx: StepContext) -> None:
+            if retried_by == "sdk":
+                await sdk.chat.completions.create(**body)
+            else:
+                await (ctx.call(post, name="post") if retried_by == "call" else post())
+
+        status = await status_at_last_row(work, 8, max_concurrency=2)
+    assert (status.concurrency, status.bottleneck) == (1, "overload")
+
+
+async def test_effect_keeps_the_initial_limit() -> None:
+    status = await status_at_last_row(lambda ctx: ctx.once("send", lambda: "sent"), 2, canary=1)
+    assert (status.concurrency, status.bottleneck) == (100, "effects")
+
+
+async def test_released_row_continues_while_other_rows_run(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(window, "_MAX_WAITING", 1)
+    has_sent, run_ids = asyncio.Event(), []
+
+    async def draft(ctx: StepContext) -> str:
+        if ctx.task.inputs["n"]:
+            await has_sent.wait()
+        run_ids.append(ctx.run_id)
+        return "The draft is ready."
+
+    async def send(ctx: StepContext) -> str:
+        has_sent.set()
+        return "The mail is sent."
+
+    async with wrapped(Pipeline([Step("draft", draft, needs_approval=True), send])) as coordinator:
+        batch = coordinator.batch([{"n": 0}, {"n": 1}], name="b", goal="Go").aio
+        running = asyncio.create_task(batch.run())
+        await until(lambda: run_ids and not coordinator.connection.follows(run_ids[0]))
+        await coordinator.client.approve(run_ids[0], "draft", by="ann")
+        await until(running.done)
+        assert (running.result().succeeded, running.result().waiting) == (1, 1)
