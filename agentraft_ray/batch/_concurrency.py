@@ -45,7 +45,7 @@ class _Round:
     open: dict[int, float] = field(default_factory=dict)
     latencies_s: list[float] = field(default_factory=list)
     refused: set[int] = field(default_factory=set)
-    started: int = 0
+    started: set[int] = field(default_factory=set)
     ended: int = 0
     peak: int = 0
     is_overloaded: bool = False
@@ -102,7 +102,7 @@ class AdaptiveConcurrency:
         """Note that a row has started. `now` is a monotonic time in seconds."""
         self._running.add(row)
         current = self._round
-        current.started += 1
+        current.started.add(row)
         current.peak = max(current.peak, len(self._running))
         if current.started_at is None:
             current.started_at = now
@@ -118,7 +118,7 @@ class AdaptiveConcurrency:
         self._ever_refused.add(row)
         current.peak = max(current.peak, len(self._running))
         excess = len(current.refused) - math.ceil(
-            self._tolerated * max(current.limit, current.started)
+            self._tolerated * max(current.limit, len(current.started))
         )
         if excess > 0:
             lowest = math.ceil(_DEEPEST_CUT * current.limit)
@@ -192,8 +192,11 @@ class AdaptiveConcurrency:
     def _after_refusals(self) -> int:
         """Return the lowered limit, or the earlier limit if repeated cuts brought no relief."""
         rounds = self._cut_rounds = [*self._cut_rounds, self._round]
-        if len(rounds) > _FUTILE_ROUNDS:
-            share = sum(len(r.refused) for r in rounds[1:]) / sum(r.started for r in rounds[1:])
+        # The refusals of older rows are no evidence against a round's limit.
+        if sum(bool(r.refused & r.started) for r in rounds) > _FUTILE_ROUNDS:
+            share = sum(len(r.refused) for r in rounds[1:]) / sum(
+                len(r.started) for r in rounds[1:]
+            )
             self._tolerated, self._cut_rounds = 2 * share, []
             if self._tolerated <= _MAX_TOLERATED_FOR_GROWTH:
                 return rounds[0].limit

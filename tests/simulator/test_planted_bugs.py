@@ -137,7 +137,9 @@ CAUGHT_BY = {
     "late_result_dropped": 2495,
     "owner_by_epoch_only": 447,
     "late_owner_dispatches": 2783,
-    "disagreement_is_approved": 197,
+    "disagreement_is_approved": 171,
+    "parent_not_woken": 103,
+    "lost_end_unnoticed": 2900,
 }
 
 

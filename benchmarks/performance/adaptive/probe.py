@@ -65,6 +65,7 @@ def _rates(calls: Sequence[Sequence[float]], seconds: float) -> Rates:
 
 
 def _ray_data(rows: list[dict[str, Any]], concurrency: int) -> Rates:
+    logging.getLogger("ray.data").setLevel(logging.WARNING)
     started = time.monotonic()
     stage = ray.data.from_items(rows, override_num_blocks=1).map_batches(
         PlainStage,
@@ -85,9 +86,9 @@ def _measure(request: Request) -> Sample:
             cluster = stack.enter_context(Cluster.launch(directory=directory, log_to_driver=False))
             coordinator = wrap(_PIPELINE, verifier=RulesVerifier(), cluster=cluster)
         else:
-            coordinator = wrap(
-                _PIPELINE, verifier=RulesVerifier(), store=RedisCheckpointStore.embedded(directory)
-            )
+            store = RedisCheckpointStore.embedded(directory)
+            coordinator = wrap(_PIPELINE, verifier=RulesVerifier(), store=store)
+            stack.callback(lambda: coordinator.connection.block_on(store.close()))
         batch = coordinator.batch(rows, name="adaptive", id_column="id", goal="Answer")
         started = time.monotonic()
         status, seconds = batch.run(), time.monotonic() - started

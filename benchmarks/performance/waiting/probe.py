@@ -8,7 +8,7 @@ import gc
 import tempfile
 import time
 import tracemalloc
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 
 import msgspec
@@ -78,8 +78,14 @@ async def _slowest_approval_s(client: Client, run_ids: Sequence[str]) -> float:
     return slowest_s
 
 
-def _local(directory: Path) -> Coordinator:
-    return wrap(pipeline, verifier=RulesVerifier(), store=RedisCheckpointStore.embedded(directory))
+@contextlib.asynccontextmanager
+async def _local(directory: Path) -> AsyncIterator[Coordinator]:
+    store = RedisCheckpointStore.embedded(directory)
+    try:
+        async with wrap(pipeline, verifier=RulesVerifier(), store=store) as coordinator:
+            yield coordinator
+    finally:
+        await store.close()
 
 
 async def _submitted(runs: int, directory: Path) -> Sample:
