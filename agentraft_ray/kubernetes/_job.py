@@ -24,6 +24,7 @@ import msgspec
 from agentraft_ray._runtime.window import undecided
 from agentraft_ray._util.retries import retry
 from agentraft_ray.batch import AsyncBatch, BatchStatus, list_batches
+from agentraft_ray.batch._display import leftovers
 from agentraft_ray.batch._limits import LAST_FAILURE
 from agentraft_ray.client import Client
 from agentraft_ray.errors import AgentRaftError, BatchNotFound
@@ -68,8 +69,8 @@ class RayJobs:
         command = ["python", "-m", "agentraft_ray", "batch", "run", "--name", self._batch]
         command += ["--cluster", "--quiet", "--json", *arguments]
         submission_id = f"{self._batch}-{secrets.token_hex(4)}"
-        # A deployment ends with the driver that launched it, so batches must not share one.
-        variables = {"AGENTRAFT_NAME": self._batch, "RAY_JOB_STOP_WAIT_TIME_S": str(_DRAIN_S)}
+        # The deployment has no name, so it belongs to this Ray job and ends with it.
+        variables = {"RAY_JOB_STOP_WAIT_TIME_S": str(_DRAIN_S)}
         job = {
             # The command exits with the same code if rows fail and if the export fails. It prints
             # a result only in the first case, so the job succeeds if there is any output.
@@ -291,5 +292,7 @@ def _report_of(name: str, status: BatchStatus | None, message: str) -> JobReport
         tokens=status.cost.tokens,
         usd=status.cost.usd,
         # A failure may quote a row, which must not be copied to etcd.
-        message=message or status.reason.partition(LAST_FAILURE)[0].strip(),
+        message=message
+        or status.reason.partition(LAST_FAILURE)[0].strip()
+        or " ".join(leftovers(status)),
     )

@@ -912,7 +912,7 @@ async def test_unloaded_run_notifies_its_subscribers(cluster: LocalCluster) -> N
     compiled = client.host([quick("a", needs_approval=True)])
     subscribers = {f"r{n}": await client.submit(compiled, f"r{n}") for n in range(40)}
     await until(lambda: len(actor.manager.unloaded) == 8, "the oldest runs are unloaded")
-    assert actor._statistics()["waiting"] == 40
+    assert [actor._statistics()[name] for name in ("waiting", "active")] == [40, 0]
     approved, repeated, *_ = actor.manager.unloaded
     other = await cluster.client()
     assert (await other.run(compiled, repeated, until_waiting=True)).status == "waiting"
