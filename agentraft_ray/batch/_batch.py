@@ -45,6 +45,7 @@ from agentraft_ray._util.extras import importing_extra, require_extra
 from agentraft_ray._util.retries import retry
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray.batch._answers import Compare
+from agentraft_ray.batch._concurrency import INITIAL_CONCURRENCY
 from agentraft_ray.batch._coordinator_port import CoordinatorPort
 from agentraft_ray.batch._display import batch_html, leftovers
 from agentraft_ray.batch._drift import warn_about_drift
@@ -71,6 +72,7 @@ from agentraft_ray.batch._schema import (
     record_of,
 )
 from agentraft_ray.batch._selection import RowFilter, Selection, positions_of, statuses_of
+from agentraft_ray.batch._slots import RowSlots
 from agentraft_ray.batch._table import (
     CHUNK_ROWS,
     BatchSettings,
@@ -165,7 +167,7 @@ class AsyncBatch:
         self._settings = settings or {}
         # See `_process`.
         self._shared: dict[
-            tuple[asyncio.AbstractEventLoop, int], tuple[BatchTable, asyncio.Semaphore]
+            tuple[asyncio.AbstractEventLoop, int | None], tuple[BatchTable, RowSlots]
         ] = {}
 
     def __repr__(self) -> str:
@@ -410,7 +412,7 @@ class AsyncBatch:
             # conflict.
             limit = head.settings.max_concurrency
             table, slots = self._shared.setdefault(
-                (asyncio.get_running_loop(), limit), (table, asyncio.Semaphore(limit))
+                (asyncio.get_running_loop(), limit), (table, RowSlots(limit))
             )
             placed = await BatchDriver(runner, table, head, version).process(reader, slots)
         head, results = await table.head(), []
@@ -493,7 +495,7 @@ class AsyncBatch:
             async with self._driving(table, version, risks, unpause) as head:
                 return head
 
-        limit = (await self._call(start)).settings.max_concurrency
+        limit = (await self._call(start)).settings.max_concurrency or INITIAL_CONCURRENCY
         return await user_threads.run(
             runner.connection.map_dataset,
             dataset,
@@ -1202,6 +1204,7 @@ def _status_of(name: str, head: Head, *, is_driven: bool) -> BatchStatus:
     elapsed_s = (time.time() if state == "running" else head.updated_at) - started_at
     rate = (head.ended - ended_before) / elapsed_s if elapsed_s > 0 else 0.0
     pause_kind, reason = head.pause if head.pause is not None and state == "paused" else (None, "")
+    concurrency, bottleneck = head.pace if head.pace and state == "running" else (None, None)
     return BatchStatus(
         name=name,
         pipeline=head.pipeline,
@@ -1225,6 +1228,8 @@ def _status_of(name: str, head: Head, *, is_driven: bool) -> BatchStatus:
         budget_tokens=head.settings.budget_tokens,
         budget_usd=head.settings.budget_usd,
         rows_per_s=rate,
+        concurrency=concurrency,
+        bottleneck=bottleneck,
         eta_s=(pending + counts["running"]) / rate
         if state == "running" and rate and total is not None
         else None,
