@@ -8,7 +8,7 @@ import contextlib
 import logging
 import os
 import threading
-from collections.abc import AsyncIterable, Callable, Iterable
+from collections.abc import AsyncIterable, Callable, Collection, Iterable
 from functools import partial
 from types import TracebackType
 from typing import Any, Self, Unpack
@@ -19,8 +19,9 @@ from agentraft_ray._runtime.observers import EventHook
 from agentraft_ray._runtime.run_log import RunLogs
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.import_paths import import_object
+from agentraft_ray._util.source_digests import source_digests
 from agentraft_ray.actors import options
-from agentraft_ray.actors.controller.client import call_controller, changed_sources
+from agentraft_ray.actors.controller.client import call_controller, changed_sources, compare_sources
 from agentraft_ray.actors.controller.ray_platform import actor_names
 from agentraft_ray.actors.controller.spec import DeploymentSpec
 from agentraft_ray.actors.definitions import definition_of, load_compiled
@@ -230,6 +231,18 @@ class Cluster(ClusterClient):
                 "deployment under another name."
             )
 
+    async def _check_sources(self, compiled: CompiledPipeline) -> None:
+        if changed := await changed_sources(self._controller, compiled):
+            raise InvalidConfig(changed)
+
+    def _check_fleet_change(self, modules: Collection[str]) -> None:
+        self._check_runtime_env()  # Ray Serve gives replicas the environment of the calling job.
+        comparison = compare_sources(
+            self._controller, source_digests(modules, ()), are_required=True
+        )
+        if changed := self.background.run(comparison):
+            raise InvalidConfig(changed)
+
     def close(self) -> None:
         """Disconnect from the cluster.
 
@@ -335,8 +348,7 @@ class Cluster(ClusterClient):
             self._check_runtime_env()
             for step in filter(ray_options_of, compiled.pipeline.block):
                 options.check(step.name, ray_options_of(step))
-            if changed := await changed_sources(self._controller, compiled):
-                raise InvalidConfig(changed)
+            await self._check_sources(compiled)
         self._definitions[compiled.plan.fingerprint] = definition
         if compiled.engines:
             await runtime_threads.run(require_models, self._deployment.fleet, compiled.engines)
@@ -444,7 +456,7 @@ class Cluster(ClusterClient):
     @property
     def fleet(self) -> Fleet:
         """The model servers and deployed verifiers of this cluster."""
-        return Fleet(self._deployment.fleet)
+        return Fleet(self._deployment.fleet, self._check_fleet_change)
 
     # --- Helpers ---
 

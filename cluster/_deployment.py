@@ -180,6 +180,7 @@ def stop(name: str, wait_s: float | None = None) -> list[int]:
         if name in running():
             if wait_s is not None:
                 call_blocking(name, "finish_runs", wait_s, timeout_s=wait_s + _SHUTDOWN_S)
+                call_blocking(name, "stop_steps", timeout_s=_SHUTDOWN_S)
             pids = call_blocking(name, "shut_down", timeout_s=_SHUTDOWN_S)
     except AgentRaftError as error:
         _log.warning("Could not suspend the runs. Call resume_all to resume them. %s", error)

@@ -32,9 +32,15 @@ class Fleet:
     Every program that uses the cluster can access it as `cluster.fleet`. All methods block until
     the change applies to every new verdict. If a method raises `InvalidConfig`, nothing has
     changed. Deployed verifiers survive the restart of any actor, and end with the deployment.
+
+    Args:
+        settings: The settings of the deployment's fleet.
+        check: Raises `InvalidConfig` unless the deployment has this program's runtime environment,
+            and its code for the given modules.
     """
 
-    def __init__(self, settings: FleetSettings) -> None:
+    def __init__(self, settings: FleetSettings, check: Callable[[Sequence[str]], None]) -> None:
+        self._check = check
         self._applications = Applications(settings)
 
     def deploy(self, name: str, verifier: Verifier) -> FleetVerifier:
@@ -142,6 +148,7 @@ class Fleet:
         self, change: Callable[[FleetTable], None], version: Version | None = None
     ) -> None:
         change(self._applications.registry.read())  # Reject it before any server starts.
+        self._check(version.modules if version else ())
         if version is not None:
             _prepare(self._applications, version.engines, version.pickled)
         self._applications.update(change)
@@ -209,8 +216,9 @@ def version_of(verifier: Verifier) -> Version:
             "verifier must be a Verifier that does not contain a FleetVerifier, got "
             f"{type(verifier).__name__}."
         )
+    modules: set[str] = set()
     try:
-        data = pickled(verifier)
+        data = pickled(verifier, modules)
     except Exception as error:
         raise InvalidConfig(
             f"The verifier cannot be deployed because pickling it failed: {brief(error)}."
@@ -220,4 +228,5 @@ def version_of(verifier: Verifier) -> Version:
         verifier.identity,
         data,
         verifier.engines(),
+        tuple(sorted(modules)),
     )

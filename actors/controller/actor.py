@@ -110,20 +110,26 @@ class ControllerActor(ControlledActor):
         ):
             await asyncio.sleep(_POLL_S)
 
-    async def changed_sources(self, sources: dict[str, str]) -> list[str]:
+    async def changed_sources(self, sources: dict[str, str], are_required: bool) -> list[str]:
         """Return the modules whose digests differ from the deployment's code.
 
         The first use of a module fixes its digest, so that a later edit of the file is detected.
+        Unless `are_required`, a module may be missing, since a step's `runtime_env` can supply it.
         """
         await self._restored.wait()
+        if are_required and (missing := [name for name in sources if not source_digest(name)]):
+            return sorted(missing)
         if new := sources.keys() - self._saved.sources.keys():
             await self._save({name: source_digest(name) or sources[name] for name in new})
         return sorted(name for name in sources if sources[name] != self._saved.sources[name])
 
     async def finish_runs(self, timeout_s: float) -> None:
-        """Wait up to `timeout_s` for the active runs, then stop steps at their next call."""
+        """Wait up to `timeout_s` for the active runs. The caller may still abandon the shutdown."""
         await self._restored.wait()
         await self._until_none("active", timeout_s)
+
+    async def stop_steps(self) -> None:
+        """Stop all steps at their next recorded call. Only `shut_down` may follow."""
         self._loops[0].cancel()
         await self._call_coordinators("evacuate")
         await self._until_none("running", _EVACUATE_S)

@@ -13,7 +13,7 @@ from agentraft_ray.actors.rpc import names
 from agentraft_ray.actors.rpc.peer import Peer, PeerLost
 from agentraft_ray.actors.rpc.ray_calls import ray_peer
 
-__all__ = ["call_blocking", "call_controller", "changed_sources"]
+__all__ = ["call_blocking", "call_controller", "changed_sources", "compare_sources"]
 
 _TIMEOUT_S = 120.0
 
@@ -42,8 +42,14 @@ def call_blocking(
 
 async def changed_sources(controller: Peer, compiled: CompiledPipeline) -> str:
     """Return an error message if this process has other code than the deployment, else ""."""
-    sources = await runtime_threads.run(sources_of, compiled)
-    if not (changed := await call_controller(controller, "changed_sources", sources)):
+    return await compare_sources(controller, await runtime_threads.run(sources_of, compiled))
+
+
+async def compare_sources(
+    controller: Peer, sources: dict[str, str], *, are_required: bool = False
+) -> str:
+    """Return an error message if the digests of modules differ from the deployment's, else ""."""
+    if not (changed := await call_controller(controller, "changed_sources", sources, are_required)):
         return ""
     return (
         f"Deployment {controller.name.partition('/')[0]!r} runs other code for "

@@ -34,13 +34,15 @@ class FleetSettings(msgspec.Struct, frozen=True):
 class Version(msgspec.Struct, frozen=True):
     """A version of a deployed verifier.
 
-    `id` is a digest of `identity` and is the same in every process.
+    `id` is a digest of `identity` and is the same in every process. `modules` are the modules
+    that `pickled` imports.
     """
 
     id: str
     identity: str
     pickled: bytes
     engines: tuple[EngineSettings, ...]
+    modules: tuple[str, ...] = ()
 
 
 class Rollout(msgspec.Struct, frozen=True):

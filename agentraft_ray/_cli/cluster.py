@@ -276,7 +276,10 @@ def _stop_on_ray(name: str, wait_s: float) -> None:
 
     _ray_session.join(None)
     if not actor_names(name):
-        raise InvalidConfig(f"cluster {name!r} is not running on this Ray cluster.")
+        raise InvalidConfig(
+            f"cluster {name!r} is not running on this Ray cluster. Running clusters: "
+            f"{', '.join(_deployment.running()) or 'none'}. Select one with --name."
+        )
     _deployment.stop(name, wait_s)
 
 

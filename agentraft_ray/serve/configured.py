@@ -16,7 +16,8 @@ def application(arguments: dict[str, str]) -> Any:
     """Build the application for `import_path: agentraft_ray.serve.configured:application`.
 
     The application has one replica, which joins the configured AgentRaft deployment. If none is
-    running, the replica launches one that stops with it, and the next replica resumes its runs.
+    running, the replica launches one. Unless it has a name (`AGENTRAFT_NAME`), it stops with the
+    replica, and the next replica resumes its runs.
 
     Args:
         arguments: Server settings from `args` in the Serve configuration. Other settings come from

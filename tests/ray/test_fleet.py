@@ -53,7 +53,8 @@ class Site:
         self.settings = FleetSettings(uuid.uuid4().hex, 0.0)
         owner = ray.remote(num_cpus=0, max_restarts=-1)(type("Owner", (), {}))
         self.owner = owner.options(name=self.settings.owner).remote()
-        self.registry, self.fleet = Registry.of(self.settings.owner), Fleet(self.settings)
+        self.registry = Registry.of(self.settings.owner)
+        self.fleet = Fleet(self.settings, lambda modules: None)
         self.members = [self.new_member(), self.new_member()]
 
     def new_member(self) -> ProviderConnections:
