@@ -179,7 +179,8 @@ def test_deletion_cancels_scheduled_batch(site: Site, tmp_path: Path) -> None:
 def test_failures_appear_in_the_batch_status(site: Site, tmp_path: Path) -> None:
     namespace, rows = site.namespace, Rows(tmp_path, *["passes"] * 5)
     (tmp_path / "file").touch()
-    namespace.apply(rows.batch("budget", budget={"usd": 0.5}))
+    # With exactly $0.50, the second row would stop before its last step.
+    namespace.apply(rows.batch("budget", budget={"usd": 0.6}))
     namespace.apply(rows.batch("export", output=f"{tmp_path}/file/out.jsonl", backoffLimit=0))
 
     status = namespace.wait_for(BATCH, "budget", "Paused", succeeded=2, costUsd=0.5)
