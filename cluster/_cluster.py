@@ -269,6 +269,13 @@ class Cluster(ClusterClient):
             )
         self._end(wait_s)
 
+    def _has_successor(self) -> bool:
+        """Return True if a later deployment has taken the name of the one that was joined."""
+        if self._deployment.is_named:
+            with contextlib.suppress(AgentRaftError):
+                return deployment.describe(self.name).shared.cluster != self._spec.cluster
+        return False
+
     def _end(self, wait_s: float | None) -> None:
         with self._closing:  # A concurrent caller waits.
             if self.is_closed:
@@ -278,6 +285,7 @@ class Cluster(ClusterClient):
             has_exited = False
             try:
                 self.background.run(self._disconnect(), timeout_s=_CLOSE_S)
+                stops = stops and not self._has_successor()
                 pids = deployment.stop(self.name, wait_s) if stops else []
                 # The last user stops the embedded server, so the actors must exit first.
                 has_exited = store.kind == "embedded" and deployment.until_gone(pids)

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 from click.testing import CliRunner
+from msgspec.structs import replace
 
 from agentraft_ray import Pipeline, Step, Task, wrap
 from agentraft_ray._cli.cluster import down
@@ -120,4 +121,12 @@ def test_interrupted_shutdown_leaves_a_working_deployment(joined: Cluster) -> No
         with pytest.raises(KeyboardInterrupt):
             _deployment.stop(NAME, 1.0)
     assert not any(found.get("draining") for found in joined.stats().values())
+    assert echo(joined)
+
+
+def test_shutdown_spares_a_successor_of_the_same_name(joined: Cluster) -> None:
+    stale = Cluster.connect(name=NAME)
+    stale._spec = replace(stale._spec, cluster="earlier")  # Each launch has its own id.
+    stale.shutdown()
+    assert NAME in _deployment.running()
     assert echo(joined)
