@@ -37,6 +37,8 @@ from agentraft_ray.testing.adapter_conformance._world import (
 __all__ = ["Driver", "Kit", "State", "ToolError"]
 
 _URL = "http://model.invalid"
+# A thread of a timed-out execution may send its request after the next execution has started.
+_execution = ContextVar("execution", default=0)
 # The event loop of the running agent, and a future that is cancelled when the agent stops.
 _host: ContextVar[tuple[asyncio.AbstractEventLoop, Future[None]]] = ContextVar("conformance_host")
 
@@ -113,7 +115,6 @@ class Kit:
         self.effects = sorted({tool for _, tool in self._tools if tool == "send"})
         self.repeatable = sorted({tool for _, tool in self._tools if tool == "refund"})
         self._ctx: StepContext | None = None
-        self._execution = 0
         self._clock = 0
 
     @cached_property
@@ -227,7 +228,7 @@ class Kit:
     async def start(self, ctx: StepContext) -> None:
         """Report that the step function starts. The suite calls this; drivers do not."""
         self._ctx = ctx
-        self._execution = (await self._send({"type": "start", "pid": os.getpid()}))["execution"]
+        _execution.set((await self._send({"type": "start", "pid": os.getpid()}))["execution"])
 
     async def _ask(self, question: str) -> str:
         if self._ctx is not None:
@@ -283,7 +284,7 @@ class Kit:
 
     async def _request(self, message: dict[str, Any]) -> Any:
         """Call the fake model or a fake service, and apply any injected interruption."""
-        ctx, message = self._ctx, {**message, "execution": self._execution}
+        ctx, message = self._ctx, {**message, "execution": _execution.get()}
         reply = await self._send(message)
         if reply.get("interruption") == "question":
             await current_step().ask(f"{INJECTED_QUESTION} {reply['point']}?", ("yes", "no"))
