@@ -288,7 +288,7 @@ class Cluster(ClusterClient):
                 stops = stops and not self._has_successor()
                 pids = deployment.stop(self.name, wait_s) if stops else []
                 # The last user stops the embedded server, so the actors must exit first.
-                has_exited = store.kind == "embedded" and deployment.until_gone(pids)
+                has_exited = store.kind == "embedded" and bool(pids) and deployment.until_gone(pids)
                 self.background.run(self._store.close(), timeout_s=_CLOSE_S)
             finally:
                 self.background.stop()
