@@ -57,7 +57,9 @@ def nodes(request: pytest.FixtureRequest) -> Any:
     """Return the folder's Ray cluster, a head node to which tests may add local nodes."""
     # That file runs first, so it determines what is preloaded.
     preload = PYDANTIC_AI if request.node.name == "test_agent_frameworks.py" else ()
-    return _for_the_folder(request, lambda: running_ray(lean_ray(preload=preload)))
+    return _for_the_folder(
+        request, lambda: running_ray(lean_ray("runtime_env_agent", preload=preload))
+    )
 
 
 @pytest.fixture(scope="module")
