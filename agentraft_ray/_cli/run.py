@@ -382,7 +382,8 @@ def _on_cluster(work: _Invocation, items: Sequence[Task | str]) -> tuple[list[Ru
                 try:
                     coordinator = named or cluster.handle(run_id).handle.coordinator
                     # A handle can follow any code, but a retry after an edit expects the new code.
-                    cluster.background.run(cluster._check_sources(coordinator.compiled))
+                    if named is None:
+                        cluster.background.run(cluster._check_sources(coordinator.compiled))
                     retry_options = work.retry_options
                     call = (
                         coordinator.resume(run_id)
