@@ -176,6 +176,12 @@ def read_results(url: str) -> list[dict[str, Any]]:
     return parquet.read_table(root, filesystem=system).to_pylist()
 
 
+@pytest.fixture(scope="module", autouse=True)
+def without_shared_ray() -> None:
+    """Stop the shared cluster before `s3` sets its variables, since that resets the environment."""
+    _open.close()
+
+
 async def test_every_row_appears_once_and_no_refund_is_paid_twice(
     s3: str, short_directory: Path
 ) -> None:
@@ -195,9 +201,6 @@ async def test_every_row_appears_once_and_no_refund_is_paid_twice(
             "AGENTRAFT_LEASE_TTL_S": "3",
             "AGENTRAFT_WORKERS": "1",
         }
-        # A process can use only one Ray cluster at a time, and this cluster's workers need the
-        # variables.
-        _open.close()
         with running_ray(lean_ray(preload=PYDANTIC_AI) | variables):
             async with program(*job) as driver:
                 await kill_during_payment(driver, ledger, 2, lambda: asyncio.to_thread(worker_pids))
