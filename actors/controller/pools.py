@@ -44,7 +44,7 @@ class PoolSpec(msgspec.Struct, frozen=True):
 
     @property
     def has_fixed_names(self) -> bool:
-        """Whether a replacement must have the name of the actor that it replaces."""
+        """Whether a replacement actor must reuse its predecessor's name."""
         return self.scaling in {"shards", "single"}
 
 

@@ -57,7 +57,7 @@ class Platform(Protocol):
         """Kill an actor, if it exists. With `restart`, a new process replaces it."""
 
     async def call(self, name: str, method: str, *args: object) -> Any:
-        """Call a method of an actor. There is no timeout."""
+        """Call a method of an actor without a timeout."""
 
     async def process(self, name: str) -> Process:
         """Return the state of an actor."""

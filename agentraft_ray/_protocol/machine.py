@@ -236,7 +236,7 @@ class RunMachine(Run):
 
     @property
     def is_restorable(self) -> bool:
-        """Whether the run waits for decisions that a new machine would also wait for.
+        """Whether the run's pending decisions can be restored from its log.
 
         A new machine finds a step's child runs by replaying the step, which a question prevents.
         """

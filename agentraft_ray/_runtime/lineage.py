@@ -33,7 +33,7 @@ from agentraft_ray.taxonomy import FREE
 _MAX_CONFLICTS = 100
 
 CORRECTED = "a corrected input"
-"""The value of `LedgerView.replaced_by` for a run whose task is outdated. It is no valid run id."""
+"""The sentinel value of `LedgerView.replaced_by` for a run whose task is outdated."""
 
 
 class _Lineage(msgspec.Struct):

@@ -76,7 +76,7 @@ def _unqueued(entry: Entry) -> Entry:
 
 
 def cancelled(entry: Entry) -> Entry:
-    """Return a row that is no longer pending. A withdrawn retry restores the earlier status."""
+    """Return the entry after cancellation. Cancelling a retry restores the previous status."""
     redo = entry.redo
     if entry.status != "pending" or (redo is not None and redo.origin != "budget"):
         return _unqueued(entry)
