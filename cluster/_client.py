@@ -22,7 +22,7 @@ from typing import Any
 import msgspec
 import uvloop
 
-from agentraft_ray._protocol.records import decode_record, needs_human
+from agentraft_ray._protocol.records import TaskRecord, decode_record, needs_human
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline, budget_spec
 from agentraft_ray._runtime.notices import Notices
@@ -613,7 +613,7 @@ class ClusterClient:
         self,
         compiled: CompiledPipeline,
         run_id: str,
-        task: Task | None,
+        task: Task | TaskRecord | None,
         hook: EventHook | None,
         *,
         until_waiting: bool = False,

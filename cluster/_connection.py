@@ -13,6 +13,7 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, TypeVar
 
+from agentraft_ray._protocol.records import TaskRecord
 from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline
 from agentraft_ray._runtime.connection import Submitted
 from agentraft_ray._runtime.lending import waits_for_run
@@ -92,7 +93,7 @@ class ClusterConnection:
     async def run(
         self,
         run_id: str,
-        task: Task | None,
+        task: Task | TaskRecord | None,
         budget: Budget | None,
         hook: EventHook | None,
         on_waiting: OnWaiting | None = None,
@@ -113,7 +114,7 @@ class ClusterConnection:
     async def _run(
         self,
         run_id: str,
-        task: Task | None,
+        task: Task | TaskRecord | None,
         budget: Budget | None,
         hook: EventHook | None,
         on_waiting: OnWaiting | None,

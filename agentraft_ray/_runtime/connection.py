@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from typing import Any, NamedTuple, Protocol, TypeVar
 
+from agentraft_ray._protocol.records import TaskRecord
 from agentraft_ray._runtime.notices import Notices
 from agentraft_ray._runtime.observers import EventHook
 from agentraft_ray._runtime.window import OnWaiting
@@ -40,7 +41,7 @@ class ManagerConnection(Protocol):
     async def run(
         self,
         run_id: str,
-        task: Task | None,
+        task: Task | TaskRecord | None,
         budget: Budget | None,
         hook: EventHook | None,
         on_waiting: OnWaiting | None = None,

@@ -94,18 +94,16 @@ def run_id_of(task: Task, run_id: str | None) -> str:
     return run_id or task.id
 
 
-class GradedTask(Task):
-    """A task whose first reply is kept, so that it can be compared with a known answer."""
-
-
-def task_record(task: Task, limits: Limits) -> TaskRecord:
-    """Convert a task to its stored form.
+def task_record(task: Task | TaskRecord, limits: Limits) -> TaskRecord:
+    """Convert a task to its stored form, unless it has that form.
 
     Raises:
         InvalidConfig: The goal or id is not a string.
         OutputNotEncodable: A field of the task cannot be encoded.
         PayloadTooLarge: The inputs exceed `limits.max_payload_bytes`.
     """
+    if isinstance(task, TaskRecord):
+        return task
     if not isinstance(task.goal, str) or not isinstance(task.id, str):
         raise InvalidConfig(
             f"a task's goal and id must be strings, got {task.goal!r:.100} and {task.id!r:.100}."
@@ -126,7 +124,7 @@ def task_record(task: Task, limits: Limits) -> TaskRecord:
             size_bytes=len(inputs),
             limit_bytes=limits.max_payload_bytes,
         )
-    return TaskRecord(goal, inputs, task_id, task.parent, isinstance(task, GradedTask))
+    return TaskRecord(goal, inputs, task_id, task.parent)
 
 
 def _text_of(task: Task, field: str) -> str:
@@ -156,7 +154,7 @@ def payloads_of(record: Record) -> list[Payload]:
 def blobs_of(record: Record) -> list[bytes]:
     """Return the digests of the blobs that a record refers to.
 
-    The blob of a rejected output exists only with `keep_rejected` or for a `GradedTask`.
+    The blob of a rejected output exists only with `keep_rejected` or for a graded task.
     """
     if isinstance(record, AttemptRejected):
         return [record.certificate.output]

@@ -1,4 +1,4 @@
-"""Execution of many runs with limited concurrency, for `map`, batches and the command line."""
+"""Execution of many runs with limited concurrency, for `map` and the command line."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ class RunWindow:
     Args:
         follow: Runs a task, or resumes a run by its id; see `ManagerConnection.run`.
         undecided: Returns the ids of the given waiting runs that have not received a decision.
-        max_concurrency: The maximum number of runs in progress, or a function that returns it.
+        max_concurrency: The maximum number of runs in progress.
             None selects the default, and logs a warning when that is reached.
         on_change: Called by the consumer whenever it is about to wait, so that it can report
             progress.
@@ -77,10 +77,10 @@ class RunWindow:
         self,
         follow: Callable[[Task | str, OnWaiting], Awaitable[RunResult]],
         undecided: Callable[[Sequence[str]], Awaitable[set[str]]],
-        max_concurrency: int | Callable[[], int] | None,
+        max_concurrency: int | None,
         on_change: Callable[[], None] = lambda: None,
     ) -> None:
-        if isinstance(max_concurrency, int) and max_concurrency < 1:
+        if max_concurrency is not None and max_concurrency < 1:
             raise InvalidConfig(f"max_concurrency must be at least 1, got {max_concurrency}.")
         self._follow = follow
         self._undecided = undecided
@@ -193,13 +193,12 @@ class RunWindow:
         return ended
 
     def _has_capacity(self) -> bool:
-        limit = self._limit() if callable(self._limit) else self._limit
-        has_capacity = self._unreturned - len(self._waiting) < limit
+        has_capacity = self._unreturned - len(self._waiting) < self._limit
         if not has_capacity and self._at_limit is not None:
             self._at_limit.log(
                 "map has reached its default limit of %d runs at a time. Set max_concurrency= to "
                 "change it.",
-                limit,
+                self._limit,
             )
         return has_capacity
 

@@ -45,7 +45,7 @@ from agentraft_ray._util.extras import importing_extra, require_extra
 from agentraft_ray._util.retries import retry
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray.batch._answers import Compare
-from agentraft_ray.batch._concurrency import INITIAL_CONCURRENCY
+from agentraft_ray.batch._concurrency import INITIAL_CONCURRENCY, AdaptiveConcurrency
 from agentraft_ray.batch._coordinator_port import CoordinatorPort
 from agentraft_ray.batch._display import batch_html, leftovers
 from agentraft_ray.batch._drift import warn_about_drift
@@ -408,11 +408,10 @@ class AsyncBatch:
             head.is_source_partial = True
 
         async with self._driving(table, version, allow, on_start) as head:
-            # Concurrent calls share one set of slots and one table, so that their writes do not
-            # conflict.
+            # Concurrent calls share one set of slots and one table, which groups their writes.
             limit = head.settings.max_concurrency
             table, slots = self._shared.setdefault(
-                (asyncio.get_running_loop(), limit), (table, RowSlots(limit))
+                (asyncio.get_running_loop(), limit), (table, RowSlots(AdaptiveConcurrency(limit)))
             )
             placed = await BatchDriver(runner, table, head, version).process(reader, slots)
         head, results = await table.head(), []

@@ -18,16 +18,15 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from agentraft_ray._protocol.records import Wait, waits_only_for_humans
+from agentraft_ray._protocol.records import TaskRecord, Wait, waits_only_for_humans
 from agentraft_ray._runtime.notices import Notice
-from agentraft_ray._runtime.run_log import GradedTask
-from agentraft_ray._runtime.window import OnWaiting, RunWait, RunWindow, undecided
-from agentraft_ray._values.codec import decode_output
-from agentraft_ray.batch._concurrency import INITIAL_CONCURRENCY, AdaptiveConcurrency
+from agentraft_ray._runtime.window import RunWait, undecided
+from agentraft_ray.batch._concurrency import AdaptiveConcurrency
 from agentraft_ray.batch._coordinator_port import CoordinatorPort
 from agentraft_ray.batch._generations import Generations
 from agentraft_ray.batch._grading import Grader
 from agentraft_ray.batch._input import InputRow, RowReader
+from agentraft_ray.batch._leases import BlockLeases, Candidate
 from agentraft_ray.batch._limits import admit, is_failing, note_end, pause, run_budget
 from agentraft_ray.batch._outcomes import (
     FINISHED,
@@ -56,7 +55,6 @@ from agentraft_ray.errors import (
     StoreUnavailable,
 )
 from agentraft_ray.limits import Limits
-from agentraft_ray.pipeline import Task
 from agentraft_ray.result import RunResult
 
 __all__ = ["BatchDriver", "rows_per_block"]
@@ -70,6 +68,8 @@ _ADMISSION_POLL_S = 0.1
 _BREAKER_COOLDOWNS = 3
 # How long another driver may take to create the run of a row that it has marked as running.
 _CREATION_GRACE_S = 1.0
+_CLOSED = "The coordinator was closed before the batch had ended. Run the batch again."
+_ACTIVE = ("running", "waiting")
 _OUTAGES = (StoreUnavailable, StoreFull, DurabilityUnverified)
 
 _Chunks = AsyncIterator[list[InputRow]]
@@ -88,12 +88,17 @@ class _Work:
     """
 
     entry: Entry
-    task: Task | None = None
+    task: TaskRecord | None = None
     is_started: bool = False
     has_command: bool = False  # Whether a decision arrived while the row was being released.
     wait: RunWait | None = None
     woken: asyncio.Future[None] | None = None
-    on_end: Callable[[], None] = lambda: None  # called before the result of its run is copied
+    slots: RowSlots | None = None  # Set while the row holds a slot.
+
+    def release_slot(self) -> None:
+        if self.slots is not None:
+            self.slots.release()
+            self.slots = None
 
     def wake(self, *_: object) -> None:
         if self.woken is not None and not self.woken.done():
@@ -104,7 +109,8 @@ class BatchDriver:
     """A driver that makes one pass over a batch in this process.
 
     Args:
-        head: The batch's settings and counters at the start of the pass.
+        head: The batch's settings and counters at the start of the pass. The last of its
+            `drivers` is the lease of this driver.
         on_head: Called twice a second with the current settings and counters.
     """
 
@@ -130,6 +136,11 @@ class BatchDriver:
         self._starts: dict[int, asyncio.Future[Entry | None]] = {}
         self._has_changed = asyncio.Event()
         self._concurrency = AdaptiveConcurrency(head.settings.max_concurrency)
+        self._slots = RowSlots(self._concurrency)
+        self._leases = BlockLeases(self._client.store, table, head.drivers[-1])
+        self._tasks: set[asyncio.Task[None]] = set()
+        # The errors of rows are stored in the table, so this error concerns the whole batch.
+        self._error: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
         # By run id: the rows being followed, and the positions of the rows left to a human.
         self._executing: dict[str, _Work] = {}
         self._released: dict[str, int] = {}
@@ -143,53 +154,65 @@ class BatchDriver:
         """Run exactly the given rows, one per slot, and return them with their batch positions."""
         rows: list[tuple[InputRow, int]] = []
 
-        async def items() -> AsyncIterator[_Work]:
-            async for row, entry in self._register(reader.chunks(self._head.salt)):
-                rows.append((row, entry.position))
-                if (
-                    entry.status not in FINISHED
-                    and row.content == entry.content
-                    and row.task is not None
-                ):
-                    yield _Work(entry, _task_of(row))
+        async def run() -> None:
+            block: list[Candidate] = []
+            async for pairs in self._register(reader.chunks(self._head.salt)):
+                rows.extend((row, entry.position) for row, entry in pairs)
+                block += [
+                    Candidate(entry, row.task)
+                    for row, entry in pairs
+                    if entry.status not in FINISHED and _is_input_of(row, entry)
+                ]
+                # A short chunk means that the input has ended or is slow.
+                if len(pairs) < CHUNK_ROWS or len(block) >= rows_per_block(slots.rule.limit):
+                    await self._start(await self._leases.take(block))
+                    block = []
+            await self._start(await self._leases.take(block))
+            await self._drain()
 
-        self._concurrency = slots.rule
-        await self._supervised(self._drain(items(), slots))
+        self._slots, self._concurrency = slots, slots.rule
+        await self._supervised(run())
         return rows
 
     async def _run(self, chunks: _Chunks, *, completes_input: bool) -> None:
-        async def items() -> AsyncIterator[_Work]:
-            async for work in self._unfinished(is_first=True):
-                yield work
-            if self._head.pause is None:
-                async for row, entry in self._register(chunks):
-                    if self._head.pause is not None:
-                        return
-                    if entry.status == "pending" and not entry.has_run:
-                        yield _Work(entry, _task_of(row))
+        await self._start_unfinished(is_first=True)
+        if self._head.pause is None:
+            async for pairs in self._register(chunks):
+                block = [
+                    Candidate(entry, row.task)
+                    for row, entry in pairs
+                    if entry.status in ("pending", "running")
+                    and not (entry.log_index or entry.generation or entry.redo)
+                    and _is_input_of(row, entry)
+                ]
+                if not await self._start(await self._leases.take(block)):
+                    break
+            else:
                 if completes_input:
                     await self._table.change_head(_mark_read)
-
-        await self._drain(items())
+        await self._drain()
         # Repeat until nothing changes, to finish the rows of other drivers and to handle decisions
         # and retries that arrived meanwhile.
         while self._head.pause is None:
             before = await self._table.head()
-            await self._drain(self._unfinished(is_first=False))
+            await self._start_unfinished(is_first=False)
+            await self._drain()
             self._head = await self._table.head()
             if (self._head.ended, self._head.counts) == (before.ended, before.counts):
                 return
 
     async def _supervised(self, work: Awaitable[None]) -> None:
-        tasks = [
-            asyncio.ensure_future(coroutine)
-            for coroutine in (work, self._admit_queued(), self._watch(), self._continue_decided())
-        ]
+        loops = (self._admit_queued(), self._watch(), self._continue_decided())
+        tasks = [asyncio.ensure_future(coroutine) for coroutine in (work, *loops)]
         try:
             with self._coordinator.connection.notices.listening(self._on_notice):
-                done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+                ends: list[asyncio.Future[Any]] = [self._error, *tasks]
+                done, _ = await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
+            if self._error.done():
+                raise self._error.result()
             done.pop().result()
         finally:
+            tasks += self._tasks
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
@@ -205,38 +228,39 @@ class BatchDriver:
 
     async def _continue_decided(self) -> None:
         """Follow released rows again as soon as they receive a decision."""
+        slots = RowSlots(self._concurrency)
+        while True:
+            count = min(CHUNK_ROWS, max(1, self._decided.qsize()))
+            entries = await self._table.entries([await self._decided.get() for _ in range(count)])
+            if self._head.pause is None:
+                await self._start([Candidate(e) for e in entries if e.status in _ACTIVE], slots)
+            for _ in range(count):
+                self._decided.task_done()
 
-        async def items() -> AsyncIterator[Task | str]:
-            while True:
-                yield str(await self._decided.get())
-
-        async def follow(position: Task | str, _: OnWaiting) -> RunResult:
-            for entry in await self._table.entries([int(str(position))]):
-                is_free = entry.position not in self._rows and self._head.pause is None
-                if is_free and entry.status == "waiting":
-                    self._rows[entry.position] = _Work(entry)
-                    await self._follow(position, _stop_following)
-            self._decided.task_done()
-            return RunResult(str(position), success=True)
-
-        window = RunWindow(follow, self._undecided, lambda: self._concurrency.limit)
-        await _exhaust(window, items())
+    async def _poll_released(self, count: int) -> None:
+        """Check the next released rows in rotation, because not every decision sends a notice."""
+        if run_ids := list(itertools.islice(self._released, count)):
+            waiting = await undecided(self._client.store, run_ids)
+            for run_id in filter(self._released.__contains__, run_ids):
+                position = self._released.pop(run_id)
+                if run_id in waiting:
+                    self._released[run_id] = position
+                else:
+                    self._decided.put_nowait(position)
 
     # --- finding rows ---
 
-    async def _register(self, chunks: _Chunks) -> AsyncIterator[tuple[InputRow, Entry]]:
+    async def _register(self, chunks: _Chunks) -> AsyncIterator[list[tuple[InputRow, Entry]]]:
         is_first = True
         async for rows in chunks:
             if is_first:
                 await check_ids(self._table, rows[0])
             is_first = False
-            for pair in zip(
-                rows, await self._table.transact(partial(_register, rows)), strict=True
-            ):
-                yield pair
+            entries = await self._table.transact(partial(_register, rows, self._leases.driver))
+            yield list(zip(rows, entries, strict=True))
 
-    async def _unfinished(self, *, is_first: bool) -> AsyncIterator[_Work]:
-        """Yield the rows that can continue without being read from the input again.
+    async def _start_unfinished(self, *, is_first: bool) -> None:
+        """Start the rows that can continue without being read from the input again.
 
         Only the first pass retries rows that were waiting for an operator to fix an error.
         """
@@ -244,10 +268,10 @@ class BatchDriver:
         passes: list[list[RowStatus]] = [["running", "waiting"], ["pending"]]
         for statuses in passes:
             async for entries in self._table.scan(statuses):
-                for entry in await self._continuable(entries, is_first=is_first):
-                    if self._head.pause is not None:
-                        return
-                    yield _Work(entry)
+                found = await self._continuable(entries, is_first=is_first)
+                if self._head.pause is not None:
+                    return
+                await self._start(await self._leases.take(list(map(Candidate, found))))
 
     async def _continuable(self, entries: Sequence[Entry], *, is_first: bool) -> list[Entry]:
         entries = [
@@ -305,35 +329,50 @@ class BatchDriver:
             and time.time() - entry.started_at < remembered_s
         )
 
-    async def _drain(self, items: AsyncIterator[_Work], slots: RowSlots | None = None) -> None:
-        async def positions() -> AsyncIterator[str]:
-            async for work in items:
-                if work.entry.position not in self._rows:
-                    self._rows[work.entry.position] = work
-                    yield str(work.entry.position)
-
-        limit = self._head.settings.max_concurrency or INITIAL_CONCURRENCY
-        if slots is None:
-            window = RunWindow(self._follow, self._undecided, lambda: self._concurrency.limit)
-        else:
-            # Queue a whole block for the slots. Otherwise concurrent blocks would end together and
-            # leave the slots empty.
-            window = RunWindow(
-                partial(self._follow_in_slot, slots), self._undecided, rows_per_block(limit)
-            )
-        await _exhaust(window, positions())
-        await self._decided.join()
-
-    async def _undecided(self, positions: Sequence[str]) -> set[str]:
-        works = (self._rows.get(int(position)) for position in positions)
-        by_run = {
-            self._table.run_id(work.entry): str(work.entry.position)
-            for work in works
-            if work is not None
-        }
-        return {by_run[run_id] for run_id in await undecided(self._client.store, list(by_run))}
-
     # --- starting rows ---
+
+    async def _start(self, block: Sequence[Candidate], slots: RowSlots | None = None) -> bool:
+        """Follow each row as soon as it has a slot. Return False if a pause has left out rows."""
+        slots, is_complete = slots or self._slots, True
+        block = [row for row in block if row.entry.position not in self._rows]
+        async with slots.turn if block else contextlib.nullcontext():
+            for entry, task in block:
+                if self._head.pause is not None and (
+                    entry.status == "pending" or (entry.status == "waiting" and task is None)
+                ):
+                    is_complete = False
+                    continue
+                await slots.acquire()
+                if entry.position in self._rows:
+                    slots.release()
+                else:
+                    self._spawn(_Work(entry, task, slots=slots))
+        return is_complete
+
+    def _spawn(self, work: _Work) -> asyncio.Task[None]:
+        def on_done(task: asyncio.Task[None]) -> None:
+            work.release_slot()
+            error = StoreUnavailable(_CLOSED) if task.cancelled() else task.exception()
+            if error is not None and not self._error.done():
+                self._error.set_result(error)
+            self._tasks.remove(task)
+
+        self._rows[work.entry.position] = work
+        self._tasks.add(task := asyncio.create_task(self._follow(work)))
+        task.add_done_callback(on_done)
+        return task
+
+    async def _drain(self) -> None:
+        """Wait until all rows have ended or wait, and help with the rows of other drivers."""
+        while True:
+            await self._start(await self._leases.unstarted())
+            await self._start(await self._leases.reclaim())
+            if self._tasks:
+                await asyncio.wait(self._tasks)
+            await self._poll_released(rows_per_block(self._concurrency.limit))
+            await self._decided.join()
+            if not self._tasks and not self._leases.has_left_rows:
+                return
 
     async def _admit_queued(self) -> None:
         stalled_since, ended = time.monotonic(), self._head.ended
@@ -350,7 +389,7 @@ class BatchDriver:
             for position, entry in answers.items():
                 if not (future := self._starts.pop(position)).done():
                     future.set_result(entry)
-            if len(answers) == len(positions):
+            if self._starts and len(answers) == len(positions):
                 self._has_changed.set()
             if (
                 answers
@@ -369,7 +408,7 @@ class BatchDriver:
         self, positions: Sequence[int], transaction: Transaction
     ) -> tuple[Head, dict[int, Entry | None]]:
         answers: dict[int, Entry | None] = {}
-        head, rule = transaction.head, self._concurrency
+        head, rule, driver = transaction.head, self._concurrency, self._leases.driver
         if head.has_effects:
             rule.note_effect()
         head.pace = (rule.limit, rule.bottleneck)
@@ -382,96 +421,77 @@ class BatchDriver:
             if is_stopped or is_replaced:
                 answers[position] = None
                 continue
-            verdict = (
-                admit(transaction.head, entry, self._version.id)
-                if entry.status == "pending"
-                else entry
-            )
+            is_taken = work is None or entry.driver not in ("", work.entry.driver, driver)
+            if is_taken or entry.status != "pending":
+                answers[position] = entry
+                continue
+            verdict = admit(head, entry, self._version.id)
             if verdict == "wait":
                 is_canary = 0 < head.settings.canary <= (head.canary_started or 0)
                 head.pace = (rule.limit, "canary" if is_canary else "budget")
                 break
-            answers[position] = None if verdict == "paused" else verdict
-            if isinstance(verdict, Entry):
-                transaction.put(verdict)
+            answers[position] = (
+                None if verdict == "paused" else transaction.put(replace(verdict, driver=driver))
+            )
         return transaction.head, answers
 
     async def _adopt_running(self) -> None:
         """Follow the running rows that block new rows, in case their driver has died."""
         async for entries in self._table.scan(["running"]):
             for entry in entries:
-                if (
-                    started := self._starts.pop(entry.position, None)
-                ) is not None and not started.done():
+                if (started := self._starts.pop(entry.position, None)) and not started.done():
                     started.set_result(
                         entry if entry.content == self._rows[entry.position].entry.content else None
                     )
             found = await self._continuable(entries, is_first=False)
             # This driver may have started following some of these rows meanwhile.
-            works = [_Work(entry) for entry in found if entry.position not in self._rows]
-            self._rows |= {work.entry.position: work for work in works}
-            await asyncio.gather(
-                *(self._follow(str(work.entry.position), _stop_following) for work in works)
-            )
+            if tasks := [self._spawn(_Work(e)) for e in found if e.position not in self._rows]:
+                await asyncio.wait(tasks)
 
     # --- following a row ---
 
-    async def _follow_in_slot(
-        self, slots: RowSlots, position: Task | str, on_waiting: OnWaiting
-    ) -> RunResult:
-        """Follow a row's run while holding a slot that is shared with other drivers.
-
-        The slot is released when the run ends or waits for a human.
-        """
-
-        def note(wait: RunWait) -> None:
-            if wait.stop is not None:
-                slot.close()
-            on_waiting(wait)
-
-        await slots.acquire()
-        with contextlib.ExitStack() as slot:
-            slot.callback(slots.release)
-            self._rows[int(str(position))].on_end = slot.close
-            return await self._follow(position, note)
-
-    async def _follow(self, position: Task | str, on_waiting: OnWaiting) -> RunResult:
-        work = self._rows[int(str(position))]
+    async def _follow(self, work: _Work) -> None:
         try:
             if work.entry.status == "pending":
                 started = self._starts[work.entry.position] = (
                     asyncio.get_running_loop().create_future()
                 )
                 self._has_changed.set()
-                work.entry = await started or work.entry
-            if work.entry.status in ("running", "waiting"):
+                if (entry := await started) is None:
+                    return
+                work.entry = entry
+                if entry.driver not in ("", self._leases.driver):
+                    self._leases.leave(Candidate(entry, work.task))
+                    return
+            if work.entry.status in _ACTIVE:
                 work.is_started = True
-                await self._run_row(work, on_waiting)
+                await self._run_row(work)
         finally:
             del self._rows[work.entry.position]
             self._concurrency.discard(work.entry.position)
             run_id = self._table.run_id(work.entry)
             self._executing.pop(run_id, None)
-            if work.entry.is_in_review and work.has_command:
+            is_released = work.entry.is_in_review and work.entry.position not in self._unresumable
+            if is_released and work.has_command:
                 self._decided.put_nowait(work.entry.position)
-            elif work.entry.is_in_review:
+            elif is_released:
                 self._released[run_id] = work.entry.position
-            self._has_changed.set()
-        return RunResult(str(position), success=True)
+            if self._starts:
+                self._has_changed.set()
 
-    async def _run_row(self, work: _Work, on_waiting: OnWaiting) -> None:
+    async def _run_row(self, work: _Work) -> None:
         try:
             self._unresumable.discard(work.entry.position)
             while work.entry.redo is not None and work.entry.status == "running":
                 may_be_new = self._may_be_new(work.entry)
                 work.entry = await self._generations.advance(work.entry, may_be_new=may_be_new)
-            if work.entry.status not in ("running", "waiting"):
+            if work.entry.status not in _ACTIVE:
                 return
             if work.entry.status == "waiting" and not work.entry.needs_decision:
                 work.entry = await self._table.update(work.entry.position, _resumed)
             if work.entry.version != self._version.id:
                 await self._note_version(work)
-            await self._execute(work, on_waiting)
+            await self._execute(work)
         except _OUTAGES:
             raise
         except AgentRaftError as error:
@@ -491,7 +511,7 @@ class BatchDriver:
             await self._client.check_pipeline_unchanged(run_id, self._coordinator.compiled)
         await self._table.update(work.entry.position, add)
 
-    async def _execute(self, work: _Work, on_waiting: OnWaiting) -> None:
+    async def _execute(self, work: _Work) -> None:
         """Follow a run until it ends or cannot continue, and record its waits and its result."""
         entry, coordinator = work.entry, self._coordinator
         task = work.task if self._may_be_new(entry) else None
@@ -530,15 +550,23 @@ class BatchDriver:
                 if wait is not None and wait is not seen:
                     seen = wait
                     await self._record(work, None, **({} if wait.stop else {"status": "running"}))
-                    on_waiting(wait)
-                # Poll a stuck run, because this process is not notified if another process resumes
-                # it and it waits again.
-                await asyncio.wait([work.woken], timeout=_TICK_S if is_stuck else None)
+                stop = None if wait is None else wait.stop
+                if stop is not None:
+                    # A row that waits for a human leaves memory, and returns after a decision.
+                    work.has_command = False
+                    if run_id in await undecided(self._client.store, [run_id]):
+                        stop()
+                # Poll a waiting run, because this process is not notified if another process
+                # resumes it and it waits again.
+                await (
+                    asyncio.wait([work.woken], timeout=_TICK_S) if is_stuck or stop else work.woken
+                )
         finally:
             await _cancel(running)
         self._concurrency.end(entry.position, time.monotonic())
-        work.on_end()
         result = running.result()
+        if result.status in FINISHED:  # The next start then shares a write with this result.
+            work.release_slot()
         if result.status == "waiting" and not result.is_parked:
             result.raise_for_error()
         await self._record(
@@ -567,7 +595,8 @@ class BatchDriver:
         )
         if work.entry.effects:
             self._concurrency.note_effect()
-        self._has_changed.set()
+        if self._starts:
+            self._has_changed.set()
         await self._grader.graded(work.entry, work.task)
 
     async def _record_error(self, work: _Work, error: AgentRaftError) -> None:
@@ -595,7 +624,8 @@ class BatchDriver:
         progress_at, succeeded = time.monotonic(), self._head.counts["succeeded"]
         while True:
             await asyncio.sleep(_TICK_S)
-            self._head = await self._table.head()
+            await self._poll_released(CHUNK_ROWS)
+            self._head = await self._table.head(max_age_s=_TICK_S)
             if self._head.pause is not None:
                 await self._release_parked()
             elif self._head.counts["succeeded"] != succeeded:
@@ -655,18 +685,20 @@ class BatchDriver:
             self._head = await self._table.change_head(lambda head: pause(head, "blocked", reason))
 
 
-async def _register(rows: Sequence[InputRow], transaction: Transaction) -> list[Entry]:
+async def _register(rows: Sequence[InputRow], driver: str, transaction: Transaction) -> list[Entry]:
+    """Add a block of rows, and lease those that are free in the same write."""
     entries = []
     for row, old in zip(rows, await transaction.find([row.key for row in rows]), strict=True):
-        entries.append(entry := registered(old, row, transaction.head.size))
-        (transaction.add if old is None else transaction.put)(entry)
+        entry = registered(old, row, transaction.head.size)
+        if entry.status == "pending" and not entry.has_run:
+            holder = old.driver if old is not None and old.content == entry.content else ""
+            entry = replace(entry, driver=holder or driver)
+        entries.append((transaction.add if old is None else transaction.put)(entry))
     return entries
 
 
-def _task_of(row: InputRow) -> Task | None:
-    if (task := row.task) is None:
-        return None
-    return (GradedTask if task.is_graded else Task)(task.goal, decode_output(task.inputs), task.id)
+def _is_input_of(row: InputRow, entry: Entry) -> bool:
+    return row.task is not None and row.content == entry.content
 
 
 def _mark_read(head: Head) -> None:
@@ -702,19 +734,6 @@ def _redo_failed(reason: str, _: Head, entry: Entry) -> Entry | None:
         return None
     status = entry.redo.status
     return replace(entry, status=status, redo=None, reason=f"The row cannot run again: {reason}")
-
-
-async def _exhaust(window: RunWindow, positions: AsyncIterator[Task | str]) -> None:
-    async with contextlib.aclosing(window.results(positions)) as results:
-        async for result in results:
-            # The errors of rows are stored in the table, so this error concerns the whole batch.
-            if result.error is not None:
-                result.raise_for_error()
-
-
-def _stop_following(wait: RunWait) -> None:
-    if wait.stop is not None:
-        wait.stop()
 
 
 async def _cancel(task: asyncio.Task[RunResult]) -> None:

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from msgspec.structs import replace
 
 from agentraft_ray._protocol.impact import NO_REPLY
+from agentraft_ray._protocol.records import TaskRecord
 from agentraft_ray._protocol.totals import MAX_OUTPUT_BYTES
 from agentraft_ray._runtime.compiled_pipeline import StepFunction
 from agentraft_ray._runtime.outputs import PastType
@@ -45,12 +46,12 @@ class Grader:
     step: StepFunction
     compare: Compare | None = None
 
-    async def graded(self, entry: Entry, task: Task | None = None) -> Entry:
+    async def graded(self, entry: Entry, stored: TaskRecord | None = None) -> Entry:
         """Return a row with its grades, or without any if they cannot be determined here."""
         if not entry.is_gradable or (entry.grades is not None and self.compare is None):
             return entry
         try:
-            task = task or await self._task(entry)
+            task = await self._task(entry, stored)
             output = entry.output
             if output is None and entry.status == "succeeded":
                 state = await self.client.logs.fold(self.table.run_id(entry))
@@ -80,10 +81,10 @@ class Grader:
         output, answer = PastType(self.step.output_type).decode(data), decode_output(entry.answer)
         return _GRADES[await matches_answer(output, answer, self.step, task, self.compare)]
 
-    async def _task(self, entry: Entry) -> Task:
+    async def _task(self, entry: Entry, stored: TaskRecord | None) -> Task:
         if self.step.key is None or self.compare is not None:  # Only a key reads the task.
             return Task("")
-        stored = (await self.client.logs.first_record(self.table.run_id(entry))).task
+        stored = stored or (await self.client.logs.first_record(self.table.run_id(entry))).task
         return Task(stored.goal, decode_output(stored.inputs), stored.id)
 
     async def _first_output(self, entry: Entry) -> bytes | None:

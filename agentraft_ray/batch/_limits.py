@@ -1,11 +1,13 @@
 """The rules that decide whether a row may start: the budget, the canary and the failure rate.
 
 The canary is a trial of the first few rows, which must pass before the other rows start. The rules
-run inside transactions on the batch's counters, so they hold across processes and restarts.
+run inside transactions on the batch's counters, so they hold across processes and restarts. A
+rule that reads a counter states how many concurrent increments leave its decision unchanged.
 """
 
 from __future__ import annotations
 
+import sys
 import time
 from collections.abc import Collection
 from typing import Literal
@@ -16,8 +18,9 @@ from agentraft_ray._protocol.budget import UNPRICED
 from agentraft_ray._protocol.plan import BudgetSpec, Plan
 from agentraft_ray._runtime.metering.batch_account import BatchAccount, larger, stored_account
 from agentraft_ray._runtime.run_log import RunLogs
+from agentraft_ray.batch._counters import NOTHING, RATE_ROWS, Amount
 from agentraft_ray.batch._results import PauseKind
-from agentraft_ray.batch._table import NOTHING, Amount, BatchSettings, BatchTable, Entry, Head
+from agentraft_ray.batch._table import BatchSettings, BatchTable, Entry, Head
 from agentraft_ray.breaker._start_order import WINDOW, Mark
 from agentraft_ray.limits import Budget
 from agentraft_ray.taxonomy import Cost
@@ -36,7 +39,6 @@ __all__ = [
 LAST_FAILURE = " Last failure: "
 
 _MIN_RECENT = 20
-_MAX_RECENT = 100
 _NEARLY_ALL = 0.9
 # Several rows must be blocked before the batch pauses, so that one bad row does not stop the
 # others.
@@ -53,7 +55,7 @@ async def publish_budget(logs: RunLogs, table: BatchTable, *, reconciles: bool =
     while True:
         old, head = await stored.read(), await table.head()
         settings, charged = head.settings, Cost(head.charged.tokens, head.charged.usd_at_least)
-        if settings.budget_tokens is None and settings.budget_usd is None:
+        if not head.has_budget:
             if old is None:
                 return
             await stored.delete()
@@ -77,12 +79,18 @@ def run_budget(settings: BatchSettings, plan: Plan) -> Budget | None:
     return Budget(own.attempts, own.tokens, own.usd, own.seconds, reserve)
 
 
-def _covers(head: Head, rows: int) -> bool:
-    """Return True if some budget is left, and enough for this many of the largest rows so far."""
+def _rows_covered(head: Head) -> int:
+    """Return how many of the largest rows so far the budget covers, or -1 if nothing is left."""
     tokens, usd = head.settings.budget_tokens, head.settings.budget_usd
     left = Amount.of(Cost(tokens or 0, usd or 0.0)) - head.charged
-    return (tokens is None or left.tokens >= max(1, rows * head.largest.tokens)) and (
-        usd is None or left.nano_usd >= max(1, rows * head.largest.nano_usd)
+    resources = (
+        (tokens, left.tokens, head.largest.tokens),
+        (usd, left.nano_usd, head.largest.nano_usd),
+    )
+    return min(
+        (rest // largest if largest else sys.maxsize) if rest else -1
+        for limit, rest, largest in resources
+        if limit is not None
     )
 
 
@@ -95,27 +103,30 @@ def admit(head: Head, entry: Entry, version: str) -> Entry | Literal["wait", "pa
     if head.canary_started is not None and 0 < settings.canary <= head.canary_started:
         return "wait"
     # The account enforces the budget. This estimate only avoids spending it on unfinished rows.
-    if settings.budget_tokens is not None or settings.budget_usd is not None:
-        if running and (running > head.sampled or not _covers(head, running + 1)):
+    if head.has_budget:
+        covered = _rows_covered(head)
+        spare = min(head.sampled, covered - 1) - running
+        if running and spare < 0:
             return "wait"
-        if not _covers(head, 0 if entry.has_run else 1):
+        head.tolerate("claims", spare)
+        if covered < (0 if entry.has_run else 1):
             pause(head, "budget", _budget_reason(head, head.largest))
             return "paused"
     if head.canary_started is not None and settings.canary:
         head.canary_started += 1
+    _start_turn(head, entry)
     return replace(
         entry,
         status="running",
-        turn=_next_turn(head),
         started_at=entry.started_at if entry.has_run else int(time.time()),
         version=entry.version if entry.has_run else version,
     )
 
 
-def _next_turn(head: Head) -> int:
+def _start_turn(head: Head, entry: Entry) -> None:
     rate = head.settings.max_failure_rate
-    share = 1.0 if rate is None else max(rate, 1 / _MAX_RECENT)
-    return head.order.start(head.counts["running"], share)
+    share = 1.0 if rate is None else max(rate, 1 / RATE_ROWS)
+    head.start_turn(entry.position, share)
 
 
 def _budget_reason(head: Head, needed: Amount) -> str:
@@ -145,15 +156,15 @@ def note_end(
     head.largest |= new.charged - (NOTHING if new.earlier is None else new.earlier[1])
     head.sampled += new.status == "succeeded" or new.charged.tokens > 0 or new.charged.nano_usd > 0
     mark = Mark.FAILED if is_blocked else _mark_of(new, verdicts)
-    is_canary = head.canary_started is not None and head.settings.canary > 0
     # A row that continues after a human's decision is not admitted again.
-    turn = _next_turn(head) if old.is_in_review else new.turn
-    is_counted = head.order.end(turn, mark)
+    if old.is_in_review:
+        _start_turn(head, new)
+    turn = head.end_turn(new.position, new.turn, mark)
     if mark in (Mark.FAILED, Mark.UNDECIDED):
         head.last_failure = new.reason
     if mark is not Mark.OPEN:
         head.blocked = head.blocked + 1 if is_blocked else 0
-        if is_canary:
+        if head.is_canary:
             head.canary_marks += bytes([mark])
     if head.blocked >= _MAX_BLOCKED:
         pause(
@@ -168,9 +179,9 @@ def note_end(
             "budget",
             f"The cost of the row at position {new.position} is unknown. {UNPRICED}.",
         )
-    elif is_canary:
+    elif head.is_canary:
         _check_canary(head)
-    elif is_counted and (excess := _excess(head, turn, mark)):
+    elif turn is not None and (excess := _excess(head, turn, mark)):
         pause(head, "failure_rate", f"{excess}. {_advice(head)}")
 
 
@@ -185,14 +196,17 @@ def _mark_of(entry: Entry, verdicts: Collection[str]) -> Mark:
 def _excess(head: Head, turn: int, mark: Mark) -> str:
     """Describe how the rows that started around a turn exceed the failure limit, or return ""."""
     order, rate = head.order, head.settings.max_failure_rate
-    size = min(len(order.marks), _MAX_RECENT)
+    size = min(len(order.marks), RATE_ROWS)
     # A row that passes can be the first to complete a window.
-    if rate is not None and size >= _MIN_RECENT and (mark is Mark.FAILED or size < _MAX_RECENT):
+    if rate is not None and size >= _MIN_RECENT and (mark is Mark.FAILED or size < RATE_ROWS):
         failed = max(window.count(Mark.FAILED) for window in order.windows(turn, size))
+        head.tolerate("failures", int(rate * size) - failed)
         if failed > rate * size:
             return f"{failed} of {size} consecutive rows have failed or were rejected"
-    if mark is not Mark.PASSED and (rate or 0) <= _NEARLY_ALL and order.is_broken_at(turn):
-        return f"Nearly all of {WINDOW} consecutive rows are failed, rejected or undecided"
+    if mark is not Mark.PASSED and (rate or 0) <= _NEARLY_ALL:
+        head.tolerate("failures", order.margin_at(turn))
+        if order.is_broken_at(turn):
+            return f"Nearly all of {WINDOW} consecutive rows are failed, rejected or undecided"
     return ""
 
 

@@ -9,7 +9,8 @@ from typing import Any
 
 from agentraft_ray._protocol.impact import AT_ONCE, BY_HUMAN
 from agentraft_ray._util.display import cost_text
-from agentraft_ray.batch._table import NOTHING, Entry
+from agentraft_ray.batch._counters import NOTHING
+from agentraft_ray.batch._table import Entry
 from agentraft_ray.taxonomy import CostView
 
 __all__ = ["AnswerCounts", "BatchReport", "report_of"]

@@ -11,10 +11,16 @@ __all__ = ["RowSlots"]
 
 
 class RowSlots:
-    """A first-in, first-out semaphore whose size is the current limit of `rule`."""
+    """A first-in, first-out semaphore whose size is the current limit of `rule`.
 
-    def __init__(self, max_concurrency: int | None) -> None:
-        self.rule = AdaptiveConcurrency(max_concurrency)
+    Attributes:
+        turn: Held while a block of rows takes its slots. Otherwise concurrent blocks would end
+            together and leave the slots empty.
+    """
+
+    def __init__(self, rule: AdaptiveConcurrency) -> None:
+        self.rule = rule
+        self.turn = asyncio.Lock()
         self._taken = 0
         self._queue: deque[asyncio.Future[None]] = deque()
 

@@ -7,9 +7,12 @@
 | `k<key>` | the position of the row with this key |
 | `s<page>` | the statuses of 1,024 rows, one byte each |
 | `v<version>` | the digests of the steps of a pipeline version |
+| `+` | the journal: the increments that `head` and the pages do not include yet |
+| `rules`, `claims`, `failures` | plain copies of these attributes of `Head`, for conditions |
 
-Every change is an optimistic transaction on the whole table. The counters are sums over the
-entries and change only with them, so a change that is applied twice counts once.
+A write is conditional on the rows that it changes and on `rules`, and appends an increment. Writers
+of different rows therefore do not conflict. Any other change replaces the head and the pages, and
+is also conditional on the version of the table. See decision 0091.
 """
 
 from __future__ import annotations
@@ -18,6 +21,7 @@ import asyncio
 import itertools
 import json
 import math
+import operator
 import random
 import re
 import secrets
@@ -27,24 +31,23 @@ from functools import partial
 from typing import Any, Literal, NamedTuple, TypeVar
 
 import msgspec
+from msgspec.structs import replace
 
 from agentraft_ray._protocol.impact import UNKNOWN_REPLY, FirstReply
 from agentraft_ray._protocol.records import TaskRecord
 from agentraft_ray._runtime.metering.batch_account import stored_account
 from agentraft_ray._runtime.run_log import RunLogs
 from agentraft_ray._util.identity import digest_of_parts
-from agentraft_ray.batch._concurrency import Bottleneck
+from agentraft_ray.batch._counters import NOTHING, RATE_ROWS, Amount, Counters, Increment
 from agentraft_ray.batch._results import ROW_STATUSES, PauseKind, RowStatus
-from agentraft_ray.breaker._start_order import StartOrder
+from agentraft_ray.checkpoint._tables import JOURNAL, VERSION, TableChange
 from agentraft_ray.errors import BatchNotFound, InvalidConfig
 from agentraft_ray.limits import Budget
-from agentraft_ray.taxonomy import FREE, Cost, CostView
+from agentraft_ray.taxonomy import FREE, Cost
 from agentraft_ray.trace import Action, CallStatus, TraceKind
 
 __all__ = [
     "CHUNK_ROWS",
-    "NOTHING",
-    "Amount",
     "BatchSettings",
     "BatchTable",
     "Change",
@@ -70,59 +73,13 @@ _MAX_BACKOFF_S = 0.05
 # The number of event loop iterations to wait before a write, so that the start of the next row
 # shares a transaction with the result of the last one.
 _GATHER_ROUNDS = 4
-_NANO = 10**9
+_JOURNAL_BYTES = 8_192  # A longer journal is merged into the head.
+_LENGTH_BYTES = 4
+_MAX_CACHED_ROWS = 8_192
+_RULES = "rules"
 _NAME = re.compile(r"[A-Za-z0-9_-]{1,64}")
 _REGISTRY = "batches"
 _PREFIX = "batch."  # The prefix of the name of a batch's table.
-
-
-class Amount(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """An amount of a budget, stored as integers so that sums stay exact.
-
-    `unpriced` counts the costs whose price is unknown.
-    """
-
-    tokens: int = 0
-    nano_usd: int = 0
-    milliseconds: int = 0
-    unpriced: int = 0
-
-    @classmethod
-    def of(cls, cost: Cost | CostView) -> Amount:
-        return cls(
-            cost.tokens,
-            round(cost.usd_at_least * _NANO),
-            round(cost.seconds * 1000),
-            int(cost.usd is None),
-        )
-
-    @property
-    def usd_at_least(self) -> float:
-        return self.nano_usd / _NANO
-
-    def cost(self) -> Cost:
-        return Cost.of(
-            self.tokens,
-            None if self.unpriced else self.usd_at_least,
-            self.milliseconds / 1000,
-            self.usd_at_least,
-        )
-
-    def __add__(self, other: Amount) -> Amount:
-        return self._with(other, int.__add__)
-
-    def __sub__(self, other: Amount) -> Amount:
-        return self._with(other, lambda own, part: max(0, own - part))
-
-    def __or__(self, other: Amount) -> Amount:
-        """Return the larger amount of each resource."""
-        return self._with(other, max)
-
-    def _with(self, other: Amount, combine: Callable[[int, int], int]) -> Amount:
-        return Amount(*map(combine, msgspec.structs.astuple(self), msgspec.structs.astuple(other)))
-
-
-NOTHING = Amount()
 
 
 class BatchSettings(msgspec.Struct, frozen=True):
@@ -261,6 +218,8 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
     Attributes:
         key: A salted digest of the row's identity.
         content: A salted digest of its goal and inputs.
+        revision: The number of changes, which is the row's version for conditional writes.
+        driver: The driver that has leased the pending or running row, or "".
         generation: The number of forks. Each generation has its own run.
         started_at: When the row first started, in seconds since the epoch. It is kept only until
             the row's run is known.
@@ -271,7 +230,7 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
         score: The highest score that a verifier gave to an attempt, by which an audit stratifies
             its sample.
         needs_decision: Whether only a human's decision can continue the run.
-        turn: The row's turn in `Head.order`, or 0.
+        turn: The row's turn in `Head.order` when it last stopped running, or 0.
         answer: The encoded known answer, or None.
         accepted: See `Impact`, also for `extra` and `first_reply`.
         earlier_extra: The part of `extra` that belongs to earlier generations.
@@ -303,6 +262,8 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
     needs_decision: bool = False
     redo: Redo | None = None
     turn: int = 0
+    revision: int = 0
+    driver: str = ""
     answer: bytes | None = None
     accepted: str = ""
     extra: Amount = NOTHING
@@ -376,23 +337,19 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
         return is_active or self.log_index > 0 or self.generation > 0
 
 
-class Head(msgspec.Struct):
+class Head(Counters):
     """The settings and counters of a batch.
 
     Attributes:
         salt: Makes the keys and run ids of this batch unique, and hides the row ids.
+        rules: A random value that changes whenever all writers must read the head again.
         columns: The typed output columns; see `_schema`.
         expected: The length of the input that is being read, if it is known.
         is_read: False from the start of reading an input until its end.
         drivers: The leases of the processes that last ran the batch.
         started: The time at which the batch was last started, and the value of `ended` at that
             time.
-        ended: How often a row has stopped running.
-        pace: The concurrency limit and the bottleneck of the driver that last started rows.
         has_effects: Whether any row has started an effect.
-        largest: The most that any one row has been charged.
-        sampled: The number of rows that have succeeded or were charged.
-        order: The outcomes of the latest rows, in their order of starting.
         canary_marks: The `Mark` of each row of the canary that has ended.
         blocked: The number of consecutive rows that are waiting for an operator to fix an error.
         canary_started: The number of rows of the canary that have started, or None once it passed.
@@ -403,38 +360,24 @@ class Head(msgspec.Struct):
         source: The location of the latest input, or "" if it was not in files.
         is_source_partial: Whether that input was allowed to lack rows.
         version: The id of the `PipelineVersion` that last ran the batch.
-        versions: The number of rows by `Entry.live_version`.
         mixed_version: The version that the user has allowed to run beside stale rows.
     """
 
     salt: bytes
     created_at: float
-    updated_at: float = 0.0
+    rules: bytes = b""
     settings: BatchSettings = BatchSettings()
     pipeline: str = ""
     fingerprint: bytes = b""
-    columns: dict[str, str] = {}
+    columns: dict[str, str] = msgspec.field(default_factory=dict)
     size: int = 0
     expected: int | None = None
     is_read: bool = True
-    counts: dict[RowStatus, int] = msgspec.field(
-        default_factory=lambda: dict.fromkeys(ROW_STATUSES, 0)
-    )
-    changed: int = 0
-    outdated: int = 0
-    cost: Amount = NOTHING
-    charged: Amount = NOTHING
     drivers: tuple[str, ...] = ()
     started: tuple[float, int] = (0.0, 0)
-    ended: int = 0
     pause: tuple[PauseKind, str] | None = None
-    pace: tuple[int, Bottleneck] | None = None
     has_effects: bool = False
-    largest: Amount = NOTHING
-    sampled: int = 0
-    order: StartOrder = msgspec.field(default_factory=StartOrder)
     canary_marks: bytes = b""
-    last_failure: str = ""
     blocked: int = 0
     canary_started: int | None = 0
     definition: bytes = b""
@@ -443,7 +386,6 @@ class Head(msgspec.Struct):
     source: str = ""
     is_source_partial: bool = False
     version: str = ""
-    versions: dict[str, int] = {}
     mixed_version: str = ""
 
     def stale(self, version: str) -> int:
@@ -456,9 +398,27 @@ class Head(msgspec.Struct):
         self.changed += increment * entry.input_changed
         self.outdated += increment * entry.is_outdated
         if version := entry.live_version:
-            self.versions[version] = self.versions.get(version, 0) + increment
-            if not self.versions[version]:
-                del self.versions[version]
+            self.count_version(version, increment)
+
+    @property
+    def has_budget(self) -> bool:
+        """True if the batch has a limit in tokens or dollars."""
+        return self.settings.budget_tokens is not None or self.settings.budget_usd is not None
+
+    @property
+    def is_canary(self) -> bool:
+        """True if the batch has a canary that has not passed."""
+        return self.canary_started is not None and self.settings.canary > 0
+
+    def invalidates(self, old: Head) -> bool:
+        """Return True if the limits must not be applied to `old` any more after this change."""
+        # Among the first rows, every start and end can decide a limit.
+        is_early = old.settings.max_failure_rate is not None and len(old.order.marks) < RATE_ROWS
+        return (
+            _rules_of(self) != _rules_of(old)
+            or (self.has_budget and _largest_of(self) != _largest_of(old))
+            or ((old.is_canary or is_early) and bool(self.draft.statuses))
+        )
 
     @property
     def uid(self) -> str:
@@ -481,66 +441,93 @@ _encode = msgspec.msgpack.Encoder().encode
 _decode_head = msgspec.msgpack.Decoder(Head).decode
 _decode_entry = msgspec.msgpack.Decoder(Entry).decode
 _decode_position = msgspec.msgpack.Decoder(int).decode
+_decode_increment = msgspec.msgpack.Decoder(Increment).decode
+_rules_of = operator.attrgetter("settings", "pause", "blocked", "canary_started", "canary_marks")
+_largest_of = operator.attrgetter("largest.tokens", "largest.nano_usd")
+_without_counters = operator.attrgetter(*{*Head.__struct_fields__} - {*Counters.__struct_fields__})
+
+
+class _NotLoadedError(Exception):
+    """A transaction must start again with the rows at the positions in `args`."""
 
 
 class Transaction:
-    """A transaction on a batch: its counters, the loaded rows, and the changes to write."""
+    """A transaction on a batch.
 
-    def __init__(self, table: BatchTable, head: Head, values: dict[str, bytes]) -> None:
+    Attributes:
+        head: The settings and counters. Other writers may add to the counters concurrently.
+        changed: The rows to write, by position.
+        writes: Other fields to write. Transactions that write any are serialized.
+    """
+
+    def __init__(self, table: BatchTable, head: Head, rows: dict[int, Entry]) -> None:
         self.head = head
+        self.changed: dict[int, Entry] = {}
         self.writes: dict[str, bytes] = {}
         self._table = table
-        self._values = values
+        self._rows = rows
 
     async def find(self, keys: Sequence[str]) -> list[Entry | None]:
-        """Return the rows with these keys, and prepare to `add` those that are missing."""
-        await self._load([f"k{key}" for key in keys] + [_page_of(self.head.size)])
-        found = [self._values.get(f"k{key}") for key in keys]
-        positions = [None if data is None else _decode_position(data) for data in found]
-        await self._load(_fields_of(position for position in positions if position is not None))
-        return [None if position is None else self.get(position) for position in positions]
-
-    async def _load(self, fields: Sequence[str]) -> None:
-        if missing := [field for field in fields if field not in self._values]:
-            self._values |= (await self._table.read(missing))[1]
+        """Return the rows with these keys, or None for each unknown key."""
+        positions = await self._table.positions_of(keys)
+        # A row must be read together with the counters that include it.
+        if missing := set(positions.values()) - self._rows.keys():
+            raise _NotLoadedError(*missing)
+        return [self.get(positions[key]) if key in positions else None for key in keys]
 
     def get(self, position: int) -> Entry:
         """Return a row that was loaded."""
-        return _decode_entry(self._values[f"r{position}"])
+        return self._rows[position]
 
-    def add(self, entry: Entry) -> None:
-        """Append a row, whose position must be `head.size`."""
+    def add(self, entry: Entry) -> Entry:
+        """Append a row, whose position must be `head.size`, and return it."""
         self.head.size += 1
-        self._set(f"k{entry.key}", _encode(entry.position))
-        self._store(entry)
+        self.writes[f"k{entry.key}"] = _encode(entry.position)
+        return self._store(entry)
 
-    def put(self, entry: Entry) -> None:
-        """Replace a row that was loaded."""
+    def put(self, entry: Entry) -> Entry:
+        """Replace a row that was loaded, and return it as it will be stored."""
         head, old = self.head, self.get(entry.position)
-        if entry != old:
-            head.count(old, -1)
-            head.cost, head.charged = head.cost - old.cost, head.charged - old.charged
-            self._store(entry)
+        if replace(entry, revision=old.revision) == old:
+            return old
+        head.count(old, -1)
+        head.cost, head.charged = head.cost - old.cost, head.charged - old.charged
+        if old.status != "running":
+            head.claims += entry.status == "running" or entry.charged != old.charged
+        elif entry.status != "running":
+            entry = replace(entry, turn=head.turns.get(entry.position, old.turn), driver="")
+        driver = entry.driver if entry.status in ("pending", "running") else ""
+        return self._store(replace(entry, revision=old.revision + 1, driver=driver))
 
     def change(self, position: int, change: Change) -> Entry:
         """Apply a change to a row that was loaded, and return its entry."""
         old = self.get(position)
-        self.put(new := change(self.head, old) or old)
-        return new
+        return self.put(change(self.head, old) or old)
 
-    def _store(self, entry: Entry) -> None:
+    def _store(self, entry: Entry) -> Entry:
         head = self.head
         head.count(entry, 1)
         head.cost, head.charged = head.cost + entry.cost, head.charged + entry.charged
-        page, offset = self._values.get(_page_of(entry.position), b""), entry.position % _PAGE_ROWS
-        self._set(
-            _page_of(entry.position),
-            page[:offset] + bytes([ROW_STATUSES.index(entry.status)]) + page[offset + 1 :],
-        )
-        self._set(f"r{entry.position}", _encode(entry))
+        head.note_status(entry.position, entry.status)
+        self._rows[entry.position] = self.changed[entry.position] = entry
+        return entry
 
-    def _set(self, field: str, value: bytes) -> None:
-        self._values[field] = self.writes[field] = value
+
+class _StoredRow(NamedTuple):
+    entry: Entry
+    data: bytes
+
+
+class _View(msgspec.Struct):
+    """The head of one version of the table, plus the increments in `journal`."""
+
+    version: bytes
+    head: Head
+    journal: bytes = b""
+    seen_at: float = 0.0
+
+    def precedes(self, version: bytes, journal: bytes) -> bool:
+        return version == self.version and journal.startswith(self.journal)
 
 
 class _Queued(NamedTuple):
@@ -565,6 +552,9 @@ class BatchTable:
         self._logs = logs
         self._stored_as = _PREFIX + name
         self._lock = asyncio.Lock()
+        # The state after the last transaction, from which the next one can start without a read.
+        self._view: _View | None = None
+        self._cached: dict[int, _StoredRow] = {}
         self._queue: list[_Queued] = []
         self._last: asyncio.Future[Any] | None = None
         self._writer: asyncio.Task[None] | None = None
@@ -579,25 +569,60 @@ class BatchTable:
     async def read(self, fields: Sequence[str]) -> tuple[bytes, dict[str, bytes]]:
         """Return the version of the table and the requested fields that exist."""
         version, values = await self._logs.store.read_table(self._stored_as, fields)
-        pairs, decrypt = zip(fields, values, strict=True), self._logs.cipher.decrypt_blob
         return version, {
-            field: decrypt(self._stored_as, field.encode(), data)
-            for field, data in pairs
+            field: data if field == JOURNAL else self._decrypt(field, data)
+            for field, data in zip(fields, values, strict=True)
             if data is not None
         }
 
-    async def head(self) -> Head:
-        """Return the batch's settings and counters. Raises BatchNotFound."""
-        return self._head_in((await self.read(["head"]))[1])
+    def _decrypt(self, field: str, data: bytes) -> bytes:
+        return self._logs.cipher.decrypt_blob(self._stored_as, field.encode(), data)
 
-    def _head_in(self, values: dict[str, bytes]) -> Head:
-        if "head" not in values:
+    def _encrypt(self, field: str, data: bytes) -> bytes:
+        return self._logs.cipher.encrypt_blob(self._stored_as, field.encode(), data)
+
+    async def head(self, max_age_s: float = 0.0) -> Head:
+        """Return the settings and counters, at most `max_age_s` old. Raises BatchNotFound."""
+        if self._view is not None and time.monotonic() - self._view.seen_at < max_age_s:
+            return self._view.head.copy()
+        return (await self._load([]))[0].head
+
+    async def _load(self, positions: Collection[int]) -> tuple[_View, dict[int, _StoredRow]]:
+        version, (head, journal, *rows) = await self._logs.store.read_table(
+            self._stored_as, ["head", JOURNAL, *(f"r{position}" for position in positions)]
+        )
+        if head is None:
             raise BatchNotFound(
                 f"The store has no batch {self.name!r}. A batch is created when it first runs. "
                 "`agentraft batch list` shows the batches of this store.",
                 batch=self.name,
             )
-        return _decode_head(values["head"])
+        if self._view is not None and self._view.precedes(version, journal or b""):
+            view = replace(self._view, head=self._view.head.copy())
+        else:
+            view = _View(version, _decode_head(self._decrypt("head", head)))
+        return self._advance(view, journal or b""), {
+            position: _StoredRow(_decode_entry(self._decrypt(f"r{position}", data)), data)
+            for position, data in zip(positions, rows, strict=True)
+            if data is not None
+        }
+
+    def _advance(self, view: _View, journal: bytes) -> _View:
+        for increment in self._increments(journal, len(view.journal)):
+            view.head.add(increment)
+        view.journal, view.seen_at = journal, time.monotonic()
+        return view
+
+    def _increments(self, journal: bytes, at: int = 0) -> list[Increment]:
+        found = []
+        while at < len(journal):
+            start = at + _LENGTH_BYTES
+            at = start + int.from_bytes(journal[at:start])
+            found.append(_decode_increment(self._decrypt(JOURNAL, journal[start:at])))
+        return found
+
+    def _statuses_in(self, journal: bytes) -> dict[int, int]:
+        return dict(pair for part in self._increments(journal) for pair in part.statuses.items())
 
     async def entries(self, positions: Sequence[int]) -> list[Entry]:
         """Return the rows at the given positions, skipping positions that do not exist."""
@@ -626,7 +651,8 @@ class BatchTable:
         )
         for at in range(0, len(firsts), _PAGES_PER_READ):
             part = firsts[at : at + _PAGES_PER_READ]
-            _, pages = await self.read(list(map(_page_of, part)))
+            _, pages = await self.read([JOURNAL, *map(_page_of, part)])
+            pages = _patched(pages, self._statuses_in(pages.pop(JOURNAL, b"")))
             for first in part:
                 page = pages.get(_page_of(first), b"")
                 if not codes.isdisjoint(page):
@@ -650,7 +676,9 @@ class BatchTable:
         """Create the batch unless it exists."""
         # Register the name first, so that a crash cannot leave an unlisted batch.
         await _register(self._logs, self.name)
-        await self._write(b"", {"head": _encode(Head(secrets.token_bytes(16), time.time()))})
+        head = Head(secrets.token_bytes(16), time.time(), rules=secrets.token_bytes(12))
+        values = {"head": self._encrypt("head", _encode(head)), _RULES: head.rules}
+        await self._logs.store.write_table(self._stored_as, b"", secrets.token_bytes(12), values)
         # Another process may have removed the name meanwhile.
         await _register(self._logs, self.name)
 
@@ -663,31 +691,103 @@ class BatchTable:
         self, work: Callable[[Transaction], Awaitable[T]], positions: Iterable[int] = ()
     ) -> T:
         """Call `work` on the counters and some rows, and write its changes. Retry on a conflict."""
-        fields, backoff_s = ["head", *_fields_of(positions)], _MAX_BACKOFF_S / 16
+        wanted, backoff_s = set(positions), 0.0
         async with self._lock:
+            rows = {at: self._cached.pop(at) for at in wanted if at in self._cached}
+            view = self._view if wanted and len(rows) == len(wanted) else None
             while True:  # a conflict means that another writer has made progress
-                version, values = await self.read(fields)
-                transaction = Transaction(self, self._head_in(values), values)
-                result = await work(transaction)
-                if not transaction.writes and _encode(transaction.head) == values["head"]:
-                    return result
-                transaction.head.updated_at = time.time()
-                ttl_s = transaction.head.retention_s if transaction.head.is_finished else 0
-                if await self._write(
-                    version, transaction.writes | {"head": _encode(transaction.head)}, ttl_s
-                ):
-                    return result
-                await asyncio.sleep(random.uniform(0, backoff_s))  # noqa: S311 - jitter
-                backoff_s = min(_MAX_BACKOFF_S, 2 * backoff_s)
+                is_fresh = view is None
+                if view is None:
+                    view, rows = await self._load(wanted)
+                    self._view = view
+                entries = {position: row.entry for position, row in rows.items()}
+                transaction = Transaction(self, view.head.copy(), entries)
+                try:
+                    result = await work(transaction)
+                except _NotLoadedError as missing:
+                    wanted.update(missing.args)
+                else:
+                    if await self._commit(view, rows, transaction, is_fresh=is_fresh):
+                        self._cache(rows)
+                        return result
+                    if is_fresh:
+                        await asyncio.sleep(random.uniform(0, backoff_s))  # noqa: S311 - jitter
+                        backoff_s = min(_MAX_BACKOFF_S, 2 * backoff_s or _MAX_BACKOFF_S / 16)
+                view = None
 
-    async def _write(self, expected: bytes, values: dict[str, bytes], ttl_s: int = 0) -> bool:
-        encrypt = self._logs.cipher.encrypt_blob
-        stored = {
-            field: encrypt(self._stored_as, field.encode(), data) for field, data in values.items()
-        }
-        return await self._logs.store.write_table(
-            self._stored_as, expected, secrets.token_bytes(12), stored, ttl_s
+    def _cache(self, rows: dict[int, _StoredRow]) -> None:
+        if len(self._cached) > _MAX_CACHED_ROWS:
+            self._cached.clear()
+        self._cached |= {position: row for position, row in rows.items() if row.entry.driver}
+
+    async def _commit(
+        self, view: _View, rows: dict[int, _StoredRow], transaction: Transaction, *, is_fresh: bool
+    ) -> bool:
+        """Write a transaction and update `rows`, or return False if it must be repeated."""
+        old, head = view.head, transaction.head
+        if not transaction.changed and not transaction.writes and head == old:
+            return is_fresh
+        if head.invalidates(old):
+            head.rules = secrets.token_bytes(12)
+        replaces_head = bool(transaction.writes) or _without_counters(head) != _without_counters(
+            old
         )
+        if replaces_head and not is_fresh:
+            return False
+        head.updated_at = time.time()
+        checked = rows.keys() & transaction.changed if is_fresh else rows
+        expected = {f"r{position}": rows[position].data for position in checked}
+        values = {field: self._encrypt(field, data) for field, data in transaction.writes.items()}
+        for position, entry in transaction.changed.items():
+            data = values[f"r{position}"] = self._encrypt(f"r{position}", _encode(entry))
+            rows[position] = _StoredRow(entry, data)
+        change = TableChange(expected | {_RULES: old.rules}, values, *head.conditions_since(old))
+        new = await (self._replace_head if replaces_head else self._append)(view, head, change)
+        if new is not None:
+            await self._compact(new)
+        return new is not None
+
+    async def _append(self, view: _View, head: Head, change: TableChange) -> _View | None:
+        data = self._encrypt(JOURNAL, _encode(head.increment_since(view.head)))
+        appended = len(data).to_bytes(_LENGTH_BYTES) + data
+        is_applied, version, journal = await self._logs.store.change_table(
+            self._stored_as, change._replace(appended=appended)
+        )
+        if not is_applied:
+            return None
+        is_known = view.precedes(version, journal)
+        self._view = self._advance(view, journal) if is_known else (await self._load([]))[0]
+        return self._view
+
+    async def _replace_head(self, view: _View, head: Head, change: TableChange) -> _View | None:
+        """Write a head that includes the journal of `view`. Later increments remain."""
+        statuses = self._statuses_in(view.journal) | head.draft.statuses
+        pages = dict.fromkeys(map(_page_of, statuses), b"")
+        if pages:
+            pages = _patched(pages | (await self.read(list(pages)))[1], statuses)
+        plain, version = pages | {"head": _encode(head)}, secrets.token_bytes(12)
+        values = {field: self._encrypt(field, data) for field, data in plain.items()}
+        change = change._replace(
+            expected={VERSION: view.version, **change.expected},
+            values={**change.values, **values, VERSION: version, _RULES: head.rules},
+            consumed=view.journal,
+            ttl_s=head.retention_s if head.is_finished else 0,
+        )
+        reply = await self._logs.store.change_table(self._stored_as, change)
+        if reply.version != version:
+            return None
+        self._view = self._advance(_View(version, head.copy()), reply.journal)
+        return self._view
+
+    async def _compact(self, view: _View | None) -> None:
+        """Merge a long journal into the head, and any journal that keeps a batch from expiring."""
+        while view is not None and (
+            len(view.journal) > _JOURNAL_BYTES or (view.journal and view.head.is_finished)
+        ):
+            # After a conflict, the writer that replaced the head continues.
+            view = await self._replace_head(view, view.head, TableChange({}, {}))
+            if view is not None and not view.head.is_finished:
+                return
 
     async def change_head(self, change: Callable[[Head], None]) -> Head:
         """Modify the batch's settings and counters, and return them."""
@@ -761,12 +861,14 @@ def _page_of(position: int) -> str:
     return f"s{position // _PAGE_ROWS}"
 
 
-def _fields_of(positions: Iterable[int]) -> list[str]:
-    return list(
-        dict.fromkeys(
-            field for position in positions for field in (f"r{position}", _page_of(position))
-        )
-    )
+def _patched(pages: dict[str, bytes], statuses: dict[int, int]) -> dict[str, bytes]:
+    """Return the pages with newer status codes, ignoring the rows of other pages."""
+    patched = {field: bytearray(page) for field, page in pages.items()}
+    for position, code in sorted(statuses.items()):
+        if (page := patched.get(_page_of(position))) is not None:
+            offset = position % _PAGE_ROWS
+            page[offset : offset + 1] = (code,)
+    return {field: bytes(page) for field, page in patched.items()}
 
 
 async def batch_names(logs: RunLogs) -> list[str]:

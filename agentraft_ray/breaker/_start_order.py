@@ -62,6 +62,12 @@ class StartOrder(msgspec.Struct, gc=False, array_like=True):
         for start in range(max(0, at - size + 1), min(at, len(self.marks) - size) + 1):
             yield self.marks[start : start + size]
 
+    def margin_at(self, turn: int) -> int:
+        """Return how many more runs can fail, at least, before `is_broken_at` may become True."""
+        windows = list(self.windows(turn, WINDOW)) or [self.marks]
+        most = max(window.count(Mark.FAILED) + window.count(Mark.UNDECIDED) for window in windows)
+        return max(0, WINDOW - _MAX_PASSED * _OPEN_PER_PASSED - 1 - most)
+
     def is_broken_at(self, turn: int) -> bool:
         """Return True if nearly all of `WINDOW` consecutive runs around a turn did not pass."""
         return any(map(_is_broken, self.windows(turn, WINDOW)))

@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from agentraft_ray.checkpoint._logged import LoggedCheckpointStore
+from agentraft_ray.checkpoint._tables import TableChange, TableReply
 from agentraft_ray.checkpoint.base import (
     Admission,
     Answer,
@@ -56,6 +57,8 @@ __all__ = [
     "RunPlace",
     "RunStatus",
     "RunStore",
+    "TableChange",
+    "TableReply",
     "prune",
 ]
 

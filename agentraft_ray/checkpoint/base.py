@@ -26,6 +26,7 @@ from typing import Any, Literal, NamedTuple, TypeVar
 import msgspec
 
 from agentraft_ray._util.identity import NO_OWNER, OwnerToken
+from agentraft_ray.checkpoint._tables import VERSION, TableChange, TableReply
 from agentraft_ray.errors import InvalidConfig, OwnershipLost, PayloadTooLarge, StoreError
 
 __all__ = [
@@ -854,6 +855,14 @@ class RunStore(ABC):
         """
 
     @abstractmethod
+    async def change_table(self, name: str, change: TableChange) -> TableReply:
+        """Atomically and durably apply a change to a table, if all its conditions hold.
+
+        Args:
+            name: The name of the table, which must be a valid run id.
+            change: The conditions and the writes.
+        """
+
     async def write_table(
         self,
         name: str,
@@ -874,6 +883,8 @@ class RunStore(ABC):
         Returns:
             True if the table now durably has `version`.
         """
+        change = TableChange({VERSION: expected}, {**values, VERSION: version}, ttl_s=ttl_s)
+        return (await self.change_table(name, change)).version == version
 
     @abstractmethod
     async def delete_table(self, name: str) -> None:

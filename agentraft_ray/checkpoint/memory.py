@@ -12,12 +12,13 @@ import itertools
 import threading
 import time
 from collections import Counter, deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from agentraft_ray._util.identity import GENESIS, NO_OWNER, OwnerToken, check_run_id
 from agentraft_ray.checkpoint._logged import LoggedCheckpointStore
+from agentraft_ray.checkpoint._tables import JOURNAL, VERSION, TableChange, TableReply
 from agentraft_ray.checkpoint.base import (
     LEASE_REVOKED_S,
     MAX_INBOX,
@@ -853,29 +854,31 @@ class InMemoryCheckpointStore(LoggedCheckpointStore):
             table = self._unexpired_table(name)
             return table.get("", b""), [table.get(field) for field in fields]
 
-    async def write_table(
-        self,
-        name: str,
-        expected: bytes,
-        version: bytes,
-        values: Mapping[str, bytes],
-        ttl_s: int = 0,
-    ) -> bool:
-        """Atomically set the version and some fields of a table, if its version matches.
+    async def change_table(self, name: str, change: TableChange) -> TableReply:
+        """Atomically and durably apply a change to a table, if all its conditions hold.
 
         Args:
-            name: The name of the table.
-            expected: The version that the table must have.
-            version: The new version, which must be unused and non-empty.
-            values: The fields to set.
-            ttl_s: The table expires after this many seconds without a write. 0 means never.
+            name: The name of the table, which must be a valid run id.
+            change: The conditions and the writes.
         """
         with self._lock:
-            found = self._unexpired_table(name).get("", b"")
-            if found == expected:
-                self._tables.setdefault(name, {}).update({**values, "": version})
-                self._table_expiries[name] = self.table.clock() + ttl_s if ttl_s else float("inf")
-            return found in (expected, version)
+            table = self._unexpired_table(name)
+            journal = table.get(JOURNAL, b"")
+            holds = (
+                journal.startswith(change.consumed)
+                and all(table.get(field, b"") == value for field, value in change.expected.items())
+                and all(int(table.get(field, 0)) <= most for field, most in change.ceilings)
+            )
+            if holds:
+                self._tables[name] = table
+                table.update(change.values)
+                for field, increment in change.increments:
+                    table[field] = b"%d" % (int(table.get(field, 0)) + increment)
+                if change.consumed or change.appended:
+                    journal = table[JOURNAL] = journal[len(change.consumed) :] + change.appended
+                ttl_s = change.ttl_s if change.ttl_s and not journal else float("inf")
+                self._table_expiries[name] = self.table.clock() + ttl_s
+            return TableReply(holds, table.get(VERSION, b""), journal)
 
     async def delete_table(self, name: str) -> None:
         """Delete a table if it exists."""

@@ -17,7 +17,7 @@ from typing import Any, TypeVar
 
 from agentraft_ray._protocol.messages import Announce
 from agentraft_ray._protocol.plan import Plan
-from agentraft_ray._protocol.records import needs_human
+from agentraft_ray._protocol.records import TaskRecord, needs_human
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._runtime.commands import end_unattended
 from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline, budget_spec
@@ -419,7 +419,7 @@ class LocalConnection:
     async def run(
         self,
         run_id: str,
-        task: Task | None,
+        task: Task | TaskRecord | None,
         budget: Budget | None,
         hook: EventHook | None,
         on_waiting: OnWaiting | None = None,
@@ -473,7 +473,7 @@ class LocalConnection:
         self,
         host: _Host,
         run_id: str,
-        task: Task | None,
+        task: Task | TaskRecord | None,
         budget: Budget | None,
         *,
         in_background: bool,

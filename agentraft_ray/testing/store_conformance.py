@@ -22,6 +22,7 @@ from typing import Any
 import msgspec
 
 from agentraft_ray._util.identity import GENESIS, NO_OWNER, OwnerToken, chain, digest
+from agentraft_ray.checkpoint._tables import TableChange
 from agentraft_ray.checkpoint.base import (
     MAX_DOCUMENT_BYTES,
     Admission,
@@ -1103,6 +1104,25 @@ class StoreConformance:
             )
             await store.delete_table(name)
             assert await store.read_table(name, ["a"]) == (b"", [None])
+
+    async def test_table_changes_check_every_condition(self) -> None:
+        """Check that a change depends on its fields, counters and journal, and on nothing else."""
+        async with self.opened() as store:
+            name = new_run_id()
+            await store.write_table(name, b"", b"one", {"a": b"old"})
+            first = TableChange({"a": b"old"}, {"a": b"new"}, [("n", 0)], [("n", 2)], b"", b"\0x")
+            second = TableChange({"b": b""}, {"b": b"new"}, [("n", 2)], [("n", 1)], b"\0", b"y")
+            assert await store.change_table(name, first) == (True, b"one", b"\0x")
+            for rejected in (
+                second._replace(expected={"a": b"old", "b": b""}),
+                second._replace(expected={"a": b""}),
+                second._replace(ceilings=[("n", 1)]),
+                second._replace(consumed=b"x"),
+            ):
+                assert await store.change_table(name, rejected) == (False, b"one", b"\0x")
+            assert await store.change_table(name, second) == (True, b"one", b"xy")
+            _, values = await store.read_table(name, ["a", "b", "n", "+"])
+            assert values == [b"new", b"new", b"3", b"xy"]
 
     async def test_one_concurrent_table_write_wins(self) -> None:
         """Check that exactly one of several concurrent table writes succeeds."""

@@ -10,7 +10,6 @@ import openai
 import pytest
 
 from agentraft_ray import Pipeline, Step, StepContext
-from agentraft_ray._runtime import window
 from agentraft_ray.testing.model_server import ModelServer, Reply
 from tests.runtime.test_manager_losses import until
 from tests.runtime.test_unloading import wrapped
@@ -63,8 +62,7 @@ async def test_effect_keeps_the_initial_limit() -> None:
     assert (status.concurrency, status.bottleneck) == (100, "effects")
 
 
-async def test_released_row_continues_while_other_rows_run(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(window, "_MAX_WAITING", 1)
+async def test_released_row_continues_while_other_rows_run() -> None:
     has_sent, run_ids = asyncio.Event(), []
 
     async def draft(ctx: StepContext) -> str:

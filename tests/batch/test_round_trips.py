@@ -32,10 +32,10 @@ class CountingStore(InMemoryCheckpointStore):
         self.reads += 1
         return await super().read(*arguments, **options)
 
-    async def write_table(self, *arguments: Any) -> bool:
+    async def change_table(self, *arguments: Any) -> Any:
         self.writes += 1
         await self.permits.acquire()
-        return await super().write_table(*arguments)
+        return await super().change_table(*arguments)
 
 
 async def table_of(store: CountingStore, rows: int) -> BatchTable:

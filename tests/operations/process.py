@@ -14,7 +14,7 @@ from agentraft_ray.checkpoint import RunStore
 from agentraft_ray.errors import StoreError
 
 POINTS = ("after paying", "before paying", "after the rules", "before a write", "after a write")
-_WRITES = ("append", "append_many", "write_table")
+_WRITES = ("append", "append_many", "write_table", "change_table")
 _METHODS = [name for name, _ in inspect.getmembers(RunStore, inspect.iscoroutinefunction)]
 _POLLING_READS = 60
 

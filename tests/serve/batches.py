@@ -6,7 +6,8 @@ from typing import Any
 
 from agentraft_ray import MockVerifier, NonRetryableError, Pipeline, Step, StepContext, wrap
 from agentraft_ray.batch import AsyncBatch
-from agentraft_ray.batch._table import Amount, BatchTable, Entry, Transaction
+from agentraft_ray.batch._counters import Amount
+from agentraft_ray.batch._table import BatchTable, Entry, Transaction
 from agentraft_ray.client import Client
 
 HOSTILE = "<img src=x onerror=alert(1)> \u202e"
@@ -49,7 +50,6 @@ async def add_invalid_rows(client: Client, name: str, count: int) -> None:
 
     async def add(transaction: Transaction) -> None:
         first = transaction.head.size
-        await transaction.find([])
         for position in range(first, first + min(1_000, count - done)):
             cost = Amount(tokens=position * 7919 % 1_000)
             transaction.add(

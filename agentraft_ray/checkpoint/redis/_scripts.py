@@ -80,7 +80,7 @@ class Op:
     DELETE = b"\x04"
     META = b"\x05"
     PUT = b"\x06"
-    SWAP = b"\x07"
+    CHANGE = b"\x07"
     ARCHIVE = b"\x08"
     RESTORE = b"\x09"
 

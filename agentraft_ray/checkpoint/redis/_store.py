@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import os
 import secrets
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from copy import copy
 from pathlib import Path
 from typing import Any, Self, TypeVar
@@ -18,6 +18,7 @@ from typing import Any, Self, TypeVar
 from agentraft_ray._util.extras import require_extra
 from agentraft_ray._util.identity import check_run_id, check_run_ids
 from agentraft_ray.checkpoint._logged import LoggedCheckpointStore
+from agentraft_ray.checkpoint._tables import TableChange, TableReply
 from agentraft_ray.checkpoint.base import (
     LEASE_REVOKED_S,
     MAX_INBOX,
@@ -980,34 +981,26 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         )
         return version or b"", values
 
-    async def write_table(
-        self,
-        name: str,
-        expected: bytes,
-        version: bytes,
-        values: Mapping[str, bytes],
-        ttl_s: int = 0,
-    ) -> bool:
-        """Atomically set the version and some fields of a table, if its version matches.
+    async def change_table(self, name: str, change: TableChange) -> TableReply:
+        """Atomically and durably apply a change to a table, if all its conditions hold.
 
         Args:
-            name: The name of the table.
-            expected: The version that the table must have.
-            version: The new version, which must be unused and non-empty.
-            values: The fields to set.
-            ttl_s: The table expires after this many seconds without a write. 0 means never.
+            name: The name of the table, which must be a valid run id.
+            change: The conditions and the writes.
         """
         state = await self._calls.loop_state()
-        pairs = frame_list(
-            [part for field, value in values.items() for part in (field.encode(), value)]
-        )
-        fields = (expected, version, b"%d" % ttl_s, *pairs)
+        fields = [change.consumed, change.appended, b"%d" % change.ttl_s]
+        for values in (change.expected, change.values):
+            fields += frame_list([part for key in values for part in (key.encode(), values[key])])
+        for counters in (change.ceilings, change.increments):
+            fields += frame_list([str(part).encode() for pair in counters for part in pair])
         reply = await state.writer.submit(
-            one_write(Op.SWAP, check_run_id(name), fields, (self.keys.table(name),))
+            one_write(Op.CHANGE, check_run_id(name), fields, (self.keys.table(name),))
         )
-        if isinstance(reply, list):
+        assert isinstance(reply, list)
+        if isinstance(reply[0], bytes):
             raise refused(f"table {name}", reply, self._calls.shown_url)
-        return bool(reply)
+        return TableReply(bool(reply[0]), reply[1], reply[2])
 
     async def delete_table(self, name: str) -> None:
         """Delete a table if it exists."""

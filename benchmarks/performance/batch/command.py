@@ -36,9 +36,9 @@ _MIB = 1024 * 1024
 )
 @click.option(
     "--through",
-    type=click.Choice(["run", "ray-data"]),
+    type=click.Choice(["run", "ray-data", "killed-driver"]),
     default="run",
-    help="Measure the memory of run() or of map_dataset().",
+    help="Measure the memory of run(), of map_dataset(), or of run() beside a killed driver.",
 )
 @click.option("--rows", type=options.COUNT, default=6_000, help="Rows of each timed job.")
 @click.option("--concurrency", type=options.COUNT, default=100, help="Rows in progress.")
@@ -77,11 +77,14 @@ def memory_report(small: Memory, large: Memory) -> tuple[str, bool]:
     peaks = {
         "driver": (small.driver, large.driver),
         "coordinator": (small.coordinator, large.coordinator),
+        "largest worker": (small.worker, large.worker),
     }
     rows = [
         (name, f"{low / _MIB:.0f}", f"{high / _MIB:.0f}", f"{high / low:.2f}")
         for name, (low, high) in peaks.items()
     ]
+    rows.append(("store", f"{small.store / _MIB:.0f}", f"{large.store / _MIB:.0f}", ""))
+    rows.append(("CPU seconds", f"{small.cpu_s:.0f}", f"{large.cpu_s:.0f}", ""))
     rows.append(("seconds", f"{small.seconds:.0f}", f"{large.seconds:.0f}", ""))
     lines = [
         heading(f"Peak memory (target: at most {_MAX_GROWTH})"),

@@ -3,39 +3,50 @@
 from __future__ import annotations
 
 import contextlib
+import multiprocessing
+import os
 import re
+import signal
 import tempfile
 import time
 from collections.abc import Callable, Iterator
+from multiprocessing.synchronize import Event
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import msgspec
 import pyarrow as pa
 import pyarrow.parquet as pq
 import ray.data
+import redis
 
-from agentraft_ray import RulesVerifier, wrap
-from agentraft_ray.actors.rpc import names, ray_calls
+from agentraft_ray import Coordinator, RulesVerifier, wrap
+from agentraft_ray.batch import Batch, BatchStatus
+from agentraft_ray.checkpoint import RedisCheckpointStore
 from agentraft_ray.cluster import Cluster
 from agentraft_ray.cluster._ray_data import BLOCKS_PER_ACTOR, in_blocks
+from benchmarks.harness.processes import CpuMeter
 from benchmarks.harness.rounds import in_rounds
 from benchmarks.performance.batch.work import STEP_S, STEPS, PlainStage
 
 __all__ = ["OURS", "PLAIN", "Memory", "Timing", "measure_memory", "measure_timings"]
 
 PLAIN, OURS = "Ray Data alone", "AgentRaft"
+_DRIVER_TIMEOUT_S = 120.0
 _FILE_ROWS = 5_000
 _TEXT = "My parcel has not arrived, and I would like to know where it is. " * 3
 
 
 class Memory(msgspec.Struct):
-    """The peak resident bytes during one job."""
+    """The peak resident bytes during one job, and the CPU time of all its processes."""
 
     rows: int
     seconds: float
     driver: int
     coordinator: int
+    worker: int
+    store: int
+    cpu_s: float
 
 
 class Timing(msgspec.Struct):
@@ -93,29 +104,79 @@ def _peak_bytes(pid: int | str) -> int:
     return int(found[1]) * 1024
 
 
+def _instant(cluster: Cluster) -> Coordinator:
+    path = "benchmarks.performance.batch.work:instant"
+    return wrap(path, cluster=cluster, verifier=RulesVerifier())
+
+
+def _batch(coordinator: Coordinator, source: str | None, concurrency: int) -> Batch:
+    return coordinator.batch(
+        source, name="memory", id_column="id", goal="Answer", max_concurrency=concurrency
+    )
+
+
+def _drive_until_killed(
+    address: str, name: str, source: str, concurrency: int, rows: int, has_started: Event
+) -> None:
+    def progress(status: BatchStatus) -> None:
+        has_started.set()
+        if status.done >= rows // 4 and status.state == "running":
+            os.kill(os.getpid(), signal.SIGKILL)
+
+    with Cluster.connect(address, name) as cluster:
+        _batch(_instant(cluster), source, concurrency).run(progress=progress)
+
+
+@contextlib.contextmanager
+def _killed_driver(cluster: Cluster, source: str, concurrency: int, rows: int) -> Iterator[None]:
+    """Start another driver of the batch, which is killed after a quarter of the rows."""
+    context, address = multiprocessing.get_context("spawn"), ray.get_runtime_context().gcs_address
+    has_started = context.Event()
+    arguments = (address, cluster.name, source, concurrency, rows, has_started)
+    process = context.Process(target=_drive_until_killed, args=arguments, daemon=True)
+    process.start()
+    if has_started.wait(_DRIVER_TIMEOUT_S):
+        yield
+        process.join(_DRIVER_TIMEOUT_S)
+    if process.exitcode != -signal.SIGKILL:
+        raise RuntimeError(f"The other driver must be killed, got exit code {process.exitcode}.")
+
+
 def measure_memory(rows: int, concurrency: int, through: str) -> Memory:
     """Measure the peak memory of a one-step job from Parquet to Parquet.
 
     Call this in a new process, because it reads the peak of the current process.
     """
     with _cluster() as (cluster, folder):
-        source, started = _write_input(folder, rows), time.monotonic()
-        coordinator = wrap(
-            "benchmarks.performance.batch.work:instant", cluster=cluster, verifier=RulesVerifier()
-        )
-        batch = coordinator.batch(
-            source if through == "run" else None,
-            name="memory",
-            id_column="id",
-            goal="Answer",
-            max_concurrency=concurrency,
-        )
-        if through == "run":
+        source, coordinator = _write_input(folder, rows), _instant(cluster)
+        store = coordinator.client.store
+        assert isinstance(store, RedisCheckpointStore)
+        with redis.Redis.from_url(store.url) as client:
+            server = cast("dict[str, Any]", client.info("server"))["process_id"]
+        meter = CpuMeter({"known": [os.getpid(), server]}, rest="cluster")
+        started, before = time.monotonic(), meter.read()
+        batch = _batch(coordinator, None if through == "ray-data" else source, concurrency)
+        if through == "ray-data":
+            batch.map_dataset(ray.data.read_parquet(source)).write_parquet(str(folder / "out"))
+        elif through == "run":
             batch.run(output=folder / "out")
         else:
-            batch.map_dataset(ray.data.read_parquet(source)).write_parquet(str(folder / "out"))
-        pid = ray.get(ray_calls.find(names.coordinator(cluster.name, 0)).stats.remote())["pid"]
-        found = Memory(rows, time.monotonic() - started, _peak_bytes("self"), _peak_bytes(pid))
+            with _killed_driver(cluster, source, concurrency, rows):
+                batch.run(output=folder / "out")
+        stats = cluster.stats()
+
+        def peak(role: str) -> int:
+            return max(_peak_bytes(stats[name]["pid"]) for name in stats if f"/{role}" in name)
+
+        found = Memory(
+            rows,
+            time.monotonic() - started,
+            _peak_bytes("self"),
+            peak("coordinator"),
+            peak("worker"),
+            _peak_bytes(server),
+            sum(meter.used(before, meter.read()).values()),
+        )
         _check_output(folder, rows)
         return found
 

@@ -21,8 +21,9 @@
 --   has this pointer, and 0 if the run has changed.
 -- - RESTORE: pointer, label, committed steps, records, blobs.
 -- - PUT: name, data.
--- - SWAP: expected version, new version, TTL in seconds or 0, a list of alternating fields and
---   values. Its only key is the table, whose field '' holds the version.
+-- - CHANGE: consumed, appended, TTL in seconds or 0, and four lists of alternating fields and
+--   values: expected, values, ceilings, increments (see `TableChange`). Its only key is the table.
+--   Returns {applied, version, journal}.
 --
 -- KEYS: the keys of each item in order, followed by the index keys. An item has all six `RunKeys`,
 -- except that META and a non-wide APPEND have the first three, and PUT has the documents key.
@@ -368,20 +369,34 @@ local function put()
   return 1
 end
 
-local function swap()
-  local at, expected, version, ttl_s, values = take_keys(1), take(), take(), take(), take_list()
-  local found = try('HGET', KEYS[at], '') or ''
-  if type(found) == 'table' then return failed(found.err, KEYS[at]) end
-  if found ~= expected then return found == version and 1 or 0 end
-  for from = 1, #values, 200 do
-    call('HSET', KEYS[at], unpack(values, from, math.min(from + 199, #values)))
+local function change()
+  local key, consumed, appended, ttl_s = KEYS[take_keys(1)], take(), take(), take()
+  local expected, values, ceilings, increments = take_list(), take_list(), take_list(), take_list()
+  local found = try('HMGET', key, '', '+')
+  if found.err then return failed(found.err, key) end
+  local version, journal = found[1] or '', found[2] or ''
+  local holds = string.sub(journal, 1, #consumed) == consumed
+  for i = 1, #expected, 2 do
+    holds = holds and (call('HGET', key, expected[i]) or '') == expected[i + 1]
   end
-  call('HSET', KEYS[at], '', version)
-  if ttl_s == '0' then call('PERSIST', KEYS[at]) else call('EXPIRE', KEYS[at], ttl_s) end
-  return 1
+  for i = 1, #ceilings, 2 do
+    holds = holds and tonumber(call('HGET', key, ceilings[i]) or 0) <= tonumber(ceilings[i + 1])
+  end
+  if not holds then return {0, version, journal} end
+  for from = 1, #values, 200 do
+    call('HSET', key, unpack(values, from, math.min(from + 199, #values)))
+  end
+  for i = 1, #increments, 2 do call('HINCRBY', key, increments[i], increments[i + 1]) end
+  if consumed ~= '' then journal = string.sub(journal, #consumed + 1) end
+  if consumed ~= '' or appended ~= '' then
+    journal = journal .. appended
+    call('HSET', key, '+', journal)
+  end
+  if ttl_s == '0' or journal ~= '' then call('PERSIST', key) else call('EXPIRE', key, ttl_s) end
+  return {1, call('HGET', key, '') or '', journal}
 end
 
-local ops, answers = {append, admit, push, delete, meta, put, swap, archive, restore}, {}
+local ops, answers = {append, admit, push, delete, meta, put, change, archive, restore}, {}
 for i = 1, tonumber(ARGV[4]) do
   cursor = cursor + 1
   answers[i] = ops[byte(items, cursor - 1)]()

@@ -1,0 +1,254 @@
+"""The counters of a batch, and the increments by which concurrent writers change them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import cached_property
+from typing import Literal, Self, TypeVar, get_args
+
+import msgspec
+from msgspec.structs import replace
+
+from agentraft_ray.batch._concurrency import Bottleneck
+from agentraft_ray.batch._results import ROW_STATUSES, RowStatus
+from agentraft_ray.breaker._start_order import Mark, StartOrder
+from agentraft_ray.taxonomy import Cost, CostView
+
+__all__ = ["NOTHING", "RATE_ROWS", "Amount", "Counters", "Increment"]
+
+K = TypeVar("K")
+_Guarded = Literal["claims", "failures"]
+
+RATE_ROWS = 100  # The number of consecutive rows to which `max_failure_rate` applies.
+_NANO = 10**9
+_GUARDED = get_args(_Guarded)
+_SUMS = ("changed", "outdated", "ended", "sampled", *_GUARDED)
+_RUNNING = ROW_STATUSES.index("running")
+
+
+class Amount(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """An amount of a budget, stored as integers so that sums stay exact.
+
+    `unpriced` counts the costs whose price is unknown.
+    """
+
+    tokens: int = 0
+    nano_usd: int = 0
+    milliseconds: int = 0
+    unpriced: int = 0
+
+    @classmethod
+    def of(cls, cost: Cost | CostView) -> Amount:
+        return cls(
+            cost.tokens,
+            round(cost.usd_at_least * _NANO),
+            round(cost.seconds * 1000),
+            int(cost.usd is None),
+        )
+
+    @property
+    def usd_at_least(self) -> float:
+        return self.nano_usd / _NANO
+
+    def cost(self) -> Cost:
+        return Cost.of(
+            self.tokens,
+            None if self.unpriced else self.usd_at_least,
+            self.milliseconds / 1000,
+            self.usd_at_least,
+        )
+
+    def __add__(self, other: Amount) -> Amount:
+        return Amount(
+            self.tokens + other.tokens,
+            self.nano_usd + other.nano_usd,
+            self.milliseconds + other.milliseconds,
+            self.unpriced + other.unpriced,
+        )
+
+    def since(self, other: Amount) -> Amount:
+        """Return the difference, which unlike that of `-` may be negative."""
+        return self._with(other, int.__sub__)
+
+    def __sub__(self, other: Amount) -> Amount:
+        return self._with(other, lambda own, part: max(0, own - part))
+
+    def __or__(self, other: Amount) -> Amount:
+        """Return the larger amount of each resource."""
+        return self._with(other, max)
+
+    def _with(self, other: Amount, combine: Callable[[int, int], int]) -> Amount:
+        if other == NOTHING:
+            return self
+        return Amount(*map(combine, msgspec.structs.astuple(self), msgspec.structs.astuple(other)))
+
+
+NOTHING = Amount()
+
+
+class _Start(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=0):
+    position: int
+    share: float
+
+
+class _End(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
+    position: int
+    stored_turn: int
+    mark: Mark
+
+
+class Increment(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The change of `Counters` by one write. `statuses` has the status codes of its rows."""
+
+    at: float
+    statuses: dict[int, int]
+    turns: list[_Start | _End]
+    sums: dict[str, int]
+    counts: dict[RowStatus, int]
+    versions: dict[str, int]
+    spent: tuple[Amount, Amount] | None
+    largest: Amount | None
+    pace: tuple[int, Bottleneck] | None
+    last_failure: str | None
+
+
+class _Draft(msgspec.Struct):
+    statuses: dict[int, int] = {}
+    turns: list[_Start | _End] = []
+    margins: dict[_Guarded, int] = {}
+
+
+class Counters(msgspec.Struct, kw_only=True, dict=True):
+    """The part of a batch's head that changes by increments.
+
+    Attributes:
+        ended: How often a row has stopped running.
+        pace: The concurrency limit and the bottleneck of the driver that last started rows.
+        largest: The most that any one row has been charged.
+        sampled: The number of rows that have succeeded or were charged.
+        order: The outcomes of the latest rows, in their order of starting.
+        versions: The number of rows by `Entry.live_version`.
+        turns: The turn in `order` of each running row, by position.
+        claims: How often a row has started, or was charged while it was not running.
+        failures: How often a row was marked as failed or undecided.
+    """
+
+    counts: dict[RowStatus, int] = msgspec.field(
+        default_factory=lambda: dict.fromkeys(ROW_STATUSES, 0)
+    )
+    changed: int = 0
+    outdated: int = 0
+    cost: Amount = NOTHING
+    charged: Amount = NOTHING
+    updated_at: float = 0.0
+    ended: int = 0
+    pace: tuple[int, Bottleneck] | None = None
+    largest: Amount = NOTHING
+    sampled: int = 0
+    order: StartOrder = msgspec.field(default_factory=StartOrder)
+    last_failure: str = ""
+    versions: dict[str, int] = {}
+    turns: dict[int, int] = {}
+    claims: int = 0
+    failures: int = 0
+
+    @cached_property
+    def draft(self) -> _Draft:
+        """The changes to this copy that a comparison with its original does not show."""
+        return _Draft()
+
+    def copy(self) -> Self:
+        """Return an independent copy with an empty draft."""
+        return replace(
+            self,
+            counts=self.counts.copy(),
+            versions=self.versions.copy(),
+            turns=self.turns.copy(),
+            order=StartOrder(self.order.first, self.order.marks.copy()),
+        )
+
+    def count_version(self, version: str, increment: int) -> None:
+        """Add to the number of rows of a version."""
+        if count := self.versions.pop(version, 0) + increment:
+            self.versions[version] = count
+
+    def note_status(self, position: int, status: RowStatus) -> None:
+        """Note the status of a row that is written."""
+        self.draft.statuses[position] = ROW_STATUSES.index(status)
+        if status != "running":
+            self.turns.pop(position, None)
+
+    def start_turn(self, position: int, share: float) -> None:
+        """Give a row the next turn. See `StartOrder.start`."""
+        self.draft.turns.append(start := _Start(position, share))
+        self._apply(start)
+
+    def end_turn(self, position: int, stored_turn: int, mark: Mark) -> int | None:
+        """Set the outcome of a row, and return its turn, or None if it is too old to count."""
+        self.failures += mark in (Mark.FAILED, Mark.UNDECIDED)
+        self.draft.turns.append(end := _End(position, stored_turn, mark))
+        return self._apply(end)
+
+    def _apply(self, event: _Start | _End) -> int | None:
+        if isinstance(event, _Start):
+            self.turns[event.position] = self.order.start(self.counts["running"], event.share)
+            return None
+        turn = self.turns.get(event.position, event.stored_turn)
+        return turn if self.order.end(turn, event.mark) else None
+
+    def tolerate(self, counter: _Guarded, margin: int) -> None:
+        """Make the write conflict if other writers have added more than `margin` to a counter."""
+        margins = self.draft.margins
+        margins[counter] = max(0, min(margin, margins.get(counter, margin)))
+
+    def conditions_since(self, old: Self) -> tuple[list[tuple[str, int]], list[tuple[str, int]]]:
+        """Return the ceilings and the increments of the counters that the store compares."""
+        return (
+            [(name, getattr(old, name) + margin) for name, margin in self.draft.margins.items()],
+            list(self._added(old, _GUARDED).items()),
+        )
+
+    def _added(self, old: Self, names: tuple[str, ...]) -> dict[str, int]:
+        return {name: more for name in names if (more := getattr(self, name) - getattr(old, name))}
+
+    def increment_since(self, old: Self) -> Increment:
+        """Return the changes to this copy of `old`."""
+        is_free = self.cost == old.cost and self.charged == old.charged
+        return Increment(
+            self.updated_at,
+            self.draft.statuses,
+            self.draft.turns,
+            self._added(old, _SUMS),
+            _difference(self.counts, old.counts),
+            _difference(self.versions, old.versions),
+            None if is_free else (self.cost.since(old.cost), self.charged.since(old.charged)),
+            None if self.largest == old.largest else self.largest,
+            None if self.pace == old.pace else self.pace,
+            None if self.last_failure == old.last_failure else self.last_failure,
+        )
+
+    def add(self, increment: Increment) -> None:
+        """Apply the increment of any writer."""
+        self.updated_at = max(self.updated_at, increment.at)
+        for name, count in increment.sums.items():
+            setattr(self, name, getattr(self, name) + count)
+        for status, count in increment.counts.items():
+            self.counts[status] += count
+        for version, count in increment.versions.items():
+            self.count_version(version, count)
+        for event in increment.turns:
+            self._apply(event)
+        for position, code in increment.statuses.items():
+            if code != _RUNNING:
+                self.turns.pop(position, None)
+        if increment.spent is not None:
+            self.cost += increment.spent[0]
+            self.charged += increment.spent[1]
+        if increment.largest is not None:
+            self.largest |= increment.largest
+        self.pace = increment.pace or self.pace
+        self.last_failure = increment.last_failure or self.last_failure
+
+
+def _difference(new: Mapping[K, int], old: Mapping[K, int]) -> dict[K, int]:
+    return {key: more for key in {**new, **old} if (more := new.get(key, 0) - old.get(key, 0))}

@@ -1,0 +1,1 @@
+"""The CPU time of a batch row with one and with several drivers."""

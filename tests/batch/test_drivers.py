@@ -1,0 +1,217 @@
+"""Several drivers of one batch: increments, limits on outdated counters, and leases of rows."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import random
+from collections import Counter
+from collections.abc import AsyncIterator
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from agentraft_ray import InMemoryCheckpointStore, RedisCheckpointStore, Step, StepContext
+from agentraft_ray._protocol.records import TaskRecord
+from agentraft_ray.batch._counters import Amount
+from agentraft_ray.batch._leases import BlockLeases, Candidate
+from agentraft_ray.batch._limits import admit, note_end, pause
+from agentraft_ray.batch._results import ROW_STATUSES, RowStatus
+from agentraft_ray.batch._revisions import cancelled
+from agentraft_ray.batch._table import BatchSettings, BatchTable, Entry, Head, Transaction
+from agentraft_ray.checkpoint import RunStore, TableChange, TableReply
+from agentraft_ray.checkpoint.encryption import EncryptingCipher
+from agentraft_ray.client import Client
+from agentraft_ray.errors import BatchNotFound
+from tests.batch.shop import batch_of, coordinator_of, tickets, until
+
+pytestmark = pytest.mark.usefixtures("fast_polling")
+
+
+class RacingStore(InMemoryCheckpointStore):
+    """A store that lets other tasks run around each table write, and can send it twice."""
+
+    conflicts = 0
+    resends = False
+
+    def __init__(self, **options: Any) -> None:
+        super().__init__(**options)
+        self._random = random.Random(0)
+
+    async def change_table(self, name: str, change: TableChange) -> TableReply:
+        for _ in range(1 + (self.resends and self._random.random() < 0.2)):
+            for _ in range(self._random.randint(1, 9)):
+                await asyncio.sleep(0)
+            reply = await super().change_table(name, change)
+        self.conflicts += bool(change.appended) and not reply.is_applied
+        await asyncio.sleep(0)
+        return reply
+
+
+async def writers(store: RunStore, count: int, rows: int, **settings: Any) -> list[BatchTable]:
+    """Return tables of an encrypted batch. Writer n has leased and cached the rows n mod count."""
+
+    async def fill(transaction: Transaction) -> None:
+        transaction.head.settings, transaction.head.retention_s = BatchSettings(**settings), 100
+        for position in range(transaction.head.size, rows):
+            transaction.add(Entry(position, str(position), str(position), b""))
+
+    logs = Client(store, EncryptingCipher(bytes(32))).logs
+    tables = [BatchTable(logs, "tickets") for _ in range(count)]
+    await tables[0].create()
+    await tables[0].transact(fill)
+    for number, table in enumerate(tables):
+        await table.update_many(
+            [(at, lambda _, row: replace(row, driver="first")) for at in range(number, rows, count)]
+        )
+    return tables
+
+
+def started(head: Head, entry: Entry) -> Entry | None:
+    verdict = admit(head, entry, "v1") if entry.status == "pending" else None
+    return verdict if isinstance(verdict, Entry) else None
+
+
+def ended(status: RowStatus, head: Head, entry: Entry) -> Entry | None:
+    if entry.status != "running":
+        return None
+    new = replace(entry, status=status, reason="secret", cost=Amount(10), charged=Amount(10))
+    note_end(head, entry, new, is_blocked=False)
+    return new
+
+
+async def change_all(tables: list[BatchTable], positions: range, *changes: Any) -> Head:
+    async def write(number: int) -> None:
+        for position in positions:
+            for change in changes if position % len(tables) == number else ():
+                await tables[number].update(position, change)
+
+    await asyncio.gather(*map(write, range(len(tables))))
+    return await tables[0].head()
+
+
+SUCCEEDED, FAILED = partial(ended, "succeeded"), partial(ended, "failed")
+
+
+@pytest.fixture(params=["memory", pytest.param("redis", marks=pytest.mark.slow)])
+async def store(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[RunStore]:
+    racing = RacingStore()
+    racing.resends = True
+    found = racing if request.param == "memory" else RedisCheckpointStore.embedded(tmp_path)
+    await found.open()
+    yield found
+    await found.close()
+
+
+async def test_counters_and_index_agree_with_the_rows(store: RunStore) -> None:
+    tables = await writers(store, 4, 120)
+
+    async def cancel() -> None:
+        for position in range(119, 0, -3):
+            await tables[0].update(position, lambda _, row: cancelled(row))
+            await tables[1].change_head(lambda head: setattr(head, "source", head.source + "x"))
+
+    await asyncio.gather(cancel(), change_all(tables, range(110), started, SUCCEEDED))
+    await change_all(tables, range(110, 115), started)
+    rows = await tables[0].entries(range(120))
+    counts = Counter(row.status for row in rows)
+    for table in tables:
+        head = await table.head()
+        assert Counter(head.counts) == counts
+        assert head.cost.tokens == 10 * head.ended == 10 * counts["succeeded"]
+        assert head.versions == {"v1": counts["succeeded"] + counts["running"]}
+        assert len(head.turns) == counts["running"]
+        for status in ROW_STATUSES:
+            found = [row async for chunk in table.scan([status]) for row in chunk]
+            assert found == [row for row in rows if row.status == status]
+
+
+async def test_writers_of_different_rows_do_not_conflict() -> None:
+    def outcome(head: Head, entry: Entry) -> Entry | None:
+        return (SUCCEEDED if entry.position % 3 else FAILED)(head, entry)
+
+    store = RacingStore()
+    head = await change_all(await writers(store, 8, 161), range(160), started, outcome)
+    assert (head.ended, store.conflicts) == (160, 0)
+    assert "secret" not in repr(store._tables)
+
+
+async def test_outdated_writer_starts_no_row_after_cancel_pause_or_delete(store: RunStore) -> None:
+    *drivers, operator = await writers(store, 4, 4)
+    await operator.update(0, lambda _, row: cancelled(row))
+    assert (await drivers[0].update(0, started)).status == "cancelled"
+    await operator.change_head(lambda head: pause(head, "manual", "stop"))
+    assert (await drivers[1].update(1, started)).status == "pending"
+    await operator.delete()
+    with pytest.raises(BatchNotFound):
+        await drivers[2].update(2, started)
+
+
+async def test_canary_is_exact(store: RunStore) -> None:
+    tables = await writers(store, 8, 16, canary=3)
+    assert (await change_all(tables, range(16), started)).counts["running"] == 3
+    head = await change_all(tables, range(16), FAILED, started)
+    assert (head.pause and head.pause[0], head.counts["pending"]) == ("canary", 13)
+
+
+async def test_budget_is_exact(store: RunStore) -> None:
+    tables = await writers(store, 8, 32, budget_tokens=130)
+    for position in range(8):
+        await change_all(tables, range(position, position + 1), started, SUCCEEDED)
+    assert (await change_all(tables, range(32), started)).counts["running"] == 5
+
+
+@pytest.mark.parametrize(("rate", "failures"), [(0.1, 11), (None, 50)])
+async def test_failures_of_all_writers_count(rate: float | None, failures: int) -> None:
+    tables = await writers(RacingStore(), 8, 120, max_failure_rate=rate)
+    for position in range(120):
+        await tables[position % 8].update(position, started)
+    assert (await change_all(tables, range(failures - 4), FAILED)).pause is None
+    assert (await change_all(tables, range(failures - 4, failures), FAILED)).pause is not None
+
+
+async def test_batch_expires_although_no_writer_knew_that_it_was_last() -> None:
+    now = 0.0
+    tables = await writers(RacingStore(clock=lambda: now), 8, 8)
+    await change_all(tables, range(8), started, SUCCEEDED)
+    now = 101
+    with pytest.raises(BatchNotFound):
+        await tables[0].head()
+
+
+async def test_block_is_taken_over_with_its_input_when_its_driver_dies(store: RunStore) -> None:
+    [table] = await writers(store, 1, 3)
+    await store.renew_lease("first", 600)
+    leases, task = BlockLeases(store, table, "second"), TaskRecord("Go", b"", "")
+    assert await leases.take([Candidate(row, task) for row in await table.entries(range(3))]) == []
+    await table.update_many([(0, started), (0, SUCCEEDED), (1, started)])
+    await store.release_lease("first")
+    taken = [(row.position, row.driver, given) for row, given in await leases.take([])]
+    assert taken == [(1, "second", task), (2, "second", task)]
+
+
+async def test_idle_driver_takes_the_unstarted_rows_of_a_slow_one() -> None:
+    store, may_end, ran = RacingStore(), asyncio.Event(), list[tuple[str, int]]()
+
+    def step(driver: str) -> Step:
+        async def work(ctx: StepContext) -> str:
+            ran.append((driver, int(ctx.task.id)))
+            if driver == "slow":
+                await may_end.wait()
+            return "done"
+
+        return Step("work", work)
+
+    async with contextlib.AsyncExitStack() as stack:
+        tasks = []
+        for name, rows, starts in (("slow", 4, 1), ("fast", 6, 6)):
+            coordinator = await stack.enter_async_context(coordinator_of(step(name), store=store))
+            batch = batch_of(coordinator, tickets(rows), max_concurrency=1)
+            tasks.append(asyncio.create_task(batch.run()))
+            await until(lambda: len(ran) == starts)  # noqa: B023
+        may_end.set()
+        assert [status.succeeded for status in await asyncio.gather(*tasks)] == [6, 6]
+    assert ran == [("slow", 0), *(("fast", row) for row in (4, 5, 3, 2, 1))]
