@@ -19,7 +19,6 @@ A fault is *effective* only if it hits in-flight work of an unfinished run:
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import math
 import random
@@ -50,11 +49,11 @@ from agentraft_ray._values.codec import decode_output
 from agentraft_ray.checkpoint.embedded import EmbeddedServer
 from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.checkpoint.redis import RedisCheckpointStore
-from agentraft_ray.cluster import Cluster
 from agentraft_ray.errors import AgentRaftError
 from agentraft_ray.pipeline import Pipeline
 from agentraft_ray.taxonomy import FailureCause
-from benchmarks.chaos.strikes import COORDINATORS, WORKERS, Fault, Strike, Striker, Watch
+from benchmarks.chaos.deployment import deployment
+from benchmarks.chaos.strikes import Fault, Strike, Striker, Watch
 from benchmarks.chaos.work import (
     BEGAN,
     GOAL,
@@ -474,24 +473,15 @@ class _Campaign:
         The logs are audited separately.
         """
         started = time.monotonic()
-        with (
-            Cluster.launch(
-                name="chaos",
-                coordinators=COORDINATORS,
-                workers=WORKERS,
-                worker_cpus=0.5,
-                verifiers=self.found.verifiers,
-                directory=self.server.directory,
-                num_cpus=4,
-                log_to_driver=False,
-                lease_ttl_s=_LEASE_TTL_S,
-                unresponsive_timeout_s=60.0,
-                worker_unresponsive_timeout_s=120.0,
-                max_restarts=1_000_000,
-            ) as cluster,
-            contextlib.ExitStack() as ending,
-        ):
-            ending.callback(cluster.shutdown)
+        with deployment(
+            "chaos",
+            self.server.directory,
+            verifiers=self.found.verifiers,
+            lease_ttl_s=_LEASE_TTL_S,
+            unresponsive_timeout_s=60.0,
+            worker_unresponsive_timeout_s=120.0,
+            max_restarts=1_000_000,
+        ) as cluster:
             striking = threading.Thread(target=self._strike_all, name="faults", daemon=True)
             striking.start()
             results = cluster.map(

@@ -39,6 +39,7 @@ from agentraft_ray.actors.rpc.messages import Pong, decode
 from agentraft_ray.actors.rpc.ray_calls import RayPeer
 from agentraft_ray.cluster import Cluster
 from agentraft_ray.errors import AgentRaftError
+from benchmarks.chaos.deployment import deployment
 from benchmarks.chaos.work import BEGAN, ENDED, Line, note, read_all
 from benchmarks.harness.terminal import table
 
@@ -157,20 +158,7 @@ def play(
     tally, flag = directory / "tally", directory / "broken"
     tally.mkdir(parents=True)
     found = CascadeResult(runs)
-    with (
-        Cluster.launch(
-            name=_NAME,
-            coordinators=2,
-            workers=2,
-            worker_cpus=0.5,
-            verifiers=1,
-            directory=directory / "data",
-            num_cpus=4,
-            log_to_driver=False,
-        ) as cluster,
-        contextlib.ExitStack() as ending,
-    ):
-        ending.callback(cluster.shutdown)
+    with deployment(_NAME, directory / "data", verifiers=1) as cluster:
         over = threading.Event()
         steady = threading.Thread(
             target=_run_steady, args=(cluster, tally, over, found), name="steady", daemon=True

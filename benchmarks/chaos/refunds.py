@@ -26,9 +26,9 @@ from agentraft_ray import (
     Task,
     wrap,
 )
-from agentraft_ray.cluster import Cluster
 from agentraft_ray.errors import ActionBlocked
 from benchmarks.chaos.cascade import Execution, peak_concurrency
+from benchmarks.chaos.deployment import deployment
 from benchmarks.harness.results import Results
 
 _TICKETS_PER_ORDER, _REFUNDS_PER_ORDER = 25, 20
@@ -89,19 +89,7 @@ def play(
         count, moment = 1 + kill * (_REFUNDS_PER_ORDER - 1) // kills, _MOMENTS[kill % len(_MOMENTS)]
         Path(f"{rng.choice(orders)} {count} {moment}.kill").touch()
     tickets = {f"ticket-{n}": order for n, order in enumerate(orders * _TICKETS_PER_ORDER)}
-    with (
-        Cluster.launch(
-            name="refunds",
-            coordinators=2,
-            workers=2,
-            worker_cpus=0.5,
-            directory=directory / "data",
-            num_cpus=4,
-            log_to_driver=False,
-        ) as cluster,
-        contextlib.ExitStack() as ending,
-    ):
-        ending.callback(cluster.shutdown)
+    with deployment("refunds", directory / "data") as cluster:
         coordinator = wrap(PIPELINE, cluster=cluster, verifier=RulesVerifier(), max_retries=kills)
         outputs, answers = asyncio.run(_run_tickets(coordinator, tickets, kills))
     by_order = [_payments(order) for order in orders]

@@ -30,12 +30,11 @@ from agentraft_ray.actors.rpc.ray_calls import RayPeer
 from agentraft_ray.checkpoint.embedded import EmbeddedServer
 from agentraft_ray.checkpoint.redis._scripts import Keys
 from agentraft_ray.errors import AgentRaftError
+from benchmarks.chaos.deployment import COORDINATORS, WORKERS
 from benchmarks.chaos.work import Tally
 
 __all__ = [
-    "COORDINATORS",
     "STALL_S",
-    "WORKERS",
     "Fault",
     "Strike",
     "Striker",
@@ -43,7 +42,6 @@ __all__ = [
     "is_progress",
 ]
 
-COORDINATORS, WORKERS = 2, 2
 STALL_S = 6.0  # Longer than the client's 5 s timeout.
 
 # How long to wait for in-flight work. An idle process is hit anyway, but the fault is not counted.
