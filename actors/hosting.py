@@ -31,7 +31,7 @@ from agentraft_ray._runtime.sanitize import described
 from agentraft_ray._runtime.step_runner import Job, TaskPool
 from agentraft_ray._runtime.traces import CallReader
 from agentraft_ray._util.blocking import runtime_threads
-from agentraft_ray._util.identity import chain, is_batch_run
+from agentraft_ray._util.identity import chain
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray.actors.breaker.rate_limits import ClusterPermits
 from agentraft_ray.actors.checkpoint_store import StoreSpec, open_store
@@ -349,7 +349,7 @@ class Request(Job):
         definition: Any,
         cached: CachedRun | None,
     ) -> None:
-        Job.__init__(self, is_batch=is_batch_run(message.run_id))
+        Job.__init__(self, is_batch=message.command.is_batch)
         self.actor = actor
         self.client_queue = client_queue
         self.message = message

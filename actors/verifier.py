@@ -170,7 +170,7 @@ class VerifierActor(RequestActor):
         with in_verdict_scope(
             VerdictScope(self._provider_connections(), self._jobs.leave_slot, self._jobs.take_slot)
         ):
-            limits = compiled.limit_scope(message.run_id, self._permits)
+            limits = compiled.limit_scope(self._permits, is_batch=command.is_batch)
             return await verify_output(
                 compiled,
                 command.step,

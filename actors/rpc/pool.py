@@ -21,7 +21,6 @@ from typing import Any
 
 from agentraft_ray._protocol.messages import StepRaised, StepReturned, VerdictReturned
 from agentraft_ray._runtime.priority import enqueue
-from agentraft_ray._util.identity import is_batch_run
 from agentraft_ray._util.throttled_log import ThrottledWarning
 from agentraft_ray.actors.load import SATURATED, load_between
 from agentraft_ray.actors.rpc.messages import (
@@ -737,7 +736,7 @@ class PoolPeer:
 
 
 def _is_batch(request: AnyRequest) -> bool:
-    return is_batch_run(request.run_id)
+    return request.command.is_batch
 
 
 def _failure_reply(request: AnyRequest, why: str) -> Answered:

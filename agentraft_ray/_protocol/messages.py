@@ -386,6 +386,7 @@ class Replay(msgspec.Struct, frozen=True, array_like=True, gc=False):
         rejection: The step's latest rejection, if the run keeps rejected outputs.
         budget: The run's limits and its spending so far, if tokens or dollars are limited.
         batch_budget: The same for the run's batch. The run's owner sets it.
+        is_batch: Whether the work has the low priority of a batch. The run's owner sets it.
         may_act: False if several samples share the journal, and therefore cannot have effects.
         unclaimed: The effects of other steps in `RunState.unclaimed`. `former_step` is always set.
         unclaimed_children: The same for child runs.
@@ -407,6 +408,7 @@ class Replay(msgspec.Struct, frozen=True, array_like=True, gc=False):
     unclaimed_children: tuple[KnownChild, ...] = ()
     rejected_calls: tuple[int, ...] = ()
     batch_budget: tuple[BudgetSpec, Cost] | None = None
+    is_batch: bool = False
 
 
 class RunStep(_Event, frozen=True):
@@ -431,6 +433,11 @@ class RunStep(_Event, frozen=True):
     replay: Replay = Replay()
     voter: str = ""
 
+    @property
+    def is_batch(self) -> bool:
+        """See `Replay.is_batch`."""
+        return self.replay.is_batch
+
 
 class Verify(_Event, frozen=True):
     """The command to verify an output.
@@ -442,6 +449,7 @@ class Verify(_Event, frozen=True):
         previous: The verifier that a second opinion must differ from, or "" for a first verdict.
         allowance: The most that the verdict may cost, or None if the run has no such budget.
         trace: The log positions of the step's recorded calls, which the verifier receives.
+        is_batch: Whether the work has the low priority of a batch. The run's owner sets it.
     """
 
     call: Call
@@ -453,6 +461,7 @@ class Verify(_Event, frozen=True):
     timeout_s: float
     allowance: Allowance | None = None
     trace: tuple[int, ...] = ()
+    is_batch: bool = False
 
 
 class CallAcknowledged(_Event, frozen=True):

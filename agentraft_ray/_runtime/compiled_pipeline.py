@@ -27,7 +27,7 @@ from agentraft_ray._runtime.journal.interception import current_interceptor
 from agentraft_ray._runtime.outputs import output_types
 from agentraft_ray._runtime.sanitize import checked_verdict
 from agentraft_ray._runtime.step_digests import changed_parts
-from agentraft_ray._util.identity import digest_of_parts, is_batch_run
+from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray._util.import_paths import import_object
 from agentraft_ray._values.output_type import OutputType
 from agentraft_ray.breaker import BreakerPolicy, CircuitBreaker
@@ -156,12 +156,11 @@ class CompiledPipeline:
             limits=self.limits, prices=self.prices, redact=self.redact, rate_limits=self.rate_limits
         )
 
-    def limit_scope(self, run_id: str, permits: Permits) -> LimitScope | None:
+    def limit_scope(self, permits: Permits, *, is_batch: bool) -> LimitScope | None:
         """Return the rate limits and limiter for a run's steps and verifiers, or None."""
         if current_interceptor.get() is not None and (job := current_limits.get()) is not None:
             # An evaluation trial that runs on a worker shares the cluster's rate limits.
             return LimitScope(self.rate_limits, job.permits, job.is_batch)
-        is_batch = is_batch_run(run_id)
         return (
             LimitScope(self.rate_limits, permits, is_batch)
             if is_batch or self.rate_limits

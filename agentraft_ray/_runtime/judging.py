@@ -210,7 +210,7 @@ async def judge(
             output_bytes=len(data),
         )
 
-    limits = hosted.compiled.limit_scope(outputs.state.run_id, permits)
+    limits = hosted.compiled.limit_scope(permits, is_batch=command.is_batch)
     return await verify_output(
         hosted.compiled,
         step,

@@ -51,7 +51,6 @@ from agentraft_ray._runtime.rejections import is_incomplete, rejection_in
 from agentraft_ray._runtime.sanitize import described, plain_text, summary_if_quoting, traceback_of
 from agentraft_ray._runtime.step_threads import StepThreads
 from agentraft_ray._util.blocking import default_executor, in_thread
-from agentraft_ray._util.identity import is_batch_run
 from agentraft_ray._util.in_evaluation import in_evaluation
 from agentraft_ray._util.loop_watchdog import WatchedLoop
 from agentraft_ray._util.running_step import propagate_to_thread_pools, running_step
@@ -172,7 +171,7 @@ class RunningStep:
         labelled = running_step.set(ctx)
         self._interceptor = current_interceptor.get()
         evaluated = None if self._interceptor is None else in_evaluation.set(True)
-        limits = self._compiled.limit_scope(ctx.run_id, self._runner.permits)
+        limits = self._compiled.limit_scope(self._runner.permits, is_batch=self._replay.is_batch)
         limited = current_limits.set(limits and replace(limits, wait=self._wait_for_permit))
         metered = current_meter.set(self)
         try:
@@ -233,7 +232,7 @@ class RunningStep:
 
     def note_overload(self) -> None:
         """Let the run's batch lower its concurrency. This works in any thread."""
-        if not self._is_closed and is_batch_run(self._ctx.run_id):
+        if not self._is_closed and self._replay.is_batch:
             asyncio.run_coroutine_threadsafe(self._host.recorder().report_overload(), self._loop)
 
     def _open_meter(self) -> StepMeter | None:

@@ -86,7 +86,7 @@ def check_run_ids(run_ids: list[str]) -> list[str]:
 def is_batch_run(run_id: str) -> bool:
     """Return True if the id belongs to a batch row's run or to one of its child runs.
 
-    These runs are scheduled after all other runs.
+    The form is reserved, so no other run can have it.
     """
     return _BATCH_RUN_ID.match(run_id) is not None
 

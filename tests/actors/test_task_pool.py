@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -16,6 +17,7 @@ from agentraft_ray.actors.rpc.messages import Returning
 class FakeMessage:
     ticket = 1
     run_id = "run"
+    command = SimpleNamespace(is_batch=False)
 
 
 class Waiting:

@@ -261,6 +261,10 @@ class RunManager(Generic[P]):
 
     def on_batch_work(self, run: ManagedRun[P], command: RunStep | Verify) -> None:
         """Execute a command within the budget of the run's batch, or fail the run."""
+        if isinstance(command, Verify):
+            command = replace(command, is_batch=True)
+        else:
+            command = replace(command, replay=replace(command.replay, is_batch=True))
         if not self.accounts.batch(run.batch).is_unlimited(run):
             self._tasks.spawn(self._run_within_budget(run, command))
         elif isinstance(command, Verify):
