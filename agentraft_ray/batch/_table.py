@@ -77,6 +77,7 @@ _JOURNAL_BYTES = 8_192  # A longer journal is merged into the head.
 _LENGTH_BYTES = 4
 _MAX_CACHED_ROWS = 8_192
 _RULES = "rules"
+_NO_CHANGE = TableChange({}, {})
 _NAME = re.compile(r"[A-Za-z0-9_-]{1,64}")
 _REGISTRY = "batches"
 _PREFIX = "batch."  # The prefix of the name of a batch's table.
@@ -743,9 +744,11 @@ class BatchTable:
             rows[position] = _StoredRow(entry, data)
         change = TableChange(expected | {_RULES: old.rules}, values, *head.conditions_since(old))
         new = await (self._replace_head if replaces_head else self._append)(view, head, change)
-        if new is not None:
-            await self._compact(new)
-        return new is not None
+        is_written = new is not None
+        # Only a table without a journal expires. After a conflict, the other writer continues.
+        while new is not None and new.journal and new.head.is_finished:
+            new = await self._replace_head(new, new.head, _NO_CHANGE)
+        return is_written
 
     async def _append(self, view: _View, head: Head, change: TableChange) -> _View | None:
         data = self._encrypt(JOURNAL, _encode(head.increment_since(view.head)))
@@ -756,7 +759,10 @@ class BatchTable:
         if not is_applied:
             return None
         is_known = view.precedes(version, journal)
-        self._view = self._advance(view, journal) if is_known else (await self._load([]))[0]
+        view = self._view = self._advance(view, journal) if is_known else (await self._load([]))[0]
+        # Exactly one writer crosses each multiple of the limit.
+        if len(journal) % _JOURNAL_BYTES < len(appended):
+            await self._replace_head(view, view.head, _NO_CHANGE)
         return self._view
 
     async def _replace_head(self, view: _View, head: Head, change: TableChange) -> _View | None:
@@ -778,16 +784,6 @@ class BatchTable:
             return None
         self._view = self._advance(_View(version, head.copy()), reply.journal)
         return self._view
-
-    async def _compact(self, view: _View | None) -> None:
-        """Merge a long journal into the head, and any journal that keeps a batch from expiring."""
-        while view is not None and (
-            len(view.journal) > _JOURNAL_BYTES or (view.journal and view.head.is_finished)
-        ):
-            # After a conflict, the writer that replaced the head continues.
-            view = await self._replace_head(view, view.head, TableChange({}, {}))
-            if view is not None and not view.head.is_finished:
-                return
 
     async def change_head(self, change: Callable[[Head], None]) -> Head:
         """Modify the batch's settings and counters, and return them."""

@@ -9,7 +9,7 @@ import httpx
 import openai
 import pytest
 
-from agentraft_ray import Pipeline, Step, StepContext
+from agentraft_ray import Pipeline, Step, StepContext, Task
 from agentraft_ray.testing.model_server import ModelServer, Reply
 from tests.runtime.test_manager_losses import until
 from tests.runtime.test_unloading import wrapped
@@ -62,7 +62,12 @@ async def test_effect_keeps_the_initial_limit() -> None:
     assert (status.concurrency, status.bottleneck) == (100, "effects")
 
 
-async def test_released_row_continues_while_other_rows_run() -> None:
+@pytest.mark.parametrize("case", ["notice", "lost notice", "child"])
+async def test_released_row_continues_while_other_rows_run(
+    case: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if case == "lost notice":
+        monkeypatch.setattr("agentraft_ray._runtime.notices.Notices.send", lambda *_: None)
     has_sent, run_ids = asyncio.Event(), []
 
     async def draft(ctx: StepContext) -> str:
@@ -75,10 +80,18 @@ async def test_released_row_continues_while_other_rows_run() -> None:
         has_sent.set()
         return "The mail is sent."
 
-    async with wrapped(Pipeline([Step("draft", draft, needs_approval=True), send])) as coordinator:
+    first = Step("draft", draft, needs_approval=True)
+
+    async def delegate(ctx: StepContext) -> str:
+        await ctx.run(Pipeline([first], "child"), Task("Go", ctx.task.inputs))
+        return "The child has ended."
+
+    async with wrapped(Pipeline([delegate if case == "child" else first, send])) as coordinator:
         batch = coordinator.batch([{"n": 0}, {"n": 1}], name="b", goal="Go").aio
         running = asyncio.create_task(batch.run())
-        await until(lambda: run_ids and not coordinator.connection.follows(run_ids[0]))
+        await until(lambda: run_ids)
+        [row] = await batch.rows(limit=1)
+        await until(lambda: not coordinator.connection.follows(str(row.run_id)))
         await coordinator.client.approve(run_ids[0], "draft", by="ann")
         await until(running.done)
         assert (running.result().succeeded, running.result().waiting) == (1, 1)
