@@ -153,7 +153,8 @@ async def test_outdated_writer_starts_no_row_after_cancel_pause_or_delete(store:
 async def test_canary_is_exact(store: RunStore) -> None:
     tables = await writers(store, 8, 16, canary=3)
     assert (await change_all(tables, range(16), started)).counts["running"] == 3
-    head = await change_all(tables, range(16), FAILED, started)
+    await change_all(tables, range(16), FAILED)
+    head = await change_all(tables, range(16), started)
     assert (head.pause and head.pause[0], head.counts["pending"]) == ("canary", 13)
 
 
