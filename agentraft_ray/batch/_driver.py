@@ -567,11 +567,12 @@ class BatchDriver:
         result = running.result()
         if result.status in FINISHED:  # The next start then shares a write with this result.
             work.release_slot()
+            await self._record(work, RunOutcome(result))
+            return
         if result.status == "waiting" and not result.is_parked:
             result.raise_for_error()
-        await self._record(
-            work, RunOutcome(result) if result.status in FINISHED else None, status="waiting"
-        )
+        if not (work.entry.is_in_review and work.entry.log_index == result.totals.log_index):
+            await self._record(work, status="waiting")
 
     def _is_stuck(self, wait: RunWait) -> bool:
         """Return True if the driver should stop waiting for a run.
