@@ -148,7 +148,7 @@ hosts: $(DEV) ## Partition and stop the hosts of a cluster (10 minutes; needs ro
 	@$(RUN) tests.hosts.campaign $(ARGS)
 
 drills: $(DEV) ## Scale, drain and roll out deployments on local Ray nodes (20 minutes)
-	@$(RUN) pytest -s tests/drills/drills.py $(ARGS)
+	@$(RUN) pytest -s tests/drills/drills.py tests/drills/fleet.py $(ARGS)
 
 peers-env: $(DEV) ## Install LangGraph, DBOS, Restate and Temporal (needs npm and micromamba)
 	@$(RUN) benchmarks.environments peers

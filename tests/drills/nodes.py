@@ -44,7 +44,7 @@ def worker_nodes() -> set[str]:
 
 @contextmanager
 def autoscaling_ray(folder: Path, max_nodes: int, idle_s: float) -> Iterator[None]:
-    """Start a head without CPUs, whose autoscaler adds nodes of one CPU.
+    """Start a head without CPUs, whose autoscaler adds nodes of one CPU, with or without a GPU.
 
     Ray's `AutoscalingCluster` is not used, because it stops every Ray process on the machine.
     """
@@ -62,6 +62,7 @@ def autoscaling_ray(folder: Path, max_nodes: int, idle_s: float) -> Iterator[Non
                 "max_workers": 0,
             },
             "cpu": {"resources": resources, "node_config": {}, "max_workers": max_nodes},
+            "gpu": {"resources": resources | {"GPU": 1}, "node_config": {}, "max_workers": 1},
         },
         "provider": {
             "type": "external",

@@ -1,0 +1,83 @@
+"""Drills of the fleet on Ray Serve, with a stand-in for vLLM. Run them with `make drills`."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import statistics
+from pathlib import Path
+
+import pytest
+import ray
+from ray import serve
+
+from agentraft_ray import Pipeline, Step, Task
+from agentraft_ray._providers.connections import ProviderConnections
+from agentraft_ray.checkpoint.embedded import find_server
+from agentraft_ray.cluster import Cluster
+from agentraft_ray.verifier import Scaling, VLLMVerifier
+from agentraft_ray.verifier.vllm._server import local_engines
+from benchmarks.harness.processes import CpuMeter
+from tests.checkpoint.servers import running
+from tests.drills import work
+from tests.drills.drills import IDLE_S, RAY
+from tests.drills.nodes import autoscaling_ray, until
+from tests.fake_vllm import COMMAND, servers
+from tests.ray.conftest import running_ray
+from tests.ray.test_fleet import Site
+from tests.verifier.vllm.test_served_models import model
+
+pytestmark = pytest.mark.ray
+
+VERDICTS = 1920
+
+
+def test_gpu_verifier_starts_and_releases_a_gpu_node(tmp_path: Path) -> None:
+    """The node's GPU is only a resource of Ray."""
+    scaling = Scaling(min_replicas=0, scale_down_after_s=IDLE_S)
+    verifier = VLLMVerifier(model(tmp_path / "apple"), command=COMMAND, gpus=1, scaling=scaling)
+
+    def gpu_nodes() -> list[bool]:
+        return [node["Alive"] for node in ray.nodes() if "GPU" in node["Resources"]]
+
+    with (
+        running(find_server().path) as store,
+        autoscaling_ray(tmp_path, 3, IDLE_S),
+        Cluster.auto(store=store.url) as cluster,
+    ):
+        assert not gpu_nodes()
+        pipeline = Pipeline([Step("reply", work.reply)])
+        for _ in range(2):
+            assert cluster.submit(pipeline, Task("reply"), verifier=verifier).result(240).success
+            assert any(gpu_nodes())
+            print(f"GPU node released after {until(lambda: not any(gpu_nodes())):.0f} s")
+        serve.shutdown()
+
+
+async def test_cpu_that_serve_adds_to_a_verdict(tmp_path: Path) -> None:
+    """Print the CPU of all processes but the model servers, with and without Ray Serve."""
+    verifier = VLLMVerifier(model(tmp_path / "apple"), command=COMMAND, gpus=0)
+
+    async def verify(member: int, count: int) -> None:
+        for _ in range(count):
+            assert (await site.verify(verifier, member=member)).passed
+
+    async def cpu_ms(member: int, waiting: int) -> float:
+        before = meter.read()
+        await asyncio.gather(*(verify(member, VERDICTS // waiting) for _ in range(waiting)))
+        used = meter.used(before, meter.read())
+        return 1000 * (used["caller"] + used["ray"]) / VERDICTS
+
+    with running_ray(RAY):
+        site = Site()
+        site.members[1] = ProviderConnections(engines=local_engines())
+        await asyncio.gather(verify(0, 20), verify(1, 20))
+        meter = CpuMeter(
+            {"caller": [os.getpid()], "models": servers(tmp_path / "apple")}, rest="ray"
+        )
+        for waiting in (16, 64):
+            rounds = [(await cpu_ms(0, waiting), await cpu_ms(1, waiting)) for _ in range(3)]
+            served, local = map(statistics.median, zip(*rounds, strict=True))
+            print(f"{waiting} waiting: {served:.2f} ms through Ray Serve, {local:.2f} ms without")
+        verifier.close()
+        serve.shutdown()
