@@ -31,6 +31,8 @@ __all__ = ["LoadedPipeline", "LoadedPipelines", "forget_oldest", "load_at_worker
 class LoadedPipeline(HostedPipeline):
     """A pipeline loaded in this process, with the worker group of each step."""
 
+    is_remote = True
+
     def __init__(self, definition: bytes) -> None:
         """Load and compile an encoded definition, propagating any error."""
         super().__init__(load_compiled(definition))

@@ -13,6 +13,7 @@ from agentraft_ray._protocol.attempt import Attempt, Phase, RunningEffect
 from agentraft_ray._protocol.journal import WHOLE_STEP
 from agentraft_ray._protocol.messages import (
     CallAcknowledged,
+    Claim,
     InnerCall,
     KnownChild,
     KnownEffect,
@@ -86,12 +87,19 @@ def replay_for(run: Run, attempt: Attempt) -> Replay:
             effect.has_failed,
             effect.former_step or run.plan.name(step),
             is_acknowledged=True,
+            claim=_claim(run, name, step),
         )
-        for name, step in state.unclaimed.items()
+        for name, step in (_unreferenced(run) | state.unclaimed).items()
         if step != attempt.step and (effect := state.effects.get(name)) and not effect.is_child
     )
     unclaimed_children = tuple(
-        KnownChild(name, child.position, b"", child.former_step or run.plan.name(step))
+        KnownChild(
+            name,
+            child.position,
+            b"",
+            child.former_step or run.plan.name(step),
+            _claim(run, name, step),
+        )
         for name, step in state.unclaimed.items()
         if step != attempt.step and (child := state.started_children.get(name))
     )
@@ -111,6 +119,27 @@ def replay_for(run: Run, attempt: Attempt) -> Replay:
         unclaimed_children,
         state.history(attempt.step).rejected_calls,
     )
+
+
+def _unreferenced(run: Run) -> dict[bytes, int]:
+    """Return the step of each effect whose function an edit has removed from that step."""
+    return {
+        name: effect.step
+        for name, effect in run.state.effects.items()
+        if effect.referenced
+        and effect.step is not None
+        and run.refers_to is not None
+        and not run.refers_to(run.plan.step(effect.step).name, effect.referenced)
+    }
+
+
+def _claim(run: Run, effect_id: bytes, step: int) -> Claim:
+    state = run.state
+    if effect_id in state.excused or effect_id not in state.unclaimed:
+        return state.excused.get(effect_id, "open")
+    if state.is_committed(step):
+        return "dropped"
+    return "running" if step in state.ready else "open"
 
 
 def called(run: Run, attempt: Attempt, event: StepCalled) -> None:
@@ -300,6 +329,10 @@ def _record(run: Run, step: int, lineage: int, number: int, inner: InnerCall, co
     if inner.stage in EFFECT_END_STAGES:
         run.running_effects.pop(inner.id, None)
     output = None if inner.data is None else run.stored(run.state.payload_of(inner.data))
+    details = inner.details and _stored_details(run, inner.details)
+    if details is not None and inner.kind == "effect" and run.refers_to is not None:
+        is_referenced = run.refers_to(run.plan.step(step).name, details.function or details.name)
+        details = replace(details, is_referenced=is_referenced)
     run.persist(
         CallRecorded(
             step,
@@ -322,7 +355,7 @@ def _record(run: Run, step: int, lineage: int, number: int, inner: InnerCall, co
             inner.is_delivered,
             inner.is_pinned,
             inner.state,
-            inner.details and _stored_details(run, inner.details),
+            details,
             inner.is_generated,
             inner.check,
             inner.disproves,

@@ -7,6 +7,7 @@ earlier owner or a finished attempt, therefore matches no open request.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Literal
 
 import msgspec
 
@@ -39,6 +40,7 @@ __all__ = [
     "CallAcknowledged",
     "CallSummary",
     "CancelAttempt",
+    "Claim",
     "CommandReceived",
     "InnerCall",
     "KnownChild",
@@ -304,6 +306,16 @@ class ReplayEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
     is_cancelled: bool = False
 
 
+Claim = Literal["open", "running", "dropped", "settled"]
+"""The standing of an earlier effect that its step has not requested again.
+
+- ``open``: the step may still request it, a model or human has seen it, or the step was not rerun.
+- ``running``: the same, and the step is running now.
+- ``dropped``: the step has committed without it.
+- ``settled``: another step has received its result, or a human has let its own step skip it.
+"""
+
+
 class KnownEffect(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A side effect of a step, with the log position of its latest record.
 
@@ -321,6 +333,7 @@ class KnownEffect(msgspec.Struct, frozen=True, array_like=True, gc=False):
     outer: bytes = b""
     is_received: bool = False
     is_acknowledged: bool = False
+    claim: Claim = "settled"
 
 
 class KnownChild(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -334,6 +347,7 @@ class KnownChild(msgspec.Struct, frozen=True, array_like=True, gc=False):
     position: int
     path: bytes
     former_step: str = ""
+    claim: Claim = "settled"
 
 
 class LedgerView(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -387,7 +401,8 @@ class Replay(msgspec.Struct, frozen=True, array_like=True, gc=False):
         budget: The run's limits and its spending so far, if tokens or dollars are limited.
         batch_budget: The same for the run's batch. The run's owner sets it.
         may_act: False if several samples share the journal, and therefore cannot have effects.
-        unclaimed: The effects of other steps in `RunState.unclaimed`. `former_step` is always set.
+        unclaimed: The effects of other steps that are in `RunState.unclaimed`, or whose function
+            the step no longer names. `former_step` is always set.
         unclaimed_children: The same for child runs.
         rejected_calls: The log positions of the traced calls behind the latest rejection.
     """

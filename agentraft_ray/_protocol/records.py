@@ -42,6 +42,7 @@ __all__ = [
     "GuardVerdict",
     "OutputProposed",
     "OwnerClaimed",
+    "OwnerCode",
     "Payload",
     "Question",
     "Record",
@@ -208,17 +209,25 @@ class RunAdmitted(_Record, frozen=True, tag="admitted.1"):
     forked_at: str = ""
 
 
+class OwnerCode(_Value, frozen=True):
+    """The `PipelineCode.version` of a run's owner, and whether it computed that on a cluster."""
+
+    version: str
+    is_remote: bool
+
+
 class OwnerClaimed(_Record, frozen=True, tag="claimed.1"):
     """The record of a coordinator taking ownership of the run.
 
     Afterwards, only the owner token (`epoch`, `owner`) may append to the log. `trace` is the
-    tracing context of this epoch.
+    tracing context of this epoch. `code` is set if the owner executes a batch row.
     """
 
     epoch: int
     owner: str
     at: float
     trace: str = ""
+    code: OwnerCode | None = None
 
 
 class AttemptStarted(_Record, frozen=True, tag="started.1"):
@@ -406,6 +415,8 @@ class CallDetails(_Value, frozen=True):
             or None if they are not known.
         digest_key: The key of those digests.
         entities: The lease keys of an effect inside another effect, whose confirmation frees them.
+        function: The name of the undeclared function that was passed to `ctx.once`, or "".
+        is_referenced: Whether the code of an effect's step named its function.
     """
 
     kind: TraceKind
@@ -419,6 +430,8 @@ class CallDetails(_Value, frozen=True):
     digests: dict[str, bytes] | None = None
     digest_key: bytes = b""
     entities: tuple[bytes, ...] = ()
+    function: str = ""
+    is_referenced: bool = False
 
 
 class GuardVerdict(_Value, frozen=True):

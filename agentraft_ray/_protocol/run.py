@@ -50,6 +50,7 @@ class Run:
         batch_limits: The limits of the run's batch that have lowered a verdict's allowance.
         of_children: The cost of child runs that steps have reported to this owner.
         late: The unrecorded cost that belongs to no other record, such as that of late replies.
+        refers_to: Returns whether the code of a step names a function. The host may set it.
         running_effects: The effects in flight, by id.
         deferred: Actions to run once the effects in flight finish. No attempt is open in the
             meantime.
@@ -75,6 +76,7 @@ class Run:
         "of_children",
         "plan",
         "policies",
+        "refers_to",
         "running_effects",
         "state",
         "token",
@@ -93,6 +95,7 @@ class Run:
         self.late: Cost = FREE
         self.of_children: Cost = FREE
         self.batch_limits: BudgetSpec | None = None
+        self.refers_to: Callable[[str, str], bool] | None = None
         self.running_effects: dict[bytes, RunningEffect] = {}
         self.deferred: tuple[Callable[[], None], ...] = ()
         self._calls: dict[int, Attempt] = {}

@@ -20,6 +20,7 @@ from typing import Any, NamedTuple, TypeVar
 from agentraft_ray._protocol.history import StepHistory
 from agentraft_ray._protocol.impact import Impact
 from agentraft_ray._protocol.journal import Journal
+from agentraft_ray._protocol.messages import Claim
 from agentraft_ray._protocol.plan import Plan, Stage, StepSpec, fingerprint_of, plan_of
 from agentraft_ray._protocol.records import (
     EFFECT_END_STAGES,
@@ -123,6 +124,7 @@ class Effect(NamedTuple):
     """The status of an effect or child run, as of its latest record at `position`.
 
     `step` is None if a fork has removed the step, and no other step has taken over the effect.
+    `referenced` is the name of the function if the step's code named it.
     """
 
     position: int
@@ -132,6 +134,7 @@ class Effect(NamedTuple):
     is_child: bool
     former_step: str = ""
     outer: bytes = b""
+    referenced: str = ""
 
 
 class StartedChild(NamedTuple):
@@ -177,6 +180,7 @@ class RunState:
         "committed_traces",
         "cost",
         "effects",
+        "excused",
         "finished",
         "forked_from",
         "former_verifiers",
@@ -213,6 +217,8 @@ class RunState:
         "trace_edits",
         "traced_epochs",
         "unclaimed",
+        "version",
+        "versions",
         "waits_since",
         "was_reopened",
     )
@@ -256,8 +262,10 @@ class RunState:
         self.booked: dict[int, Cost] = {}
         # Effects by id. They outlive rejections and rollbacks.
         self.effects: dict[bytes, Effect] = {}
-        # The step of each effect or child that was copied from another run, until it is requested.
+        # The step of each effect or child from another run or a fresh retry, until it is requested.
         self.unclaimed: dict[bytes, int] = {}
+        # The effects of other steps or runs that are accounted for; see `Claim`.
+        self.excused: dict[bytes, Claim] = {}
         # The positions of the executions of effects that ended without being performed.
         self.not_performed: tuple[int, ...] = ()
         # Child runs by id, including failed ones.
@@ -295,6 +303,9 @@ class RunState:
         self.has_answered = False  # whether the last unavailable service has ever responded
         self.waits_since = 0.0  # the start of the current wait, including failed probes
         self.finished: RunFinished | None = None
+        # The latest owner's `OwnerCode.version`, and the position of each version's last claim.
+        self.version = ""
+        self.versions: dict[str, int] = {}
         self.trace = ""
         # The trace contexts of the previous epoch and of the current one.
         self.traced_epochs = ("", "")
@@ -513,6 +524,11 @@ class RunState:
     def _claimed(self, record: OwnerClaimed) -> None:
         self.token = OwnerToken(record.epoch, record.owner)
         self.traced_epochs = (self.traced_epochs[1], record.trace)
+        if (code := record.code) is not None and not self._is_copied():
+            # A cluster may see other variables and files than its client, so only changes count.
+            if not code.is_remote or self.version not in ("", code.version):
+                self.versions = self.versions | {code.version: self.index}
+            self.version = code.version
         if self.forked_from is not None and self.index == self.forked_from[1]:
             self.claims = 0  # This claim is by the process that created the fork, not by an owner.
         else:
@@ -735,6 +751,12 @@ class RunState:
             self._progress(record.at)
 
     def _note_claim(self, record: CallRecorded) -> None:
+        effect = self.effects.get(record.id)
+        is_own = effect is not None and effect.step in (record.step, None)
+        if record.stage == ("waived" if is_own else "reused"):
+            self.excused[record.id] = "settled"
+        elif record.stage in ("waived", "shown"):
+            self.excused.setdefault(record.id, "open")
         if record.kind not in ("effect", "run") or record.stage == "waived":
             return
         if not record.path and record.lineage != ORPHANED:
@@ -823,7 +845,7 @@ class RunState:
         if record.stage == "void":
             self.effects.pop(record.id, None)
         else:
-            is_over = record.stage == "ended"
+            is_over, details = record.stage == "ended", record.details
             self.effects[record.id] = Effect(
                 self.index,
                 is_over,
@@ -832,6 +854,7 @@ class RunState:
                 record.kind == "run",
                 record.former_step,
                 record.outer,
+                details.function or details.name if details and details.is_referenced else "",
             )
 
     def _forgotten(self, record: CallsForgotten) -> None:
@@ -975,6 +998,8 @@ class RunState:
             if effect.has_failed:
                 self.effects[name] = effect._replace(is_over=False)
         if record.is_fresh:
+            for step, journal in self.journals.items():
+                self.unclaimed |= {use.id: step for use in journal.effects.values()}
             self.journals.clear()
             self.polls = {step: poll for step, poll in self.polls.items() if step in self.proposed}
             self.questions.clear()

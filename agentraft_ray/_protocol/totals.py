@@ -27,6 +27,7 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
             row.
         accepted: See `Impact`, also for `extra` and `first_reply`.
         verdicts: The kind of verdict on each output that waits for a human.
+        versions: See `RunState.versions`.
     """
 
     log_index: int = 0
@@ -39,6 +40,7 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
     extra: Cost = FREE
     first_reply: FirstReply = UNKNOWN_REPLY
     verdicts: tuple[str, ...] = ()
+    versions: dict[str, int] = {}
 
     @classmethod
     def of(cls, state: RunState) -> RunTotals:
@@ -49,6 +51,7 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
             state.max_score,
             state.charged,
             state.inherited,
+            versions=state.versions,
             accepted=state.impact.accepted,
             extra=state.impact.extra,
             first_reply=state.impact.first_reply,

@@ -21,13 +21,15 @@ from agentraft_ray._protocol.plan import (
     fingerprint_of,
     plan_of,
 )
+from agentraft_ray._protocol.records import OwnerCode
 from agentraft_ray._providers.limited_calls import LimitScope, current_limits
 from agentraft_ray._providers.permits import Permits
 from agentraft_ray._runtime.journal.interception import current_interceptor
 from agentraft_ray._runtime.outputs import output_types
+from agentraft_ray._runtime.pipeline_code import PipelineCode
 from agentraft_ray._runtime.sanitize import checked_verdict
 from agentraft_ray._runtime.step_digests import changed_parts
-from agentraft_ray._util.identity import digest_of_parts, is_batch_run
+from agentraft_ray._util.identity import CHILD_RUN_ID, digest_of_parts, is_batch_run
 from agentraft_ray._util.import_paths import import_object
 from agentraft_ray._values.output_type import OutputType
 from agentraft_ray.breaker import BreakerPolicy, CircuitBreaker
@@ -184,6 +186,16 @@ class CompiledPipeline:
             )
             for step, output in pairs
         )
+
+    @cached_property
+    def code(self) -> PipelineCode:
+        """The prompts and functions of the steps, as of the first use or the last `read_code`."""
+        return PipelineCode.of(self.plan, self.pipeline.block, self.output_types)
+
+    def read_code(self) -> PipelineCode:
+        """Update and return `code`, because variables and files can change in a live process."""
+        vars(self).pop("code", None)
+        return self.code
 
     @cached_property
     def verifiers(self) -> tuple[Verifier, ...]:
@@ -527,6 +539,7 @@ class HostedPipeline:
     """
 
     breakers: Breakers
+    is_remote = False  # Whether the pipeline was loaded from the definition of another process.
     # A callback that warns about rate limits that no call has used.
     on_first_success: Callable[[], None] | None = None
 
@@ -547,6 +560,17 @@ class HostedPipeline:
         ]
         # Simple rules return the same verdict object each time, so it is validated only once.
         self._last_checked: tuple[object, VerificationResult] = (_NO_VERDICT, _NO_VERDICT)
+
+    def owner_code(self, run_id: str, *, is_new: bool) -> OwnerCode | None:
+        """Return the version to record when a run is claimed, or None unless it is a batch row."""
+        if not is_batch_run(run_id) or CHILD_RUN_ID.fullmatch(run_id):
+            return None
+        code = self.compiled.code if is_new else self.compiled.read_code()
+        return OwnerCode(code.version, self.is_remote)
+
+    def refers_to(self, step: str, function: str) -> bool:
+        """Return True if the code of a declared step names a function."""
+        return function in self.compiled.code.names.get(step, ())
 
     def checked(self, result: object) -> VerificationResult:
         """Validate and normalize a verifier's result. An invalid result becomes a fault."""

@@ -7,7 +7,14 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from agentraft_ray._protocol.plan import Plan
-from agentraft_ray._protocol.records import Payload, Record, RunParked, StepCommitted, Wait
+from agentraft_ray._protocol.records import (
+    OwnerCode,
+    Payload,
+    Record,
+    RunParked,
+    StepCommitted,
+    Wait,
+)
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline
 from agentraft_ray._runtime.run_log import Acknowledged, AcknowledgedLogs, RunLogs, changed_between
@@ -51,13 +58,15 @@ class Recovery:
         known = self.known.get(run_id)
         return "" if known is None else known.lost(meta)
 
-    async def claim(self, run_id: str, meta: RunMeta, trace: RunTrace | None) -> Answer:
+    async def claim(
+        self, run_id: str, meta: RunMeta, trace: RunTrace | None, code: OwnerCode | None
+    ) -> Answer:
         """Try to take ownership of a run, and return the store's reply; see `RunLogs.claim`.
 
         Call `restore` only if the reply is APPENDED, which means success.
         """
         epoch, context = self.known.epoch(run_id), trace.context if trace is not None else ""
-        return await self._logs.claim(run_id, self._owner, meta, epoch, context)
+        return await self._logs.claim(run_id, self._owner, meta, epoch, context, code)
 
     async def restore(
         self, run_id: str, claimed: Answer, note: Callable[[RunState, Record], None] | None = None

@@ -15,6 +15,7 @@ from agentraft_ray._protocol.records import (
     AttemptRejected,
     CallRecorded,
     OwnerClaimed,
+    OwnerCode,
     Payload,
     Record,
     RunAdmitted,
@@ -273,7 +274,13 @@ class RunLogs:
             raise conflict(run_id, (stored.task, before), task, plan)
 
     async def claim(
-        self, run_id: str, owner: str, meta: RunMeta, remembered: int, trace: str = ""
+        self,
+        run_id: str,
+        owner: str,
+        meta: RunMeta,
+        remembered: int,
+        trace: str = "",
+        code: OwnerCode | None = None,
     ) -> Answer:
         """Try to make `owner` the run's owner, and return the store's reply.
 
@@ -281,7 +288,7 @@ class RunLogs:
         `remembered` is the highest epoch (ownership period) of the run that this process has seen.
         """
         answer = await self.store.append(
-            self.claim_entry(run_id, owner, meta, remembered, trace)[0]
+            self.claim_entry(run_id, owner, meta, remembered, trace, code)[0]
         )
         if (
             answer.kind is AnswerKind.APPENDED
@@ -295,11 +302,17 @@ class RunLogs:
         return answer
 
     def claim_entry(
-        self, run_id: str, owner: str, meta: RunMeta, remembered: int, trace: str = ""
+        self,
+        run_id: str,
+        owner: str,
+        meta: RunMeta,
+        remembered: int,
+        trace: str = "",
+        code: OwnerCode | None = None,
     ) -> tuple[AppendEntry, OwnerClaimed]:
         """Return the append request that makes `owner` the run's owner, and the record in it."""
         token = OwnerToken(max(meta.token.epoch, remembered) + 1, owner)
-        record = OwnerClaimed(token.epoch, token.owner, time.time(), trace)
+        record = OwnerClaimed(token.epoch, token.owner, time.time(), trace, code)
         stored = self._stored(run_id, meta.index, record, meta.head)
         head = chain(meta.head, stored)
         return AppendEntry(
@@ -423,6 +436,7 @@ class PendingSubmission:
     Args:
         parent: The caller's tracing context.
         spans: The span factory, or None if tracing is disabled.
+        code: The owner's version; see `OwnerClaimed`.
 
     Attributes:
         created: Whether this submission created the run.
@@ -442,6 +456,7 @@ class PendingSubmission:
         owner: str,
         parent: str,
         spans: Tracing | None,
+        code: OwnerCode | None = None,
     ) -> None:
         self._logs = logs
         self.created = self.is_claimed = False
@@ -456,7 +471,7 @@ class PendingSubmission:
         if owner:
             unowned = RunMeta(NO_OWNER, 1, head, "open", wanted)
             entry, self._claim = logs.claim_entry(
-                run_id, owner, unowned, 0, "" if self.trace is None else self.trace.context
+                run_id, owner, unowned, 0, "" if self.trace is None else self.trace.context, code
             )
         self.new = NewRun(
             run_id, wanted, stored, head, claim=entry, label=encode_label(logs.cipher, self.state)

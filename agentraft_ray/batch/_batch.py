@@ -302,7 +302,12 @@ class AsyncBatch:
         # A pipeline that was passed to this command may have another name.
         is_own = runner is self._runner
         name = runner.compiled.plan.spec.name if runner and is_own else head.pipeline
-        request = PlanRequest(name, current, command.allow, selection, command.redo)
+        is_chosen = (
+            runner is None or runner is not self._coordinator or (filters or {}).get("stale")
+        )
+        request = PlanRequest(
+            name, current, command.allow, selection, command.redo, bool(is_chosen)
+        )
         with contextlib.closing(Planner(self._client.logs, table, head, request)) as planner:
             reader = None
             if source is not None:
@@ -955,7 +960,7 @@ class AsyncBatch:
         Args:
             pipeline: A changed pipeline or its import path, which this object uses from now on. A
                 step has changed if its name, goal, `version`, `after`, verifier, output type,
-                static prompt or model has.
+                static prompt or model has. Passing it allows other rows to keep an earlier version.
             fresh: See `Coordinator.retry`.
             by: The name to record in the logs.
             allow: See `run`.
@@ -1297,6 +1302,7 @@ class Batch:
             return None
 
     run = _blocking(AsyncBatch.run)
+    plan = _blocking(AsyncBatch.plan)
     process = _blocking(AsyncBatch.process)
     map_dataset = _blocking(AsyncBatch.map_dataset)
     pause = _blocking(AsyncBatch.pause)

@@ -28,7 +28,7 @@ from agentraft_ray.batch._coordinator_port import CoordinatorPort
 from agentraft_ray.batch._limits import publish_budget
 from agentraft_ray.batch._outcomes import entry_with, outcome_from
 from agentraft_ray.batch._table import BatchTable, Entry, Head, Redo
-from agentraft_ray.batch._versions import PipelineVersion
+from agentraft_ray.batch._versions import PipelineVersion, version_after
 from agentraft_ray.errors import AgentRaftError, RunExpired, RunIdConflict, RunWaiting
 from agentraft_ray.limits import Budget
 
@@ -115,8 +115,7 @@ class Generations:
     async def _changed_steps(self, entry: Entry, state: RunState) -> set[str]:
         """Return the steps with a stored output that this version would not have produced."""
         old, new, logs = state.plan, self._plan, self.coordinator.client.logs
-        # One more record is the reopening by this request, before a crash.
-        version = entry.version_at(state.index - 1)
+        version = version_after(entry, state.versions)
         edited = await self.version.changed_steps(self.table, version)
         before, after = (
             {step.name: replace(step, parents=()) for step in identifying_part(plan.spec).block}

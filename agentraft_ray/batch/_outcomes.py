@@ -20,6 +20,7 @@ from agentraft_ray._values.instances import json_value
 from agentraft_ray.batch._limits import note_end, pause
 from agentraft_ray.batch._results import RowStatus
 from agentraft_ray.batch._table import NOTHING, Amount, BatchTable, Entry, Head, Redo, StoredEffect
+from agentraft_ray.batch._versions import version_after
 from agentraft_ray.checkpoint.base import RunMeta
 from agentraft_ray.client import Client
 from agentraft_ray.errors import AgentRaftError, LogCorrupted, RunExpired, RunNotFound, StoreError
@@ -120,7 +121,7 @@ def entry_with(entry: Entry, outcome: RunOutcome) -> Entry:
             for effect in result.effects
         ),
         output=totals.output,
-        version=entry.version_at(totals.log_index),
+        version=version_after(entry, totals.versions),
         kept=None if result.success else entry.kept,
         score=totals.score,
         accepted=totals.accepted,

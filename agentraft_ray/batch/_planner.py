@@ -40,6 +40,7 @@ class PlanRequest:
         pipeline: The name of the pipeline that will run the rows.
         version: The id of its `PipelineVersion`.
         selection: The rows to run again as `redo` describes, or None to run the new rows.
+        is_version_chosen: Whether the command itself asks for this version beside others.
     """
 
     pipeline: str
@@ -47,6 +48,7 @@ class PlanRequest:
     allow: frozenset[Risk]
     selection: Selection | None
     redo: Redo
+    is_version_chosen: bool = False
 
 
 class Planner:
@@ -165,7 +167,7 @@ class Planner:
 
     def _count_risks(self, old: Entry, new: Entry, row: InputRow | None) -> None:
         risks, will_run = self._risks, new.has_run and new.status not in FINISHED
-        risks["stale"] += new.redo is None and new.is_stale(self._request.version)
+        risks["renewed"] += new.redo is not None and old.is_stale(self._request.version)
         risks["starting"] += new.redo is not None and old.redo is None
         if old.is_gone or not (old.has_run or old.status == "pending"):
             return
@@ -179,6 +181,14 @@ class Planner:
             is_lost = row is None and not self._head.is_source_partial
             risks["edited"] += is_edited or is_lost or bool(self._unreadable)
 
+    def _mixes(self) -> bool:
+        """Return True if the plan starts rows, or runs rows again under a version that is new."""
+        request, risks = self._request, self._risks
+        if request.selection is None and (risks["added"] or risks["starting"]):
+            return True
+        is_known = request.is_version_chosen or request.version in self._head.versions
+        return not is_known and bool(self._counts["again"] or risks["starting"])
+
     def _stops(self) -> dict[Risk, str]:
         head, request, risks = self._head, self._request, self._risks
         stops: dict[Risk, str] = {}
@@ -187,8 +197,8 @@ class Planner:
                 f"Its rows belong to pipeline {head.pipeline!r}, not {request.pipeline!r}. Use "
                 "another batch name"
             )
-        elif request.selection is None and (risks["added"] or risks["starting"]):
-            stops |= mixing(head, request.version, risks["stale"])
+        elif self._mixes():
+            stops |= mixing(head, request.version, head.stale(request.version) - risks["renewed"])
         if 2 * risks["lost"] > risks["known"]:
             stops["partial_input"] = (
                 f"The input lacks {risks['lost']:,} of the {risks['known']:,} known rows. Check "
@@ -252,7 +262,7 @@ class Planner:
 
 def mixing(head: Head, version: str, stale: int) -> dict[Risk, str]:
     """Return the reason, if any, why `version` may not start rows beside `stale` other rows."""
-    if not stale or head.mixed_version == version:
+    if stale <= 0 or head.mixed_version == version:
         return {}
     return {
         "mixed_versions": (

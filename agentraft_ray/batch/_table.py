@@ -345,15 +345,6 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
             return self.version
         return None if (result := self.result) is None else result.version
 
-    def version_at(self, log_index: int) -> str:
-        """Return the version for a longer log. A retry outside the batch has unknown prompts."""
-        is_retried = (
-            (self.redo or self).status in ("failed", "cancelled")
-            and log_index > self.log_index
-            and not self.cause.startswith("OutputUndecided")  # An approval reopens such a run.
-        )
-        return f"{self.version.removesuffix('+unknown')}+unknown" if is_retried else self.version
-
     def is_stale(self, version: str) -> bool:
         """Return True if the row's unfinished run or result has another version."""
         return self.live_version not in (None, version)

@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 
 from msgspec import msgpack
 
 from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline
-from agentraft_ray._util.identity import digest
-from agentraft_ray._util.static_prompts import static_prompts
-from agentraft_ray.batch._table import BatchTable, Transaction
+from agentraft_ray.batch._table import BatchTable, Entry, Transaction
 
-__all__ = ["PipelineVersion"]
+__all__ = ["PipelineVersion", "version_after"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,11 +22,8 @@ class PipelineVersion:
 
     @classmethod
     def of(cls, compiled: CompiledPipeline) -> PipelineVersion:
-        steps = {
-            spec.name: _digest(static_prompts(step.fn), spec.voters, step.output_type.field_names)
-            for spec, step in zip(compiled.plan.spec.block, compiled.functions, strict=True)
-        }
-        return cls(_digest(compiled.plan.fingerprint, steps), steps)
+        code = compiled.read_code()
+        return cls(code.version, code.steps)
 
     def added_to(self, ids: str) -> str:
         """Return the version of a row that has run under `ids`, and continues under this one."""
@@ -51,5 +47,7 @@ class PipelineVersion:
         return {name for steps in others for name, _ in self.steps.items() - steps.items()}
 
 
-def _digest(*parts: object) -> str:
-    return digest(ascii(parts).encode()).hex()[:12]
+def version_after(entry: Entry, claims: Mapping[str, int]) -> str:
+    """Return a row's version, with the versions that have claimed its run since it was read."""
+    added = (version for version, position in claims.items() if position >= entry.log_index)
+    return "+".join(dict.fromkeys([*entry.version.split("+"), *added]))

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from agentraft_ray import Coordinator, NonRetryableError, Pipeline, Step, StepContext, Task
+from agentraft_ray.batch import AsyncBatch, Batch
 from agentraft_ray.errors import (
     EffectNotPerformed,
     FingerprintMismatch,
@@ -273,3 +274,35 @@ async def test_plan_names_skipped_files(payouts: Coordinator, tmp_path: Path) ->
     (tmp_path / "in.jsonl").write_text('{"id": 1}')
     (tmp_path / "_SUCCESS").touch()
     assert str(await batch_of(payouts, tmp_path).plan()).endswith("Skipped 1 files: _SUCCESS")
+
+
+def test_blocking_batch_has_every_method() -> None:
+    assert {name for name in vars(AsyncBatch) if name[0] != "_"} <= set(vars(Batch))
+
+
+@pytest.mark.parametrize("step", [(), ("write",)])
+async def test_retry_or_fork_does_not_mix_versions_unasked(step: tuple[str, ...]) -> None:
+    async with coordinator_of(writer("old")) as old:
+        await batch_of(old, tickets(2)).run()
+        async with coordinator_of(writer("new"), store=old.client.store) as new:
+            command = getattr(batch_of(new, None), "fork" if step else "retry")
+            with pytest.raises(PlanRejected, match="--allow mixed_versions"):
+                await command(*step, ids=[0])
+            assert (await command(*step, ids=[0], allow="mixed_versions")).stale == 1
+
+
+@pytest.mark.parametrize("prompt", ["old", "new"])
+@pytest.mark.parametrize("command", ["resume", "retry"])
+async def test_row_names_the_version_of_another_process(prompt: str, command: str) -> None:
+    async with coordinator_of(writer("old", approve_before=True)) as old:
+        batch = batch_of(old, tickets(1))
+        first = (await batch.run()).pipeline_version
+        run_id = str((await batch.rows())[0].run_id)
+        await batch.approve()
+        if command == "retry":
+            await batch.cancel()
+        step = writer(prompt, approve_before=True)
+        async with coordinator_of(step, store=old.client.store) as other:
+            await getattr(other, command)(run_id)
+        [row] = await batch.rows()
+    assert (row.output, row.pipeline_version == first) == (prompt, prompt == "old")

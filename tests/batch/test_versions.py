@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import runpy
+import sys
 from collections.abc import Callable
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -79,3 +82,55 @@ def test_version_ignores_state_and_credentials() -> None:
     before, token = version_of(ask), "two"
     prompts.append("Be very brief.")
     assert version_of(ask) == before
+
+
+PLACES = {
+    "lower-case global": "rules = TEXT\ndef ask(ctx): return rules",
+    "closure": "ask = (lambda rules: lambda ctx: rules)(TEXT)",
+    "partial": "ask = partial(lambda ctx, rules: rules, rules=TEXT)",
+    "list of literals": "def ask(ctx): return ' '.join(['a', 'b', TEXT])",
+    "class": "class Texts: triage = TEXT\ndef ask(ctx): return Texts.triage",
+    "enum": "class Texts(Enum): A = TEXT\ndef ask(ctx): return Texts.A.value",
+    "method": "class A:\n def __call__(s, ctx): return s.b()\n def b(s): return TEXT\nask = A()",
+    "dict": "config = {'a': {'b': TEXT}}\ndef ask(ctx): return config['a']['b']",
+    "messages": "BASE = [{'role': 'system', 'content': TEXT}]\ndef ask(ctx): return BASE",
+    "cache": "load = cache(lambda: TEXT)\ndef ask(ctx): return load()",
+    "submodule": "import wording.texts\ndef ask(ctx): return wording.texts.A",
+    "local import": "def ask(ctx):\n from wording.texts import A\n return A",
+    "file": "def ask(ctx): return open('prompt.txt').read()",
+    "folder": "def ask(ctx): return (Path(__file__).parent / 'wording' / 'a.md').read_text()",
+}
+
+
+@pytest.mark.parametrize("place", PLACES)
+def test_prompt_is_found(place: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "wording").mkdir()
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(tmp_path)
+
+    def version(text: str) -> str:
+        for name in ("wording/texts.py", "wording/a.md", "prompt.txt"):
+            Path(name).write_text(f"A = {text!r}")
+        header = "from enum import *\nfrom functools import *\nfrom pathlib import Path\n"
+        Path("app.py").write_text(header + PLACES[place].replace("TEXT", repr(text)))
+        try:
+            return version_of(runpy.run_path("app.py")["ask"])
+        finally:
+            for name in ("wording", "wording.texts"):
+                sys.modules.pop(name, None)
+
+    assert version("Be very brief.") == version("Be very brief.") != version("Be very polite.")
+
+
+def test_version_ignores_the_text_that_a_step_stores(tmp_path: Path) -> None:
+    latest, seen, log = "", dict[str, str](), tmp_path / "prompts.txt"
+
+    class Agent:
+        def __call__(self, text: str) -> None:
+            nonlocal latest
+            latest = seen["prompt"] = self.prompt = text
+            log.write_text(text)
+
+    before = version_of(agent := Agent())
+    agent("The text of a row.")
+    assert version_of(agent) == before

@@ -20,7 +20,12 @@ from tests.operations.payouts import CLASSES, Mishap, Payouts, Release
 from tests.operations.world import Counts
 
 CALM = Mishap()
-EDITS = {"prompt": ("=first", "=second"), "field": ("amount", "euros"), "verifier": ("1", "2")}
+EDITS = {
+    "prompt": ("=first", "=second"),
+    "field": ("amount", "euros"),
+    "verifier": ("1", "2"),
+    "payer": ("pay", "close"),
+}
 
 places = st.sampled_from(("", "", "deciding", "before paying", "after paying"))
 mishaps = st.builds(Mishap, places, st.none() | st.integers(1, 24))
@@ -67,7 +72,7 @@ class BatchOperations(Machine):
 
     @operation(part=st.sampled_from(list(EDITS)), then=commands, mishap=mishaps)
     async def edit_code(self, part: str, then: str | None = "run", mishap: Mishap = CALM) -> None:
-        """Change the prompt or the verifier, or rename the field of the output's class."""
+        """Change the prompt or the verifier, rename an output's field, or move the payment."""
         [value] = set(EDITS[part]) - {getattr(self.world.release, part)}
         self.world.release = replace(self.world.release, **{part: value})
         if then:
@@ -79,13 +84,19 @@ class BatchOperations(Machine):
     ) -> None:
         await self.world.command("run", mishap, has_input, allow=allow)
 
-    @operation(rows=selections, has_input=st.booleans(), mishap=mishaps)
-    async def retry_batch(self, rows: Any, has_input: bool = True, mishap: Mishap = CALM) -> None:
-        await self.world.command("retry", mishap, has_input, **rows)
+    @operation(rows=selections, has_input=st.booleans(), mishap=mishaps, allow=risks)
+    async def retry_batch(
+        self, rows: Any, has_input: bool = True, mishap: Mishap = CALM, allow: Any = ()
+    ) -> None:
+        await self.world.command("retry", mishap, has_input, allow=allow, **rows)
 
-    @operation(step=st.sampled_from(("decide", "pay")), rows=selections, mishap=mishaps)
-    async def fork_batch(self, step: str, rows: Any, mishap: Mishap = CALM) -> None:
-        await self.world.command("fork", mishap, step=step, **rows)
+    @operation(
+        step=st.sampled_from(("decide", "pay")), rows=selections, mishap=mishaps, allow=risks
+    )
+    async def fork_batch(
+        self, step: str, rows: Any, mishap: Mishap = CALM, allow: Any = ()
+    ) -> None:
+        await self.world.command("fork", mishap, step=step, allow=allow, **rows)
 
     @operation()
     async def approve_batch(self) -> None:
@@ -95,14 +106,14 @@ class BatchOperations(Machine):
     async def cancel_row(self, row: str) -> None:
         await self.world.batch.cancel(ids=[row])
 
-    @operation(pick=picks)
-    async def retry_by_run_id(self, pick: int = 0) -> None:
-        """Retry the run of any generation, as an operator who knows nothing of the batch."""
+    @operation(pick=picks, command=st.sampled_from(("retry", "resume")))
+    async def retry_by_run_id(self, pick: int = 0, command: str = "retry") -> None:
+        """Continue the run of any generation, as an operator who knows nothing of the batch."""
         run_ids = list(self.world.run_ids)
 
         async def work(coordinator: Coordinator) -> None:
             with suppress(AgentRaftError):
-                await coordinator.retry(run_ids[pick % len(run_ids)])
+                await getattr(coordinator, command)(run_ids[pick % len(run_ids)])
 
         await self.world.in_process(work, CALM)
 

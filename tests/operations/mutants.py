@@ -9,9 +9,9 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from agentraft_ray._protocol.plan import StepSpec
-from agentraft_ray._runtime import forking, lineage, traces
+from agentraft_ray._runtime import forking, lineage, pipeline_code, traces
 from agentraft_ray._runtime.entities import table
-from agentraft_ray._runtime.journal import guarded_effects
+from agentraft_ray._runtime.journal import effects, guarded_effects
 from agentraft_ray._runtime.journal.effects import EffectCall, EffectHistory
 from agentraft_ray._runtime.journal.entity_lease import EntityLease
 from agentraft_ray._runtime.journal.fence import LineageFence
@@ -19,7 +19,7 @@ from agentraft_ray._runtime.journal.guarded_effects import GuardedEffectCall
 from agentraft_ray._runtime.journal.identity import EffectIds
 from agentraft_ray._runtime.journal.step_journal import StepJournal
 from agentraft_ray._runtime.journal.write_requests import WriteRequests
-from agentraft_ray.batch import _batch, _generations, _planner, _versions
+from agentraft_ray.batch import _batch, _generations, _planner
 from agentraft_ray.batch._export import Exporter
 from agentraft_ray.batch._table import Entry
 from agentraft_ray.guard import Guard
@@ -260,6 +260,13 @@ BUGS |= {
         APPROVE,
         call("edit_code", "field"),
     ),
+    "moved_effect_runs_again": in_batch(
+        "twice",
+        (effects._Moves, "check", returns_later(None)),
+        PAID,
+        call("edit_code", "payer", None),
+        call("retry_batch", {"stale": True}),
+    ),
     "paid_row_not_held": in_batch("held", (Entry, "has_effects", lambda _: False), PAID, CORRECT),
     "failed_fork_clears_the_result": in_batch(
         "result",
@@ -271,7 +278,10 @@ BUGS |= {
         "label", (Entry, "is_outdated", lambda _: False), PAID, CORRECT
     ),
     "prompt_edit_unnoticed": in_batch(
-        "label", (_versions, "static_prompts", always([])), PAID, call("edit_code", "prompt")
+        "label",
+        (pipeline_code, "references_of", always(([], set()))),
+        PAID,
+        call("edit_code", "prompt"),
     ),
     "changed_step_kept": in_batch(
         "label",

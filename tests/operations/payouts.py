@@ -32,13 +32,17 @@ _MAX_ROUNDS = 6
 
 @dataclass(frozen=True)
 class Release:
-    """One version of the code. The step "decide" returns the amount in `field`."""
+    """One version of the code. The step "decide" returns the amount in `field`.
+
+    The step `payer` pays, and passes its own name to the bank.
+    """
 
     needs_approval: bool = False
     family: str = "dataclass"
     prompt: str = "=first"
     field: str = "amount"
     verifier: str = "1"
+    payer: str = "pay"
 
 
 @dataclass(frozen=True)
@@ -92,7 +96,7 @@ class Payouts:
             reach("deciding")
             return kind(text=f"{prompt} {row} {amount}", **{release.field: amount})
 
-        async def pay(row: str, amount: int) -> str:
+        async def pay(row: str, amount: int, step: str) -> str:
             evidence = f"{row} is paid {amount}, after {self._paid}"
             claims.append((row not in self._paid, "twice", evidence))
             claims.append((amount in self.possible[row], "input", evidence))
@@ -102,20 +106,29 @@ class Payouts:
             self.counts["outcome", "payment"] += 1
             return "receipt"
 
-        async def settle(ctx: StepContext) -> str:
+        def fields_in(ctx: StepContext) -> dict[str, Any]:
             decided = ctx.outputs["decide"]
-            fields = decided if isinstance(decided, dict) else vars(decided)
+            return decided if isinstance(decided, dict) else vars(decided)
+
+        async def report(ctx: StepContext) -> str:
+            return fields_in(ctx)["text"]
+
+        async def settle(ctx: StepContext) -> str:
+            amount, step = fields_in(ctx).get(release.field) or _FULL_REFUND, ctx.step_name
             reach("before paying")
-            await ctx.once("pay", pay, ctx.task.id, fields.get(release.field) or _FULL_REFUND)
+            await ctx.once(step, pay, ctx.task.id, amount, step)
             reach("after paying")
-            return fields["text"]
+            return await report(ctx)
 
         def verify(request: Any) -> bool:
             if request.step.name == "decide":
                 self._verified.add((request.task.id, release.verifier))
             return True
 
-        steps = [Step("decide", decide, needs_approval=release.needs_approval), Step("pay", settle)]
+        steps = [Step("decide", decide, needs_approval=release.needs_approval)]
+        steps += [
+            Step(name, settle if name == release.payer else report) for name in ("pay", "close")
+        ]
         return wrap(
             Pipeline(steps, "payouts"),
             verifier=CallableVerifier(verify, version=release.verifier),
@@ -194,6 +207,8 @@ class Payouts:
                     if wait.about == "question":
                         known = "yes" if row.id in self._paid else "no"
                         answer = "continue" if "continue" in wait.options else known
+                        if row.id in self._paid and "another step" in wait.question:
+                            answer = "fail"
                         await self.client.answer(row.run_id, answer, question=wait.digest)
                     else:
                         output, _ = await self.client.awaited(row.run_id, wait.step, wait.digest)
@@ -248,6 +263,8 @@ class Payouts:
         return require(not self.rows, "progress", f"some rows are not done: {self.rows}")
 
     def _is_done(self, row: BatchRow) -> bool:
+        if "an effect of another step" in row.reason:
+            return row.id in self._paid
         if "with other arguments" in row.reason:  # The ledger has prevented a second payment.
             return bool(row.effects) and self._paid.get(row.id) != self.amounts[row.id]
         expected = f"{self.release.prompt} {row.id} {self.amounts[row.id]}"

@@ -421,6 +421,7 @@ class StepCall:
                     sample=self.ctx.sample,
                     digests=trace.digests(key),
                     digest_key=key,
+                    function=trace.function,
                 ),
                 FREE,
             )

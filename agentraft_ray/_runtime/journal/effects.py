@@ -12,7 +12,7 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
@@ -27,6 +27,7 @@ from agentraft_ray._protocol.messages import (
     Replay,
 )
 from agentraft_ray._protocol.records import (
+    CallDetails,
     CallKind,
     CallRecorded,
     CallStage,
@@ -165,6 +166,13 @@ async def wait_while_active(execution: Execution, is_needed: Callable[[], bool])
         idle_s = 0.0 if is_active else idle_s + IDLE_TICK_S
 
 
+class _ChildEffects(NamedTuple):
+    """A description of a child run's effects, which is empty if it has none, and their names."""
+
+    text: str
+    names: Collection[str] = ()
+
+
 class _ChildHistory:
     """A tracker of whether a re-executed step requests the same child runs as before.
 
@@ -175,12 +183,11 @@ class _ChildHistory:
     def __init__(self, execution: Execution, replay: Replay) -> None:
         known = replay.children
         self._execution = execution
-        self._unclaimed = replay.unclaimed_children
         self._known = {child.id: child.former_step for child in known}
         self._former_steps = dict.fromkeys(filter(None, self._known.values()))
         self._unrequested = {child.id: child for child in known}
         self._requested: set[bytes] = set()
-        self._effects: dict[bytes, str] = {}
+        self._effects: dict[bytes, _ChildEffects] = {}
         self._within: defaultdict[bytes, list[bytes]] = defaultdict(list)
         for child in known:
             for path in enclosing_paths(child.path):
@@ -201,7 +208,6 @@ class _ChildHistory:
 
     def inherit(self, replay: Replay) -> None:
         """Add the child runs that other runs of the lineage have started."""
-        self._unclaimed = replay.unclaimed_children
         for child in replay.children:
             if child.id not in self._known:
                 self._known[child.id] = child.former_step
@@ -209,14 +215,6 @@ class _ChildHistory:
                     self._former_steps[child.former_step] = None
                 if child.id not in self._requested:
                     self._unrequested[child.id] = child
-
-    def note_new(self, path: bytes) -> None:
-        """Note that the new child at `path` may replace an equal child of another step."""
-        ctx = self._execution.host.ctx
-        for child in self._unclaimed:
-            run_id = child_run_id(ctx.keys_of or ctx.run_id, child.former_step.encode(), path)
-            if child_record_id(run_id) == child.id:
-                self._unrequested[child.id] = child
 
     def note_replay(self, path: bytes) -> None:
         """Note that the step has repeated the child runs inside the replayed call at `path`."""
@@ -251,7 +249,7 @@ class _ChildHistory:
         """
         effects, outers = {}, {}
         for child in list(self._unrequested.values()):
-            if child.id in self._unrequested and (text := await self._effects_of(child)):
+            if child.id in self._unrequested and (text := (await self.effects_of(child)).text):
                 effects[child.id] = text
                 outers[child.id] = (await self._execution.read(child.position)).outer
 
@@ -279,35 +277,132 @@ class _ChildHistory:
                 f"of an earlier child run ({names})"
             )
 
-    async def _effects_of(self, child: KnownChild) -> str:
-        """Describe the effects that a child run has performed or may perform, or return ""."""
+    async def effects_of(self, child: KnownChild) -> _ChildEffects:
+        """Return the effects that a child run has performed or may perform."""
         if child.id not in self._effects:
             self._effects[child.id] = await self._read_effects(child)
         return self._effects[child.id]
 
-    async def _read_effects(self, child: KnownChild) -> str:
+    async def _read_effects(self, child: KnownChild) -> _ChildEffects:
         record = await self._execution.read(child.position)
         has_actions = record.details is not None and record.details.actions is not None
         if record.stage == "ended" and not has_actions:
-            return ""
+            return _ChildEffects("")
         try:
             result = await self._execution.recorder.child_result(record.name)
         except (RunNotFound, RunExpired) as error:
             was_never_created = isinstance(error, RunNotFound) and not has_actions
-            return "" if was_never_created else f"{record.name} has expired"
-        if result.effects:
-            return (
-                f"{record.name} performed "
-                f"{', '.join(dict.fromkeys(repr(effect.name) for effect in result.effects))}"
+            return _ChildEffects("" if was_never_created else f"{record.name} has expired")
+        if names := dict.fromkeys(effect.name for effect in result.effects):
+            return _ChildEffects(f"{record.name} performed {', '.join(map(repr, names))}", names)
+        return _ChildEffects(f"{record.name} is still running" * (result.status == "running"))
+
+
+class _Moves:
+    """A tracker of the other steps' effects that an edit may have moved to this step.
+
+    Its coroutines must run on the host's event loop.
+    """
+
+    def __init__(self, execution: Execution, replay: Replay, children: _ChildHistory) -> None:
+        self._execution, self._children = execution, children
+        self.replay = replay
+        self.settled: set[bytes] = set()  # Requested or decided on in this execution.
+
+    @property
+    def unclaimed(self) -> dict[bytes, KnownEffect | KnownChild]:
+        """The effects and child runs that their steps have not requested again."""
+        items: list[KnownEffect | KnownChild] = [*self.replay.unclaimed]
+        return {item.id: item for item in (*items, *self.replay.unclaimed_children)}
+
+    async def equal_to(self, scope: Scope, key: EffectKey) -> list[KnownEffect]:
+        """Return the equal effects of another step, if a human confirms that they have moved."""
+        steps: dict[str, dict[bytes, KnownEffect]] = {}
+        for effect in self.replay.unclaimed:
+            steps.setdefault(effect.former_step, {})[effect.id] = effect
+        for step, effects in steps.items():
+            ordinals = range(len(effects) if key.is_repeatable else 1)
+            equal = [effects[found] for found in key.ids_in(step, ordinals) if found in effects]
+            if not equal:
+                continue
+            record = await self._execution.read(equal[0].position)
+            question = Question(
+                f"Step {step!r} requested {record.name!r} earlier, and now this step does. "
+                "Is it the same action? If not, it runs again.",
+                ("yes", "no"),
             )
-        return f"{record.name} is still running" if result.status == "running" else ""
+            question_id = digest_of_parts(b"moved", record.id)[:16]
+            answer = await request_answer(self._execution, scope, question_id, question)
+            self.settled.update(effect.id for effect in equal)
+            if answer == "yes":
+                return equal
+        return []
+
+    async def check(self, scope: Scope, name: str, details: CallDetails | None) -> None:
+        """Ask a human if a new effect or child run may replace an effect of another step.
+
+        Raises:
+            NonRetryableError: A human chose to fail the step.
+        """
+        execution, names, waited_s = self._execution, _names_in(details), 0.0
+        found = await self._replaceable(names)
+        # A parallel step may have requested its effect since this execution started.
+        while found and (
+            not waited_s
+            or (
+                waited_s < execution.limits.replay_idle_s
+                and any(item.claim == "running" for item in found)
+            )
+        ):
+            await execution.sleep(IDLE_TICK_S)
+            reply = await execution.request(InnerCall(b"", "call", "began", "", b"", inherited=()))
+            self.replay, waited_s = reply.replay or self.replay, waited_s + IDLE_TICK_S
+            found = await self._replaceable(names)
+        if not found:
+            return
+        listed = abbreviated("; ".join(found.values()), _MAX_LIST_CHARS)
+        question = Question(
+            f"{name!r} is new in this step, and may repeat an effect that another step has not "
+            f"requested again: {listed}. Continue anyway?",
+            ("continue", "fail"),
+        )
+        question_id = digest_of_parts(b"replaces", name.encode())[:16]
+        if await request_answer(execution, scope, question_id, question) == "fail":
+            raise NonRetryableError(
+                "a reviewer stopped the step, because it could repeat an effect of another step"
+            )
+        for item in found:
+            if item.claim == "dropped":
+                record = await execution.read(item.position)
+                await execution.request(
+                    InnerCall(record.id, "effect", "waived", record.name, record.arguments)
+                )
+
+    async def _replaceable(self, names: set[str]) -> dict[KnownEffect | KnownChild, str]:
+        """Describe the effects that their steps have dropped, or that share one of the names."""
+        unclaimed, found = self.unclaimed, {}
+        records = {
+            key: await self._execution.read(item.position)
+            for key, item in unclaimed.items()
+            if item.claim != "settled" and key not in self.settled
+        }
+        for key, record in records.items():
+            item, outer = unclaimed[key], record.outer
+            while outer in records:
+                outer = records[outer].outer
+            if outer:  # The effect around it was requested again.
+                continue
+            text, own = repr(record.name), _names_in(record.details)
+            if isinstance(item, KnownChild):
+                text, inner = await self._children.effects_of(item)
+                own.update(inner)
+            if text and (item.claim == "dropped" or not own or own & names):
+                found[item] = f"{text} in step {item.former_step!r}"
+        return found
 
 
-def _by_former_step(effects: Sequence[KnownEffect]) -> dict[str, dict[bytes, KnownEffect]]:
-    steps: dict[str, dict[bytes, KnownEffect]] = {}
-    for effect in effects:
-        steps.setdefault(effect.former_step, {})[effect.id] = effect
-    return steps
+def _names_in(details: CallDetails | None) -> set[str]:
+    return set() if details is None else {details.name, details.function} - {""}
 
 
 class EffectHistory:
@@ -323,6 +418,7 @@ class EffectHistory:
         fence: The right of the run to start effects.
         ids: The ids of the calls of declared effects.
         children: The history of the step's child runs.
+        moves: The effects of other steps that may have moved to this step.
         waived: The ids of the effects that a human has let this execution skip.
         preconditions: Further checks before a new effect or child run, on the host's event loop.
     """
@@ -348,7 +444,7 @@ class EffectHistory:
         self._unseen: dict[bytes, KnownEffect] = {}
         self._within: defaultdict[bytes, list[KnownEffect]] = defaultdict(list)
         self._inner: defaultdict[bytes, dict[bytes, KnownEffect]] = defaultdict(dict)
-        self._unclaimed = _by_former_step(replay.unclaimed)
+        self.moves = _Moves(execution, replay, self.children)
         for effect in replay.effects:
             self._add(effect)
 
@@ -362,7 +458,7 @@ class EffectHistory:
             else:
                 self._add(effect)
         self.children.inherit(replay)
-        self._unclaimed = _by_former_step(replay.unclaimed)
+        self.moves.replay = replay
 
     def _add(self, effect: KnownEffect) -> None:
         self.ids.add(effect)
@@ -386,8 +482,9 @@ class EffectHistory:
         """Return the id of a call of a declared effect. This must run on the host's event loop."""
         ids, path = self.ids, scope.path
         ids.release_retried(scope, self._execution.failed_paths)
-        if self._unclaimed and not ids.is_known(ids.find(key, path)):
-            await self._check_moved(scope, key)
+        if self.moves.replay.unclaimed and not ids.is_known(ids.find(key, path)):
+            for effect in await self.moves.equal_to(scope, key):
+                ids.add(effect)
 
         def belongs_to_another_call() -> bool:
             found = ids.find(key, path)
@@ -397,25 +494,6 @@ class EffectHistory:
         effect_id = ids.find(key, path)
         ids.hold(effect_id, path)
         return effect_id
-
-    async def _check_moved(self, scope: Scope, key: EffectKey) -> None:
-        """Ask a human if a new call is an action that another step has not requested again."""
-        for step, effects in self._unclaimed.items():
-            ordinals = range(len(effects) if key.is_repeatable else 1)
-            equal = [effects[found] for found in key.ids_in(step, ordinals) if found in effects]
-            if not equal:
-                continue
-            record = await self._execution.read(equal[0].position)
-            question = Question(
-                f"Step {step!r} requested {record.name!r} before the fork, and now this step does. "
-                "Is it the same action? If not, it runs again.",
-                ("yes", "no"),
-            )
-            question_id = digest_of_parts(b"moved", record.id)[:16]
-            if await request_answer(self._execution, scope, question_id, question) == "yes":
-                for effect in equal:
-                    self.ids.add(effect)
-                return
 
     async def free_entities_inside(self, outer: bytes) -> None:
         """Release the entities of the unknown effects inside an effect that a human has confirmed.
@@ -474,6 +552,7 @@ class EffectHistory:
     def note_request(self, effect_id: bytes) -> bool:
         """Note that the step has requested an effect. Return True if the journal lacks it."""
         self._requested.add(effect_id)
+        self.moves.settled.add(effect_id)
         self._unrequested.pop(effect_id, None)
         self._unseen.pop(effect_id, None)
         return effect_id not in self._journaled
@@ -628,6 +707,10 @@ class _RunOnce(StepCall):
                 await self.bridge.on_host(
                     self.history.children.check(self.scope, action, self.history.covers)
                 )
+            moves = self.history.moves
+            # A `ctx.once` name has the same id in every step.
+            if is_new and moves.unclaimed and self.effect.id not in moves.unclaimed:
+                await self.bridge.on_host(moves.check(self.scope, self.spec.name, self.details))
             for check in self.history.preconditions if is_new else ():
                 await self.bridge.on_host(check(self.scope))
 
@@ -1024,8 +1107,6 @@ class ChildCall(_RunOnce):
         run_id = self.history.children.run_id_at(self.scope.path)
         self.spec = dataclasses.replace(self.spec, name=run_id)
         self.effect = dataclasses.replace(self.effect, id=child_record_id(run_id))
-        if self._starts_new_effect():
-            self.history.children.note_new(self.scope.path)
         await self.check_divergence()
         execution, bridge = self.execution, self.bridge
         reply = await bridge.on_host(execution.request(self.event("began")))

@@ -60,7 +60,7 @@ from agentraft_ray._runtime.outputs import output_types
 from agentraft_ray._runtime.rate_limits import check_limit_name
 from agentraft_ray._runtime.sanitize import plain_text
 from agentraft_ray._util.blocking import run_blocking
-from agentraft_ray._util.declarations import checked_declaration
+from agentraft_ray._util.declarations import checked_declaration, declaration_on
 from agentraft_ray._util.identity import digest, digest_of_parts, idempotency_key
 from agentraft_ray._util.import_paths import module_name
 from agentraft_ray._util.in_evaluation import reject_real_effect
@@ -703,7 +703,12 @@ def _trace_of(
 ) -> TraceSpec:
     given = functools.partial(bound_arguments, fn, args, kwargs)
     received = None if kind == "model" else functools.partial(bind_arguments, fn, args, kwargs)
-    return TraceSpec(kind, plain_text(name), given, received=received)
+    function = ""
+    if kind == "effect" and declaration_on(fn) is None:
+        while isinstance(fn, functools.partial):
+            fn = fn.func
+        function = plain_text(str(getattr(fn, "__name__", type(fn).__name__)))
+    return TraceSpec(kind, plain_text(name), given, received=received, function=function)
 
 
 def _no_function() -> None:

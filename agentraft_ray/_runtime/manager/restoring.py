@@ -265,7 +265,8 @@ class RunRestorer(Generic[P]):
         ):
             return watch
         trace, lapses = traced(hosted.plan, run_id, admitted.trace), self._owner.lapses
-        answer = await self._recovery.claim(run_id, meta, trace)
+        code = hosted.owner_code(run_id, is_new=False)
+        answer = await self._recovery.claim(run_id, meta, trace, code)
         if answer.kind is AnswerKind.LEASED:
             return self._wait_for_owner(pending, answer.token.owner)
         if answer.kind is AnswerKind.FOREIGN:

@@ -1,0 +1,153 @@
+"""Tests of effects that an edit moves to another step, with other arguments."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+
+import pytest
+
+from agentraft_ray import (
+    Guard,
+    InMemoryCheckpointStore,
+    NonRetryableError,
+    Pipeline,
+    Step,
+    StepContext,
+    Task,
+)
+from tests.runtime.journal.helpers import TASK, coordinator_for
+
+ROUTES = ("declared", "once", "child")
+
+
+class Bank:
+    def __init__(self) -> None:
+        self.paid: list[int] = []
+        self.store = InMemoryCheckpointStore()
+
+    def step(self, name: str, amount: int, route: str = "declared", effect: str = "pay") -> Step:
+        async def pay(amount: int) -> str:
+            self.paid.append(amount)
+            return "paid"
+
+        function = Guard().effect(pay, name=effect) if route == "declared" else pay
+
+        async def step(ctx: StepContext) -> str:
+            if route == "child":
+                return await ctx.run(Pipeline([self.step("inner", amount)]), Task(f"{amount}"))
+            return await (
+                ctx.once(f"pay {amount}", function, amount) if route == "once" else function(amount)
+            )
+
+        return Step(name, step)
+
+    async def run(self, *steps: Step) -> None:
+        async with coordinator_for(*steps, store=self.store) as coordinator:
+            await coordinator.run(TASK)
+
+    async def fork(self, at: str, *steps: Step, answer: str = "fail") -> int:
+        """Fork the first run, and return the number of questions."""
+        async with coordinator_for(*steps, store=self.store) as coordinator:
+            fork, questions = await coordinator.fork(TASK.id, at), 0
+            while (await coordinator.resume(fork)).status == "waiting":
+                await coordinator.answer(fork, answer)
+                questions += 1
+            assert not (await coordinator.client.audit(fork)).problems
+        return questions
+
+
+def idle(name: str) -> Step:
+    return Step(name, lambda ctx: "ready")
+
+
+def broken(ctx: StepContext) -> str:
+    raise NonRetryableError("a bug")
+
+
+@pytest.mark.parametrize("route", ROUTES)
+@pytest.mark.parametrize("order", [1, -1])
+@pytest.mark.parametrize(("answer", "paid"), [("fail", [1]), ("continue", [1, 2])])
+async def test_move_needs_an_answer(route: str, order: int, answer: str, paid: list[int]) -> None:
+    bank = Bank()
+    await bank.run(bank.step("a", 1, route))
+    steps = [idle("a"), bank.step("b", 2, route)][::order]
+    assert (await bank.fork(steps[0].name, *steps, answer=answer), bank.paid) == (1, paid)
+
+
+@pytest.mark.parametrize("route", ["declared", "once"])
+@pytest.mark.parametrize("command", ["fork", "retry"])
+async def test_move_out_of_a_step_that_is_kept(route: str, command: str) -> None:
+    bank = Bank()
+    await bank.run(bank.step("a", 1, route), Step("b", broken))
+
+    def emptied(ctx: StepContext) -> str:
+        return "ready"
+
+    steps = Step("a", emptied), bank.step("b", 2, route)
+    if command == "fork":
+        assert await bank.fork("b", *steps) == 1
+    else:
+        async with coordinator_for(*steps, store=bank.store) as coordinator:
+            assert (await coordinator.retry(TASK.id)).status == "waiting"
+    assert bank.paid == [1]
+
+
+async def test_move_before_a_fresh_retry() -> None:
+    bank = Bank()
+
+    async def first(ctx: StepContext) -> str:
+        return "ready" if bank.paid else broken(await bank.step("a", 1).fn(ctx))
+
+    async with coordinator_for(first, bank.step("b", 2)) as coordinator:
+        await coordinator.run(TASK)
+        assert ((await coordinator.retry(TASK.id, fresh=True)).status, bank.paid) == (
+            "waiting",
+            [1],
+        )
+
+
+async def test_dropped_effect_needs_one_answer_for_other_functions() -> None:
+    bank = Bank()
+    await bank.run(bank.step("a", 1))
+    steps = idle("a"), bank.step("b", 2, effect="refund"), bank.step("c", 3, effect="mail")
+    assert await bank.fork("a", *steps, answer="continue") == 1
+
+
+@pytest.mark.parametrize("route", ROUTES)
+@pytest.mark.parametrize("at", ["a", "b"])
+async def test_two_steps_may_call_the_same_function(route: str, at: str) -> None:
+    bank = Bank()
+    await bank.run(bank.step("a", 1, route), Step("b", broken))
+    steps = bank.step("a", 1, route), bank.step("b", 2, route)
+    assert (await bank.fork(at, *steps), await bank.fork(at, *steps), bank.paid) == (0, 0, [1, 2])
+
+
+@pytest.mark.parametrize("route", ROUTES)
+async def test_another_function_may_be_added_before_an_effect(route: str) -> None:
+    bank = Bank()
+    await bank.run(bank.step("a", 1, route))
+    steps = bank.step("new", 2, effect="log"), bank.step("a", 1, route)
+    assert (await bank.fork("new", *steps), bank.paid) == (0, [1, 2])
+
+
+async def test_parallel_steps_may_call_the_same_function() -> None:
+    bank, has_paid = Bank(), asyncio.Event()
+    await bank.run(idle("root"), bank.step("a", 1))
+
+    async def a(ctx: StepContext) -> str:
+        await bank.step("a", 1).fn(ctx)
+        has_paid.set()
+        return "paid"
+
+    async def b(ctx: StepContext) -> str:
+        await has_paid.wait()
+        return await bank.step("b", 2).fn(ctx)
+
+    steps = (
+        idle("root"),
+        Step("a", a),
+        Step("b", b, after=["root"]),
+        replace(idle("end"), after=["a", "b"]),
+    )
+    assert (await bank.fork("root", *steps), bank.paid) == (0, [1, 2])
