@@ -209,11 +209,12 @@ class ClusterConnection:
         keep_columns: Sequence[str],
         actors: int,
         max_concurrency: int,
+        known: int,
     ) -> Any:
         """Return a lazy Ray Dataset with the result of running the pipeline on each row."""
         from agentraft_ray.cluster._ray_data import DatasetStage  # noqa: PLC0415 - Ray Data is slow to import
 
-        return DatasetStage(name, settings, keep_columns).apply(
+        return DatasetStage(name, settings, keep_columns, known).apply(
             dataset, self._join, actors, max_concurrency
         )
 

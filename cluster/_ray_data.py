@@ -36,11 +36,13 @@ class DatasetStage:
         name: The name of the batch.
         settings: The arguments of `Coordinator.batch`, as `checked_settings` returns them.
         keep_columns: The input columns to append to the results.
+        known: The number of rows that the batch had before the stage.
     """
 
     name: str
     settings: Mapping[str, Any]
     keep_columns: Sequence[str]
+    known: int
 
     def apply(
         self, dataset: object, join: Callable[[], Coordinator], actors: int, max_concurrency: int
@@ -95,7 +97,7 @@ class RunPipeline:
             ),
             coordinator.connection,
         )
-        self._keep_columns = stage.keep_columns
+        self._keep_columns, self._known = stage.keep_columns, stage.known
         self._outage_timeout_s = coordinator.compiled.plan.policies.outage_timeout_s
 
     def __call__(self, block: Any) -> Any:
@@ -115,7 +117,7 @@ class RunPipeline:
         deadline = None
         while True:
             try:
-                return self._batch.process(block)
+                return self._batch.process(block, known=self._known)
             except StoreUnavailable as error:
                 deadline = deadline or time.monotonic() + self._outage_timeout_s
                 if time.monotonic() >= deadline:

@@ -14,8 +14,8 @@ from agentraft_ray.result import RunResult
 
 T = TypeVar("T")
 
-MapDataset = Callable[[object, str, Mapping[str, Any], Sequence[str], int, int], Any]
-"""A function of ``(dataset, name, settings, keep_columns, actors, max_concurrency)``."""
+MapDataset = Callable[[object, str, Mapping[str, Any], Sequence[str], int, int, int], Any]
+"""A function of ``(dataset, name, settings, keep_columns, actors, max_concurrency, known)``."""
 
 
 class Submitted(NamedTuple):

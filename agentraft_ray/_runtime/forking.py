@@ -33,16 +33,16 @@ from agentraft_ray._protocol.records import (
 )
 from agentraft_ray._protocol.state import RunState, fold
 from agentraft_ray._runtime.labels import encode_label
-from agentraft_ray._runtime.lineage import add_fork, inherited
+from agentraft_ray._runtime.lineage import add_fork, add_successor, inherited
 from agentraft_ray._runtime.run_log import RunLogs, blobs_of, changed_between, is_partial
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.identity import OwnerToken
-from agentraft_ray.checkpoint.base import AnswerKind, AppendEntry, NewRun, RunMeta
+from agentraft_ray.checkpoint.base import Admission, AnswerKind, AppendEntry, NewRun, RunMeta
 from agentraft_ray.errors import FingerprintMismatch, LogCorrupted, RunIdConflict, StoreError
 from agentraft_ray.taxonomy import FREE
 from agentraft_ray.telemetry._tracing import current_trace, tracing
 
-__all__ = ["fork", "step_identity"]
+__all__ = ["fork", "replace_expired", "step_identity"]
 
 NOTHING = CostBooked(FREE, 0.0)
 """The record that a fork stores in place of a record that it omits from the original run."""
@@ -344,23 +344,7 @@ async def fork(
     )
     # Use a thread, because replaying a long log takes seconds and would delay lease renewals.
     admitted, shared = await runtime_threads.run(_shared, origin, records, admitted, index, changed)
-    state = RunState(new_id)
-    first = logs.cipher.encrypt(new_id, 0, encode_record(admitted))
-    state.apply(admitted, first)
-    [answer] = await logs.store.admit_many(
-        [
-            NewRun(
-                new_id,
-                logs.admission_of(state),
-                first,
-                state.head,
-                label=encode_label(logs.cipher, state),
-            )
-        ]
-    )
-    if isinstance(answer, StoreError):
-        raise answer
-    created, meta = answer
+    state, (created, meta) = await _admit(logs, admitted)
     if not created:
         state = await _interrupted_fork(logs, state, meta)
     elif span is not None:
@@ -369,6 +353,39 @@ async def fork(
         await add_fork(logs, origin, new_id)
     await _copy(logs, origin, shared[state.index - 1 :], state, meta.token, owner)
     return state
+
+
+async def replace_expired(
+    logs: RunLogs,
+    root: str,
+    origin: str,
+    new_id: str,
+    task: TaskRecord,
+    plan: Plan,
+    *,
+    is_read: bool,
+) -> bool:
+    """Continue the lineage of an expired run with a new run. See `add_successor`.
+
+    Return False if `new_id` belongs to a run with another task, or to an expired run.
+    """
+    await add_successor(logs, root, origin, new_id, is_read=is_read)
+    admitted = RunAdmitted(new_id, task, plan.spec, plan.fingerprint, time.time(), keys_of=root)
+    state, (_, meta) = await _admit(logs, admitted)
+    return not meta.expired and meta.admission == logs.admission_of(state)
+
+
+async def _admit(logs: RunLogs, admitted: RunAdmitted) -> tuple[RunState, Admission]:
+    state = RunState(admitted.run)
+    first = logs.cipher.encrypt(admitted.run, 0, encode_record(admitted))
+    state.apply(admitted, first)
+    label = encode_label(logs.cipher, state)
+    [answer] = await logs.store.admit_many(
+        [NewRun(admitted.run, logs.admission_of(state), first, state.head, label=label)]
+    )
+    if isinstance(answer, StoreError):
+        raise answer
+    return state, answer
 
 
 async def _read(logs: RunLogs, run_id: str) -> tuple[RunState, list[Record]]:

@@ -55,6 +55,11 @@ class _Lineage(msgspec.Struct):
     unread: dict[str, set[str]] = {}
     task: bytes | None = None
 
+    def add(self, origin: str, fork_id: str) -> None:
+        self.unread[fork_id] = {*self.unread.setdefault(origin, set()), origin}
+        self.origins[fork_id], self.holder = origin, ""
+        self.term += 1
+
     def excludes(self, task: TaskRecord) -> bool:
         return self.task is not None and self.task != digest_of_task(task)
 
@@ -93,15 +98,29 @@ async def add_fork(logs: RunLogs, origin: RunState, fork_id: str) -> None:
         lineage = await table.read()
         if fork_id in lineage.origins:
             return
-        unread = lineage.unread.setdefault(origin.run_id, set())
-        lineage.unread[fork_id] = {*unread, origin.run_id}
-        lineage.origins[fork_id], lineage.holder = origin.run_id, ""
-        lineage.term += 1
+        lineage.add(origin.run_id, fork_id)
         if await table.write(lineage):
             # If the origin has not advanced, the fork copies all its effects and can outlive it.
             if (await logs.meta(origin.run_id)).head == origin.head:
-                lineage.unread[fork_id] = unread
+                lineage.unread[fork_id] = lineage.unread[origin.run_id]
                 await table.write(lineage)
+            return
+    raise table.contention()
+
+
+async def add_successor(
+    logs: RunLogs, root: str, origin: str, run_id: str, *, is_read: bool
+) -> None:
+    """Make a new run replace an expired run. `is_read` means that the latter had no effects."""
+    table = _Table(logs, root, "", 0.0)
+    for _ in range(_MAX_CONFLICTS):
+        lineage = await table.read()
+        if run_id in lineage.origins:
+            return
+        lineage.add(origin, run_id)
+        if is_read:
+            lineage.unread[run_id].discard(origin)
+        if await table.write(lineage):
             return
     raise table.contention()
 

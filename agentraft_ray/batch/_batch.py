@@ -53,11 +53,11 @@ from agentraft_ray.batch._driver import BatchDriver
 from agentraft_ray.batch._export import Exporter, check_destination, input_urls
 from agentraft_ray.batch._grading import Grader
 from agentraft_ray.batch._included import Included
-from agentraft_ray.batch._input import BatchInput, RowReader
+from agentraft_ray.batch._input import BatchInput, InputRow, RowReader
 from agentraft_ray.batch._limits import LAST_FAILURE, pause, publish_budget, unpause
 from agentraft_ray.batch._outcomes import FINISHED, read_output, refresh
 from agentraft_ray.batch._plan import Allow, BatchPlan, Risk, checked_risks, reject
-from agentraft_ray.batch._planner import Planner, PlanRequest, mixing
+from agentraft_ray.batch._planner import Planner, PlanRequest, corrections, mixing
 from agentraft_ray.batch._report import BatchReport, report_of
 from agentraft_ray.batch._results import ROW_STATUSES, BatchRow, BatchState, BatchStatus, RowStatus
 from agentraft_ray.batch._revisions import cancelled
@@ -384,29 +384,36 @@ class AsyncBatch:
             reject(self.name, mixing(head, version.id, head.stale(version.id)))
         return version
 
-    async def process(self, rows: BatchInput, *, allow: Allow = ()) -> pa.Table:
+    async def process(
+        self, rows: BatchInput, *, allow: Allow = (), known: int | None = None
+    ) -> pa.Table:
         """Add rows to the batch, run them, and return their results in the order of `rows`.
 
         Many processes may call this concurrently, each with its own block of rows, and they share
         the budget and the failure rate. Rows that have ended are returned without running again. A
-        row whose id has already run with different content is returned as failed. Unlike `run`,
-        this does not end a pause: rows that could not start are returned as pending.
+        changed row runs again as with `run`, or fails as "InputChanged" if it is held. Unlike
+        `run`, this does not end a pause: rows that could not start are returned as pending.
 
         Args:
             rows: The block of rows.
             allow: "mixed_versions" to run the rows although the batch has stale rows.
+            known: The number of rows that the batch had before this input, by default before this
+                call. Other content under the id of a later row fails as "DuplicateId".
 
         Returns:
             One result for each row, in the schema of `to_arrow`.
         """
         require_extra("Batch.process", "batch")
-        return await self._call(lambda table: self._process(table, rows, checked_risks(allow)))
+        return await self._call(
+            lambda table: self._process(table, rows, checked_risks(allow), known)
+        )
 
     async def _process(
-        self, table: BatchTable, source: BatchInput, allow: frozenset[Risk]
+        self, table: BatchTable, source: BatchInput, allow: frozenset[Risk], known: int | None
     ) -> pa.Table:
         runner, head = self._require_runner(), await _head_of(table, may_be_new=True)
         version, reader = self._checked_version(head, allow), await self._reader(source, head)
+        known = head.size if known is None else known
 
         def on_start(head: Head) -> None:
             _note_input(head, source)
@@ -419,26 +426,17 @@ class AsyncBatch:
             table, slots = self._shared.setdefault(
                 (asyncio.get_running_loop(), limit), (table, RowSlots(limit))
             )
-            placed = await BatchDriver(runner, table, head, version).process(reader, slots)
+            chunks = corrections(self._client.logs, table, reader.chunks(head.salt), known)
+            placed = await BatchDriver(runner, table, head, version).process(chunks, slots)
         head, results = await table.head(), []
         for start in range(0, len(placed), CHUNK_ROWS):
             part = placed[start : start + CHUNK_ROWS]
             for (given, _), entry in zip(
                 part, await table.entries([position for _, position in part]), strict=True
             ):
-                row = await self._row(table, entry)
-                if given.content != entry.content:
-                    reason = (
-                        "Another row with this id and different content is already in the batch."
-                    )
-                    row = BatchRow(
-                        id=given.id,
-                        position=entry.position,
-                        status="failed",
-                        cause="DuplicateId",
-                        reason=reason,
-                    )
-                elif entry.status == "pending" and head.pause is not None:
+                is_own = given.content == entry.content
+                row = await self._row(table, entry) if is_own else _not_run(given, entry)
+                if row.status == "pending" and head.pause is not None:
                     row = replace_field(row, cause=f"paused:{head.pause[0]}", reason=head.pause[1])
                 results.append(record_of(row, head.columns))
         return arrow_table(results, column_types(head.columns))
@@ -500,7 +498,8 @@ class AsyncBatch:
             async with self._driving(table, version, risks, unpause) as head:
                 return head
 
-        limit = (await self._call(start)).settings.max_concurrency or INITIAL_CONCURRENCY
+        head = await self._call(start)
+        limit = head.settings.max_concurrency or INITIAL_CONCURRENCY
         return await user_threads.run(
             runner.connection.map_dataset,
             dataset,
@@ -509,6 +508,7 @@ class AsyncBatch:
             tuple(keep_columns),
             actors,
             limit,
+            head.size,
         )
 
     @contextlib.asynccontextmanager
@@ -1160,6 +1160,20 @@ def _start(command: _Command, source: object, reader: RowReader | None, head: He
         head.is_source_partial = "partial_input" in command.allow
         if command.filters is None:
             head.is_read, head.expected = False, reader.total
+
+
+def _not_run(given: InputRow, entry: Entry) -> BatchRow:
+    """Return the result of a block's row whose content differs from the content that has run."""
+    row = BatchRow(id=given.id, position=entry.position, status="failed")
+    if given.task is None:
+        return replace_field(row, cause=given.cause, reason=given.reason)
+    if entry.correction is None or entry.correction.task != given.task:
+        reason = "Another row with this id and different content is already in the batch."
+        return replace_field(row, cause="DuplicateId", reason=reason)
+    if entry.redo is not None:
+        return replace_field(row, status="pending", input_changed=True)
+    reason = "The row has changed after an effect or a cancellation. Check it, and retry it by id."
+    return replace_field(row, cause="InputChanged", reason=reason, input_changed=True)
 
 
 def _note_input(head: Head, source: object) -> None:

@@ -27,7 +27,7 @@ from agentraft_ray.batch._concurrency import INITIAL_CONCURRENCY, AdaptiveConcur
 from agentraft_ray.batch._coordinator_port import CoordinatorPort
 from agentraft_ray.batch._generations import Generations
 from agentraft_ray.batch._grading import Grader
-from agentraft_ray.batch._input import InputRow, RowReader
+from agentraft_ray.batch._input import InputRow
 from agentraft_ray.batch._limits import admit, is_failing, note_end, pause, run_budget
 from agentraft_ray.batch._outcomes import (
     FINISHED,
@@ -139,16 +139,16 @@ class BatchDriver:
         """Continue the unfinished rows, run the given rows, and wait for other drivers."""
         await self._supervised(self._run(chunks, completes_input=completes_input))
 
-    async def process(self, reader: RowReader, slots: RowSlots) -> list[tuple[InputRow, int]]:
+    async def process(self, chunks: _Chunks, slots: RowSlots) -> list[tuple[InputRow, int]]:
         """Run exactly the given rows, one per slot, and return them with their batch positions."""
         rows: list[tuple[InputRow, int]] = []
 
         async def items() -> AsyncIterator[_Work]:
-            async for row, entry in self._register(reader.chunks(self._head.salt)):
+            async for row, entry in self._register(chunks):
                 rows.append((row, entry.position))
                 if (
                     entry.status not in FINISHED
-                    and row.content == entry.content
+                    and row.content == ((entry.redo and entry.correction) or entry).content
                     and row.task is not None
                 ):
                     yield _Work(entry, _task_of(row))

@@ -18,7 +18,7 @@ from agentraft_ray._protocol.plan import Plan, identifying_part
 from agentraft_ray._protocol.records import TaskRecord
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._runtime.compiled_pipeline import budget_spec
-from agentraft_ray._runtime.forking import fork, step_identity
+from agentraft_ray._runtime.forking import fork, replace_expired, step_identity
 from agentraft_ray._runtime.lease import Owner
 from agentraft_ray._runtime.lineage import require_task
 from agentraft_ray._runtime.recovery import unreadable_outputs
@@ -29,7 +29,7 @@ from agentraft_ray.batch._limits import publish_budget
 from agentraft_ray.batch._outcomes import entry_with, outcome_from
 from agentraft_ray.batch._table import BatchTable, Entry, Head, Redo
 from agentraft_ray.batch._versions import PipelineVersion, version_after
-from agentraft_ray.errors import AgentRaftError, RunExpired, RunIdConflict, RunWaiting
+from agentraft_ray.errors import AgentRaftError, RunExpired, RunIdConflict, RunNotFound, RunWaiting
 from agentraft_ray.limits import Budget
 
 __all__ = ["Generations"]
@@ -76,7 +76,12 @@ class Generations:
             # Take the id, because another driver may be about to submit the earlier input.
             with contextlib.suppress(RunIdConflict):
                 await client.logs.admit(run_id, task, self._plan)
-        state = await client.logs.fold(run_id)
+        try:
+            state = await client.logs.fold(run_id)
+        except (RunExpired, RunNotFound):
+            if task is None or entry.has_effects:  # Their receipts have expired too.
+                raise
+            return await self._restart(entry, redo, task)
         if await self.table.entries([entry.position]) != [entry]:
             return entry  # Another driver may be running the row. `advance` discards the result.
         root, latest = self.table.run_id(entry, 0), (entry.correction or state).task
@@ -99,6 +104,26 @@ class Generations:
             max_attempts=_FORK_TRIES,
         )
         return _next_generation(replace(last, redo=None), generation, self.version.id)
+
+    async def _restart(self, entry: Entry, redo: Redo, task: TaskRecord) -> Entry:
+        """Start the corrected task of a row whose run has expired."""
+        logs, run_id = self.coordinator.client.logs, partial(self.table.run_id, entry)
+        if await self.table.entries([entry.position]) != [entry]:
+            return entry
+        await require_task(logs, run_id(0), task)
+        # Any other run may have been retried outside the batch, so a human confirms new effects.
+        is_read, generation = redo.status == "succeeded", entry.generation + 1
+        while not await replace_expired(
+            logs,
+            run_id(0),
+            run_id(generation - 1),
+            run_id(generation),
+            task,
+            self._plan,
+            is_read=is_read,
+        ):
+            is_read, generation = False, generation + 1
+        return _next_generation(entry, generation, self.version.id)
 
     async def _needs_fork(self, entry: Entry, redo: Redo, state: RunState) -> bool:
         following = self.table.run_id(entry, entry.generation + 1)

@@ -9,7 +9,7 @@ import asyncio
 import contextlib
 import re
 from collections import Counter
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 
@@ -23,10 +23,10 @@ from agentraft_ray.batch._plan import BatchPlan, Risk
 from agentraft_ray.batch._revisions import compared, queued
 from agentraft_ray.batch._selection import Selection
 from agentraft_ray.batch._spool import Edit, Spool
-from agentraft_ray.batch._table import BatchTable, Entry, Head, Redo
+from agentraft_ray.batch._table import BatchTable, Change, Entry, Head, Redo
 from agentraft_ray.errors import InvalidConfig, RunExpired, RunNotFound
 
-__all__ = ["PlanRequest", "Planner", "check_ids", "mixing"]
+__all__ = ["PlanRequest", "Planner", "check_ids", "corrections", "mixing"]
 
 _MAX_HELD_IDS = 10
 _GENERATED_ID = re.compile(r"[0-9a-f]{12}")  # The form of the random default of `Task.id`.
@@ -234,21 +234,14 @@ class Planner:
                 for old, row in zip(await self._table.entries(positions), rows, strict=True):
                     if (new := self._compared(old, row)).correction != old.correction:
                         corrected.append(new)
-            await asyncio.gather(*map(self._fence, corrected))
             changes = [partial(self._edited, *pair) for pair in zip(edits, rows, strict=True)]
-            await self._table.update_many(list(zip(positions, changes, strict=True)))
-            # A driver that had not seen the correction may have restored the earlier task.
-            await asyncio.gather(*map(self._fence, corrected))
+            await _update(
+                self._logs, self._table, list(zip(positions, changes, strict=True)), corrected
+            )
 
     def _edited(self, edit: Edit, row: InputRow | None, _: Head, entry: Entry) -> Entry:
         is_same = (entry.status, entry.generation) == (edit.status, edit.generation)
         return self._queued(self._compared(entry, row), is_selected=edit.is_selected and is_same)
-
-    async def _fence(self, entry: Entry) -> None:
-        """Allow effects only to those runs of a row that have its latest input."""
-        with contextlib.suppress(RunNotFound, RunExpired):
-            source = entry.correction or await self._logs.first_record(self._table.run_id(entry))
-            await require_task(self._logs, self._table.run_id(entry, 0), source.task)
 
     async def rows(self, salt: bytes) -> AsyncIterator[list[InputRow]]:
         """Yield the rows of the input that may need a first run, in chunks."""
@@ -258,6 +251,47 @@ class Planner:
         for rows in self._spool.starting():
             yield rows
             await asyncio.sleep(0)  # An in-memory store never yields.
+
+
+async def corrections(
+    logs: RunLogs, table: BatchTable, chunks: AsyncIterator[list[InputRow]], known: int
+) -> AsyncIterator[list[InputRow]]:
+    """Yield the chunks of a block, after applying their changes to the first `known` rows.
+
+    Later rows belong to the same input as the block, so other content there is a duplicate id.
+    """
+
+    def correct(row: InputRow, head: Head, entry: Entry) -> Entry:
+        return queued(compared(entry, row), None, head.version)
+
+    async for rows in chunks:
+        by_key = {row.key: row for row in rows}
+        found = await table.positions_of(list(by_key)) if known else {}
+        positions = [position for position in found.values() if position < known]
+        changed = [
+            new
+            for old in (await table.entries(positions) if positions else ())
+            if (new := compared(old, by_key[old.key])).correction != old.correction
+        ]
+        changes = [(new.position, partial(correct, by_key[new.key])) for new in changed]
+        await _update(logs, table, changes, changed)
+        yield rows
+
+
+async def _update(
+    logs: RunLogs, table: BatchTable, changes: Sequence[tuple[int, Change]], corrected: list[Entry]
+) -> None:
+    """Change rows, and allow effects only to the runs that have a corrected row's latest input."""
+
+    async def fence(entry: Entry) -> None:
+        with contextlib.suppress(RunNotFound, RunExpired):
+            source = entry.correction or await logs.first_record(table.run_id(entry))
+            await require_task(logs, table.run_id(entry, 0), source.task)
+
+    await asyncio.gather(*map(fence, corrected))
+    await table.update_many(changes)
+    # A driver that had not seen the correction may have restored the earlier task.
+    await asyncio.gather(*map(fence, corrected))
 
 
 def mixing(head: Head, version: str, stale: int) -> dict[Risk, str]:

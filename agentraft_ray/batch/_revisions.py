@@ -25,7 +25,7 @@ def registered(old: Entry | None, row: InputRow, position: int) -> Entry:
         )
     if old.correction is not None and old.correction.task is not None:
         return old
-    # Only a plan reads the whole input, and can tell a correction from a duplicate id.
+    # Corrections were applied before, so other content is a duplicate id.
     return compared(old, replace(row, task=None))
 
 

@@ -306,3 +306,38 @@ async def test_row_names_the_version_of_another_process(prompt: str, command: st
             await getattr(other, command)(run_id)
         [row] = await batch.rows()
     assert (row.output, row.pipeline_version == first) == (prompt, prompt == "old")
+
+
+async def test_block_corrects_the_rows_of_earlier_inputs(bank: Bank, payouts: Coordinator) -> None:
+    batch = batch_of(payouts, None)
+    await batch.process(amounts(9_000, 5, 9_000))
+    results = await batch.process(amounts(90, 6, 70), known=2)
+    assert results["cause"].to_pylist() == [None, "InputChanged", "DuplicateId"]
+    assert (results["output"].to_pylist(), bank.paid) == (["90", None, None], [5, 90])
+
+
+async def test_block_withdraws_the_approval_of_a_corrected_row(bank: Bank) -> None:
+    async with coordinator_of(Step("pay", bank.step, approve_before=True)) as coordinator:
+        batch = batch_of(coordinator, None)
+        [run_id] = (await batch.process(amounts(400)))["run_id"].to_pylist()
+        await batch.approve()
+        await batch.process(amounts(40))
+        await coordinator.resume(run_id)
+    assert bank.paid == []
+
+
+async def test_changed_row_runs_after_its_run_has_expired(bank: Bank) -> None:
+    async def pay(ctx: StepContext) -> int:
+        return ctx.task.inputs["amount"] and await bank.step(ctx)
+
+    async with coordinator_of(Step("pay", pay, max_retries=0)) as coordinator:
+        await batch_of(coordinator, amounts(0, 9_000, 5)).run()
+        await coordinator.client.prune()
+        batch = batch_of(coordinator, amounts(1, 90, 6))
+        await batch.retry(changed=True)
+        unpaid, failed, paid = await batch.rows()
+        assert (unpaid.output, failed.status, paid.outdated) == (1, "waiting", True)
+        await coordinator.answer(str(failed.run_id), "continue")
+        await batch.run()
+        await batch.fork("pay")
+    assert bank.paid == [5, 1, 90]

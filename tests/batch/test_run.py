@@ -361,7 +361,7 @@ async def test_process_returns_one_result_for_each_row() -> None:
         assert (await batch.status()).total == 7
     assert table.schema == schema
     assert table["output_text"].to_pylist() == ["Refunded 4", None, None, "Refunded 9"]
-    assert table["cause"].to_pylist() == [None, "DuplicateId", "MissingId", None]
+    assert table["cause"].to_pylist() == [None, "InputChanged", "MissingId", None]
     assert set(shop.calls.values()) == {1}
 
 
