@@ -36,7 +36,7 @@ from agentraft_ray.actors.rpc.messages import (
     UNKNOWN_DEFINITION,
     EventNotification,
     Loaded,
-    Overloaded,
+    Noticed,
     Reply,
     RunSubmission,
     StepRequest,
@@ -352,10 +352,10 @@ class CoordinatorActor(ControlledActor):
         self._pass_notice(run_id, "overload")
 
     def _pass_notice(self, run_id: str, notice: Notice) -> None:
-        if notice == "overload" and (live := self.scheduler.runs.get(run_id)) is not None:
+        if notice != "changed" and (live := self.scheduler.runs.get(run_id)) is not None:
             for follower in live.followers:
                 if isinstance(follower, _RemoteFollower):
-                    self.subscriptions.put(follower.client, Overloaded(run_id))
+                    self.subscriptions.put(follower.client, Noticed(run_id, notice))
 
     async def ledger(self, run_id: str, reads_logs: bool) -> bytes:
         """Return a run's encoded `LedgerView`, or an encoded None if it is no longer active."""

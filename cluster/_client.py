@@ -44,9 +44,9 @@ from agentraft_ray.actors.rpc.messages import (
     EventNotification,
     Failed,
     Loaded,
+    Noticed,
     Notification,
     Outcome,
-    Overloaded,
     RunSubmission,
     StepsOnDemand,
     SubmissionAccepted,
@@ -330,8 +330,8 @@ class CoordinatorClient:
         """Deliver a batch of notifications."""
         notifications: list[Notification] = decode(message, _NOTIFICATIONS)
         for notification in notifications:
-            if isinstance(notification, Overloaded):
-                self.notices.send(notification.run_id, "overload")
+            if isinstance(notification, Noticed):
+                self.notices.send(notification.run_id, notification.notice)
             else:
                 self._deliver(notification)
         if self._channel is not None:

@@ -26,6 +26,7 @@ from agentraft_ray._protocol.plan import BudgetSpec
 from agentraft_ray._protocol.records import TaskRecord, Wait
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._protocol.totals import RunTotals
+from agentraft_ray._runtime.notices import Notice
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray.errors import AgentRaftError, ErrorType
 from agentraft_ray.result import RunResult, StepRun, status_result_of
@@ -42,9 +43,9 @@ __all__ = [
     "EventNotification",
     "Failed",
     "Loaded",
+    "Noticed",
     "Notification",
     "Outcome",
-    "Overloaded",
     "Pong",
     "Reply",
     "ReplyBatch",
@@ -309,13 +310,14 @@ class Failed(_Message, frozen=True, tag=4):
     fields: dict[str, str | int | float | bool | None] = {}
 
 
-class Overloaded(_Message, frozen=True, tag=5):
-    """A notification that a call of a batch's run was refused or has timed out."""
+class Noticed(_Message, frozen=True, tag=5):
+    """A `Notice` about a batch's run."""
 
     run_id: str
+    notice: Notice
 
 
-Notification = Outcome | EventNotification | SubscriptionStarted | Failed | Overloaded
+Notification = Outcome | EventNotification | SubscriptionStarted | Failed | Noticed
 
 
 def outcome_of(state: RunState, output: bytes | None, resume_at: float | None = None) -> Outcome:

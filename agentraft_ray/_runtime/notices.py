@@ -9,8 +9,8 @@ from typing import Literal
 
 __all__ = ["Notice", "Notices"]
 
-Notice = Literal["overload", "changed"]
-"""A run's call was refused or timed out, or a released run has a new command or owner."""
+Notice = Literal["overload", "effect", "changed"]
+"""A call was refused or timed out, an effect started, or a released run has changed."""
 
 
 class Notices:

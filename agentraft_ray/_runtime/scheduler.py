@@ -269,6 +269,9 @@ class SchedulerHost(Protocol[R_contra]):
     def on_overload(self, run: R_contra) -> None:
         """Handle a batch's run whose step or verifier was refused or has timed out."""
 
+    def on_effect(self, run: R_contra) -> None:
+        """Handle a batch's run that starts an effect, or whose child run has acted."""
+
     def on_ending(self, run: R_contra) -> None:
         """Cancel the children of a run that is about to end, then call `Scheduler.append`."""
 
@@ -450,6 +453,8 @@ class Scheduler(Generic[R]):
         try:
             if run.batch and _shows_overload(event):
                 self.host.on_overload(run)
+            elif run.batch and type(event) is StepCalled and _shows_effect(event):
+                self.host.on_effect(run)
             if type(event) is StepReturned:
                 known.has_returned = True
             elif type(event) is VerdictReturned:
@@ -742,6 +747,14 @@ def _shows_overload(event: AnyEvent) -> bool:
     if type(event) is VerdictReturned and event.result is not None:
         return event.result.failure is not None and event.result.failure.kind in OVERLOADS
     return False
+
+
+def _shows_effect(event: StepCalled) -> bool:
+    return any(
+        (inner.kind, inner.stage) == ("effect", "began")
+        or (inner.kind == "run" and inner.details is not None and inner.details.actions is not None)
+        for inner in event.events
+    )
 
 
 def _noted(run: ActiveRun, step: int, event: VerdictReturned) -> VerdictReturned:

@@ -9,7 +9,7 @@ import httpx
 import openai
 import pytest
 
-from agentraft_ray import Pipeline, Step, StepContext
+from agentraft_ray import Pipeline, Step, StepContext, Task
 from agentraft_ray._runtime import window
 from agentraft_ray.testing.model_server import ModelServer, Reply
 from tests.runtime.test_manager_losses import until
@@ -84,3 +84,22 @@ async def test_released_row_continues_while_other_rows_run(monkeypatch: pytest.M
         await coordinator.client.approve(run_ids[0], "draft", by="ann")
         await until(running.done)
         assert (running.result().succeeded, running.result().waiting) == (1, 1)
+
+
+@pytest.mark.parametrize("is_child", [False, True])
+async def test_effect_is_noticed_before_its_row_ends(is_child: bool) -> None:
+    has_sent, has_ended = asyncio.Event(), asyncio.Event()
+
+    async def send(ctx: StepContext) -> str:
+        return await ctx.once("send", lambda: "The mail is sent.")
+
+    async def work(ctx: StepContext) -> None:
+        if ctx.task.inputs["n"] == 0:
+            await (ctx.run(Pipeline([send]), Task("Send")) if is_child else send(ctx))
+            has_sent.set()
+            await has_ended.wait()
+        elif ctx.task.inputs["n"] == 100:
+            has_ended.set()
+        await has_sent.wait()
+
+    assert (await status_at_last_row(work, 101)).bottleneck == "effects"

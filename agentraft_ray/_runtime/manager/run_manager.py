@@ -295,6 +295,10 @@ class RunManager(Generic[P]):
         """Report that a call of a batch's run was refused or has timed out."""
         self.on_notice(run.run_id, "overload")
 
+    def on_effect(self, run: ManagedRun[P]) -> None:
+        """Report that a batch's run has started an effect."""
+        self.on_notice(run.run_id, "effect")
+
     def on_ending(self, run: ManagedRun[P]) -> None:
         """Cancel the child runs of a run that is about to end, then append its end."""
         self.appends.end(run)
