@@ -21,6 +21,7 @@ from agentraft_ray._runtime.lease import Owner
 from agentraft_ray._runtime.lineage import view_ledger
 from agentraft_ray._runtime.managed_run import ManagedRun, RunReport, RunRequest
 from agentraft_ray._runtime.manager import OUTAGES, AtCapacity, RunManager
+from agentraft_ray._runtime.metering.accounts import VERDICT_ENDED
 from agentraft_ray._runtime.notices import Notice
 from agentraft_ray._runtime.rate_limits import warn_unused
 from agentraft_ray._runtime.run_log import RunLogs
@@ -59,6 +60,7 @@ from agentraft_ray.checkpoint.encryption import EncryptingCipher, NoCipher
 from agentraft_ray.errors import AgentRaftError, OwnershipLost, StoreError
 from agentraft_ray.limits import Limits
 from agentraft_ray.pipeline._step import ray_options_of
+from agentraft_ray.taxonomy import Cost
 
 __all__ = ["WAITING", "CoordinatorActor", "CoordinatorSettings"]
 
@@ -345,6 +347,14 @@ class CoordinatorActor(ControlledActor):
         await self._ready()
         request: tuple[Call, LeaseRequest] = decode(message, tuple[Call, LeaseRequest])
         return encode(await self.manager.leases.handle(run_id, *request))
+
+    async def permit_verdict(self, run_id: str, message: bytes) -> bytes:
+        """Return the encoded result of `BudgetAccounts.permit_verdict`."""
+        await self._ready()
+        if (live := self.scheduler.runs.get(run_id)) is None:
+            return encode(VERDICT_ENDED)
+        request: tuple[Call, int, Cost, Cost] = decode(message, tuple[Call, int, Cost, Cost])
+        return encode(await self.manager.accounts.permit_verdict(live, live.quotes, *request))
 
     async def report_overload(self, run_id: str) -> None:
         """Notify a run's clients that one of its calls was refused or has timed out."""

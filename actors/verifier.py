@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from functools import partial
+from functools import cache, partial
 
 import msgspec
 
@@ -33,18 +33,20 @@ from agentraft_ray.actors.hosting import (
     Request,
     RequestActor,
 )
+from agentraft_ray.actors.rpc import names
 from agentraft_ray.actors.rpc.messages import (
     Answered,
     Reply,
     Returning,
     VerdictRequest,
     decode,
+    encode,
 )
 from agentraft_ray.actors.rpc.peer import Peer
 from agentraft_ray.actors.rpc.ray_calls import ray_peer
 from agentraft_ray.actors.rpc.timings import BreakerTimings
 from agentraft_ray.errors import StoreUnavailable
-from agentraft_ray.taxonomy import FREE, VerdictKind, VerificationResult
+from agentraft_ray.taxonomy import FREE, Cost, VerdictKind, VerificationResult
 from agentraft_ray.telemetry import semantics
 from agentraft_ray.trace import TracedCall
 from agentraft_ray.verifier.base import Spending, VerifyInput
@@ -65,7 +67,7 @@ class VerifierSettings(msgspec.Struct, frozen=True):
             for a provider.
         encryption_key: The key of the logs, or None if they are not encrypted.
         breaker: The name of the breaker actor. If empty, this process keeps its own provider
-            breakers.
+            breakers, and requests no permits from shared budgets.
         fleet: The fleet that serves models, or None to run them as child processes.
         controller: The name of the controller, if pipelines must match the deployment's code.
     """
@@ -115,6 +117,7 @@ class VerifierActor(RequestActor):
         self._jobs.on_full = partial(ThrottledWarning().log, message, config.slots)
         self._settings = config
         self._peer = peer or ray_peer
+        self._coordinator = cache(self._peer)
         self._fleet = FleetMember(Applications(config.fleet)) if config.fleet else None
         self._breaker_timings = timings
         self._connections: ProviderConnections | None = None
@@ -130,7 +133,8 @@ class VerifierActor(RequestActor):
         compiled: CompiledPipeline = request.definition
         outputs = self._outputs(request)
         command, output = message.command, message.command.output or _SUSPECT
-        running = request.running = RunningVerdict(command.call, command.allowance)
+        permit = partial(self._permit, request) if self._settings.breaker else None
+        running = request.running = RunningVerdict(command.call, command.allowance, permit)
         task, parent_outputs, data, previous = (
             message.task,
             dict(message.parents),
@@ -180,6 +184,18 @@ class VerifierActor(RequestActor):
                 is_suspect=is_suspect,
                 limits=limits,
             )
+
+    async def _permit(
+        self, request: Request, number: int, cost: Cost, total: Cost
+    ) -> tuple[str, float] | None:
+        """Request a permit from the run's coordinator. See `RequestPermit`."""
+        message: VerdictRequest = request.message
+        peer = self._coordinator(names.coordinator_of(request.client_queue.client))
+        quote = encode((message.command.call, number, cost, total))
+        exhausted: tuple[str, float] | None = decode(
+            await peer.call("permit_verdict", message.run_id, quote), tuple[str, float] | None
+        )
+        return exhausted
 
     def _provider_connections(self) -> ProviderConnections:
         """Return this actor's own provider clients and breakers, creating them on first use."""

@@ -405,8 +405,7 @@ class WorkerActor(RequestActor):
 
     def _coordinator(self, client: str) -> Peer:
         """Return the peer for the coordinator whose client name is `client`."""
-        deployment, _, index = client.partition(":")[0].rpartition("/")
-        name = names.coordinator(deployment, int(index))
+        name = names.coordinator_of(client)
         known = self._coordinators.get(name)
         if known is None:
             known = self._coordinators[name] = self._make_peer(name)

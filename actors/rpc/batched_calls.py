@@ -18,8 +18,10 @@ from agentraft_ray.errors import AgentRaftError
 
 __all__ = ["BATCHED_METHODS", "CallClient", "CallServer"]
 
-BATCHED_METHODS = frozenset({"lease_entities", "ledger", "record", "recorded", "report_overload"})
-"""The coordinator's methods that running steps call. They accept and return plain values."""
+BATCHED_METHODS = frozenset(
+    {"lease_entities", "ledger", "permit_verdict", "record", "recorded", "report_overload"}
+)
+"""The coordinator's methods that steps and verifiers call. They accept and return plain values."""
 
 _Call = tuple[int, str, list[Any]]
 _Result = tuple[int, Any, str]  # The call's number, its value, and a traceback or "".

@@ -21,6 +21,7 @@ __all__ = [
     "check_deployment",
     "controller",
     "coordinator",
+    "coordinator_of",
     "group_of",
     "is_exclusive",
     "is_isolated",
@@ -118,3 +119,9 @@ def is_exclusive(group: str) -> bool:
 def shard_of(run_id: str, coordinators: int) -> int:
     """Return the index of the coordinator that is responsible for a run."""
     return zlib.crc32(run_id.encode()) % coordinators
+
+
+def coordinator_of(client: str) -> str:
+    """Return the name of the coordinator that workers and verifiers know as `client`."""
+    deployment, _, index = client.partition(":")[0].rpartition("/")
+    return coordinator(deployment, int(index))

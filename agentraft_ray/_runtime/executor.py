@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable
+from functools import partial
 
 from agentraft_ray._protocol.messages import (
     AnyEvent,
@@ -284,7 +285,8 @@ class LocalExecutor:
 
     async def _verdict(self, call: _Call, command: Verify) -> AnyEvent:
         run = call.run
-        running = call.running = RunningVerdict(command.call, command.allowance)
+        permit = partial(self.manager.accounts.permit_verdict, run, run.quotes, command.call)
+        running = call.running = RunningVerdict(command.call, command.allowance, permit)
         work = judge(run.hosted, run.outputs, command, running.spending, run.hosted.runner.permits)
         if run.trace is not None:
             run.trace.asked(command)

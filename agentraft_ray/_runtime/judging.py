@@ -33,7 +33,7 @@ from agentraft_ray.taxonomy import (
     Cost,
     VerificationResult,
 )
-from agentraft_ray.verifier.base import Spending, VerifyInput, billed, fault
+from agentraft_ray.verifier.base import RequestPermit, Spending, VerifyInput, billed, fault
 
 __all__ = ["RunningVerdict", "judge", "verify_output", "waits_long"]
 
@@ -137,9 +137,11 @@ class RunningVerdict:
 
     __slots__ = ("_began", "_billed", "call", "spending")
 
-    def __init__(self, call: Any, allowance: Allowance | None) -> None:
+    def __init__(
+        self, call: Any, allowance: Allowance | None, permit: RequestPermit | None
+    ) -> None:
         self.call = call
-        self.spending = Spending(allowance)
+        self.spending = Spending(allowance, request_permit=None if allowance is None else permit)
         self._began = time.perf_counter()
         self._billed: Cost | None = None
 

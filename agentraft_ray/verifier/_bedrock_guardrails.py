@@ -248,7 +248,8 @@ class BedrockGuardrailsVerifier(Verifier):
         # of them.
         max_units = dict.fromkeys(self._prices, math.ceil(len(check.content) / UNIT_CHARS))
         max_units[GROUNDING_UNITS] = sum(math.ceil(len(text) / UNIT_CHARS) for text in check)
-        with spending.call(self._cost(max_units)) as call:
+        await spending.permit(max_cost := self._cost(max_units))
+        with spending.call(max_cost) as call:
             result = await apply_guardrail(
                 self._config, *self._guardrail, check, max(0.001, deadline - time.monotonic())
             )

@@ -13,7 +13,7 @@ import logging
 import time
 import unicodedata
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence, Set
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence, Set
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Generic, Protocol, Self, TypeVar, overload
@@ -75,6 +75,10 @@ _UNPRICED = (
 )
 
 
+RequestPermit = Callable[[int, Cost, Cost], Awaitable[tuple[str, float] | None]]
+"""A function of a call's number in its verdict, its maximum cost, and the verdict's new total."""
+
+
 class PaidCall:
     """A model call in flight. Set `cost` when the call returns.
 
@@ -102,15 +106,32 @@ class Spending:
     Args:
         allowance: The remaining budget, or None for no limit.
         whole: The parent tracker, which is also charged for every call.
+        request_permit: Requests a permit from the budgets that other work shares. It returns the
+            exhausted resource and its limit, or None.
     """
 
-    __slots__ = ("_allowance", "_charged", "_open", "_spent", "_whole")
+    __slots__ = (
+        "_allowance",
+        "_charged",
+        "_open",
+        "_permits",
+        "_request_permit",
+        "_spent",
+        "_turn",
+        "_whole",
+    )
 
     def __init__(
-        self, allowance: Allowance | None = None, *, whole: Spending | None = None
+        self,
+        allowance: Allowance | None = None,
+        *,
+        whole: Spending | None = None,
+        request_permit: RequestPermit | None = None,
     ) -> None:
         self._allowance = allowance
         self._whole = whole
+        self._request_permit, self._permits = request_permit, 0
+        self._turn: asyncio.Lock | None = None
         self._spent = FREE
         self._charged = FREE  # This is like `_spent`, but unknown costs count at their maximum.
         self._open: dict[PaidCall, None] | None = None
@@ -125,6 +146,33 @@ class Spending:
         Calls in flight count with their reserved tokens, at an unknown price.
         """
         return sum((call.so_far() for call in self._open or ()), self._spent)
+
+    async def permit(self, max_cost: Cost) -> None:
+        """Wait until concurrent steps and verdicts leave room for a call. Then enter `call`.
+
+        Args:
+            max_cost: See `call`.
+
+        Raises:
+            BudgetExhausted: A budget does not cover the call.
+        """
+        if self._whole is not None:
+            await self._whole.permit(max_cost)
+        elif self._request_permit is not None:
+            self._turn = self._turn or asyncio.Lock()
+            async with self._turn:
+                self._check(max_cost)
+                self._permits += 1
+                total = self._held() + max_cost
+                if exhausted := await self._request_permit(self._permits, max_cost, total):
+                    resource, limit = exhausted
+                    message = (
+                        f"the verifier's next call may exceed the budget of {limit:g} {resource}"
+                    )
+                    raise BudgetExhausted(message, resource=resource, limit=limit)
+
+    def _held(self) -> Cost:
+        return sum((call.cost or call.max_cost for call in self._open or ()), self._charged)
 
     @contextmanager
     def call(self, max_cost: Cost) -> Iterator[PaidCall]:
@@ -161,10 +209,7 @@ class Spending:
     def _check(self, max_cost: Cost) -> None:
         for tally in (self, *self._wholes()):
             if tally._allowance is not None:
-                in_flight = sum(
-                    (call.cost or call.max_cost for call in tally._open or ()), tally._charged
-                )
-                total = in_flight + max_cost
+                total = tally._held() + max_cost
                 resource = tally._allowance.short_of(total)
                 if resource:
                     left = getattr(tally._allowance, resource)

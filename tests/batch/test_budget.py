@@ -25,6 +25,7 @@ from agentraft_ray._runtime.metering.batch_account import Holds, stored_account
 from agentraft_ray.errors import AgentRaftError
 from agentraft_ray.testing.model_server import PASS, ModelServer, Reply
 from tests.batch.shop import batch_of, coordinator_of, tickets
+from tests.verifier.scripted_models import Model, judge
 
 pytestmark = pytest.mark.usefixtures("fast_polling")
 
@@ -128,8 +129,8 @@ async def test_budget_limits_rows_without_their_driver(first: Budget) -> None:
 async def test_judge_is_not_called_beyond_the_budget() -> None:
     spender = Spender()
     async with ModelServer(lambda _: Reply(verdict=PASS)) as server:
-        judge = LLMVerifier.openai(model="m", api_key="key", base_url=server.base_url("openai"))
-        async with coordinator_of(spender.step("loop", 2), verifier=judge) as coordinator:
+        model = LLMVerifier.openai(model="m", api_key="key", base_url=server.base_url("openai"))
+        async with coordinator_of(spender.step("loop", 2), verifier=model) as coordinator:
             status = await batch_of(coordinator, tickets(1), budget=Budget(tokens=250)).run()
             assert (status.pause_kind, status.cost.tokens) == ("budget", 200)
             status = await batch_of(coordinator, None, budget=Budget(tokens=50_000)).run()
@@ -184,3 +185,35 @@ async def test_row_that_the_budget_stopped_can_be_cancelled_and_retried() -> Non
             ("cancelled", "RunCancelled")
         ]
         assert (await batch.retry(status="cancelled")).succeeded == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("shape", ["steps", "children", "rows"])
+@pytest.mark.parametrize("tokens", [5_000, 12_000])
+async def test_concurrent_judges_share_the_budget(shape: str, tokens: int) -> None:
+    class Slow(Model):
+        async def __call__(self, system: str, user: str) -> Any:
+            await asyncio.sleep(0.05)
+            return await super().__call__(system, user)
+
+    async def write(ctx: StepContext) -> str:
+        return "A text."
+
+    model, budget, names = Slow(), Budget(tokens=tokens), list("abcdefgh")
+    judged = [Step(name, write, after=[], verifier=judge(model)) for name in names]
+    child = Pipeline(judged[:1])
+
+    async def parent(ctx: StepContext) -> Any:
+        return await asyncio.gather(*(ctx.run(child, Task(name)) for name in names))
+
+    steps = (
+        [Step("all", parent)] if shape == "children" else [*judged, Step("end", write, after=names)]
+    )
+    async with coordinator_of(*steps, budget=None if shape == "rows" else budget) as coordinator:
+        if shape == "rows":
+            status = await batch_of(coordinator, tickets(1), budget=budget).run()
+            is_stopped = status.pause_kind == "budget"
+        else:
+            is_stopped = (await coordinator.run(Task("Write"))).error_kind == "BudgetExhausted"
+    assert 0 < 1_010 * model.asked <= tokens
+    assert is_stopped == (tokens == 5_000)

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from agentraft_ray._protocol import budget
 from agentraft_ray._protocol.machine import RunMachine
-from agentraft_ray._protocol.messages import Call, CallAcknowledged, StepCalled
+from agentraft_ray._protocol.messages import Call, CallAcknowledged, InnerCall, Quote, StepCalled
 from agentraft_ray._protocol.plan import BudgetSpec
 from agentraft_ray._runtime.child_runs import family_of
 from agentraft_ray._runtime.metering.batch_meter import QUOTE_TTL_S, BatchMeter, Spawn
@@ -29,6 +29,10 @@ from agentraft_ray._util.identity import digest
 from agentraft_ray.taxonomy import FREE, Cost
 
 _ACCOUNTS_TTL_S = 7 * 24 * 3600
+_POLL_S = 0.1
+
+VERDICT_ENDED = ("tokens", 0.0)
+"""The reply to a verifier whose run no longer needs its verdict."""
 
 Quotes = dict[tuple[Call, int], tuple[Cost, float]]
 """The highest expected cost and the expiry time of a run's calls in flight."""
@@ -50,6 +54,8 @@ class BudgetAccounts:
         self._logs, self._owner, self._spawn = logs, owner, spawn
         self._turns = weakref.WeakValueDictionary[str, asyncio.Lock]()
         self._batches: dict[str, BatchMeter] = {}
+        # The verdicts that hold permits, oldest first, by their batch or family.
+        self._verdicts: dict[str, dict[tuple[ActiveRun, Call], None]] = {}
 
     def batch(self, name: str) -> BatchMeter:
         """Return the meter of a batch."""
@@ -79,6 +85,52 @@ class BudgetAccounts:
             return replace(reply, is_budget_spent=True, exhausted=reply.exhausted or decision)
         return replace(reply, is_running=True) if quote and decision == "wait" else reply
 
+    async def permit_verdict(
+        self, run: ActiveRun, quotes: Quotes, call: Call, number: int, cost: Cost, total: Cost
+    ) -> tuple[str, float] | None:
+        """Hold the cost of a verifier's call until its verdict ends. See `RequestPermit`."""
+        scope, own = run.batch or family_of(run.run_id), (run, call)
+        while _is_open(run, call):
+            # The oldest verdict never waits, because the others may be waiting for its permits.
+            is_oldest = next(iter(self._verdicts.get(scope, ())), None) == own
+            reply = await self._quote(run, quotes, call, Quote(number, total, cost, not is_oldest))
+            if reply.exhausted is not None:
+                resource, limit = reply.exhausted
+                run.machine.batch_limits = BudgetSpec(
+                    tokens=int(limit) if resource == "batch_tokens" else None,
+                    usd=limit if resource == "batch_usd" else None,
+                )
+                return resource.removeprefix("batch_"), limit
+            if not reply.is_running:
+                if own not in self._verdicts.setdefault(scope, {}):
+                    self._verdicts[scope][own] = None
+                    self._spawn(self._release_verdict(scope, run, quotes, call))
+                return None
+            await asyncio.sleep(_POLL_S)
+        return VERDICT_ENDED
+
+    async def _release_verdict(
+        self, scope: str, run: ActiveRun, quotes: Quotes, call: Call
+    ) -> None:
+        """Publish the cost of a verdict once it has ended, since its run may make no more calls."""
+        while _is_open(run, call):  # noqa: ASYNC110 - the protocol has no event for this
+            await asyncio.sleep(_POLL_S)
+        del self._verdicts[scope][run, call]
+        if not self._verdicts[scope]:
+            del self._verdicts[scope]
+        if budget.limits_spending(run.machine):
+            await self._quote(run, quotes, call, None)
+
+    async def _quote(
+        self, run: ActiveRun, quotes: Quotes, call: Call, quote: Quote | None
+    ) -> CallAcknowledged:
+        event = StepCalled(
+            call, 0, (InnerCall(b"", "call", "began", "", b"", quote=quote),), FREE, 0
+        )
+        reply = await self.update(run, quotes, event, CallAcknowledged(0))
+        assert reply is not None
+        return reply
+
     async def _update_family(
         self, machine: RunMachine, quotes: Quotes, event: StepCalled, reply: CallAcknowledged
     ) -> CallAcknowledged:
@@ -101,6 +153,10 @@ class BudgetAccounts:
 
         async with self._turns.setdefault(table, asyncio.Lock()):
             return await despite_outage(transact)
+
+
+def _is_open(run: ActiveRun, call: Call) -> bool:
+    return not run.is_gone and run.machine.waits_for(call)
 
 
 def _decide(

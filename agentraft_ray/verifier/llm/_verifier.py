@@ -400,6 +400,7 @@ class LLMVerifier(ThresholdVerifier):
         """
         billing = self._billing
         max_cost = await billing.max_cost(system + user, self._output_limit(config))
+        await spending.permit(max_cost)
         with spending.call(max_cost) as call:
             try:
                 left_s = max(0.001, deadline - time.monotonic())

@@ -174,9 +174,9 @@ class VLLMVerifier(ThresholdVerifier):
             )
             return VerificationResult.abstain(reasoning, evidence=notes, **facts)
         try:
-            with spending.call(
-                Cost(sum(min(len(text), self._settings.max_prompt_tokens) for text in texts))
-            ) as call:
+            max_cost = Cost(sum(min(len(text), self._settings.max_prompt_tokens) for text in texts))
+            await spending.permit(max_cost)
+            with spending.call(max_cost) as call:
                 answer = await self._model.score(texts, _left_s(request, started))
                 call.cost = Cost(answer.tokens if isinstance(answer, Scores) else 0)
         except BudgetExhausted as short:
