@@ -53,6 +53,7 @@ _Image = Annotated[str, Field(pattern=r"^\S+$", max_length=512)]
 _Bytes = Annotated[str, Field(pattern=r"^[1-9][0-9]*(Mi|Gi|Ti)$", max_length=16)]
 _ImportPath = Annotated[str, Field(pattern=r"^[\w.]+:[\w.]+$", max_length=256)]
 _Location = Annotated[str, Field(pattern=r"^(s3://[^/]|/)", max_length=1024)]
+_Input = Annotated[str, Field(pattern=r"^((s3|gs|gcs|abfs|abfss)://[^/]|/)", max_length=1024)]
 _Cidr = Annotated[str, Field(pattern=r"^[0-9a-f.:]+/[0-9]{1,3}$", max_length=43)]
 
 
@@ -391,8 +392,8 @@ class BatchSpec(Model):
     verifier: _ImportPath | None = Field(
         default=None, description="The default verifier, as `module:variable`."
     )
-    input: _Location = Field(
-        description="Parquet, JSONL or CSV files: an `s3://` URL or a path in a cluster volume."
+    input: _Input = Field(
+        description="Parquet, JSONL or CSV files: an S3, GCS or Azure URL, or a path in a volume."
     )
     output: _Location | None = Field(
         default=None,

@@ -45,6 +45,7 @@ INVALID = {
     "egress without API server": (cluster_document(network={"egress": {}}), "kubernetesApi"),
     "pipeline": (batch_document(pipeline="triage.py"), "spec.pipeline"),
     "relative input": (batch_document(input="rows.csv"), "spec.input"),
+    "output on GCS": (batch_document(output="gs://bucket/out/"), "spec.output"),
     "output replaces input": (batch_document(output="s3://bucket/in/"), "must differ from input"),
     "empty budget": (batch_document(budget={}), "must set usd or tokens"),
     "zero budget": (batch_document(budget={"usd": 0}), "spec.budget.usd"),

@@ -259,3 +259,8 @@ def test_scheduled_executions_cannot_share_a_directory(output: str) -> None:
 
 def test_user_text_cannot_expand_variables() -> None:
     assert "--goal=$$(RAY_AUTH_TOKEN)" in command_of(batch(goal="$(RAY_AUTH_TOKEN)"))
+
+
+@pytest.mark.parametrize("url", ["gs://bucket/in/", "abfss://data@shop.dfs.core.windows.net/in/"])
+def test_input_may_be_on_gcs_or_azure(url: str) -> None:
+    assert url in command_of(batch(input=url))

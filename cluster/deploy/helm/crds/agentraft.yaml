@@ -659,9 +659,9 @@ spec:
                 type: string
                 description: The default verifier, as `module:variable`.
               input:
-                description: 'Parquet, JSONL or CSV files: an `s3://` URL or a path in a cluster volume.'
+                description: 'Parquet, JSONL or CSV files: an S3, GCS or Azure URL, or a path in a volume.'
                 maxLength: 1024
-                pattern: ^(s3://[^/]|/)
+                pattern: ^((s3|gs|gcs|abfs|abfss)://[^/]|/)
                 type: string
               output:
                 maxLength: 1024
