@@ -310,7 +310,7 @@ def retry(
     Examples:
       agentraft batch retry november
       agentraft batch retry november --status failed --status waiting \\
-          --pipeline triage:with_new_prompt
+          --pipeline triage:with_new_prompt --allow mixed_versions
       agentraft batch retry november --status succeeded --step reply
     """  # noqa: D301
     job = _Job(name, **options)

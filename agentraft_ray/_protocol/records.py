@@ -564,6 +564,12 @@ class CallRecorded(_Record, frozen=True, tag="called.2"):
     elapsed_s: float | None = None
 
     @property
+    def referenced(self) -> str:
+        """The name of an effect's function if the code of its step named it, or ""."""
+        details = self.details
+        return details.function or details.name if details and details.is_referenced else ""
+
+    @property
     def is_performed(self) -> bool:
         """Whether the effect's function returned, even if its result could not be stored."""
         return self.stage == "ended" and (

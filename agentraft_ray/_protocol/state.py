@@ -753,6 +753,8 @@ class RunState:
     def _note_claim(self, record: CallRecorded) -> None:
         effect = self.effects.get(record.id)
         is_own = effect is not None and effect.step in (record.step, None)
+        if effect is not None and is_own and record.stage == "reused":
+            self.effects[record.id] = effect._replace(referenced=record.referenced)
         if record.stage == ("waived" if is_own else "reused"):
             self.excused[record.id] = "settled"
         elif record.stage in ("waived", "shown"):
@@ -845,7 +847,7 @@ class RunState:
         if record.stage == "void":
             self.effects.pop(record.id, None)
         else:
-            is_over, details = record.stage == "ended", record.details
+            is_over = record.stage == "ended"
             self.effects[record.id] = Effect(
                 self.index,
                 is_over,
@@ -854,7 +856,7 @@ class RunState:
                 record.kind == "run",
                 record.former_step,
                 record.outer,
-                details.function or details.name if details and details.is_referenced else "",
+                record.referenced,
             )
 
     def _forgotten(self, record: CallsForgotten) -> None:

@@ -269,3 +269,12 @@ async def test_high_criticality_step_requires_calibration_on_cluster(cluster: Lo
             judge(Model()),
             require_calibration=FreshCalibration(),
         )
+
+
+@server
+async def test_parallel_judges_share_the_budget(cluster: LocalCluster) -> None:
+    model, client = Model(), await cluster.client()
+    steps = [*(step(name, after=[]) for name in "abcdefgh"), step("end", after=list("abcdefgh"))]
+    compiled = client.host(steps, verifier=judge(model), budget=Budget(tokens=5_000))
+    assert (await client.run(compiled, "run")).error_kind == "BudgetExhausted"
+    assert 0 < 1_010 * model.asked <= 5_000

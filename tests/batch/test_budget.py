@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator
+from dataclasses import replace
 from typing import Any
 
 import openai
@@ -201,7 +202,7 @@ async def test_concurrent_judges_share_the_budget(shape: str, tokens: int) -> No
 
     model, budget, names = Slow(), Budget(tokens=tokens), list("abcdefgh")
     judged = [Step(name, write, after=[], verifier=judge(model)) for name in names]
-    child = Pipeline(judged[:1])
+    child = Pipeline([replace(judged[0], needs_approval=True)])
 
     async def parent(ctx: StepContext) -> Any:
         return await asyncio.gather(*(ctx.run(child, Task(name)) for name in names))
@@ -214,6 +215,6 @@ async def test_concurrent_judges_share_the_budget(shape: str, tokens: int) -> No
             status = await batch_of(coordinator, tickets(1), budget=budget).run()
             is_stopped = status.pause_kind == "budget"
         else:
-            is_stopped = (await coordinator.run(Task("Write"))).error_kind == "BudgetExhausted"
+            is_stopped = (await coordinator.run(Task("Write"))).status == "failed"
     assert 0 < 1_010 * model.asked <= tokens
     assert is_stopped == (tokens == 5_000)

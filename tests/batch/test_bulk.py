@@ -246,7 +246,7 @@ async def test_row_that_was_retried_by_its_run_id_is_updated() -> None:
         shop.failing = set()
         await coordinator.retry(str((await batch.rows())[0].run_id))
         status = await batch.status()
-        assert (status.succeeded, status.stale) == (1, 1)
+        assert (status.succeeded, status.stale) == (1, 0)
         assert (await batch.retry(stale=True)).stale == 0
 
 

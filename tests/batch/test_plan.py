@@ -298,12 +298,13 @@ async def test_row_names_the_version_of_another_process(prompt: str, command: st
         batch = batch_of(old, tickets(1))
         first = (await batch.run()).pipeline_version
         run_id = str((await batch.rows())[0].run_id)
-        await batch.approve()
         if command == "retry":
             await batch.cancel()
         step = writer(prompt, approve_before=True)
         async with coordinator_of(step, store=old.client.store) as other:
             await getattr(other, command)(run_id)
+            await other.approve(run_id, "write")
+            await other.resume(run_id)
         [row] = await batch.rows()
     assert (row.output, row.pipeline_version == first) == (prompt, prompt == "old")
 
