@@ -57,7 +57,13 @@ from agentraft_ray.batch._input import BatchInput, InputRow, RowReader
 from agentraft_ray.batch._limits import LAST_FAILURE, pause, publish_budget, unpause
 from agentraft_ray.batch._outcomes import FINISHED, read_output, refresh
 from agentraft_ray.batch._plan import Allow, BatchPlan, Risk, checked_risks, reject
-from agentraft_ray.batch._planner import Planner, PlanRequest, corrections, mixing
+from agentraft_ray.batch._planner import (
+    Planner,
+    PlanRequest,
+    corrections,
+    mixing,
+    with_known_columns,
+)
 from agentraft_ray.batch._report import BatchReport, report_of
 from agentraft_ray.batch._results import ROW_STATUSES, BatchRow, BatchState, BatchStatus, RowStatus
 from agentraft_ray.batch._revisions import cancelled
@@ -396,7 +402,8 @@ class AsyncBatch:
 
         Args:
             rows: The block of rows.
-            allow: "mixed_versions" to run the rows although the batch has stale rows.
+            allow: "mixed_versions" to run the rows although the batch has stale rows, and
+                "repeated_effects" to add rows with other columns and no id column after effects.
             known: The number of rows that the batch had before this input, by default before this
                 call. Other content under the id of a later row fails as "DuplicateId".
 
@@ -426,7 +433,11 @@ class AsyncBatch:
             table, slots = self._shared.setdefault(
                 (asyncio.get_running_loop(), limit), (table, RowSlots(limit))
             )
-            chunks = corrections(self._client.logs, table, reader.chunks(head.salt), known)
+            chunks = reader.chunks(head.salt)
+            may_repeat = known and head.has_effects and head.settings.id_column is None
+            if may_repeat and "repeated_effects" not in allow:
+                chunks = with_known_columns(self._client.logs, table, chunks)
+            chunks = corrections(self._client.logs, table, chunks, known)
             placed = await BatchDriver(runner, table, head, version).process(chunks, slots)
         head, results = await table.head(), []
         for start in range(0, len(placed), CHUNK_ROWS):
@@ -499,6 +510,7 @@ class AsyncBatch:
                 return head
 
         head = await self._call(start)
+        are_new = head.settings.id_column is None and "repeated_effects" in checked_risks(allow)
         limit = head.settings.max_concurrency or INITIAL_CONCURRENCY
         return await user_threads.run(
             runner.connection.map_dataset,
@@ -508,7 +520,7 @@ class AsyncBatch:
             tuple(keep_columns),
             actors,
             limit,
-            head.size,
+            0 if are_new else head.size,
         )
 
     @contextlib.asynccontextmanager

@@ -17,18 +17,20 @@ from msgspec.structs import replace
 
 from agentraft_ray._runtime.lineage import require_task
 from agentraft_ray._runtime.run_log import RunLogs
+from agentraft_ray._values.codec import decode_output
 from agentraft_ray.batch._input import InputRow, RowReader
 from agentraft_ray.batch._outcomes import FINISHED
-from agentraft_ray.batch._plan import BatchPlan, Risk
+from agentraft_ray.batch._plan import BatchPlan, Risk, reject
 from agentraft_ray.batch._revisions import compared, queued
 from agentraft_ray.batch._selection import Selection
 from agentraft_ray.batch._spool import Edit, Spool
 from agentraft_ray.batch._table import BatchTable, Change, Entry, Head, Redo
 from agentraft_ray.errors import InvalidConfig, RunExpired, RunNotFound
 
-__all__ = ["PlanRequest", "Planner", "check_ids", "corrections", "mixing"]
+__all__ = ["PlanRequest", "Planner", "check_ids", "corrections", "mixing", "with_known_columns"]
 
 _MAX_HELD_IDS = 10
+_CONTENT_ID = re.compile(r"[0-9a-f]{24}")  # The form of an id without an id column.
 _GENERATED_ID = re.compile(r"[0-9a-f]{12}")  # The form of the random default of `Task.id`.
 
 
@@ -275,6 +277,34 @@ async def corrections(
         ]
         changes = [(new.position, partial(correct, by_key[new.key])) for new in changed]
         await _update(logs, table, changes, changed)
+        yield rows
+
+
+async def with_known_columns(
+    logs: RunLogs, table: BatchTable, chunks: AsyncIterator[list[InputRow]]
+) -> AsyncIterator[list[InputRow]]:
+    """Yield the chunks of a block, or raise PlanRejected if other columns give rows new ids."""
+    columns = None
+    async for entries in table.scan():
+        if first := next((entry for entry in entries if entry.log_index), None):
+            with contextlib.suppress(RunNotFound, RunExpired):
+                task = (await logs.first_record(table.run_id(first))).task
+                columns = set(decode_output(task.inputs))
+            break
+    async for rows in chunks:
+        keys = [
+            row.key
+            for row in rows
+            if row.task is not None
+            and _CONTENT_ID.fullmatch(row.id or "")
+            and set(decode_output(row.task.inputs)) != columns
+        ]
+        if keys and len(await table.positions_of(keys)) < len(keys):
+            reason = (
+                "Its rows have effects and no id column, and new rows may be the same rows with "
+                "other columns. Restore the columns"
+            )
+            reject(table.name, {"repeated_effects": reason})
         yield rows
 
 

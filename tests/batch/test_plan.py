@@ -342,3 +342,13 @@ async def test_changed_row_runs_after_its_run_has_expired(bank: Bank) -> None:
         await batch.run()
         await batch.fork("pay")
     assert bank.paid == [5, 1, 90]
+
+
+async def test_block_with_a_new_column_repeats_no_effect(bank: Bank, payouts: Coordinator) -> None:
+    batch = batch_of(payouts, None, id_column=None)
+    await batch.process(amounts(1))
+    await batch.process(amounts(1, 2))
+    with pytest.raises(PlanRejected, match="repeated_effects"):
+        await batch.process(tickets(1, amount=1, note=None))
+    await batch.process(tickets(1, amount=3, note=None), allow="repeated_effects")
+    assert bank.paid == [1, 2, 3]

@@ -85,7 +85,17 @@ def test_failed_batch_rows_can_be_retried_and_exported(agentraft: Agentraft, pro
     (project / "broken-a1").unlink()
     status = agentraft("batch", "retry", "a", "--json").document
     assert (status["succeeded"], status["cost"]["tokens"]) == (3, 400)
-    agentraft("batch", "retry", "a", "--id", "a0", "--pipeline", "orders:other")
+    agentraft(
+        "batch",
+        "retry",
+        "a",
+        "--id",
+        "a0",
+        "--pipeline",
+        "orders:other",
+        "--allow",
+        "mixed_versions",
+    )
     # The retry uses the pipeline that ran last.
     agentraft("batch", "retry", "a", "--id", "a2", "--step", "ship")
     assert agentraft("batch", "export", "a", "a.jsonl").out == "Exported 3 rows.\n"

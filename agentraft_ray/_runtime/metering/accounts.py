@@ -55,7 +55,7 @@ class BudgetAccounts:
         self._turns = weakref.WeakValueDictionary[str, asyncio.Lock]()
         self._batches: dict[str, BatchMeter] = {}
         # The verdicts that hold permits, oldest first, by their batch or family.
-        self._verdicts: dict[str, dict[tuple[ActiveRun, Call], None]] = {}
+        self._verdicts: dict[str, dict[tuple[ActiveRun, Call], asyncio.Task[None]]] = {}
 
     def batch(self, name: str) -> BatchMeter:
         """Return the meter of a batch."""
@@ -65,8 +65,11 @@ class BudgetAccounts:
         return self._batches[name]
 
     async def flush(self, timeout_s: float) -> None:
-        """Wait until the last charges of ended runs have reached their batches."""
-        if writers := [meter.writer for meter in self._batches.values() if meter.writer]:
+        """Wait until the last charges of ended runs have reached their batches and families."""
+        writers = [meter.writer for meter in self._batches.values() if meter.writer]
+        for verdicts in self._verdicts.values():
+            writers += [task for (run, _), task in verdicts.items() if run.state.task.parent]
+        if writers:
             await asyncio.wait(writers, timeout=timeout_s)
 
     async def update(
@@ -103,8 +106,8 @@ class BudgetAccounts:
                 return resource.removeprefix("batch_"), limit
             if not reply.is_running:
                 if own not in self._verdicts.setdefault(scope, {}):
-                    self._verdicts[scope][own] = None
-                    self._spawn(self._release_verdict(scope, run, quotes, call))
+                    release = self._release_verdict(scope, run, quotes, call)
+                    self._verdicts[scope][own] = self._spawn(release)
                 return None
             await asyncio.sleep(_POLL_S)
         return VERDICT_ENDED
@@ -115,11 +118,13 @@ class BudgetAccounts:
         """Publish the cost of a verdict once it has ended, since its run may make no more calls."""
         while _is_open(run, call):  # noqa: ASYNC110 - the protocol has no event for this
             await asyncio.sleep(_POLL_S)
-        del self._verdicts[scope][run, call]
-        if not self._verdicts[scope]:
-            del self._verdicts[scope]
-        if budget.limits_spending(run.machine):
-            await self._quote(run, quotes, call, None)
+        try:
+            if budget.limits_spending(run.machine):
+                await self._quote(run, quotes, call, None)
+        finally:
+            del self._verdicts[scope][run, call]
+            if not self._verdicts[scope]:
+                del self._verdicts[scope]
 
     async def _quote(
         self, run: ActiveRun, quotes: Quotes, call: Call, quote: Quote | None
