@@ -33,7 +33,12 @@ _TEXTS = frozenset(
     | {"model", "model_id", "model_name"}
 )
 # The attributes that lead from an adapter or a graph to its agents and functions.
-_LINKS = frozenset({"afunc", "agent", "bound", "func", "handoffs", "nodes", "run", "wrapped"})
+_LINKS = frozenset(
+    {"afunc", "agent", "bound", "func", "handoffs", "nodes", "run", "wrapped"}
+    | {"coroutine", "function", "function_toolset", "invoke_tool_impl", "on_invoke_tool"}
+    | {"block", "fn"}  # of child pipelines
+)
+_TOOLS = re.compile(r"tools(_by_name)?$", re.IGNORECASE)
 _TEMPLATE_FILES = (".j2", ".jinja", ".jinja2", ".md", ".prompt", ".tmpl")
 _DATA_FILES = (".json", ".toml", ".txt", ".yaml", ".yml")  # These count only if named as prompts.
 _ROLES = ("developer", "system")
@@ -101,7 +106,7 @@ def _strings(constants: tuple[object, ...]) -> Iterator[str]:
 
 class _Search:
     def __init__(self, home: str, state: set[str]) -> None:
-        self.names, self.assigned = set[str](), set[str]()
+        self.names, self.effects, self.assigned = set[str](), set[str](), set[str]()
         self._home, self._state = home, state
         self._seen: dict[object, object] = {}
 
@@ -140,14 +145,30 @@ class _Search:
                 yield from ((item, is_text) for item in items)
             case _ if not isinstance(value, type | ModuleType):
                 yield _attribute(value, "__call__"), False
-                for name, item in sorted(getattr(value, "__dict__", {}).items()):
+                for name, item in sorted(_own_attributes(value).items()):
                     has_text = name.lstrip("_") in _TEXTS or (is_text and name == "content")
                     if (has_text or name.strip("_") in _LINKS) and name not in self._state:
                         yield item, has_text
+                    elif _TOOLS.search(name):
+                        yield self._effects_in(item), True
+
+    def _effects_in(self, tools: object) -> list[str]:
+        """Return the declared effects of tools, whose other data is not part of any prompt."""
+        if ("tools", id(tools)) in self._seen or _is_proxy(tools):
+            return []
+        self._seen["tools", id(tools)] = tools
+        search = _Search(self._home, self._state)
+        search._seen = dict(self._seen)
+        list(search.texts(tools, 0, is_text=False))
+        self.names |= search.effects
+        self.effects |= search.effects
+        self.assigned |= search.assigned
+        return sorted(search.effects)
 
     def _function_parts(self, function: FunctionType, bound: Mapping[str, object]) -> _Parts:
         if name := getattr(declaration_on(function), "name", ""):
             self.names.add(name)
+            self.effects.add(name)
             yield name, True
             return
         self.names.add(function.__name__)
@@ -188,6 +209,8 @@ class _Search:
                 continue
             if not isinstance(value, dict | list | tuple):
                 yield value, is_named
+            elif _TOOLS.search(name):
+                yield self._effects_in(value), True
             elif name.isupper() and (is_named or name.endswith(("EXAMPLES", "SHOTS"))):
                 yield value, True
             if id(value) not in seen:
@@ -226,6 +249,13 @@ class _Search:
 @lru_cache(maxsize=64)
 def _source_literals(source: bytes) -> list[str]:
     return _read_code(compile(source, "<module>", "exec")).literals
+
+
+def _own_attributes(owner: object) -> dict[str, object]:
+    with suppress(AttributeError):  # `getattr` could call the object's `__getattr__`.
+        found = dict(object.__getattribute__(owner, "__dict__"))
+        return {name: value for name, value in found.items() if isinstance(name, str)}
+    return {}
 
 
 def _attribute(owner: object, name: str) -> object:

@@ -98,7 +98,7 @@ def list_files(url: str) -> tuple[list[InputFile], tuple[str, ...]]:
     root = system.root
     names = [] if system.is_file else sorted(path[len(root) + 1 :] for path in system.below(root))
     _reject_tables(f"{root}/{name}" for name in names)
-    if any(name.endswith(".parquet") for name in (root, *names)):
+    if any(name.lower().endswith((".parquet", ".pq")) for name in (root, *names)):
         for parent in system.parents:
             for marker in _TABLE_FORMATS:
                 with contextlib.suppress(OSError):  # Access may be limited to the input.

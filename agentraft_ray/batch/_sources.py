@@ -18,6 +18,7 @@ import os
 import sys
 import urllib.parse
 import zlib
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sized
 from pathlib import Path
 from typing import IO, Any, NamedTuple
@@ -214,19 +215,26 @@ def _uses_quoting(file: InputFile) -> bool:
     with _reporting_damage(file):
         if not any(line.startswith('"') or '\t"' in line for line in _lines(file)):
             return False
-        valid = [is_quoted for is_quoted in (False, True) if _is_valid(file, is_quoted=is_quoted)]
-    if len(valid) != 1:
+        plain, quoted = (_count_rows(file, is_quoted=is_quoted) for is_quoted in (False, True))
+    # A stray pair of quotes can hide a short line, together with the rows around it.
+    if plain.is_valid == quoted.is_valid or (quoted.is_valid and plain.rows > quoted.rows):
         raise InvalidConfig(
             f"The quotation marks in {file.name} may be text or may enclose fields. Convert the "
             "file to CSV, or read it with pandas.read_table(quoting=...) and pass the data frame."
         )
-    return valid[0]
+    return quoted.is_valid
 
 
-def _is_valid(file: InputFile, *, is_quoted: bool) -> bool:
+class _Count(NamedTuple):
+    rows: int
+    is_valid: bool
+
+
+def _count_rows(file: InputFile, *, is_quoted: bool) -> _Count:
     with contextlib.suppress(InvalidConfig):
-        return all(isinstance(row, dict) for row in _csv_records(file, is_quoted=is_quoted))
-    return False
+        counts = Counter(isinstance(row, dict) for row in _csv_records(file, is_quoted=is_quoted))
+        return _Count(counts[True], not counts[False])
+    return _Count(0, False)
 
 
 def _file_records(file: InputFile, *, is_quoted: bool) -> Iterator[Any]:

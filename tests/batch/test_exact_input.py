@@ -12,6 +12,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from agentraft_ray.batch._export import input_urls
+from agentraft_ray.batch._sources import open_source
 from agentraft_ray.errors import InvalidConfig
 from tests.batch.test_files import outputs_of
 
@@ -116,3 +117,17 @@ def test_stored_url_has_no_credentials() -> None:
     assert input_urls(f"{url}/?sig=secret") == (url,)
     with pytest.raises(InvalidConfig, match="password"):
         input_urls("s3://key:secret@bucket/in")
+
+
+def test_short_line_does_not_let_stray_quotes_join_rows(tmp_path: Path) -> None:
+    (path := tmp_path / "in.tsv").write_text('id\ttext\n1\t"Great\n2\n3\t27"\n')
+    with pytest.raises(InvalidConfig, match="quotation marks"):
+        open_source(path)
+
+
+def test_folder_of_a_table_is_rejected_with_any_suffix(tmp_path: Path) -> None:
+    for name in ("_delta_log/0.json", "day=1/part.pq"):
+        (tmp_path / name).parent.mkdir()
+        (tmp_path / name).touch()
+    with pytest.raises(InvalidConfig, match="read_delta"):
+        open_source(tmp_path / "day=1")

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from agentraft_ray import Step, StepContext, agents, llm, recorded
+from agentraft_ray import Guard, Pipeline, Step, StepContext, Task, agents, llm, recorded
 from agentraft_ray.batch._versions import PipelineVersion
 from tests.batch.shop import coordinator_of
 
@@ -30,37 +30,44 @@ def bound(text: str, name: str) -> Any:
     return partial(lambda prompt, ctx, model: prompt, text, model=name)
 
 
+def child(text: str, name: str) -> Any:
+    pipeline = Pipeline([Step("ask", plain(text, name))])
+    return lambda ctx: ctx.run(pipeline, Task("Ask"))
+
+
 def prompt_step(text: str, name: str) -> Any:
     return llm(text + "{id}", model=f"openai:{name}")
 
 
-def openai_agents(text: str, name: str) -> Any:
-    from agents import Agent
+def openai_agents(text: str, name: str, *tools: Any) -> Any:
+    from agents import Agent, function_tool
 
-    return agents.openai_agents(Agent("a", instructions=text, model=name))
+    return agents.openai_agents(
+        Agent("a", instructions=text, model=name, tools=[*map(function_tool, tools)])
+    )
 
 
-def pydantic_ai(text: str, name: str) -> Any:
+def pydantic_ai(text: str, name: str, *tools: Any) -> Any:
     from pydantic_ai import Agent
 
-    return agents.pydantic_ai(Agent(f"openai-chat:{name}", instructions=text))
+    return agents.pydantic_ai(Agent(f"openai-chat:{name}", instructions=text, tools=tools))
 
 
-def langgraph(text: str, name: str) -> Any:
+def langgraph(text: str, name: str, *tools: Any) -> Any:
     from langchain.agents import create_agent
 
-    return agents.langgraph(create_agent(f"openai:{name}", system_prompt=text))
+    return agents.langgraph(create_agent(f"openai:{name}", system_prompt=text, tools=tools))
 
 
-def strands(prompt: str, model: str) -> Any:
-    from strands import Agent
+def strands(prompt: str, model: str, *tools: Any) -> Any:
+    from strands import Agent, tool
 
-    return agents.strands(lambda: Agent(model, system_prompt=prompt))
+    return agents.strands(lambda: Agent(model, system_prompt=prompt, tools=[*map(tool, tools)]))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "make", [plain, bound, prompt_step, openai_agents, pydantic_ai, langgraph, strands]
+    "make", [plain, bound, child, prompt_step, openai_agents, pydantic_ai, langgraph, strands]
 )
 def test_version_follows_prompt_and_model(
     make: Callable[[str, str], Any], monkeypatch: pytest.MonkeyPatch
@@ -134,3 +141,18 @@ def test_version_ignores_the_text_that_a_step_stores(tmp_path: Path) -> None:
     before = version_of(agent := Agent())
     agent("The text of a row.")
     assert version_of(agent) == before
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("make", [openai_agents, pydantic_ai, langgraph, strands])
+def test_effects_among_tools_are_found(make: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("OPENAI_API_KEY", "key")
+
+    @Guard().effect(name="refund")
+    async def pay(amount: int) -> str:
+        """Pay an amount."""
+        return "paid"
+
+    step = make("Help.", "one", pay)
+    assert "refund" in coordinator_of(Step("ask", step)).compiled.code.names["ask"]
+    assert version_of(step) != version_of(make("Help.", "one"))

@@ -55,6 +55,7 @@ from agentraft_ray._runtime.lineage import CORRECTED
 from agentraft_ray._runtime.sanitize import described
 from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray._util.outages import Outage
+from agentraft_ray._util.static_prompts import references_of
 from agentraft_ray._values.codec import encode_output
 from agentraft_ray._values.output_type import OutputType
 from agentraft_ray.errors import (
@@ -338,13 +339,13 @@ class _Moves:
                 return equal
         return []
 
-    async def check(self, scope: Scope, name: str, details: CallDetails | None) -> None:
+    async def check(self, scope: Scope, name: str, names: set[str]) -> None:
         """Ask a human if a new effect or child run may replace an effect of another step.
 
         Raises:
             NonRetryableError: A human chose to fail the step.
         """
-        execution, names, waited_s = self._execution, _names_in(details), 0.0
+        execution, waited_s = self._execution, 0.0
         found = await self._replaceable(names)
         # A parallel step may have requested its effect since this execution started.
         while found and (
@@ -710,9 +711,13 @@ class _RunOnce(StepCall):
             moves = self.history.moves
             # A `ctx.once` name has the same id in every step.
             if is_new and moves.unclaimed and self.effect.id not in moves.unclaimed:
-                await self.bridge.on_host(moves.check(self.scope, self.spec.name, self.details))
+                await self.bridge.on_host(moves.check(self.scope, self.spec.name, self._names()))
             for check in self.history.preconditions if is_new else ():
                 await self.bridge.on_host(check(self.scope))
+
+    def _names(self) -> set[str]:
+        """Return the names by which an earlier effect may be the same action."""
+        return _names_in(self.details)
 
     def _starts_new_effect(self) -> bool:
         """Return True if this call is a new effect, or a new child run, which may have effects."""
@@ -1143,6 +1148,11 @@ class ChildCall(_RunOnce):
         if outcome.error is not None and execution.is_budget_spent:
             await bridge.on_host(execution.budget.wait_for_children())
         return outcome
+
+    def _names(self) -> set[str]:
+        return (
+            super()._names().union(*(references_of(step.fn).names for step in self._pipeline.block))
+        )
 
     def _intercepted_pipeline(self) -> Pipeline:
         interceptor = self.execution.interceptor

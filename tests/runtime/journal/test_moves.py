@@ -151,3 +151,12 @@ async def test_parallel_steps_may_call_the_same_function() -> None:
         replace(idle("end"), after=["a", "b"]),
     )
     assert (await bank.fork("root", *steps), bank.paid) == (0, [1, 2])
+
+
+@pytest.mark.parametrize("order", [1, -1])
+@pytest.mark.parametrize("routes", [("declared", "child"), ("child", "declared")])
+async def test_move_into_or_out_of_a_child(routes: tuple[str, str], order: int) -> None:
+    bank = Bank()
+    await bank.run(bank.step("a", 1, routes[0]))
+    steps = [idle("a"), bank.step("b", 2, routes[1])][::order]
+    assert (await bank.fork(steps[0].name, *steps), bank.paid) == (1, [1])
