@@ -230,6 +230,8 @@ async def test_every_row_appears_once_and_no_refund_is_paid_twice(
                 "examples.ticket_batch:verifier",
                 "--budget",
                 "tokens=1000000",
+                "--allow",
+                "mixed_versions",
             )
             async with program(
                 "agentraft_ray", *retry, *improved, "--output", f"{s3}/out/"
