@@ -122,6 +122,7 @@ class ActiveRun:
         self.state = state
         self.task = task_copy(state.task)  # a copy for the rules that the scheduler runs inline
         self.machine = RunMachine(state, encrypt=cipher.encrypt, listening=listening)
+        self.machine.refers_to = hosted.refers_to
         compiled = hosted.compiled
         self.outputs = RunOutputs(state, compiled.output_types, store, cipher)
         self.commits: Commits | None = None  # set by hosts that build the run's result
@@ -267,6 +268,9 @@ class SchedulerHost(Protocol[R_contra]):
 
     def on_overload(self, run: R_contra) -> None:
         """Handle a batch's run whose step or verifier was refused or has timed out."""
+
+    def on_effect(self, run: R_contra) -> None:
+        """Handle a batch's run that starts an effect, or whose child run has acted."""
 
     def on_ending(self, run: R_contra) -> None:
         """Cancel the children of a run that is about to end, then call `Scheduler.append`."""
@@ -449,6 +453,8 @@ class Scheduler(Generic[R]):
         try:
             if run.batch and _shows_overload(event):
                 self.host.on_overload(run)
+            elif run.batch and type(event) is StepCalled and _shows_effect(event):
+                self.host.on_effect(run)
             if type(event) is StepReturned:
                 known.has_returned = True
             elif type(event) is VerdictReturned:
@@ -741,6 +747,14 @@ def _shows_overload(event: AnyEvent) -> bool:
     if type(event) is VerdictReturned and event.result is not None:
         return event.result.failure is not None and event.result.failure.kind in OVERLOADS
     return False
+
+
+def _shows_effect(event: StepCalled) -> bool:
+    return any(
+        (inner.kind, inner.stage) == ("effect", "began")
+        or (inner.kind == "run" and inner.details is not None and inner.details.actions is not None)
+        for inner in event.events
+    )
 
 
 def _noted(run: ActiveRun, step: int, event: VerdictReturned) -> VerdictReturned:

@@ -25,8 +25,8 @@ from agentraft_ray.batch._concurrency import AdaptiveConcurrency
 from agentraft_ray.batch._coordinator_port import CoordinatorPort
 from agentraft_ray.batch._generations import Generations
 from agentraft_ray.batch._grading import Grader
-from agentraft_ray.batch._input import InputRow, RowReader
-from agentraft_ray.batch._leases import BlockLeases, Candidate
+from agentraft_ray.batch._input import InputRow
+from agentraft_ray.batch._leases import BlockLeases, RowTask
 from agentraft_ray.batch._limits import admit, is_failing, note_end, pause, run_budget
 from agentraft_ray.batch._outcomes import (
     FINISHED,
@@ -150,16 +150,16 @@ class BatchDriver:
         """Continue the unfinished rows, run the given rows, and wait for other drivers."""
         await self._supervised(self._run(chunks, completes_input=completes_input))
 
-    async def process(self, reader: RowReader, slots: RowSlots) -> list[tuple[InputRow, int]]:
+    async def process(self, chunks: _Chunks, slots: RowSlots) -> list[tuple[InputRow, int]]:
         """Run exactly the given rows, one per slot, and return them with their batch positions."""
         rows: list[tuple[InputRow, int]] = []
 
         async def run() -> None:
-            block: list[Candidate] = []
-            async for pairs in self._register(reader.chunks(self._head.salt)):
+            block: list[RowTask] = []
+            async for pairs in self._register(chunks):
                 rows.extend((row, entry.position) for row, entry in pairs)
                 block += [
-                    Candidate(entry, row.task)
+                    RowTask(entry, row.task)
                     for row, entry in pairs
                     if entry.status not in FINISHED and _is_input_of(row, entry)
                 ]
@@ -179,7 +179,7 @@ class BatchDriver:
         if self._head.pause is None:
             async for pairs in self._register(chunks):
                 block = [
-                    Candidate(entry, row.task)
+                    RowTask(entry, row.task)
                     for row, entry in pairs
                     if entry.status in ("pending", "running")
                     and not (entry.log_index or entry.generation or entry.redo)
@@ -221,6 +221,8 @@ class BatchDriver:
     def _on_notice(self, run_id: str, notice: Notice) -> None:
         if notice == "overload" and run_id in self._executing:
             self._concurrency.refuse(self._executing[run_id].entry.position)
+        elif notice == "effect" and run_id in self._executing:
+            self._concurrency.note_effect()
         elif run_id in self._executing:
             self._executing[run_id].has_command = True
         elif notice == "changed" and run_id in self._released:
@@ -233,7 +235,7 @@ class BatchDriver:
             count = min(CHUNK_ROWS, max(1, self._decided.qsize()))
             entries = await self._table.entries([await self._decided.get() for _ in range(count)])
             if self._head.pause is None:
-                await self._start([Candidate(e) for e in entries if e.status in _ACTIVE], slots)
+                await self._start([RowTask(e) for e in entries if e.status in _ACTIVE], slots)
             for _ in range(count):
                 self._decided.task_done()
 
@@ -271,7 +273,7 @@ class BatchDriver:
                 found = await self._continuable(entries, is_first=is_first)
                 if self._head.pause is not None:
                     return
-                await self._start(await self._leases.take(list(map(Candidate, found))))
+                await self._start(await self._leases.take(list(map(RowTask, found))))
 
     async def _continuable(self, entries: Sequence[Entry], *, is_first: bool) -> list[Entry]:
         entries = [
@@ -331,7 +333,7 @@ class BatchDriver:
 
     # --- starting rows ---
 
-    async def _start(self, block: Sequence[Candidate], slots: RowSlots | None = None) -> bool:
+    async def _start(self, block: Sequence[RowTask], slots: RowSlots | None = None) -> bool:
         """Follow each row as soon as it has a slot. Return False if a pause has left out rows."""
         slots, is_complete = slots or self._slots, True
         block = [row for row in block if row.entry.position not in self._rows]
@@ -461,7 +463,7 @@ class BatchDriver:
                     return
                 work.entry = entry
                 if entry.driver not in ("", self._leases.driver):
-                    self._leases.leave(Candidate(entry, work.task))
+                    self._leases.leave(RowTask(entry, work.task))
                     return
             if work.entry.status in _ACTIVE:
                 work.is_started = True
@@ -699,7 +701,8 @@ async def _register(rows: Sequence[InputRow], driver: str, transaction: Transact
 
 
 def _is_input_of(row: InputRow, entry: Entry) -> bool:
-    return row.task is not None and row.content == entry.content
+    source = (entry.redo and entry.correction) or entry
+    return row.task is not None and row.content == source.content
 
 
 def _mark_read(head: Head) -> None:

@@ -17,10 +17,10 @@ from agentraft_ray._protocol.records import TaskRecord
 from agentraft_ray.batch._table import BatchTable, Entry, Head
 from agentraft_ray.checkpoint.base import RunStore
 
-__all__ = ["BlockLeases", "Candidate"]
+__all__ = ["BlockLeases", "RowTask"]
 
 
-class Candidate(NamedTuple):
+class RowTask(NamedTuple):
     """A row that a driver can run, with its task unless only the log has it."""
 
     entry: Entry
@@ -37,19 +37,19 @@ class BlockLeases:
     def __init__(self, store: RunStore, table: BatchTable, driver: str) -> None:
         self.driver = driver
         self._store, self._table = store, table
-        self._left: dict[int, Candidate] = {}
+        self._left: dict[int, RowTask] = {}
 
     @property
     def has_left_rows(self) -> bool:
         """True if rows were left to other drivers since the last `reclaim`."""
         return bool(self._left)
 
-    def leave(self, row: Candidate) -> None:
+    def leave(self, row: RowTask) -> None:
         """Leave a row to the driver that has leased it."""
         if row.task is not None or row.entry.position not in self._left:
             self._left[row.entry.position] = row
 
-    async def take(self, block: Sequence[Candidate]) -> list[Candidate]:
+    async def take(self, block: Sequence[RowTask]) -> list[RowTask]:
         """Lease and return the free rows of a block, and the rows of drivers that have ended."""
         rows = {row.entry.position: row for row in await self.reclaim()}
         rows |= {r.entry.position: r for r in block if r.task or r.entry.position not in rows}
@@ -74,14 +74,14 @@ class BlockLeases:
         is_free = entry.driver in free and entry.status in ("pending", "running")
         return replace(entry, driver=self.driver) if is_free else None
 
-    async def reclaim(self) -> list[Candidate]:
+    async def reclaim(self) -> list[RowTask]:
         """Remove and return the rows that were left to others and are still pending or running."""
         left, self._left = self._left, {}
         entries = await self._table.entries(list(left)) if left else []
         rows = (_updated(left[entry.position], entry) for entry in entries)
         return [r for r in rows if r.entry.status in ("pending", "running") and _is_runnable(r)]
 
-    async def unstarted(self) -> list[Candidate]:
+    async def unstarted(self) -> list[RowTask]:
         """Return the pending rows of other drivers for an idle driver, from the far end."""
         rows = await self.reclaim()
         for row in rows:
@@ -90,10 +90,10 @@ class BlockLeases:
         return [row for row in reversed(rows) if row.entry.status == "pending"]
 
 
-def _updated(row: Candidate, entry: Entry) -> Candidate:
+def _updated(row: RowTask, entry: Entry) -> RowTask:
     # A row with other content may have taken this row's id.
-    return Candidate(entry, row.task if entry.content == row.entry.content else None)
+    return RowTask(entry, row.task if entry.content == row.entry.content else None)
 
 
-def _is_runnable(row: Candidate) -> bool:
+def _is_runnable(row: RowTask) -> bool:
     return row.task is not None or row.entry.has_run

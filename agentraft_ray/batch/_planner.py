@@ -9,7 +9,7 @@ import asyncio
 import contextlib
 import re
 from collections import Counter
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 
@@ -17,18 +17,20 @@ from msgspec.structs import replace
 
 from agentraft_ray._runtime.lineage import require_task
 from agentraft_ray._runtime.run_log import RunLogs
+from agentraft_ray._values.codec import decode_output
 from agentraft_ray.batch._input import InputRow, RowReader
 from agentraft_ray.batch._outcomes import FINISHED
-from agentraft_ray.batch._plan import BatchPlan, Risk
+from agentraft_ray.batch._plan import BatchPlan, Risk, reject
 from agentraft_ray.batch._revisions import compared, queued
 from agentraft_ray.batch._selection import Selection
 from agentraft_ray.batch._spool import Edit, Spool
-from agentraft_ray.batch._table import BatchTable, Entry, Head, Redo
+from agentraft_ray.batch._table import BatchTable, Change, Entry, Head, Redo
 from agentraft_ray.errors import InvalidConfig, RunExpired, RunNotFound
 
-__all__ = ["PlanRequest", "Planner", "check_ids", "mixing"]
+__all__ = ["PlanRequest", "Planner", "check_ids", "corrections", "mixing", "with_known_columns"]
 
 _MAX_HELD_IDS = 10
+_CONTENT_ID = re.compile(r"[0-9a-f]{24}")  # The form of an id without an id column.
 _GENERATED_ID = re.compile(r"[0-9a-f]{12}")  # The form of the random default of `Task.id`.
 
 
@@ -40,6 +42,7 @@ class PlanRequest:
         pipeline: The name of the pipeline that will run the rows.
         version: The id of its `PipelineVersion`.
         selection: The rows to run again as `redo` describes, or None to run the new rows.
+        is_version_chosen: Whether the command itself asks for this version beside others.
     """
 
     pipeline: str
@@ -47,6 +50,7 @@ class PlanRequest:
     allow: frozenset[Risk]
     selection: Selection | None
     redo: Redo
+    is_version_chosen: bool = False
 
 
 class Planner:
@@ -165,7 +169,7 @@ class Planner:
 
     def _count_risks(self, old: Entry, new: Entry, row: InputRow | None) -> None:
         risks, will_run = self._risks, new.has_run and new.status not in FINISHED
-        risks["stale"] += new.redo is None and new.is_stale(self._request.version)
+        risks["renewed"] += new.redo is not None and old.is_stale(self._request.version)
         risks["starting"] += new.redo is not None and old.redo is None
         if old.is_gone or not (old.has_run or old.status == "pending"):
             return
@@ -179,6 +183,14 @@ class Planner:
             is_lost = row is None and not self._head.is_source_partial
             risks["edited"] += is_edited or is_lost or bool(self._unreadable)
 
+    def _mixes(self) -> bool:
+        """Return True if the plan starts rows, or runs rows again under a version that is new."""
+        request, risks = self._request, self._risks
+        if request.selection is None and (risks["added"] or risks["starting"]):
+            return True
+        is_known = request.is_version_chosen or request.version in self._head.versions
+        return not is_known and bool(self._counts["again"] or risks["starting"])
+
     def _stops(self) -> dict[Risk, str]:
         head, request, risks = self._head, self._request, self._risks
         stops: dict[Risk, str] = {}
@@ -187,8 +199,8 @@ class Planner:
                 f"Its rows belong to pipeline {head.pipeline!r}, not {request.pipeline!r}. Use "
                 "another batch name"
             )
-        elif request.selection is None and (risks["added"] or risks["starting"]):
-            stops |= mixing(head, request.version, risks["stale"])
+        elif self._mixes():
+            stops |= mixing(head, request.version, head.stale(request.version) - risks["renewed"])
         if 2 * risks["lost"] > risks["known"]:
             stops["partial_input"] = (
                 f"The input lacks {risks['lost']:,} of the {risks['known']:,} known rows. Check "
@@ -224,21 +236,14 @@ class Planner:
                 for old, row in zip(await self._table.entries(positions), rows, strict=True):
                     if (new := self._compared(old, row)).correction != old.correction:
                         corrected.append(new)
-            await asyncio.gather(*map(self._fence, corrected))
             changes = [partial(self._edited, *pair) for pair in zip(edits, rows, strict=True)]
-            await self._table.update_many(list(zip(positions, changes, strict=True)))
-            # A driver that had not seen the correction may have restored the earlier task.
-            await asyncio.gather(*map(self._fence, corrected))
+            await _update(
+                self._logs, self._table, list(zip(positions, changes, strict=True)), corrected
+            )
 
     def _edited(self, edit: Edit, row: InputRow | None, _: Head, entry: Entry) -> Entry:
         is_same = (entry.status, entry.generation) == (edit.status, edit.generation)
         return self._queued(self._compared(entry, row), is_selected=edit.is_selected and is_same)
-
-    async def _fence(self, entry: Entry) -> None:
-        """Allow effects only to those runs of a row that have its latest input."""
-        with contextlib.suppress(RunNotFound, RunExpired):
-            source = entry.correction or await self._logs.first_record(self._table.run_id(entry))
-            await require_task(self._logs, self._table.run_id(entry, 0), source.task)
 
     async def rows(self, salt: bytes) -> AsyncIterator[list[InputRow]]:
         """Yield the rows of the input that may need a first run, in chunks."""
@@ -250,9 +255,78 @@ class Planner:
             await asyncio.sleep(0)  # An in-memory store never yields.
 
 
+async def corrections(
+    logs: RunLogs, table: BatchTable, chunks: AsyncIterator[list[InputRow]], known: int
+) -> AsyncIterator[list[InputRow]]:
+    """Yield the chunks of a block, after applying their changes to the first `known` rows.
+
+    Later rows belong to the same input as the block, so other content there is a duplicate id.
+    """
+
+    def correct(row: InputRow, head: Head, entry: Entry) -> Entry:
+        return queued(compared(entry, row), None, head.version)
+
+    async for rows in chunks:
+        by_key = {row.key: row for row in rows}
+        found = await table.positions_of(list(by_key)) if known else {}
+        positions = [position for position in found.values() if position < known]
+        changed = [
+            new
+            for old in (await table.entries(positions) if positions else ())
+            if (new := compared(old, by_key[old.key])).correction != old.correction
+        ]
+        changes = [(new.position, partial(correct, by_key[new.key])) for new in changed]
+        await _update(logs, table, changes, changed)
+        yield rows
+
+
+async def with_known_columns(
+    logs: RunLogs, table: BatchTable, chunks: AsyncIterator[list[InputRow]]
+) -> AsyncIterator[list[InputRow]]:
+    """Yield the chunks of a block, or raise PlanRejected if other columns give rows new ids."""
+    columns = None
+    async for entries in table.scan():
+        if first := next((entry for entry in entries if entry.log_index), None):
+            with contextlib.suppress(RunNotFound, RunExpired):
+                task = (await logs.first_record(table.run_id(first))).task
+                columns = set(decode_output(task.inputs))
+            break
+    async for rows in chunks:
+        keys = [
+            row.key
+            for row in rows
+            if row.task is not None
+            and _CONTENT_ID.fullmatch(row.id or "")
+            and set(decode_output(row.task.inputs)) != columns
+        ]
+        if keys and len(await table.positions_of(keys)) < len(keys):
+            reason = (
+                "Its rows have effects and no id column, and new rows may be the same rows with "
+                "other columns. Restore the columns"
+            )
+            reject(table.name, {"repeated_effects": reason})
+        yield rows
+
+
+async def _update(
+    logs: RunLogs, table: BatchTable, changes: Sequence[tuple[int, Change]], corrected: list[Entry]
+) -> None:
+    """Change rows, and allow effects only to the runs that have a corrected row's latest input."""
+
+    async def fence(entry: Entry) -> None:
+        with contextlib.suppress(RunNotFound, RunExpired):
+            source = entry.correction or await logs.first_record(table.run_id(entry))
+            await require_task(logs, table.run_id(entry, 0), source.task)
+
+    await asyncio.gather(*map(fence, corrected))
+    await table.update_many(changes)
+    # A driver that had not seen the correction may have restored the earlier task.
+    await asyncio.gather(*map(fence, corrected))
+
+
 def mixing(head: Head, version: str, stale: int) -> dict[Risk, str]:
     """Return the reason, if any, why `version` may not start rows beside `stale` other rows."""
-    if not stale or head.mixed_version == version:
+    if stale <= 0 or head.mixed_version == version:
         return {}
     return {
         "mixed_versions": (

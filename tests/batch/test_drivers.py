@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from agentraft_ray import InMemoryCheckpointStore, RedisCheckpointStore, Step, StepContext
 from agentraft_ray._protocol.records import TaskRecord
 from agentraft_ray.batch._counters import Amount
-from agentraft_ray.batch._leases import BlockLeases, Candidate
+from agentraft_ray.batch._leases import BlockLeases, RowTask
 from agentraft_ray.batch._limits import admit, note_end, pause
 from agentraft_ray.batch._results import ROW_STATUSES, RowStatus
 from agentraft_ray.batch._revisions import cancelled
@@ -187,7 +187,7 @@ async def test_block_is_taken_over_with_its_input_when_its_driver_dies(store: Ru
     [table] = await writers(store, 1, 3)
     await store.renew_lease("first", 600)
     leases, task = BlockLeases(store, table, "second"), TaskRecord("Go", b"", "")
-    assert await leases.take([Candidate(row, task) for row in await table.entries(range(3))]) == []
+    assert await leases.take([RowTask(row, task) for row in await table.entries(range(3))]) == []
     await table.update_many([(0, started), (0, SUCCEEDED), (1, started)])
     await store.release_lease("first")
     taken = [(row.position, row.driver, given) for row, given in await leases.take([])]

@@ -95,3 +95,22 @@ async def test_released_row_continues_while_other_rows_run(
         await coordinator.client.approve(run_ids[0], "draft", by="ann")
         await until(running.done)
         assert (running.result().succeeded, running.result().waiting) == (1, 1)
+
+
+@pytest.mark.parametrize("is_child", [False, True])
+async def test_effect_is_noticed_before_its_row_ends(is_child: bool) -> None:
+    has_sent, has_ended = asyncio.Event(), asyncio.Event()
+
+    async def send(ctx: StepContext) -> str:
+        return await ctx.once("send", lambda: "The mail is sent.")
+
+    async def work(ctx: StepContext) -> None:
+        if ctx.task.inputs["n"] == 0:
+            await (ctx.run(Pipeline([send]), Task("Send")) if is_child else send(ctx))
+            has_sent.set()
+            await has_ended.wait()
+        elif ctx.task.inputs["n"] == 100:
+            has_ended.set()
+        await has_sent.wait()
+
+    assert (await status_at_last_row(work, 101)).bottleneck == "effects"

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from agentraft_ray import Coordinator, NonRetryableError, Pipeline, Step, StepContext, Task
+from agentraft_ray.batch import AsyncBatch, Batch
 from agentraft_ray.errors import (
     EffectNotPerformed,
     FingerprintMismatch,
@@ -273,3 +274,81 @@ async def test_plan_names_skipped_files(payouts: Coordinator, tmp_path: Path) ->
     (tmp_path / "in.jsonl").write_text('{"id": 1}')
     (tmp_path / "_SUCCESS").touch()
     assert str(await batch_of(payouts, tmp_path).plan()).endswith("Skipped 1 files: _SUCCESS")
+
+
+def test_blocking_batch_has_every_method() -> None:
+    assert {name for name in vars(AsyncBatch) if name[0] != "_"} <= set(vars(Batch))
+
+
+@pytest.mark.parametrize("step", [(), ("write",)])
+async def test_retry_or_fork_does_not_mix_versions_unasked(step: tuple[str, ...]) -> None:
+    async with coordinator_of(writer("old")) as old:
+        await batch_of(old, tickets(2)).run()
+        async with coordinator_of(writer("new"), store=old.client.store) as new:
+            command = getattr(batch_of(new, None), "fork" if step else "retry")
+            with pytest.raises(PlanRejected, match="--allow mixed_versions"):
+                await command(*step, ids=[0])
+            assert (await command(*step, ids=[0], allow="mixed_versions")).stale == 1
+
+
+@pytest.mark.parametrize("prompt", ["old", "new"])
+@pytest.mark.parametrize("command", ["resume", "retry"])
+async def test_row_names_the_version_of_another_process(prompt: str, command: str) -> None:
+    async with coordinator_of(writer("old", approve_before=True)) as old:
+        batch = batch_of(old, tickets(1))
+        first = (await batch.run()).pipeline_version
+        run_id = str((await batch.rows())[0].run_id)
+        if command == "retry":
+            await batch.cancel()
+        step = writer(prompt, approve_before=True)
+        async with coordinator_of(step, store=old.client.store) as other:
+            await getattr(other, command)(run_id)
+            await other.approve(run_id, "write")
+            await other.resume(run_id)
+        [row] = await batch.rows()
+    assert (row.output, row.pipeline_version == first) == (prompt, prompt == "old")
+
+
+async def test_block_corrects_the_rows_of_earlier_inputs(bank: Bank, payouts: Coordinator) -> None:
+    batch = batch_of(payouts, None)
+    await batch.process(amounts(9_000, 5, 9_000))
+    results = await batch.process(amounts(90, 6, 70), known=2)
+    assert results["cause"].to_pylist() == [None, "InputChanged", "DuplicateId"]
+    assert (results["output"].to_pylist(), bank.paid) == (["90", None, None], [5, 90])
+
+
+async def test_block_withdraws_the_approval_of_a_corrected_row(bank: Bank) -> None:
+    async with coordinator_of(Step("pay", bank.step, approve_before=True)) as coordinator:
+        batch = batch_of(coordinator, None)
+        [run_id] = (await batch.process(amounts(400)))["run_id"].to_pylist()
+        await batch.approve()
+        await batch.process(amounts(40))
+        await coordinator.resume(run_id)
+    assert bank.paid == []
+
+
+async def test_changed_row_runs_after_its_run_has_expired(bank: Bank) -> None:
+    async def pay(ctx: StepContext) -> int:
+        return ctx.task.inputs["amount"] and await bank.step(ctx)
+
+    async with coordinator_of(Step("pay", pay, max_retries=0)) as coordinator:
+        await batch_of(coordinator, amounts(0, 9_000, 5)).run()
+        await coordinator.client.prune()
+        batch = batch_of(coordinator, amounts(1, 90, 6))
+        await batch.retry(changed=True)
+        unpaid, failed, paid = await batch.rows()
+        assert (unpaid.output, failed.status, paid.outdated) == (1, "waiting", True)
+        await coordinator.answer(str(failed.run_id), "continue")
+        await batch.run()
+        await batch.fork("pay")
+    assert bank.paid == [5, 1, 90]
+
+
+async def test_block_with_a_new_column_repeats_no_effect(bank: Bank, payouts: Coordinator) -> None:
+    batch = batch_of(payouts, None, id_column=None)
+    await batch.process(amounts(1))
+    await batch.process(amounts(1, 2))
+    with pytest.raises(PlanRejected, match="repeated_effects"):
+        await batch.process(tickets(1, amount=1, note=None))
+    await batch.process(tickets(1, amount=3, note=None), allow="repeated_effects")
+    assert bank.paid == [1, 2, 3]
