@@ -6,6 +6,7 @@ The replicas only handle HTTP requests. A cluster executes the runs without goin
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from agentraft_ray._util.extras import importing_extra
@@ -17,6 +18,7 @@ with importing_extra("Ray Serve", "ray-serve"):
     from agentraft_ray.cluster._cluster import Cluster
 
 from agentraft_ray._util.signals import wait_for_stop_signal
+from agentraft_ray.actors import options
 from agentraft_ray.cluster._settings import ClusterSettings
 from agentraft_ray.serve._cluster_host import cluster_services
 from agentraft_ray.serve._server import ListenAddress
@@ -37,12 +39,11 @@ _APPLICATION = "agentraft"
 _MAX_REQUESTS = 1_000
 
 
-def deployment(
-    settings: ServeSettings, cluster_settings: ClusterSettings, *, replicas: int = 1
-) -> Any:
+def deployment(load: Callable[[], tuple[ServeSettings, ClusterSettings]]) -> Any:
     """Return a Ray Serve application for `serve.run` or a Serve configuration.
 
-    Its replicas join the AgentRaft deployment that `cluster_settings` describes.
+    Its replica calls `load` for its settings, and joins the deployment that they describe. Serve
+    stores `load` in Ray's own server, so the function must not contain secrets.
 
     Raises:
         MissingExtra: Ray Serve is not installed.
@@ -50,19 +51,22 @@ def deployment(
     """
     with importing_extra("Ray Serve", "ray-serve"):
         from ray import serve  # noqa: PLC0415
+    settings, cluster_settings = load()
+    expected = settings.model_fields_set | cluster_settings.model_fields_set
     require_tokens(settings.host, tokens_of(settings))
     reject_settings(settings, "Ray Serve", "client_timeout_s")
-    if cluster_settings.directory is not None:  # A replica may have another working directory.
-        cluster_settings = cluster_settings.model_copy(
-            update={"directory": cluster_settings.directory.resolve()}
-        )
 
     def build() -> FastAPI:
-        return create_app(settings, cluster_services(settings, cluster_settings))
+        server, cluster = load()
+        if missing := expected - server.model_fields_set - cluster.model_fields_set:
+            raise InvalidConfig(
+                f"The node of this replica lacks the settings {', '.join(sorted(missing))}. Give "
+                "every node the same environment variables and configuration files."
+            )
+        return create_app(server, cluster_services(server, cluster))
 
     return serve.deployment(
         name=_APPLICATION,
-        num_replicas=replicas,
         max_ongoing_requests=settings.max_streams + _MAX_REQUESTS,
     )(serve.ingress(build)()).bind()
 
@@ -80,10 +84,12 @@ def run(
     settings, token = with_token(settings)
     given = {name: getattr(cluster_settings, name) for name in cluster_settings.model_fields_set}
     with Cluster.auto(**given) as cluster:
-        # The replicas may belong to another Ray job.
-        application = deployment(
-            settings, cluster_settings.model_copy(update={"name": cluster.name})
-        )
+        # The replica may have another Ray job and another working directory.
+        update: dict[str, object] = {"name": cluster.name}
+        if cluster_settings.directory is not None:
+            update["directory"] = cluster_settings.directory.resolve()
+        shares = options.split((settings, cluster_settings.model_copy(update=update)))
+        application = deployment(partial(options.joined, *shares))
         from ray import serve  # noqa: PLC0415
         from ray.serve.context import _get_global_client  # noqa: PLC0415 - the address is not public
 

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
-from agentraft_ray.cluster._settings import load_settings
+from agentraft_ray.cluster._settings import ClusterSettings, load_settings
 from agentraft_ray.cluster._stores import local_settings
 from agentraft_ray.serve._ray_serve import deployment
 from agentraft_ray.serve.settings import ServeSettings, reject_settings
@@ -21,11 +22,15 @@ def application(arguments: dict[str, str]) -> Any:
 
     Args:
         arguments: Server settings from `args` in the Serve configuration. Other settings come from
-            the environment and configuration files.
+            the environment and configuration files of the replica's node.
 
     Raises:
         InvalidConfig: A setting is invalid.
     """
+    return deployment(partial(_settings, arguments))
+
+
+def _settings(arguments: dict[str, str]) -> tuple[ServeSettings, ClusterSettings]:
     settings = load_settings(ServeSettings, **arguments)
     reject_settings(settings, "a Ray Serve configuration", "port")
-    return deployment(settings, local_settings())
+    return settings, local_settings()
