@@ -231,10 +231,6 @@ class Cluster(ClusterClient):
                 "deployment under another name."
             )
 
-    async def _check_sources(self, compiled: CompiledPipeline) -> None:
-        if changed := await changed_sources(self._controller, compiled):
-            raise InvalidConfig(changed)
-
     def _check_fleet_change(self, modules: Collection[str]) -> None:
         self._check_runtime_env()  # Ray Serve gives replicas the environment of the calling job.
         comparison = compare_sources(
@@ -352,27 +348,35 @@ class Cluster(ClusterClient):
         self, definition: bytes, on_event: EventHook | None, rewrap: Rewrap | None = None
     ) -> Coordinator:
         compiled = load_compiled(definition)
+        await self._prepare(compiled)
+        return self._coordinator(compiled, on_event, rewrap)
+
+    async def _prepare(self, compiled: CompiledPipeline) -> None:
+        """Check that the deployment can run a pipeline as this program has it."""
+        definition = compiled.definition
         if self._definitions.get(compiled.plan.fingerprint) != definition:
             self._check_runtime_env()
             for step in filter(ray_options_of, compiled.pipeline.block):
                 options.check(step.name, ray_options_of(step))
-            await self._check_sources(compiled)
+            if changed := await changed_sources(self._controller, compiled):
+                raise InvalidConfig(changed)
         self._definitions[compiled.plan.fingerprint] = definition
         if compiled.engines:
             await runtime_threads.run(require_models, self._deployment.fleet, compiled.engines)
-        return self._coordinator(compiled, on_event, rewrap)
 
     def _coordinator(
         self,
         compiled: CompiledPipeline,
         on_event: EventHook | None = None,
         rewrap: Rewrap | None = None,
+        *,
+        is_prepared: bool = True,
     ) -> Coordinator:
         client = Client(self._store, self._cipher, lease_ttl_s=self._store.limits.lease_ttl_s)
         join = partial(_joined_coordinator, self.name, compiled.definition)
-        return Coordinator(
-            compiled, client, ClusterConnection(self, compiled, client, join), on_event, rewrap
-        )
+        check = None if is_prepared else partial(self._prepare, compiled)
+        connection = ClusterConnection(self, compiled, client, join, check)
+        return Coordinator(compiled, client, connection, on_event, rewrap)
 
     def map(
         self,
@@ -515,7 +519,7 @@ class Cluster(ClusterClient):
                 "it. Follow the run from a program that has the pipeline.",
                 run_id=run_id,
             )
-        return self._coordinator(load_compiled(known))
+        return self._coordinator(load_compiled(known), is_prepared=False)
 
     async def _stats(self) -> dict[str, dict[str, Any]]:
         found: dict[str, dict[str, Any]] = {}

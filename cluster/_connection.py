@@ -79,7 +79,9 @@ class ClusterConnection:
         compiled: CompiledPipeline,
         client: Client,
         join: Callable[[], Coordinator],
+        check: Callable[[], Coroutine[Any, Any, None]] | None,
     ) -> None:
+        self._check = check  # None once the code has been checked.
         self._client = client
         # A picklable function that recreates this coordinator in another process.
         self._join = join
@@ -101,6 +103,7 @@ class ClusterConnection:
 
         If the cluster is closed while a task is running, the result has the status "waiting".
         """
+        await self.check_code()
         relay = None if hook is None else _Relay(hook)
         report = (
             None
@@ -159,6 +162,8 @@ class ClusterConnection:
         self, run_id: str, task: Task | None, budget: Budget | None, hook: EventHook | None
     ) -> Submitted:
         """Store a run on the cluster and follow it in the background."""
+        if task is not None:  # A program may follow runs of any code.
+            await self.check_code()
         relay = None if hook is None else _Relay(hook)
 
         async def follow(task: Task | None) -> tuple[Subscriber, asyncio.Task[RunResult]]:
@@ -216,6 +221,12 @@ class ClusterConnection:
         return DatasetStage(name, settings, keep_columns).apply(
             dataset, self._join, actors, max_concurrency
         )
+
+    async def check_code(self) -> None:
+        """Raise InvalidConfig if the deployment has other code or another runtime environment."""
+        if self._check is not None:
+            await self.call(self._check())
+            self._check = None
 
     def follows(self, run_id: str) -> bool:
         """Return True if this connection is currently following the run."""

@@ -381,9 +381,6 @@ def _on_cluster(work: _Invocation, items: Sequence[Task | str]) -> tuple[list[Ru
             for run_id in map(str, items):
                 try:
                     coordinator = named or cluster.handle(run_id).handle.coordinator
-                    # A handle can follow any code, but a retry after an edit expects the new code.
-                    if named is None:
-                        cluster.background.run(cluster._check_sources(coordinator.compiled))
                     retry_options = work.retry_options
                     call = (
                         coordinator.resume(run_id)

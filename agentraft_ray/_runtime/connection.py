@@ -59,6 +59,9 @@ class ManagerConnection(Protocol):
     async def call(self, work: Coroutine[Any, Any, T]) -> T:
         """Await a call to the coordinator's client on an event loop where its store is open."""
 
+    async def check_code(self) -> None:
+        """Raise InvalidConfig if steps would run with other code than this process has."""
+
     def follows(self, run_id: str) -> bool:
         """Return True if a caller of this connection is waiting for the run."""
 

@@ -291,6 +291,7 @@ class AsyncBatch:
         head = await _head_of(table, may_be_new=source is not None and filters is None)
         if runner is not None:  # Reject invalid settings before any row is changed.
             self._configure(replace(head), runner)
+            await runner.connection.check_code()
         if head.size:
             await self._refresh(table)
             head = await table.head()
@@ -516,6 +517,7 @@ class AsyncBatch:
     ) -> AsyncIterator[Head]:
         """Store the settings, and hold a lease while the batch runs."""
         runner, stored = self._require_runner(), await _head_of(table, may_be_new=True)
+        await runner.connection.check_code()
         if not stored.salt:
             await table.create()
         await version.store(table)

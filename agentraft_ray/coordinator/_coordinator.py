@@ -318,6 +318,7 @@ class Coordinator:
             RunExpired: The run's log has expired.
             FingerprintMismatch: The run was started with another pipeline.
         """
+        await self.connection.check_code()
         await self.connection.call(self.client.check_pipeline_unchanged(run_id, self.compiled))
         return RunHandle(
             self, run_id, await self.connection.submit(run_id, None, None, self.on_event)
@@ -373,6 +374,7 @@ class Coordinator:
             by: The name to record in the log.
             fresh: See `retry`.
         """
+        await self.connection.check_code()
         await self.connection.call(
             self.client.check_pipeline_unchanged(run_id, self.compiled, even_finished=True)
         )
@@ -573,6 +575,7 @@ class Coordinator:
             FingerprintMismatch: The pipeline has changed in a way that the fork cannot follow.
             RunIdConflict: `new_id` belongs to another run.
         """
+        await self.connection.check_code()
         fork_id = await self.connection.call(
             self.client.fork(
                 run_id, step, new_id=new_id, plan=self.compiled.plan, new_keys=new_keys

@@ -498,6 +498,9 @@ class LocalConnection:
             await self._open()
             return await work
 
+    async def check_code(self) -> None:
+        """Do nothing, because steps run in this process."""
+
     def follows(self, run_id: str) -> bool:
         """Return True if a manager in this process holds the run."""
         return any(

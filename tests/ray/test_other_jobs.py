@@ -18,6 +18,7 @@ from agentraft_ray._cli.run import retry
 from agentraft_ray.actors.controller.client import call_blocking
 from agentraft_ray.actors.rpc import names, ray_calls
 from agentraft_ray.cluster import Cluster, _deployment
+from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.verifier import CallableVerifier
 from tests.drills.nodes import until
 
@@ -85,6 +86,26 @@ def test_retry_command_rejects_edited_code(joined: Cluster, module_directory: Pa
     variables = {"AGENTRAFT_NAME": NAME, "AGENTRAFT_DIRECTORY": str(module_directory)}
     result = CliRunner().invoke(retry, ["failed", "--cluster"], env=variables)
     assert "runs other code for job_edited" in str(result.exception), result.output
+
+
+ROUTES = {
+    "retry": lambda coordinator: coordinator.retry("failed"),
+    "resume": lambda coordinator: coordinator.resume("failed"),
+    "recover": lambda coordinator: coordinator.recover("failed"),
+    "fork": lambda coordinator: coordinator.fork("failed", "divide"),
+    "run": lambda coordinator: coordinator.run(Task("divide")),
+    "submit": lambda coordinator: coordinator.submit(Task("divide")),
+    "batch": lambda coordinator: coordinator.batch(["divide"], name="edited").aio.run(),
+    "process": lambda coordinator: coordinator.batch(name="edited").aio.process(["divide"]),
+}
+
+
+@pytest.mark.parametrize("route", ROUTES)
+def test_coordinator_of_a_handle_rejects_edited_code(joined: Cluster, route: str) -> None:
+    handle = joined.handle("failed")
+    with pytest.raises(InvalidConfig, match="runs other code for job_edited"):
+        joined.background.run(ROUTES[route](handle.handle.coordinator))
+    assert handle.status().status == handle.result(150).status == "failed"
 
 
 def echo(cluster: Cluster, **options: Any) -> bool:
