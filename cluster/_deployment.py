@@ -11,6 +11,7 @@ import time
 from functools import partial
 from typing import Any
 
+from msgspec.structs import replace
 from ray.exceptions import ActorAlreadyExistsError
 
 from agentraft_ray.actors import options
@@ -127,6 +128,18 @@ def _controller_place(*, is_named: bool) -> dict[str, Any]:
     return _ON_HEAD if is_named else {"node_id": ray_session.node_id()}
 
 
+def _on_this_machine() -> dict[str, float]:
+    """Return the resources that keep actors beside the embedded store, or raise `InvalidConfig`."""
+    address, machines = ray_session.network_address(), ray_session.machines()
+    if machines > 1 or (address and ray_session.expects_nodes()):
+        problem = f"has {machines}" if machines > 1 else "is set up to add"
+        raise InvalidConfig(
+            f"The embedded store is on this machine, but the Ray cluster {problem} machines. Pass "
+            "the URL of a Redis or Valkey server that all of them can reach: store='redis://...'"
+        )
+    return {f"node:{address}": 0.0001} if address else {}
+
+
 def start(spec: DeploymentSpec, *, is_detached: bool) -> object:
     """Create a deployment's controller, and return the handle that keeps it alive.
 
@@ -136,12 +149,8 @@ def start(spec: DeploymentSpec, *, is_detached: bool) -> object:
     name, place = spec.shared.deployment, _controller_place(is_named=spec.is_named)
     if spec.is_named and re.fullmatch("job-[0-9a-f]{8}", name):
         raise InvalidConfig(f"The name {name!r} is reserved for a Ray job. Choose another name=.")
-    if spec.shared.store.kind == "embedded" and (machines := ray_session.machines()) > 1:
-        raise InvalidConfig(
-            f"The embedded store is on this machine, but the Ray cluster has {machines} "
-            "machines. Pass the URL of a Redis or Valkey server that all of them can reach: "
-            "store='redis://...'"
-        )
+    if spec.shared.store.kind == "embedded":
+        spec = replace(spec, resources=_on_this_machine())
     if is_detached and (needed := spec.secrets):
         if options.environment_at(place, list(needed)) != needed:
             raise InvalidConfig(

@@ -29,11 +29,13 @@ __all__ = [
     "address",
     "auth_mode",
     "ends_with_program",
+    "expects_nodes",
     "job_id",
     "join",
     "join_named",
     "keep_sigterm_graceful",
     "machines",
+    "network_address",
     "node_id",
     "peer",
     "runtime_env",
@@ -220,6 +222,21 @@ def ends_with_program() -> bool:
 def machines() -> int:
     """Return the number of machines in the Ray cluster."""
     return len({node["NodeManagerAddress"] for node in ray.nodes() if node["Alive"]})
+
+
+def network_address() -> str:
+    """Return this node's IP address, or "" if it is on loopback, where no machine can join."""
+    found: str = global_worker.node.node_ip_address
+    return "" if found in {"127.0.0.1", "::1", "localhost"} else found
+
+
+def expects_nodes() -> bool:
+    """Return True if the cluster has no CPUs yet, or its nodes come from an autoscaler or KubeRay.
+
+    Ray does not publish the autoscaler's configuration, so False is no guarantee.
+    """
+    nodes = global_worker.gcs_client.get_all_node_info().values()
+    return not ray.cluster_resources().get("CPU") or any(node.node_type_name for node in nodes)
 
 
 def peer(name: str) -> Peer:

@@ -66,7 +66,7 @@ class ControllerActor(ControlledActor):
         self._document = f"controller:{self._name}:{shared.cluster}"
         self._saved = _Saved(shared.coordinators)
         self._saving = asyncio.Lock()
-        self._platform = RayPlatform(is_detached=given.is_named)
+        self._platform = RayPlatform(given.resources, is_detached=given.is_named)
         self._reconciler = PoolReconciler(self._platform, given.supervision, _count_restart)
         self._pools: dict[str, ActorPool] = {}  # By role.
         self._groups: dict[str, ActorPool] = {}

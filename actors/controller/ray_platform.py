@@ -28,7 +28,8 @@ T = TypeVar("T")
 class RayPlatform:
     """The actors of one deployment. Unless `is_detached`, they end with this process."""
 
-    def __init__(self, *, is_detached: bool) -> None:
+    def __init__(self, resources: Mapping[str, float], *, is_detached: bool) -> None:
+        self._resources = resources
         self.own_node: str = ray.get_runtime_context().get_node_id()
         self._lifetime = {"lifetime": "detached"} if is_detached else {}
         self._handles: dict[str, Any] = {}  # Ray stops an actor when its handle is dropped.
@@ -36,7 +37,8 @@ class RayPlatform:
 
     async def create(self, name: str, role: str, options: Mapping[str, Any]) -> None:
         """Request an actor, or adopt the actor that has its name."""
-        options = {**options, **self._lifetime, "get_if_exists": True}
+        resources = {**options.get("resources", {}), **self._resources}
+        options = {**options, **self._lifetime, "resources": resources, "get_if_exists": True}
         self._handles[name] = await _ray(partial(actor_options.create, role, name, options))
 
     async def kill(self, name: str, *, restart: bool = False) -> None:

@@ -43,6 +43,7 @@ class DeploymentSpec(msgspec.Struct, frozen=True):
         job: The id of the Ray job that launched the deployment.
         runtime_env: A digest of each field of that job's runtime environment.
         node_secrets: The secrets that the controller must read from its environment.
+        resources: The Ray resources that every actor requests in addition to its own.
     """
 
     shared: CoordinatorSettings
@@ -56,6 +57,7 @@ class DeploymentSpec(msgspec.Struct, frozen=True):
     job: str
     runtime_env: dict[str, str]
     node_secrets: tuple[str, ...] = ()
+    resources: dict[str, float] = {}
 
     @property
     def secrets(self) -> dict[str, str]:
