@@ -28,6 +28,7 @@ from agentraft_ray._util.retries import retry
 from agentraft_ray.actors.breaker.client import ClusterBreakers
 from agentraft_ray.actors.checkpoint_store import ClusterStore, StoreSpec
 from agentraft_ray.actors.control import ControlledActor, Statistics
+from agentraft_ray.actors.controller.watchdog import watch_controller
 from agentraft_ray.actors.pipelines import LoadedPipeline, LoadedPipelines, load_at_workers
 from agentraft_ray.actors.remote_executor import RemoteExecutor
 from agentraft_ray.actors.rpc import names
@@ -161,6 +162,7 @@ class CoordinatorSettings(msgspec.Struct, frozen=True):
     limits: Limits = Limits()
     launched_with: dict[str, str] = {}  # See `ClusterSettings.as_text`.
     elastic: tuple[str, ...] = ()  # The roles whose pools can grow.
+    controller_timeouts_s: tuple[float, float] | None = None  # See `watch_controller`.
 
 
 class CoordinatorActor(ControlledActor):
@@ -230,6 +232,9 @@ class CoordinatorActor(ControlledActor):
         # A restarted actor resumes its runs without waiting for a call.
         if self._work_loop is not None:
             self._spawn(self._ready())
+            if spec.index == 0 and spec.controller_timeouts_s:
+                controller = self._make_peer(names.controller(spec.deployment))
+                self._spawn(watch_controller(controller, *spec.controller_timeouts_s))
 
     # --- Client interface ---
 
