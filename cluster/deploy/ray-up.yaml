@@ -24,10 +24,19 @@ docker:
   image: REGISTRY/agentraft:0.2.0
   container_name: agentraft
   pull_before_run: true
+  run_options: # TLS for Ray and for every program in the container
+    - --env=RAY_USE_TLS=1
+    - --env=RAY_TLS_CA_CERT=/home/ray/authority.crt
+    - --env=RAY_TLS_SERVER_CERT=/home/ray/node.crt
+    - --env=RAY_TLS_SERVER_KEY=/home/ray/node.key
 
 # Ray's authentication token. Create it once:
 #   python -c 'import secrets; print(secrets.token_hex(32))' > ~/.ray/auth_token
+# Also create a certificate authority. Every node receives its key, so use it for nothing else:
+#   openssl req -x509 -newkey rsa:3072 -noenc -days 3650 -subj /CN=authority -keyout ~/authority.key -out ~/authority.crt
 file_mounts:
+  /home/ray/authority.crt: ~/authority.crt
+  /home/ray/authority.key: ~/authority.key
   /home/ray/.ray/auth_token: ~/.ray/auth_token
   /home/ray/agentraft.toml: ~/agentraft.toml
 
@@ -54,6 +63,11 @@ head_node_type: head
 
 head_start_ray_commands:
   - ray stop
+  - &issue_certificate >- # Ray checks a certificate against the address of its node.
+    openssl req -x509 -newkey rsa:2048 -noenc -days 3650 -subj /CN=ray
+    -CA $RAY_TLS_CA_CERT -CAkey /home/ray/authority.key
+    -keyout $RAY_TLS_SERVER_KEY -out $RAY_TLS_SERVER_CERT -addext basicConstraints=CA:FALSE
+    -addext subjectAltName=$(printf IP:%s, 127.0.0.1 $(hostname -I))DNS:localhost
   - >-
     RAY_AUTH_MODE=token RAY_AUTH_TOKEN_PATH=/home/ray/.ray/auth_token RAY_ENABLE_UV_RUN_RUNTIME_ENV=0
     AGENTRAFT_CONFIG=/home/ray/agentraft.toml
@@ -61,6 +75,7 @@ head_start_ray_commands:
     --autoscaling-config=~/ray_bootstrap_config.yaml
 worker_start_ray_commands:
   - ray stop
+  - *issue_certificate
   - >-
     RAY_AUTH_MODE=token RAY_AUTH_TOKEN_PATH=/home/ray/.ray/auth_token RAY_ENABLE_UV_RUN_RUNTIME_ENV=0
     ray start --address=$RAY_HEAD_IP:6379 --metrics-export-port=8080
