@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline
-from agentraft_ray._runtime.connection import Submitted
+from agentraft_ray._runtime.connection import DriverPool, Submitted
 from agentraft_ray._runtime.lending import waits_for_run
 from agentraft_ray._runtime.observers import EventHook, EventSink
 from agentraft_ray._runtime.window import OnWaiting, RunWait
@@ -80,7 +80,9 @@ class ClusterConnection:
         client: Client,
         join: Callable[[], Coordinator],
         check: Callable[[], Coroutine[Any, Any, None]] | None,
+        drivers: DriverPool | None,
     ) -> None:
+        self.drivers = drivers
         self._check = check  # None once the code has been checked.
         self._client = client
         # A picklable function that recreates this coordinator in another process.

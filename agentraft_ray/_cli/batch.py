@@ -230,6 +230,7 @@ def _execution_options(command: Command) -> Command:
 @click.option("--id-column", help="The column that identifies a row (default: the whole row).")
 @click.option("--answer-column", help="A column of known answers, which the pipeline never sees.")
 @click.option("--goal", help='The goal of every row (default: the column "goal").')
+@click.option("--detach", is_flag=True, help="Exit once a named deployment has the whole input.")
 @_execution_options
 def run(
     pipeline: str | None,
@@ -238,6 +239,7 @@ def run(
     id_column: str | None,
     answer_column: str | None,
     goal: str | None,
+    detach: bool,
     **options: Any,
 ) -> int:
     """Run a batch, or continue it. Rows that have ended run again if their input has changed.
@@ -261,11 +263,13 @@ def run(
         name = name or (rows and prompt.batch_name(rows))
     if not (pipeline or prompt) or not name:
         raise click.UsageError("Pass PIPELINE and --name, or --prompt, --model and INPUT.")
-    job = _Job(name, **options)
+    if detach and options["output"] is not None:
+        raise click.UsageError("Omit --output with --detach, and use `batch export` at the end.")
+    job = _Job(name, detach=detach, **options)
     return job.execute(
         pipeline or "",
         lambda opened: opened.plan(allow=job.allow),
-        lambda opened, shared: opened.run(**shared),
+        lambda opened, shared: opened.run(detach=detach, **shared),
         rows=rows,
         id_column=id_column,
         answer_column=answer_column,
@@ -346,6 +350,7 @@ class _Job:
         settings: RunOptions,
         printer: Printer,
         deployment: ClusterSettings,
+        detach: bool = False,
         **limits: Any,
     ) -> None:
         from agentraft_ray.cluster._pipeline_references import budget_of  # noqa: PLC0415 - slow import
@@ -357,7 +362,7 @@ class _Job:
             printer,
             deployment,
         )
-        self.allow, self._is_dry = allow, dry_run
+        self.allow, self._is_dry, self._detaches = allow, dry_run, detach
         self._on_cluster = bool(os.environ.get("RAY_ADDRESS")) if cluster is None else cluster
         self._line = None if quiet else ProgressLine()
         self._limits = {**limits, "budget": budget_of(dict(map(pair, total)))}
@@ -402,6 +407,13 @@ class _Job:
         if self._line is not None:
             self._line.end(progress_text(status), status.done, status.total)
         _print_status(self._printer, status, causes, report, with_advice=not is_interrupted)
+        is_handed_over = coordinator.connection.drivers and status.state == "running"
+        if is_handed_over and (is_interrupted or self._detaches):
+            self._printer.note(
+                f"The batch continues. To follow it: agentraft batch status {status.name} --wait"
+            )
+            self._printer.note(f"To stop it: agentraft batch pause {status.name}")
+            return INTERRUPTED if is_interrupted else OK
         if is_interrupted:
             rest = " Rows in progress continue while the cluster is up." if self._on_cluster else ""
             self._printer.note(f"Interrupted.{rest} {self._how_to_continue(status, source)}")

@@ -35,13 +35,14 @@ from typing import (
 from msgspec import msgpack
 from msgspec.structs import replace
 
-from agentraft_ray._runtime.connection import ManagerConnection
+from agentraft_ray._runtime.connection import DriverPool, ManagerConnection
 from agentraft_ray._runtime.definitions import importable_part
 from agentraft_ray._runtime.lease import Owner
 from agentraft_ray._runtime.lending import waits_for_run
 from agentraft_ray._runtime.outputs import PastType
 from agentraft_ray._util.blocking import runtime_threads, user_threads
 from agentraft_ray._util.extras import importing_extra, require_extra
+from agentraft_ray._util.in_evaluation import reject_in_evaluation
 from agentraft_ray._util.retries import retry
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray.batch._answers import Compare
@@ -52,6 +53,7 @@ from agentraft_ray.batch._drift import warn_about_drift
 from agentraft_ray.batch._driver import BatchDriver
 from agentraft_ray.batch._export import Exporter, check_destination, input_urls
 from agentraft_ray.batch._grading import Grader
+from agentraft_ray.batch._handover import StoredHandover
 from agentraft_ray.batch._included import Included
 from agentraft_ray.batch._input import BatchInput, RowReader
 from agentraft_ray.batch._limits import LAST_FAILURE, pause, publish_budget, unpause
@@ -114,6 +116,10 @@ _MAX_DECISIONS = 32  # The number of concurrent approvals or cancellations.
 _NOTEBOOK_ROWS = 10
 _CANCEL_TRIES = 5
 _CANCEL_RETRY_S = 0.2
+_UNREAD = (
+    "The input was not read to its end, and the batch has only {:,} rows. "
+    "Run it again with its input."
+)
 _CHANGEABLE: tuple[RowStatus, ...] = ("running", "waiting", "failed", "cancelled")
 
 
@@ -124,6 +130,7 @@ class _Command(NamedTuple):
     allow: frozenset[Risk]
     filters: RowFilter | None = None
     redo: Redo = Redo()
+    detach: bool = False
 
 
 class AsyncBatch:
@@ -155,6 +162,7 @@ class AsyncBatch:
     ) -> None:
         self.name = BatchTable(client.logs, name).name
         self._client = client
+        self._handover = StoredHandover(client.logs, name)
         self._table: tuple[asyncio.AbstractEventLoop, BatchTable] | None = None
         self._coordinator = coordinator
         # The coordinator that runs rows. A retry with another pipeline replaces it.
@@ -196,6 +204,7 @@ class AsyncBatch:
         allow: Allow = (),
         on_plan: Callable[[BatchPlan], None] | None = None,
         progress: Callable[[BatchStatus], None] | None = None,
+        detach: bool = False,
     ) -> BatchStatus:
         """Run the rows until each has ended or is waiting, or until the batch pauses.
 
@@ -203,11 +212,15 @@ class AsyncBatch:
         with the batch first (see `plan`): new rows are added, and changed rows run again unless
         they are held.
 
+        On a named deployment, the rows that have been read keep running if this call is interrupted
+        or the program exits. Use `pause` or `cancel` to stop them.
+
         Args:
             output: Where to `export` the results, if the state is "finished" or "waiting".
             allow: The risks to accept; see `BatchPlan.stops`.
             on_plan: Called with an accepted plan, before any row changes.
             progress: Called twice a second and at the end, on the event loop that runs the batch.
+            detach: Whether to return as soon as a named deployment has the whole input.
 
         Returns:
             The status. Check `state`: a paused batch is returned, not raised.
@@ -218,9 +231,16 @@ class AsyncBatch:
             StoreError: The store is unavailable or full. Run the batch again once the store is
                 available.
         """
+        runner = self._require_runner()
+        if detach and (output is not None or runner.on_event or not runner.connection.drivers):
+            raise InvalidConfig(
+                "detach requires a named deployment on a Ray cluster that outlives this program, "
+                "and no output or on_event. Set AGENTRAFT_NAME and RAY_ADDRESS, and export the "
+                "batch when it has ended."
+            )
         if output is not None:
             await self.check_export(output)
-        command = _Command(self._require_runner(), checked_risks(allow))
+        command = _Command(runner, checked_risks(allow), detach=detach)
         status = await self._call(lambda table: self._execute(table, command, on_plan, progress))
         if status.state == "interrupted":
             message = (
@@ -334,6 +354,7 @@ class AsyncBatch:
         """Plan a command, apply the plan, and run the rows."""
         runner = command.runner
         version = PipelineVersion.of(runner.compiled) if runner else None
+        pool = self._pool_of(runner) if runner else None
 
         def on_head(head: Head) -> None:
             if progress is not None:
@@ -341,17 +362,34 @@ class AsyncBatch:
 
         async with self._planner(table, command, version, may_stream=True) as (planner, reader):
             self._announce(await planner.plan(), on_plan)
+            adds = reader is not None and command.filters is None
+            if version is not None:
+                is_whole = adds and "partial_input" not in command.allow
+                await self._handover.make_way(
+                    table, pool, version.id, has_input=reader is not None, is_whole=is_whole
+                )
             await planner.apply()
             if runner is None or version is None:
                 return await self._status(table)
             self._is_rewrapped |= runner is not self._runner
             self._runner, self._is_applied = runner, True
-            adds = reader is not None and command.filters is None
             start = functools.partial(_start, command, self._source, reader)
             try:
                 async with self._driving(table, version, command.allow, start) as head:
-                    driver = BatchDriver(runner, table, head, version, on_head)
-                    await driver.run(planner.rows(head.salt), completes_input=adds)
+                    rows = planner.rows(head.salt)
+                    if pool is None:
+                        driver = BatchDriver(runner, table, head, version, on_head)
+                        await driver.run(rows, completes_input=adds)
+                    else:
+                        await self._handover.submit(
+                            runner,
+                            pool,
+                            version.id,
+                            rows if reader else None,
+                            is_whole=adds,
+                            on_head=on_head,
+                            detach=command.detach,
+                        )
                     await warn_about_drift(self._client.logs, table, runner.compiled)
             except asyncio.CancelledError:
                 with contextlib.suppress(StoreError, BatchNotFound):
@@ -364,6 +402,16 @@ class AsyncBatch:
         if progress is not None:
             progress(status)
         return status
+
+    def _pool_of(self, runner: CoordinatorPort) -> DriverPool | None:
+        """Return the drivers that run the batch, or None if this process does."""
+        if runner.connection.drivers is None:
+            return None
+        reject_in_evaluation("run a batch on a cluster, where its effects would be real")
+        if runner.on_event is None:
+            return runner.connection.drivers
+        _log.warning("Batch %s stops with this program, because it uses on_event.", self.name)
+        return None
 
     def _announce(self, plan: BatchPlan, on_plan: Callable[[BatchPlan], None] | None) -> None:
         reject(self.name, plan.stops)
@@ -621,13 +669,20 @@ class AsyncBatch:
         if refreshes:
             await self._refresh(table)
         head = await table.head()
-        return _status_of(self.name, head, is_driven=await self._is_driven(head))
+        is_driven = await self._is_driven(head)
+        if not is_driven and not head.is_finished:
+            head = await table.head()  # The driver may have finished since the first read.
+        status = _status_of(self.name, head, is_driven=is_driven)
+        if status.state != "interrupted":
+            return status
+        unread = "" if head.is_read else _UNREAD.format(head.size)
+        return replace_field(status, reason=await self._handover.error() or unread)
 
     async def _is_driven(self, head: Head) -> bool:
         for owner in reversed(head.drivers):
             if await self._client.store.lease_alive(owner):
                 return True
-        return False
+        return await self._handover.is_live()
 
     async def _refresh(
         self, table: BatchTable, statuses: Collection[RowStatus] = _CHANGEABLE
@@ -1136,6 +1191,7 @@ class AsyncBatch:
                     f"Batch {self.name!r} is running or has unfinished runs. Cancel it before you "
                     "delete it."
                 )
+            await self._handover.delete()
             await table.delete()
 
         await self._call(delete)

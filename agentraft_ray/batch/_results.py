@@ -99,7 +99,7 @@ class BatchStatus:
             remain. Otherwise "finished", even if rows have failed.
         pause_kind: The limit that paused the batch, or None. "blocked" means that rows cannot
             continue until an error, such as an invalid API key, is fixed.
-        reason: Why the batch is paused, or "".
+        reason: Why the batch is paused or interrupted, or "".
         total: The number of rows, or None until an input of unknown length has been read.
         done: The number of rows that have succeeded, failed or been cancelled.
         pending: The number of rows that have not started, as far as they are known.

@@ -394,6 +394,7 @@ class LocalConnection:
     """
 
     map_dataset = None
+    drivers = None
 
     def __init__(
         self,
