@@ -401,8 +401,8 @@ class Cluster(ClusterClient):
                     f"Deployment {self.name!r} was replaced. Reconnect, and run the batch again."
                 )
 
-        is_pickled = decode(definition, PickledDefinition).value
-        stored = None if is_pickled else importable_part(compiled)
+        sent: PickledDefinition = decode(definition, PickledDefinition)
+        stored = None if sent.value else importable_part(compiled)
         return DriverPool(self.name, lease, stored, announce)
 
     def map(

@@ -28,6 +28,7 @@ CPUS = 8  # Logical CPUs for Ray. The machine may have fewer.
 # The limit for one phase of a test on a busy machine. It is below faulthandler_timeout.
 DEADLINE_S = 280
 
+drill = pytest.mark.skipif(not os.environ.get("DRILLS"), reason="`make drills` runs it")
 
 TOKEN = uuid.uuid4().hex * 2  # Shared by all Ray clusters, because Ray reads it only once.
 # Preloading these modules saves seconds for each worker that the tests kill.

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import os
 import signal
@@ -18,12 +17,11 @@ from click.testing import CliRunner
 
 from agentraft_ray import Pipeline, Step, wrap
 from agentraft_ray._cli.batch import run
-from agentraft_ray.actors.controller.client import call_blocking
 from agentraft_ray.batch import Batch, BatchStatus, _input_queue
 from agentraft_ray.cluster import Cluster
 from agentraft_ray.errors import InvalidConfig
 from tests.drills.nodes import until
-from tests.ray.conftest import named
+from tests.ray.conftest import drill, named
 from tests.ray.payments import PAYMENTS, pay, rows_in
 
 pytestmark = pytest.mark.ray
@@ -127,6 +125,7 @@ def test_batch_survives_its_submitter_controller_and_driver(shop: Shop) -> None:
     assert [row.output for row in shop.batch().rows()] == shop.paid() == list(range(600))
 
 
+@drill
 def test_unread_input_is_reported(shop: Shop) -> None:
     shop.submit_and_kill("endless")
     status = shop.finish()
@@ -136,6 +135,7 @@ def test_unread_input_is_reported(shop: Shop) -> None:
     assert shop.paid() == list(range(300))
 
 
+@drill
 def test_only_import_paths_survive_the_loss_of_both_actors(shop: Shop, tmp_path: Path) -> None:
     (tmp_path / "other").mkdir()
     other = Shop(shop.cluster, tmp_path / "other")
@@ -196,16 +196,41 @@ def test_error_of_the_input_stops_the_batch(shop: Shop) -> None:
     assert shop.finish().state == "interrupted"
 
 
-async def test_interrupted_call_leaves_the_batch_until_shutdown(shop: Shop) -> None:
-    call = asyncio.create_task(shop.batch(30).aio.run())
-    await asyncio.to_thread(shop.advance, 0)
-    call.cancel()
-    await asyncio.wait([call])
-    shop.advance(5)
-    call_blocking(NAME, "shut_down")  # No later test can use this deployment.
-    until(lambda: "was shut down" in shop.batch().status().reason)
+def test_approval_continues_a_row(shop: Shop) -> None:
+    batch = shop.batch(2, Pipeline([Step("pay", pay, needs_approval=True)]))
+    shop.allow(1)
+    batch.run(detach=True)
+    until(lambda: batch.status(refresh=False).waiting)
+    assert batch.approve() == 1
+    until(lambda: batch.status(refresh=False).succeeded)
+    assert shop.finish().state == "waiting"
 
 
+@drill
+def test_batch_survives_ctrl_c_and_moves_after_shutdown(
+    nodes: object, short_directory: Path, tmp_path: Path
+) -> None:
+    file = tmp_path / "rows.jsonl"
+    file.write_text("\n".join(map(json.dumps, rows_in(tmp_path, 30))))
+    env = os.environ | {"AGENTRAFT_NAME": "old", "AGENTRAFT_DIRECTORY": str(short_directory)}
+    with named(name="new", directory=short_directory) as cluster:
+        shop = Shop(cluster, tmp_path)
+        words = f"-m agentraft_ray batch run tests.ray.payments:PAYMENTS {file} --name {shop.name}"
+        command = [sys.executable, *words.split(), "--id-column=id", "--concurrency=20"]
+        with named(name="old", directory=short_directory):
+            with subprocess.Popen(command, env=env, stderr=subprocess.PIPE, text=True) as program:
+                shop.advance(0)
+                program.send_signal(signal.SIGINT)
+                assert "The batch continues" in program.communicate()[1]
+            shop.advance(5)
+            with pytest.raises(InvalidConfig, match="is running on deployment 'old'"):
+                shop.batch(file).run()
+        until(lambda: "was shut down" in shop.batch().status().reason)
+        shop.allow(30)
+        assert shop.batch(file).run().succeeded == 30
+
+
+@drill
 def test_saturated_driver_shares_its_batch(
     nodes: object, short_directory: Path, tmp_path: Path
 ) -> None:

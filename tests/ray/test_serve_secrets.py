@@ -16,6 +16,7 @@ from agentraft_ray.serve import _ray_serve, configured
 from agentraft_ray.serve._auth import new_token
 from agentraft_ray.serve.settings import ServeSettings
 from tests.ports import free_port
+from tests.ray.conftest import drill
 from tests.ray.test_secrets import SECRETS
 
 pytestmark = pytest.mark.ray
@@ -36,6 +37,7 @@ def test_configured_application_has_no_secrets(monkeypatch: pytest.MonkeyPatch) 
     assert secrets_in(configured.application({})) == []
 
 
+@drill
 def test_command_serves_without_storing_secrets(
     nodes: object, short_directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
