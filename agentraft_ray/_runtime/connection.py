@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from typing import Any, NamedTuple, Protocol, TypeVar
 
+from agentraft_ray._protocol.records import TaskRecord
 from agentraft_ray._runtime.definitions import Definition
 from agentraft_ray._runtime.notices import Notices
 from agentraft_ray._runtime.observers import EventHook
@@ -61,7 +62,7 @@ class ManagerConnection(Protocol):
     async def run(
         self,
         run_id: str,
-        task: Task | None,
+        task: Task | TaskRecord | None,
         budget: Budget | None,
         hook: EventHook | None,
         on_waiting: OnWaiting | None = None,
