@@ -29,4 +29,4 @@ PAYMENTS = Pipeline([Step("pay", pay)])
 
 def saturate() -> None:
     """Make the controller treat any load as saturation. It calls this as its telemetry setup."""
-    pools.SATURATED = batches.SATURATED = pools._SUSTAINED_S = -1.0
+    pools.SATURATED = batches.SATURATED = -1.0
