@@ -244,8 +244,10 @@ async def test_closed_client_fails_existing_and_new_subscriptions() -> None:
 
 def cluster_of(peer: FakeCoordinator) -> Cluster:
     """Create a `Cluster` whose only coordinator is the given fake."""
-    with mock.patch.multiple(ray_session, job_id=str, runtime_env=dict):
-        cluster = Cluster(spec_of(settings_of(name="default", coordinators=1)), owns_ray=False)
+    with mock.patch.multiple(
+        ray_session, job_id=str, node_id=str, actor_name=str, runtime_env=dict
+    ):
+        cluster = Cluster(spec_of(settings_of(coordinators=1)), owns_ray=False)
     cluster._coordinator_clients = [client_of(peer)]
     return cluster
 
