@@ -19,11 +19,11 @@ from agentraft_ray._runtime.definitions import Definition
 from agentraft_ray._runtime.lease import Owner
 from agentraft_ray._runtime.run_log import RunLogs
 from agentraft_ray._util.periodic import repeat
+from agentraft_ray.batch._atomic_value import AtomicValue
 from agentraft_ray.batch._coordinator_port import CoordinatorPort
 from agentraft_ray.batch._driver import BatchDriver
 from agentraft_ray.batch._input import InputRow
 from agentraft_ray.batch._input_queue import ABANDONED_S, InputQueue
-from agentraft_ray.batch._stored_value import StoredValue
 from agentraft_ray.batch._table import BatchTable, Head
 from agentraft_ray.batch._versions import PipelineVersion
 from agentraft_ray.errors import AgentRaftError, FingerprintMismatch, InvalidConfig, StoreError
@@ -67,7 +67,7 @@ class StoredHandover:
 
     def __init__(self, logs: RunLogs, batch: str) -> None:
         self._logs, self._batch = logs, batch
-        self._value = StoredValue(
+        self._value = AtomicValue(
             logs, f"handover.{batch}", Handover, lambda now: ABANDONED_S if now.has_ended else 0
         )
 

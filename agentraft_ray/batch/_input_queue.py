@@ -16,9 +16,9 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from agentraft_ray._runtime.run_log import RunLogs
+from agentraft_ray.batch._atomic_value import AtomicValue
 from agentraft_ray.batch._input import InputRow
 from agentraft_ray.batch._outcomes import FINISHED
-from agentraft_ray.batch._stored_value import StoredValue
 from agentraft_ray.batch._table import BatchTable, Head
 
 __all__ = ["ABANDONED_S", "InputQueue"]
@@ -48,7 +48,7 @@ class InputQueue:
 
     def __init__(self, logs: RunLogs, writer: str) -> None:
         self._store, self._writer = logs.store, writer
-        self._state = StoredValue(logs, f"input.{writer}", _State, lambda _: ABANDONED_S)
+        self._state = AtomicValue(logs, f"input.{writer}", _State, lambda _: ABANDONED_S)
         # By chunk: its size, and the keys of the rows that may still need their input.
         self._taken: dict[int, tuple[int, list[str]]] = {}
         self._has_warned = False

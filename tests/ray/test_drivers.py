@@ -240,7 +240,7 @@ def test_saturated_driver_shares_its_batch(
         shop = Shop(cluster, tmp_path)
         batch = wrap(PAYMENTS, cluster=cluster).batch(rows_in(tmp_path, 600), name=shop.name)
         batch.run(detach=True)
-        until(lambda: len(shop.paid()) >= 200, 90)  # Each driver starts with 100 rows.
+        until(lambda: len(shop.paid()) >= 200)  # Each driver starts with 100 rows.
         os.kill(cluster.stats()["busy/driver/1"]["pid"], signal.SIGKILL)
         assert shop.finish().succeeded == 600
         assert [row.output for row in batch.rows()] == shop.paid() == list(range(600))

@@ -11,7 +11,7 @@ from msgspec import msgpack
 
 from agentraft_ray._runtime.run_log import RunLogs
 
-__all__ = ["StoredValue"]
+__all__ = ["AtomicValue"]
 
 T = TypeVar("T")
 
@@ -19,7 +19,7 @@ _VALUE = "value"
 
 
 @dataclass(frozen=True)
-class StoredValue(Generic[T]):
+class AtomicValue(Generic[T]):
     """A value with named attachments. They expire `ttl_s(value)` after a change, unless it is 0."""
 
     logs: RunLogs
