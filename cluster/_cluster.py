@@ -14,7 +14,8 @@ from types import TracebackType
 from typing import Any, Self, Unpack
 
 from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline, RunSettings
-from agentraft_ray._runtime.definitions import definition_in
+from agentraft_ray._runtime.connection import DriverPool
+from agentraft_ray._runtime.definitions import definition_in, importable_part
 from agentraft_ray._runtime.observers import EventHook
 from agentraft_ray._runtime.run_log import RunLogs
 from agentraft_ray._util.blocking import runtime_threads
@@ -24,9 +25,11 @@ from agentraft_ray.actors import options
 from agentraft_ray.actors.controller.client import call_controller, changed_sources, compare_sources
 from agentraft_ray.actors.controller.ray_platform import actor_names
 from agentraft_ray.actors.controller.spec import DeploymentSpec
-from agentraft_ray.actors.definitions import definition_of, load_compiled
+from agentraft_ray.actors.definitions import PickledDefinition, definition_of, load_compiled
+from agentraft_ray.actors.driver import Joined
 from agentraft_ray.actors.rpc import names
-from agentraft_ray.actors.rpc.messages import encode
+from agentraft_ray.actors.rpc.messages import decode, encode
+from agentraft_ray.actors.shards import deployment_lease
 from agentraft_ray.checkpoint.embedded import EmbeddedServer
 from agentraft_ray.client._client import Client
 from agentraft_ray.cluster import _deployment as deployment
@@ -40,7 +43,13 @@ from agentraft_ray.cluster._settings import ClusterOptions, ClusterSettings, set
 from agentraft_ray.cluster._stores import store_of
 from agentraft_ray.coordinator._coordinator import BlockingRunHandle, Coordinator, Rewrap
 from agentraft_ray.coordinator._wrap import PolicyOptions, wrap
-from agentraft_ray.errors import AgentRaftError, FingerprintMismatch, InvalidConfig, StoreError
+from agentraft_ray.errors import (
+    AgentRaftError,
+    FingerprintMismatch,
+    InvalidConfig,
+    StoreError,
+    StoreUnavailable,
+)
 from agentraft_ray.pipeline import Pipeline, Task
 from agentraft_ray.pipeline._step import ray_options_of
 from agentraft_ray.verifier.base import Verifier
@@ -231,10 +240,6 @@ class Cluster(ClusterClient):
                 "deployment under another name."
             )
 
-    async def _check_sources(self, compiled: CompiledPipeline) -> None:
-        if changed := await changed_sources(self._controller, compiled):
-            raise InvalidConfig(changed)
-
     def _check_fleet_change(self, modules: Collection[str]) -> None:
         self._check_runtime_env()  # Ray Serve gives replicas the environment of the calling job.
         comparison = compare_sources(
@@ -352,27 +357,53 @@ class Cluster(ClusterClient):
         self, definition: bytes, on_event: EventHook | None, rewrap: Rewrap | None = None
     ) -> Coordinator:
         compiled = load_compiled(definition)
+        await self._prepare(compiled)
+        return self._coordinator(compiled, on_event, rewrap)
+
+    async def _prepare(self, compiled: CompiledPipeline) -> None:
+        """Check that the deployment can run a pipeline as this program has it."""
+        definition = compiled.definition
         if self._definitions.get(compiled.plan.fingerprint) != definition:
             self._check_runtime_env()
             for step in filter(ray_options_of, compiled.pipeline.block):
                 options.check(step.name, ray_options_of(step))
-            await self._check_sources(compiled)
+            if changed := await changed_sources(self._controller, compiled):
+                raise InvalidConfig(changed)
         self._definitions[compiled.plan.fingerprint] = definition
         if compiled.engines:
             await runtime_threads.run(require_models, self._deployment.fleet, compiled.engines)
-        return self._coordinator(compiled, on_event, rewrap)
 
     def _coordinator(
         self,
         compiled: CompiledPipeline,
         on_event: EventHook | None = None,
         rewrap: Rewrap | None = None,
+        *,
+        is_prepared: bool = True,
     ) -> Coordinator:
         client = Client(self._store, self._cipher, lease_ttl_s=self._store.limits.lease_ttl_s)
         join = partial(_joined_coordinator, self.name, compiled.definition)
-        return Coordinator(
-            compiled, client, ClusterConnection(self, compiled, client, join), on_event, rewrap
-        )
+        check = None if is_prepared else partial(self._prepare, compiled)
+        connection = ClusterConnection(self, compiled, client, join, check, self._drivers(compiled))
+        return Coordinator(compiled, client, connection, on_event, rewrap)
+
+    def _drivers(self, compiled: CompiledPipeline) -> DriverPool | None:
+        if not self._deployment.is_named or self._owned is not None:
+            return None
+        lease, definition = deployment_lease(self._spec.cluster), compiled.definition
+
+        async def announce(batch: str, handover: str) -> None:
+            if (
+                await call_controller(self._controller, "drive", batch, handover, definition)
+                != lease
+            ):
+                raise StoreUnavailable(
+                    f"Deployment {self.name!r} was replaced. Reconnect, and run the batch again."
+                )
+
+        sent: PickledDefinition = decode(definition, PickledDefinition)
+        stored = None if sent.value else importable_part(compiled)
+        return DriverPool(self.name, lease, stored, announce)
 
     def map(
         self,
@@ -515,7 +546,7 @@ class Cluster(ClusterClient):
                 "it. Follow the run from a program that has the pipeline.",
                 run_id=run_id,
             )
-        return self._coordinator(load_compiled(known))
+        return self._coordinator(load_compiled(known), is_prepared=False)
 
     async def _stats(self) -> dict[str, dict[str, Any]]:
         found: dict[str, dict[str, Any]] = {}
@@ -549,6 +580,13 @@ def _close_all() -> None:
 atexit.register(_close_all)
 # A forked child must not close its parent's clusters.
 os.register_at_fork(after_in_child=_launched.clear)
+
+
+def joined_driver(name: str) -> Joined:
+    """Join a deployment from one of its driver actors."""
+    cluster = Cluster.connect(name=name)
+    logs = RunLogs(cluster._store, cluster.cipher)
+    return Joined(cluster.background, logs, partial(cluster._hosted, on_event=None))
 
 
 def _joined_coordinator(name: str, definition: bytes) -> Coordinator:

@@ -29,6 +29,7 @@ MAX_POOL_SIZE = 256
 
 # An import path, so that workers load this package only when a step starts a child run.
 _WRAP = "agentraft_ray.cluster._child_runs:wrap_on"
+_JOIN = "agentraft_ray.cluster._cluster:joined_driver"
 _ISOLATED_GRACE_S = 2.0
 _STORE, _KEY = "AGENTRAFT_STORE", "AGENTRAFT_ENCRYPTION_KEY"
 
@@ -43,6 +44,7 @@ class DeploymentSpec(msgspec.Struct, frozen=True):
         job: The id of the Ray job that launched the deployment.
         runtime_env: A digest of each field of that job's runtime environment.
         node_secrets: The secrets that the controller must read from its environment.
+        resources: The Ray resources that every actor requests in addition to its own.
     """
 
     shared: CoordinatorSettings
@@ -56,6 +58,7 @@ class DeploymentSpec(msgspec.Struct, frozen=True):
     job: str
     runtime_env: dict[str, str]
     node_secrets: tuple[str, ...] = ()
+    resources: dict[str, float] = {}
 
     @property
     def secrets(self) -> dict[str, str]:
@@ -105,6 +108,8 @@ class DeploymentSpec(msgspec.Struct, frozen=True):
                 return encode(BreakerSettings(f"breakers:{deployment}")), documents
             case "coordinator":
                 settings = replace(shared, index=int(rest[0]))
+            case "driver":
+                return deployment, _JOIN
             case "verifier":
                 settings = VerifierSettings(
                     store,
