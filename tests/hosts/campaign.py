@@ -292,6 +292,8 @@ class Campaign:
 
     def strike(self, name: str) -> None:
         """Inject a fault, then wait until runs that started after it have ended."""
+        # A node that is cut off while it rejoins may stay away, and later faults would miss it.
+        self._until(self._has_all_nodes, _UP_S, "all nodes have joined")
         started = time.time()
         self._faults.append((name, started))
         FAULTS[name](self)
@@ -309,6 +311,10 @@ class Campaign:
         except TimeoutError as error:
             self.found.stuck.append(str(error))
             self._report(f"{name}: STUCK, {error}")
+
+    def _has_all_nodes(self) -> bool:
+        file, nodes = self.head.files / "cpus", (self.node1, self.node2, self.spare)
+        return file.exists() and file.read_text() == str(sum(node.is_on for node in nodes))
 
     def _during(self, fault: Callable[[], None], seconds: float) -> None:
         fault()

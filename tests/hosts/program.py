@@ -41,6 +41,7 @@ def main(max_concurrency: int, cpus: int) -> None:
         for result in results:
             runs.take(result)
             print(result.task_id, runs.reported[result.task_id], flush=True)
+            Path("/tmp/cpus").write_text(f"{ray.cluster_resources().get('CPU', 0):.0f}")
             if Path("/tmp/enough").exists():
                 runs.enough.set()
     report = Path("/tmp/runs.new")
