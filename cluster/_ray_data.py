@@ -7,9 +7,10 @@ the cluster's workers. This module imports Ray Data, so it is imported on first 
 from __future__ import annotations
 
 import logging
+import secrets
 import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 import ray
@@ -37,12 +38,14 @@ class DatasetStage:
         settings: The arguments of `Coordinator.batch`, as `checked_settings` returns them.
         keep_columns: The input columns to append to the results.
         known: The number of rows that the batch had before the stage.
+        job: See `Batch.process`.
     """
 
     name: str
     settings: Mapping[str, Any]
     keep_columns: Sequence[str]
     known: int
+    job: str = field(default_factory=lambda: secrets.token_hex(8))
 
     def apply(
         self, dataset: object, join: Callable[[], Coordinator], actors: int, max_concurrency: int
@@ -97,7 +100,7 @@ class RunPipeline:
             ),
             coordinator.connection,
         )
-        self._keep_columns, self._known = stage.keep_columns, stage.known
+        self._keep_columns, self._known, self._job = stage.keep_columns, stage.known, stage.job
         self._outage_timeout_s = coordinator.compiled.plan.policies.outage_timeout_s
 
     def __call__(self, block: Any) -> Any:
@@ -117,7 +120,7 @@ class RunPipeline:
         deadline = None
         while True:
             try:
-                return self._batch.process(block, known=self._known)
+                return self._batch.process(block, known=self._known, job=self._job)
             except StoreUnavailable as error:
                 deadline = deadline or time.monotonic() + self._outage_timeout_s
                 if time.monotonic() >= deadline:

@@ -53,7 +53,7 @@ from agentraft_ray.batch._drift import warn_about_drift
 from agentraft_ray.batch._driver import BatchDriver
 from agentraft_ray.batch._export import Exporter, check_destination, input_urls
 from agentraft_ray.batch._grading import Grader
-from agentraft_ray.batch._handover import StoredHandover
+from agentraft_ray.batch._handover import InputKind, StoredHandover
 from agentraft_ray.batch._included import Included
 from agentraft_ray.batch._input import BatchInput, InputRow, RowReader
 from agentraft_ray.batch._limits import LAST_FAILURE, pause, publish_budget, unpause
@@ -68,7 +68,7 @@ from agentraft_ray.batch._planner import (
 )
 from agentraft_ray.batch._report import BatchReport, report_of
 from agentraft_ray.batch._results import ROW_STATUSES, BatchRow, BatchState, BatchStatus, RowStatus
-from agentraft_ray.batch._revisions import cancelled
+from agentraft_ray.batch._revisions import cancelled, with_duplicate
 from agentraft_ray.batch._schema import (
     Record,
     arrow_schema,
@@ -374,11 +374,10 @@ class AsyncBatch:
         async with self._planner(table, command, version, may_stream=True) as (planner, reader):
             self._announce(await planner.plan(), on_plan)
             adds = reader is not None and command.filters is None
+            is_whole = adds and "partial_input" not in command.allow
+            given: InputKind = "whole" if is_whole else "part" if reader else "none"
             if version is not None:
-                is_whole = adds and "partial_input" not in command.allow
-                await self._handover.make_way(
-                    table, pool, version.id, has_input=reader is not None, is_whole=is_whole
-                )
+                await self._handover.make_way(table, pool, version.id, given)
             await planner.apply()
             if runner is None or version is None:
                 return await self._status(table)
@@ -397,7 +396,8 @@ class AsyncBatch:
                             pool,
                             version.id,
                             rows if reader else None,
-                            is_whole=adds,
+                            given=given,
+                            completes_input=adds,
                             on_head=on_head,
                             detach=command.detach,
                         )
@@ -440,7 +440,7 @@ class AsyncBatch:
         return version
 
     async def process(
-        self, rows: BatchInput, *, allow: Allow = (), known: int | None = None
+        self, rows: BatchInput, *, allow: Allow = (), known: int | None = None, job: str = ""
     ) -> pa.Table:
         """Add rows to the batch, run them, and return their results in the order of `rows`.
 
@@ -455,17 +455,24 @@ class AsyncBatch:
                 "repeated_effects" to add rows with other columns and no id column after effects.
             known: The number of rows that the batch had before this input, by default before this
                 call. Other content under the id of a later row fails as "DuplicateId".
+            job: A unique name for the calls that share one input. They correct a row at most once,
+                and not to content that was a duplicate in an earlier job.
 
         Returns:
             One result for each row, in the schema of `to_arrow`.
         """
         require_extra("Batch.process", "batch")
         return await self._call(
-            lambda table: self._process(table, rows, checked_risks(allow), known)
+            lambda table: self._process(table, rows, checked_risks(allow), known, job)
         )
 
     async def _process(
-        self, table: BatchTable, source: BatchInput, allow: frozenset[Risk], known: int | None
+        self,
+        table: BatchTable,
+        source: BatchInput,
+        allow: frozenset[Risk],
+        known: int | None,
+        job: str,
     ) -> pa.Table:
         runner, head = self._require_runner(), await _head_of(table, may_be_new=True)
         version, reader = self._checked_version(head, allow), await self._reader(source, head)
@@ -485,19 +492,33 @@ class AsyncBatch:
             may_repeat = known and head.has_effects and head.settings.id_column is None
             if may_repeat and "repeated_effects" not in allow:
                 chunks = with_known_columns(self._client.logs, table, chunks)
-            chunks = corrections(self._client.logs, table, chunks, known)
+            chunks = corrections(self._client.logs, table, chunks, known, job)
             placed = await BatchDriver(runner, table, head, version).process(chunks, slots)
+        return await self._results(table, placed, job)
+
+    async def _results(
+        self, table: BatchTable, placed: Sequence[tuple[InputRow, int]], job: str
+    ) -> pa.Table:
+        """Return the results of a block, and record the duplicates of a job."""
+
+        def note(given: InputRow, _: Head, entry: Entry) -> Entry:
+            return with_duplicate(entry, given)
+
         head, results = await table.head(), []
         for start in range(0, len(placed), CHUNK_ROWS):
-            part = placed[start : start + CHUNK_ROWS]
+            part, duplicates = placed[start : start + CHUNK_ROWS], []
             for (given, _), entry in zip(
                 part, await table.entries([position for _, position in part]), strict=True
             ):
-                is_own = given.content == entry.content
+                is_replaced = entry.redo and entry.correction and entry.correction.task
+                is_own = given.content == entry.content and not is_replaced
                 row = await self._row(table, entry) if is_own else _not_run(given, entry)
                 if row.status == "pending" and head.pause is not None:
                     row = replace_field(row, cause=f"paused:{head.pause[0]}", reason=head.pause[1])
+                if job and not is_own and row.cause == "DuplicateId":
+                    duplicates.append((entry.position, functools.partial(note, given)))
                 results.append(record_of(row, head.columns))
+            await table.update_many(duplicates)
         return arrow_table(results, column_types(head.columns))
 
     async def map_dataset(
@@ -1237,7 +1258,10 @@ def _not_run(given: InputRow, entry: Entry) -> BatchRow:
     if given.task is None:
         return replace_field(row, cause=given.cause, reason=given.reason)
     if entry.correction is None or entry.correction.task != given.task:
-        reason = "Another row with this id and different content is already in the batch."
+        reason = (
+            "Another row with this id and different content is already in the batch. To replace "
+            "it, pass this row to process() or run()."
+        )
         return replace_field(row, cause="DuplicateId", reason=reason)
     if entry.redo is not None:
         return replace_field(row, status="pending", input_changed=True)
@@ -1330,9 +1354,12 @@ async def list_batches(client: Client) -> list[BatchStatus]:
     """Return the status of every batch from its counters, newest first."""
     found = []
     for name in reversed(await batch_names(client.logs)):
-        # The batch has expired, or is being created or deleted.
-        with contextlib.suppress(BatchNotFound):
+        try:
             found.append(await AsyncBatch(client, name).status(refresh=False))
+        except BatchNotFound:  # The batch has expired, or is being created or deleted.
+            continue
+        except InvalidConfig as error:
+            _log.warning("%s", error)
     return found
 
 

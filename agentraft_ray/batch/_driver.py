@@ -420,7 +420,7 @@ class BatchDriver:
             is_stopped = self._starts[position].cancelled()
             # A row with other content may have taken this row's id.
             is_replaced = work is not None and work.entry.content != entry.content
-            if is_stopped or is_replaced:
+            if is_stopped or is_replaced or (entry.is_gone and not entry.has_run):
                 answers[position] = None
                 continue
             is_taken = work is None or entry.driver not in ("", work.entry.driver, driver)

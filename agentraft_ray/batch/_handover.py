@@ -10,6 +10,7 @@ import contextlib
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
+from typing import Literal
 
 import msgspec
 from msgspec.structs import replace
@@ -24,17 +25,21 @@ from agentraft_ray.batch._coordinator_port import CoordinatorPort
 from agentraft_ray.batch._driver import BatchDriver
 from agentraft_ray.batch._input import InputRow
 from agentraft_ray.batch._input_queue import ABANDONED_S, InputQueue
+from agentraft_ray.batch._planner import corrections
 from agentraft_ray.batch._table import BatchTable, Head
 from agentraft_ray.batch._versions import PipelineVersion
 from agentraft_ray.errors import AgentRaftError, FingerprintMismatch, InvalidConfig, StoreError
 
-__all__ = ["Handover", "StoredHandover"]
+__all__ = ["Handover", "InputKind", "StoredHandover"]
 
 _log = logging.getLogger("agentraft_ray")
 
 _POLL_S = 0.5
 _TRIM_S = 2.0
 _ANNOUNCE_S = 5.0
+
+InputKind = Literal["none", "part", "whole"]
+"""The input of a command. Only the whole input of a run may replace stored rows."""
 
 
 class Handover(msgspec.Struct, frozen=True):
@@ -116,22 +121,26 @@ class StoredHandover:
         table: BatchTable,
         pool: DriverPool | None,
         version: str,
-        *,
-        has_input: bool,
-        is_whole: bool,
+        given: InputKind,
     ) -> None:
         """Prepare for a command. The planner cannot see stored rows, so they are kept or replaced.
 
         Raises:
             InvalidConfig: The command would lose those rows, or run them in an unplanned way.
         """
-        found = await self.open()
-        is_here = found is not None and pool is not None and found.lease == pool.lease
-        if found is None or not (is_here or await self.is_live()) or (await table.head()).pause:
-            await self.delete()
-        elif is_here and is_whole:
-            await InputQueue(self._logs, found.queue).delete()
-        elif not is_here or has_input or found.version != version:
+        lease = "" if pool is None else pool.lease
+        while (found := await self._value.read()) and (found.error or not found.has_ended):
+            is_live = found.lease == lease or await self._logs.store.lease_alive(found.lease)
+            if is_live and not found.has_ended and not (await table.head()).pause:
+                self._check_command(found, lease, version, given)
+                if given == "whole":
+                    await InputQueue(self._logs, found.queue).delete()
+                return
+            await self.end(found)
+
+    def _check_command(self, found: Handover, lease: str, version: str, given: InputKind) -> None:
+        joins = given == "none" and found.version == version
+        if found.lease != lease or not (joins or given == "whole"):
             raise InvalidConfig(
                 f"Batch {self._batch!r} is running on deployment {found.deployment!r}. Until it "
                 "ends, it accepts only commands on that deployment: a run of its whole input, or "
@@ -145,7 +154,8 @@ class StoredHandover:
         version: str,
         rows: AsyncIterator[list[InputRow]] | None,
         *,
-        is_whole: bool,
+        given: InputKind,
+        completes_input: bool,
         on_head: Callable[[Head], None],
         detach: bool,
     ) -> None:
@@ -161,14 +171,16 @@ class StoredHandover:
             async def write() -> None:
                 nonlocal is_stored
                 if rows is not None:
-                    await queue.fill(rows)
+                    # An earlier driver may have added rows that the plan has not seen.
+                    table = BatchTable(self._logs, self._batch)
+                    await queue.fill(corrections(self._logs, table, queue.until_deleted(rows)))
                 is_stored = True
                 if not detach:
                     await asyncio.Future()
 
             if rows is not None:
-                await queue.create(is_whole=is_whole)
-            earlier = await self._replace(new, keeps_queue=rows is None)
+                await queue.create(is_whole=completes_input)
+            earlier = await self._replace(new, given)
             if earlier is not None and rows is not None:
                 await InputQueue(self._logs, earlier.queue).delete()
             try:
@@ -196,7 +208,7 @@ class StoredHandover:
             while (found := await self.open()) and found.id == writer:
                 await self.end(found)
 
-    async def _replace(self, new: Handover, *, keeps_queue: bool) -> Handover | None:
+    async def _replace(self, new: Handover, given: InputKind) -> Handover | None:
         """Store a handover, and return the one that it replaces."""
         earlier = None
 
@@ -205,7 +217,11 @@ class StoredHandover:
             if now is None or now.id == new.id:
                 return now or new
             earlier = now
-            return replace(new, queue=now.queue) if keeps_queue and not now.has_ended else new
+            if now.has_ended:
+                return new
+            # Another program may have submitted its rows since `make_way`.
+            self._check_command(now, new.lease, new.version, given)
+            return replace(new, queue=now.queue) if given == "none" else new
 
         await self._value.change(change)
         return earlier

@@ -61,6 +61,15 @@ class InputQueue:
         """Delete the rows. The writer and the driver then stop using the queue."""
         await self._state.delete()
 
+    async def until_deleted(
+        self, chunks: AsyncIterator[list[InputRow]]
+    ) -> AsyncIterator[list[InputRow]]:
+        """Yield the chunks until the queue is deleted, for example by a newer input."""
+        async for rows in chunks:
+            if await self._state.read() is None:
+                return
+            yield rows
+
     async def fill(self, chunks: AsyncIterator[list[InputRow]]) -> None:
         """Store all rows and close the queue, unless it is deleted first."""
         async for rows in chunks:
@@ -107,6 +116,8 @@ class InputQueue:
             elif state.is_closed:
                 if state.is_whole:
                     await table.change_head(_mark_read)
+                return
+            elif (await table.head()).pause:  # Its unstarted rows may keep the queue full.
                 return
             else:
                 if await self._store.lease_alive(self._writer):

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import re
+import sys
 from collections import Counter
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass
@@ -21,7 +22,7 @@ from agentraft_ray._values.codec import decode_output
 from agentraft_ray.batch._input import InputRow, RowReader
 from agentraft_ray.batch._outcomes import FINISHED
 from agentraft_ray.batch._plan import BatchPlan, Risk, reject
-from agentraft_ray.batch._revisions import compared, queued
+from agentraft_ray.batch._revisions import claimed, compared, queued
 from agentraft_ray.batch._selection import Selection
 from agentraft_ray.batch._spool import Edit, Spool
 from agentraft_ray.batch._table import BatchTable, Change, Entry, Head, Redo
@@ -234,7 +235,7 @@ class Planner:
             corrected = []
             if self._has_input:
                 for old, row in zip(await self._table.entries(positions), rows, strict=True):
-                    if (new := self._compared(old, row)).correction != old.correction:
+                    if _is_corrected(old, new := self._compared(old, row)):
                         corrected.append(new)
             changes = [partial(self._edited, *pair) for pair in zip(edits, rows, strict=True)]
             await _update(
@@ -256,12 +257,20 @@ class Planner:
 
 
 async def corrections(
-    logs: RunLogs, table: BatchTable, chunks: AsyncIterator[list[InputRow]], known: int
+    logs: RunLogs,
+    table: BatchTable,
+    chunks: AsyncIterator[list[InputRow]],
+    known: int = sys.maxsize,
+    job: str = "",
 ) -> AsyncIterator[list[InputRow]]:
-    """Yield the chunks of a block, after applying their changes to the first `known` rows.
+    """Yield the chunks of an input, after applying their changes to the first `known` rows.
 
-    Later rows belong to the same input as the block, so other content there is a duplicate id.
+    Later rows belong to the same input, so other content there is a duplicate id. So is any content
+    but the first that the blocks of a `job` have for a row.
     """
+
+    def claim(row: InputRow, _: Head, entry: Entry) -> Entry:
+        return claimed(entry, row, job) if job else entry
 
     def correct(row: InputRow, head: Head, entry: Entry) -> Entry:
         return queued(compared(entry, row), None, head.version)
@@ -269,15 +278,20 @@ async def corrections(
     async for rows in chunks:
         by_key = {row.key: row for row in rows}
         found = await table.positions_of(list(by_key)) if known else {}
-        positions = [position for position in found.values() if position < known]
+        claims = [(at, partial(claim, by_key[key])) for key, at in found.items() if at < known]
         changed = [
             new
-            for old in (await table.entries(positions) if positions else ())
-            if (new := compared(old, by_key[old.key])).correction != old.correction
+            for old in await table.update_many(claims)
+            if (not job or old.claim == (job, by_key[old.key].content))
+            and _is_corrected(old, new := compared(old, by_key[old.key]))
         ]
         changes = [(new.position, partial(correct, by_key[new.key])) for new in changed]
         await _update(logs, table, changes, changed)
         yield rows
+
+
+def _is_corrected(old: Entry, new: Entry) -> bool:
+    return (new.content, new.correction) != (old.content, old.correction)
 
 
 async def with_known_columns(
@@ -318,10 +332,13 @@ async def _update(
             source = entry.correction or await logs.first_record(table.run_id(entry))
             await require_task(logs, table.run_id(entry, 0), source.task)
 
-    await asyncio.gather(*map(fence, corrected))
-    await table.update_many(changes)
-    # A driver that had not seen the correction may have restored the earlier task.
-    await asyncio.gather(*map(fence, corrected))
+    started = [entry for entry in corrected if entry.has_run]
+    unstarted = {entry.position for entry in corrected if not entry.has_run}
+    await asyncio.gather(*map(fence, started))
+    written = await table.update_many(changes)
+    started += [entry for entry in written if entry.position in unstarted and entry.input_changed]
+    # A driver that had not seen the correction may have started or restored the earlier task.
+    await asyncio.gather(*map(fence, started))
 
 
 def mixing(head: Head, version: str, stale: int) -> dict[Risk, str]:

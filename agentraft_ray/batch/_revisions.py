@@ -7,7 +7,9 @@ from msgspec.structs import replace
 from agentraft_ray.batch._input import InputRow
 from agentraft_ray.batch._table import Correction, Entry, Redo
 
-__all__ = ["cancelled", "compared", "is_held", "queued", "registered"]
+__all__ = ["cancelled", "claimed", "compared", "is_held", "queued", "registered", "with_duplicate"]
+
+_MAX_DUPLICATES = 256
 
 
 def registered(old: Entry | None, row: InputRow, position: int) -> Entry:
@@ -22,6 +24,8 @@ def registered(old: Entry | None, row: InputRow, position: int) -> Entry:
             row.cause,
             row.reason,
             answer=row.answer,
+            claim=None if old is None else old.claim,
+            duplicates=() if old is None else old.duplicates,
         )
     if old.correction is not None and old.correction.task is not None:
         return old
@@ -32,6 +36,9 @@ def registered(old: Entry | None, row: InputRow, position: int) -> Entry:
 def compared(entry: Entry, row: InputRow) -> Entry:
     """Return an entry that records how the latest input differs from the input of its run."""
     entry, known, redo = replace(entry, is_gone=False), entry.correction, entry.redo
+    if entry.status == "pending" and not entry.has_run and entry.content != row.content:
+        # A driver that holds the earlier input can then no longer start the row.
+        entry = replace(entry, content=row.content, driver="")
     if not entry.has_run or entry.content == row.content:
         grades = entry.grades if row.answer == entry.answer else None
         entry = replace(entry, correction=None, answer=row.answer, grades=grades)
@@ -39,6 +46,19 @@ def compared(entry: Entry, row: InputRow) -> Entry:
     if redo and (known is None or known.content != row.content):
         redo = replace(redo, is_named=False)  # The user selected the row with another input.
     return replace(entry, correction=Correction(row.content, row.task, row.answer), redo=redo)
+
+
+def claimed(entry: Entry, row: InputRow, job: str) -> Entry:
+    """Return an entry that records the first content from a job, except for a known duplicate."""
+    is_duplicate = row.content != entry.content and row.content in entry.duplicates
+    is_claimed = entry.claim is not None and entry.claim[0] == job
+    return entry if is_duplicate or is_claimed else replace(entry, claim=(job, row.content))
+
+
+def with_duplicate(entry: Entry, row: InputRow) -> Entry:
+    """Return an entry that records a duplicate, so that no later job takes it for a correction."""
+    contents = dict.fromkeys([*entry.duplicates, row.content])
+    return replace(entry, duplicates=tuple(contents)[:_MAX_DUPLICATES])
 
 
 def queued(entry: Entry, request: Redo | None, version: str) -> Entry:

@@ -2,7 +2,7 @@
 
 | field | value |
 |---|---|
-| `head` | the settings and counters |
+| `head` | the format, the settings and counters |
 | `r<position>` | the entry of a row |
 | `k<key>` | the position of the row with this key |
 | `s<page>` | the statuses of 1,024 rows, one byte each |
@@ -77,6 +77,7 @@ _JOURNAL_BYTES = 8_192  # A longer journal is merged into the head.
 _LENGTH_BYTES = 4
 _MAX_CACHED_ROWS = 8_192
 _RULES = "rules"
+_FORMAT = b"\x02"  # The first byte of a head. Releases without a journal cannot decode it.
 _NO_CHANGE = TableChange({}, {})
 _NAME = re.compile(r"[A-Za-z0-9_-]{1,64}")
 _REGISTRY = "batches"
@@ -241,6 +242,8 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
         version: The id of the run's `PipelineVersion`, or several ids joined by "+".
         kept: The result of an earlier generation, until a later one succeeds.
         is_gone: Whether the latest complete input lacked the row.
+        claim: The latest job that has repeated the row, and the content that the job gave it.
+        duplicates: The contents that have failed as duplicates of this row in a job.
     """
 
     position: int
@@ -277,6 +280,8 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
     correction: Correction | None = None
     kept: Result | None = None
     is_gone: bool = False
+    claim: tuple[str, bytes] | None = None
+    duplicates: tuple[bytes, ...] = ()
 
     @property
     def input_changed(self) -> bool:
@@ -591,8 +596,14 @@ class BatchTable:
             )
         if self._view is not None and self._view.precedes(version, journal or b""):
             view = replace(self._view, head=self._view.head.copy())
+        elif (plain := self._decrypt("head", head)).startswith(_FORMAT):
+            view = _View(version, _decode_head(plain.removeprefix(_FORMAT)))
         else:
-            view = _View(version, _decode_head(self._decrypt("head", head)))
+            raise InvalidConfig(
+                f"Batch {self.name!r} has the format of another release of AgentRaft. Finish, "
+                "export or delete it with that release. Under a new name, every row would run "
+                "again, including its effects."
+            )
         return self._advance(view, journal or b""), {
             position: _StoredRow(_decode_entry(self._decrypt(f"r{position}", data)), data)
             for position, data in zip(positions, rows, strict=True)
@@ -669,7 +680,7 @@ class BatchTable:
         # Register the name first, so that a crash cannot leave an unlisted batch.
         await _register(self._logs, self.name)
         head = Head(secrets.token_bytes(16), time.time(), rules=secrets.token_bytes(12))
-        values = {"head": self._encrypt("head", _encode(head)), _RULES: head.rules}
+        values = {"head": self._encrypt("head", _FORMAT + _encode(head)), _RULES: head.rules}
         await self._logs.store.write_table(self._stored_as, b"", secrets.token_bytes(12), values)
         # Another process may have removed the name meanwhile.
         await _register(self._logs, self.name)
@@ -718,6 +729,8 @@ class BatchTable:
         """Write a transaction and update `rows`, or return False if it must be repeated."""
         old, head = view.head, transaction.head
         if not transaction.changed and not transaction.writes and head == old:
+            if is_fresh:  # This may repeat a write whose reply was lost.
+                await self._merge_if_finished(view)
             return is_fresh
         if head.invalidates(old):
             head.rules = secrets.token_bytes(12)
@@ -735,11 +748,13 @@ class BatchTable:
             rows[position] = _StoredRow(entry, data)
         change = TableChange(expected | {_RULES: old.rules}, values, *head.conditions_since(old))
         new = await (self._replace_head if replaces_head else self._append)(view, head, change)
-        is_written = new is not None
+        await self._merge_if_finished(new)
+        return new is not None
+
+    async def _merge_if_finished(self, view: _View | None) -> None:
         # Only a table without a journal expires. After a conflict, the other writer continues.
-        while new is not None and new.journal and new.head.is_finished:
-            new = await self._replace_head(new, new.head, _NO_CHANGE)
-        return is_written
+        while view is not None and view.journal and view.head.is_finished:
+            view = await self._replace_head(view, view.head, _NO_CHANGE)
 
     async def _append(self, view: _View, head: Head, change: TableChange) -> _View | None:
         data = self._encrypt(JOURNAL, _encode(head.increment_since(view.head)))
@@ -762,7 +777,7 @@ class BatchTable:
         pages = dict.fromkeys(map(_page_of, statuses), b"")
         if pages:
             pages = _patched(pages | (await self.read(list(pages)))[1], statuses)
-        plain, version = pages | {"head": _encode(head)}, secrets.token_bytes(12)
+        plain, version = pages | {"head": _FORMAT + _encode(head)}, secrets.token_bytes(12)
         values = {field: self._encrypt(field, data) for field, data in plain.items()}
         change = change._replace(
             expected={VERSION: view.version, **change.expected},

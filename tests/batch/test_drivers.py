@@ -11,11 +11,13 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
 from agentraft_ray import InMemoryCheckpointStore, RedisCheckpointStore, Step, StepContext
 from agentraft_ray._protocol.records import TaskRecord
+from agentraft_ray.batch._batch import AsyncBatch, list_batches
 from agentraft_ray.batch._counters import Amount
 from agentraft_ray.batch._leases import BlockLeases, RowTask
 from agentraft_ray.batch._limits import admit, note_end, pause
@@ -25,7 +27,7 @@ from agentraft_ray.batch._table import BatchSettings, BatchTable, Entry, Head, T
 from agentraft_ray.checkpoint import RunStore, TableChange, TableReply
 from agentraft_ray.checkpoint.encryption import EncryptingCipher
 from agentraft_ray.client import Client
-from agentraft_ray.errors import BatchNotFound
+from agentraft_ray.errors import BatchNotFound, InvalidConfig
 from tests.batch.shop import batch_of, coordinator_of, tickets, until
 
 pytestmark = pytest.mark.usefixtures("fast_polling")
@@ -216,3 +218,30 @@ async def test_idle_driver_takes_the_unstarted_rows_of_a_slow_one() -> None:
         may_end.set()
         assert [status.succeeded for status in await asyncio.gather(*tasks)] == [6, 6]
     assert ran == [("slow", 0), *(("fast", row) for row in (4, 5, 3, 2, 1))]
+
+
+async def test_batch_expires_although_the_last_reply_was_lost() -> None:
+    class ResendingStore(InMemoryCheckpointStore):
+        async def change_table(self, name: str, change: TableChange) -> TableReply:
+            await super().change_table(name, change)
+            return await super().change_table(name, change)
+
+    now = 0.0
+    tables = await writers(ResendingStore(clock=lambda: now), 1, 1)
+    assert (await change_all(tables, range(1), started, SUCCEEDED)).ended == 1
+    now = 101
+    with pytest.raises(BatchNotFound):
+        await tables[0].head()
+
+
+async def test_releases_with_and_without_a_journal_reject_each_other() -> None:
+    client = Client(InMemoryCheckpointStore())
+    await BatchTable(client.logs, "old").create()
+    version, [head] = await client.store.read_table("batch.old", ["head"])
+    with pytest.raises(msgspec.ValidationError):  # Earlier releases decode a map.
+        msgspec.msgpack.decode(head, type=dict)
+    head = msgspec.msgpack.encode({"salt": b"salt", "created_at": 0.0, "input_changed": 1})
+    await client.store.write_table("batch.old", version, b"old", {"head": head})
+    with pytest.raises(InvalidConfig, match="another release"):
+        await AsyncBatch(client, "old").status()
+    assert await list_batches(client) == []

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
 from contextlib import suppress
 
@@ -44,3 +45,13 @@ async def test_detach_requires_a_named_deployment() -> None:
     async with wrap(ECHO, store="memory") as coordinator:
         with pytest.raises(InvalidConfig, match="detach requires a named deployment"):
             await coordinator.batch(["echo"], name="rows").aio.run(detach=True)
+
+
+async def test_pause_ends_the_wait_for_more_input() -> None:
+    async with wrap(ECHO, store="memory") as coordinator, asyncio.timeout(20):
+        logs = coordinator.client.logs
+        table, queue = BatchTable(logs, "rows"), InputQueue(logs, "writer")
+        await table.create()
+        await queue.create(is_whole=True)
+        await coordinator.batch(name="rows").aio.pause()
+        assert [rows async for rows in queue.chunks(table, 600, trims=True)] == []

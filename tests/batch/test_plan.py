@@ -352,3 +352,27 @@ async def test_block_with_a_new_column_repeats_no_effect(bank: Bank, payouts: Co
         await batch.process(tickets(1, amount=1, note=None))
     await batch.process(tickets(1, amount=3, note=None), allow="repeated_effects")
     assert bank.paid == [1, 2, 3]
+
+
+async def test_repeated_job_does_not_take_a_duplicate_for_a_correction() -> None:
+    ran = []
+
+    async def echo(ctx: StepContext) -> int:
+        ran.append(ctx.task.inputs["amount"])
+        return ran[-1]
+
+    async def job(name: str, *values: int) -> list[str]:
+        blocks = [await batch.process(amounts(value), known=1, job=name) for value in values]
+        return [block["cause"][0].as_py() or block["output"][0].as_py() for block in blocks]
+
+    async with coordinator_of(Step("echo", echo)) as coordinator:
+        batch = batch_of(coordinator, None)
+        for value in (1, 2):
+            await batch.process(amounts(value), known=0, job="first")
+        assert await job("same", 1, 2, 1) == ["1", "DuplicateId", "1"]
+        assert await job("reversed", 2, 1) == ["DuplicateId", "1"]
+        assert await job("new duplicate", 1, 3) == ["1", "DuplicateId"]
+        assert await job("corrected", 2, 4, 5) == ["DuplicateId", "4", "DuplicateId"]
+        await batch.process(amounts(2))
+        assert await job("chosen", 2, 4) == ["2", "DuplicateId"]
+    assert ran == [1, 4, 2]
