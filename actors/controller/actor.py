@@ -203,7 +203,9 @@ class ControllerActor(ControlledActor):
         # Once in use, verifiers start along with workers, as a verdict's timeout includes its wait.
         is_expected = bool(totals["active"] and totals["verifier_messages"])
         verifiers.waiting = totals["waiting_verdicts"] or int(is_expected)
-        if not totals["waiting_verdicts"]:
+        # While the workers wait for a node too, the verifier can start on that node.
+        workers = self._pools["worker"]
+        if not totals["waiting_verdicts"] or (workers.staying and not workers.ready):
             self._verdicts_flowed_at_s = time.monotonic()
         self._reconciler.is_idle = not totals["active"]
         await self._reconciler.reconcile()

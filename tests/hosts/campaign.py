@@ -334,6 +334,7 @@ class Campaign:
             for host in self.network.hosts.values()
             if host.is_on and "VerifierActor" in " ".join(host.processes().values())
         )
+        assert host is not self.head, "the verifier has moved to the head, which offers no CPUs"
         host.power_off()
 
     def stop_host(self, seconds: float) -> None:
