@@ -312,7 +312,7 @@ Claim = Literal["open", "running", "dropped", "settled"]
 - ``open``: the step may still request it, a model or human has seen it, or the step was not rerun.
 - ``running``: the same, and the step is running now.
 - ``dropped``: the step has committed without it.
-- ``settled``: another step has received its result, or a human has let its own step skip it.
+- ``settled``: another step has received its result.
 """
 
 

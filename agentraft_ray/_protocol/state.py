@@ -755,12 +755,18 @@ class RunState:
         is_own = effect is not None and effect.step in (record.step, None)
         if effect is not None and is_own and record.stage == "reused":
             self.effects[record.id] = effect._replace(referenced=record.referenced)
-        if record.stage == ("waived" if is_own else "reused"):
+        if record.stage == "reused" and not is_own:
             self.excused[record.id] = "settled"
+        elif record.stage == "waived" and effect is not None and effect.step == record.step:
+            # Permission to skip an effect is not permission to repeat it in another step.
+            self.unclaimed[record.id] = record.step
         elif record.stage in ("waived", "shown"):
             self.excused.setdefault(record.id, "open")
         if record.kind not in ("effect", "run") or record.stage == "waived":
             return
+        if record.stage == "began" and record.path and record.step in self.journals:
+            for replaced in self.journals[record.step].acknowledged:
+                self.excused.setdefault(replaced, "open")
         if not record.path and record.lineage != ORPHANED:
             self.unclaimed[record.id] = record.step
         elif self.unclaimed.get(record.id) == record.step:

@@ -6,10 +6,12 @@ import pytest
 
 from tests.operations.agent import Agent
 from tests.operations.bank import Refund
+from tests.operations.batch_machine import BatchOperations
 from tests.operations.campaign import MACHINES, STORES, search
 from tests.operations.machine import Machine, Operations
 from tests.operations.mutants import BUGS, Sequence, chain, paying, start
 from tests.operations.oracle import RULES, Violation
+from tests.operations.payouts import Release
 from tests.operations.routes import ROUTES
 from tests.operations.tickets import Code
 from tests.operations.world import Trouble
@@ -91,6 +93,15 @@ def test_retried_run_finds_the_child_of_its_renamed_fork() -> None:
         state.retry(fresh=False, pick=0, trouble=Trouble())
 
     assert play(sequence).world.counts["outcome", "payment"] == 1
+
+
+@pytest.mark.slow
+def test_payment_that_its_step_may_skip_is_not_repeated_by_another() -> None:
+    def sequence(state: BatchOperations) -> None:
+        state.start(release=Release(), fails="after paying")
+        state.edit_code(part="payer", then="retry")
+
+    assert play(sequence, "batches").world.counts["outcome", "payment"] == 2
 
 
 def test_each_rule_has_a_planted_bug() -> None:

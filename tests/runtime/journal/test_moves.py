@@ -160,3 +160,24 @@ async def test_move_into_or_out_of_a_child(routes: tuple[str, str], order: int) 
     await bank.run(bank.step("a", 1, routes[0]))
     steps = [idle("a"), bank.step("b", 2, routes[1])][::order]
     assert (await bank.fork(steps[0].name, *steps), bank.paid) == (1, [1])
+
+
+def failing(step: Step) -> Step:
+    async def fail(ctx: StepContext) -> str:
+        return broken(await step.fn(ctx))
+
+    return Step(step.name, fail)
+
+
+@pytest.mark.parametrize("route", ["declared", "once"])
+@pytest.mark.parametrize("effect", ["pay", "renamed"])
+async def test_permission_to_skip_is_not_permission_to_repeat(route: str, effect: str) -> None:
+    bank = Bank()
+    await bank.run(failing(bank.step("a", 1, route)), idle("b"))
+    steps = idle("a"), bank.step("b", 2, effect=effect)
+    async with coordinator_for(*steps, store=bank.store) as coordinator:
+        [wait] = (await coordinator.retry(TASK.id)).waits
+        assert "skips it" in wait.detail
+        await coordinator.answer(TASK.id, "continue")
+        assert (await coordinator.resume(TASK.id)).status == "waiting"
+    assert (await bank.fork("b", *steps), bank.paid) == (1, [1])
