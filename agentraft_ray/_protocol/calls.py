@@ -26,6 +26,7 @@ from agentraft_ray._protocol.records import (
     CallDetails,
     CallRecorded,
     CallsForgotten,
+    CallSite,
     Payload,
     Wait,
 )
@@ -78,6 +79,9 @@ def replay_for(run: Run, attempt: Attempt) -> Replay:
         for name, child in state.started_children.items()
         if child.step in (attempt.step, None)
     )
+    run.replayed |= {(attempt.step, effect.id) for effect in effects if effect.path}
+    moved = _possibly_moved(run, attempt.step)
+    candidates = moved | state.unclaimed
     unclaimed = tuple(
         KnownEffect(
             name,
@@ -87,9 +91,9 @@ def replay_for(run: Run, attempt: Attempt) -> Replay:
             effect.has_failed,
             effect.former_step or run.plan.name(step),
             is_acknowledged=True,
-            claim=_claim(run, name, step),
+            claim=_claim(run, name, step, may_have_moved=name in moved),
         )
-        for name, step in (_unreferenced(run) | state.unclaimed).items()
+        for name, step in candidates.items()
         if step != attempt.step and (effect := state.effects.get(name)) and not effect.is_child
     )
     unclaimed_children = tuple(
@@ -98,9 +102,9 @@ def replay_for(run: Run, attempt: Attempt) -> Replay:
             child.position,
             b"",
             child.former_step or run.plan.name(step),
-            _claim(run, name, step),
+            _claim(run, name, step, may_have_moved=name in moved),
         )
-        for name, step in state.unclaimed.items()
+        for name, step in candidates.items()
         if step != attempt.step and (child := state.started_children.get(name))
     )
     return Replay(
@@ -121,22 +125,27 @@ def replay_for(run: Run, attempt: Attempt) -> Replay:
     )
 
 
-def _unreferenced(run: Run) -> dict[bytes, int]:
-    """Return the step of each effect whose function an edit has removed from that step."""
-    return {
-        name: effect.step
-        for name, effect in run.state.effects.items()
-        if effect.referenced
-        and effect.step is not None
-        and run.refers_to is not None
-        and not run.refers_to(run.plan.step(effect.step).name, effect.referenced)
-    }
+def _possibly_moved(run: Run, target: int) -> dict[bytes, int]:
+    """Return the step of each effect or child run that an edit may have moved to `target`."""
+    state, moved = run.state, {}
+    for name, (step, site, is_earlier) in state.callers.items():
+        known = state.effects.get(name) or state.started_children.get(name)
+        source = run.plan.step(step).name
+        if known is None or known.step is None or source == run.plan.step(target).name:
+            continue
+        # A step commits only after it has requested the effects of its journal, or with a waiver.
+        if (step, name) in run.replayed and state.is_committed(step) and name not in state.excused:
+            continue
+        is_edited = run.locate is not None and run.locate(source, site) != site
+        if is_edited or (is_earlier and not site.is_visible):
+            moved[name] = known.step
+    return moved
 
 
-def _claim(run: Run, effect_id: bytes, step: int) -> Claim:
+def _claim(run: Run, effect_id: bytes, step: int, *, may_have_moved: bool) -> Claim:
     state = run.state
     if effect_id in state.excused or effect_id not in state.unclaimed:
-        return state.excused.get(effect_id, "open")
+        return "open" if may_have_moved else state.excused[effect_id]
     if state.is_committed(step):
         return "dropped"
     return "running" if step in state.ready else "open"
@@ -330,9 +339,12 @@ def _record(run: Run, step: int, lineage: int, number: int, inner: InnerCall, co
         run.running_effects.pop(inner.id, None)
     output = None if inner.data is None else run.stored(run.state.payload_of(inner.data))
     details = inner.details and _stored_details(run, inner.details)
-    if details is not None and inner.kind == "effect" and run.refers_to is not None:
-        is_referenced = run.refers_to(run.plan.step(step).name, details.function or details.name)
-        details = replace(details, is_referenced=is_referenced)
+    if details is not None and inner.kind in ("effect", "run") and run.locate is not None:
+        call = CallSite(
+            "child" if inner.kind == "run" else "function" if details.function else "declared",
+            details.function or details.name,
+        )
+        details = replace(details, site=run.locate(run.plan.step(step).name, call))
     run.persist(
         CallRecorded(
             step,

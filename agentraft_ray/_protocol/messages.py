@@ -402,8 +402,8 @@ class Replay(msgspec.Struct, frozen=True, array_like=True, gc=False):
         batch_budget: The same for the run's batch. The run's owner sets it.
         is_batch: Whether the work has the low priority of a batch. The run's owner sets it.
         may_act: False if several samples share the journal, and therefore cannot have effects.
-        unclaimed: The effects of other steps that are in `RunState.unclaimed`, or whose function
-            the step no longer names. `former_step` is always set.
+        unclaimed: The effects of other steps that are in `RunState.unclaimed`, or that an edit
+            may have moved. `former_step` is always set.
         unclaimed_children: The same for child runs.
         rejected_calls: The log positions of the traced calls behind the latest rejection.
     """

@@ -395,6 +395,21 @@ class Question(_Value, frozen=True):
     form: str = ""
 
 
+class CallSite(_Value, frozen=True):
+    """The evidence that a step's code requests an effect or child run.
+
+    Attributes:
+        name: The name of the declared effect or tool, the plain function, or the child pipeline.
+        is_visible: Whether a search of the step's code finds the name.
+        code: A digest of the code whose edit may move the call.
+    """
+
+    kind: Literal["declared", "function", "child"]
+    name: str
+    is_visible: bool = False
+    code: str = ""
+
+
 class CallDetails(_Value, frozen=True):
     """The name, arguments and result of a step's call, as the step's verifier receives them.
 
@@ -416,7 +431,7 @@ class CallDetails(_Value, frozen=True):
         digest_key: The key of those digests.
         entities: The lease keys of an effect inside another effect, whose confirmation frees them.
         function: The name of the undeclared function that was passed to `ctx.once`, or "".
-        is_referenced: Whether the code of an effect's step named its function.
+        site: The evidence that the step's code requests this effect or child run.
     """
 
     kind: TraceKind
@@ -431,7 +446,7 @@ class CallDetails(_Value, frozen=True):
     digest_key: bytes = b""
     entities: tuple[bytes, ...] = ()
     function: str = ""
-    is_referenced: bool = False
+    site: CallSite | None = None
 
 
 class GuardVerdict(_Value, frozen=True):
@@ -562,12 +577,6 @@ class CallRecorded(_Record, frozen=True, tag="called.2"):
     outer: bytes = b""
     is_inherited: bool = False
     elapsed_s: float | None = None
-
-    @property
-    def referenced(self) -> str:
-        """The name of an effect's function if the code of its step named it, or ""."""
-        details = self.details
-        return details.function or details.name if details and details.is_referenced else ""
 
     @property
     def is_performed(self) -> bool:

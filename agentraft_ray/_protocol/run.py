@@ -22,6 +22,7 @@ from agentraft_ray._protocol.messages import (
 )
 from agentraft_ray._protocol.plan import BudgetSpec
 from agentraft_ray._protocol.records import (
+    CallSite,
     CostBooked,
     ErrorInfo,
     Payload,
@@ -50,7 +51,8 @@ class Run:
         batch_limits: The limits of the run's batch that have lowered a verdict's allowance.
         of_children: The cost of child runs that steps have reported to this owner.
         late: The unrecorded cost that belongs to no other record, such as that of late replies.
-        refers_to: Returns whether the code of a step names a function. The host may set it.
+        locate: Searches the code of a step for a call. The host may set it.
+        replayed: The steps and ids of the effects that this owner has sent for replay.
         running_effects: The effects in flight, by id.
         deferred: Actions to run once the effects in flight finish. No attempt is open in the
             meantime.
@@ -72,11 +74,12 @@ class Run:
         "deferred",
         "late",
         "listening",
+        "locate",
         "now",
         "of_children",
         "plan",
         "policies",
-        "refers_to",
+        "replayed",
         "running_effects",
         "state",
         "token",
@@ -95,7 +98,8 @@ class Run:
         self.late: Cost = FREE
         self.of_children: Cost = FREE
         self.batch_limits: BudgetSpec | None = None
-        self.refers_to: Callable[[str, str], bool] | None = None
+        self.locate: Callable[[str, CallSite], CallSite] | None = None
+        self.replayed: frozenset[tuple[int, bytes]] = frozenset()
         self.running_effects: dict[bytes, RunningEffect] = {}
         self.deferred: tuple[Callable[[], None], ...] = ()
         self._calls: dict[int, Attempt] = {}

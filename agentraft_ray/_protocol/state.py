@@ -30,6 +30,7 @@ from agentraft_ray._protocol.records import (
     AttemptStarted,
     CallRecorded,
     CallsForgotten,
+    CallSite,
     Certificate,
     CommandTaken,
     CostBooked,
@@ -124,7 +125,6 @@ class Effect(NamedTuple):
     """The status of an effect or child run, as of its latest record at `position`.
 
     `step` is None if a fork has removed the step, and no other step has taken over the effect.
-    `referenced` is the name of the function if the step's code named it.
     """
 
     position: int
@@ -134,7 +134,14 @@ class Effect(NamedTuple):
     is_child: bool
     former_step: str = ""
     outer: bytes = b""
-    referenced: str = ""
+
+
+class Caller(NamedTuple):
+    """The step that last requested an effect or child run, and if a retry or fork has followed."""
+
+    step: int
+    site: CallSite
+    is_earlier: bool
 
 
 class StartedChild(NamedTuple):
@@ -171,6 +178,7 @@ class RunState:
         "blocked",
         "blocks",
         "booked",
+        "callers",
         "charged",
         "children",
         "claims",
@@ -260,18 +268,7 @@ class RunState:
         self.journals: dict[int, Journal] = {}  # only for uncommitted steps
         # The recorded cost of each step's open attempt, up to its latest call.
         self.booked: dict[int, Cost] = {}
-        # Effects by id. They outlive rejections and rollbacks.
-        self.effects: dict[bytes, Effect] = {}
-        # The step of each effect or child from another run or a fresh retry, until it is requested.
-        self.unclaimed: dict[bytes, int] = {}
-        # The effects of other steps or runs that are accounted for; see `Claim`.
-        self.excused: dict[bytes, Claim] = {}
-        # The positions of the executions of effects that ended without being performed.
-        self.not_performed: tuple[int, ...] = ()
-        # Child runs by id, including failed ones.
-        self.started_children: dict[bytes, StartedChild] = {}
-        # For each step, the latest trace entry of each effect that it has started.
-        self.step_effects: dict[int, dict[bytes, TraceEntry]] = {}
+        self._init_effects()
         # For each open step, the position of each record that did more than extend its trace, with
         # the first position that it affected.
         self.trace_edits: dict[int, list[tuple[int, int]]] = {}
@@ -309,6 +306,21 @@ class RunState:
         self.trace = ""
         # The trace contexts of the previous epoch and of the current one.
         self.traced_epochs = ("", "")
+
+    def _init_effects(self) -> None:
+        # Effects by id. They outlive rejections and rollbacks.
+        self.effects: dict[bytes, Effect] = {}
+        # The step of each effect or child from another run or a fresh retry, until it is requested.
+        self.unclaimed: dict[bytes, int] = {}
+        self.callers: dict[bytes, Caller] = {}
+        # The effects of other steps or runs that are accounted for; see `Claim`.
+        self.excused: dict[bytes, Claim] = {}
+        # The positions of the executions of effects that ended without being performed.
+        self.not_performed: tuple[int, ...] = ()
+        # Child runs by id, including failed ones.
+        self.started_children: dict[bytes, StartedChild] = {}
+        # For each step, the latest trace entry of each effect that it has started.
+        self.step_effects: dict[int, dict[bytes, TraceEntry]] = {}
 
     # --- queries ---
 
@@ -753,8 +765,10 @@ class RunState:
     def _note_claim(self, record: CallRecorded) -> None:
         effect = self.effects.get(record.id)
         is_own = effect is not None and effect.step in (record.step, None)
-        if effect is not None and is_own and record.stage == "reused":
-            self.effects[record.id] = effect._replace(referenced=record.referenced)
+        if record.kind in ("effect", "run") and record.details and record.lineage != ORPHANED:
+            site = record.details.site or CallSite("declared", "")  # Older logs have no evidence.
+            is_earlier = self._is_copied() or record.is_inherited
+            self.callers[record.id] = Caller(record.step, site, is_earlier)
         if record.stage == "reused" and not is_own:
             self.excused[record.id] = "settled"
         elif record.stage == "waived" and effect is not None and effect.step == record.step:
@@ -862,7 +876,6 @@ class RunState:
                 record.kind == "run",
                 record.former_step,
                 record.outer,
-                record.referenced,
             )
 
     def _forgotten(self, record: CallsForgotten) -> None:
@@ -1005,6 +1018,7 @@ class RunState:
             # A failed effect may still have happened, so a human must decide before it repeats.
             if effect.has_failed:
                 self.effects[name] = effect._replace(is_over=False)
+        self.callers = {name: it._replace(is_earlier=True) for name, it in self.callers.items()}
         if record.is_fresh:
             for step, journal in self.journals.items():
                 self.unclaimed |= {use.id: step for use in journal.effects.values()}

@@ -21,7 +21,7 @@ from agentraft_ray._protocol.plan import (
     fingerprint_of,
     plan_of,
 )
-from agentraft_ray._protocol.records import OwnerCode
+from agentraft_ray._protocol.records import CallSite, OwnerCode
 from agentraft_ray._providers.limited_calls import LimitScope, current_limits
 from agentraft_ray._providers.permits import Permits
 from agentraft_ray._runtime.journal.interception import current_interceptor
@@ -567,9 +567,9 @@ class HostedPipeline:
         code = self.compiled.code if is_new else self.compiled.read_code()
         return OwnerCode(code.version, self.is_remote)
 
-    def refers_to(self, step: str, function: str) -> bool:
-        """Return True if the code of a declared step names a function."""
-        return function in self.compiled.code.names.get(step, ())
+    def locate(self, step: str, call: CallSite) -> CallSite:
+        """Return the result of `PipelineCode.locate` for the current code."""
+        return self.compiled.code.locate(step, call)
 
     def checked(self, result: object) -> VerificationResult:
         """Validate and normalize a verifier's result. An invalid result becomes a fault."""

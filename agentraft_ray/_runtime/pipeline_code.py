@@ -6,8 +6,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from agentraft_ray._protocol.plan import Plan
+from agentraft_ray._protocol.records import CallSite
 from agentraft_ray._util.identity import digest
-from agentraft_ray._util.static_prompts import references_of
+from agentraft_ray._util.static_prompts import References, references_of
 from agentraft_ray._values.output_type import OutputType
 from agentraft_ray.pipeline import Step
 
@@ -21,20 +22,36 @@ class PipelineCode:
     Attributes:
         version: A digest of the fingerprint and of `steps`.
         steps: A digest of each step's prompts, models and output fields.
-        names: The names of the functions that each step may call.
+        references: The functions and pipelines that each step may call.
+        bodies: A digest of each step's code and references.
     """
 
     version: str
     steps: dict[str, str]
-    names: dict[str, set[str]]
+    references: dict[str, References]
+    bodies: dict[str, str]
 
     @classmethod
     def of(cls, plan: Plan, block: Sequence[Step], types: Sequence[OutputType]) -> PipelineCode:
-        steps, names = {}, {}
+        steps, references, bodies = {}, {}, {}
         for spec, step, output in zip(plan.spec.block, block, types, strict=True):
-            texts, names[spec.name] = references_of(step.fn)
-            steps[spec.name] = _digest(texts, spec.voters, output.field_names)
-        return cls(_digest(plan.fingerprint, steps), steps, names)
+            found = references[spec.name] = references_of(step.fn)
+            steps[spec.name] = _digest(found.texts, spec.voters, output.field_names)
+            bodies[spec.name] = _digest(*(sorted(part) for part in found))
+        return cls(_digest(plan.fingerprint, steps), steps, references, bodies)
+
+    def locate(self, step: str, call: CallSite) -> CallSite:
+        """Return a call with the evidence that the step's current code makes it."""
+        found = self.references[step]
+        if call.kind == "child":
+            is_visible = call.name in found.pipelines or "Pipeline" in found.names
+        else:
+            is_visible = call.name in (found.effects if call.kind == "declared" else found.names)
+        if not is_visible:
+            return CallSite(call.kind, call.name, False, _digest(self.bodies))
+        # Only a declared name identifies an action. A function such as `post` has many uses.
+        code = "" if call.kind == "declared" else self.bodies[step]
+        return CallSite(call.kind, call.name, True, code)
 
 
 def _digest(*parts: object) -> str:

@@ -39,6 +39,7 @@ _LINKS = frozenset(
     | {"block", "fn"}  # of child pipelines
 )
 _TOOLS = re.compile(r"tools(_by_name)?$", re.IGNORECASE)
+_TOOL_SOURCES = re.compile(r"(tools|tools_by_name|toolsets|servers)$", re.IGNORECASE)
 _TEMPLATE_FILES = (".j2", ".jinja", ".jinja2", ".md", ".prompt", ".tmpl")
 _DATA_FILES = (".json", ".toml", ".txt", ".yaml", ".yml")  # These count only if named as prompts.
 _ROLES = ("developer", "system")
@@ -51,10 +52,17 @@ _Parts = Iterator[tuple[object, bool]]  # Values to search, and whether their st
 
 
 class References(NamedTuple):
-    """A step's literals, prompts and models, and the names of the functions that it may call."""
+    """A step's literals, prompts and models, and the names of the functions that it may call.
+
+    `effects` and `pipelines` name its declared effects and child pipelines. `shape` describes its
+    code and its lists of tools.
+    """
 
     texts: list[str]
     names: set[str]
+    effects: set[str]
+    pipelines: set[str]
+    shape: set[str]
 
 
 def references_of(step: object) -> References:
@@ -64,7 +72,8 @@ def references_of(step: object) -> References:
     list(first.texts(step, 0, is_text=False))
     # A variable that any of the functions assigns is state.
     search = _Search(home, first.assigned)
-    return References(list(search.texts(step, 0, is_text=False)), search.names)
+    texts = list(search.texts(step, 0, is_text=False))
+    return References(texts, search.names, search.effects, search.pipelines, search.shape)
 
 
 class _Code(NamedTuple):
@@ -107,6 +116,7 @@ def _strings(constants: tuple[object, ...]) -> Iterator[str]:
 class _Search:
     def __init__(self, home: str, state: set[str]) -> None:
         self.names, self.effects, self.assigned = set[str](), set[str](), set[str]()
+        self.pipelines, self.shape = set[str](), set[str]()
         self._home, self._state = home, state
         self._seen: dict[object, object] = {}
 
@@ -145,12 +155,22 @@ class _Search:
                 yield from ((item, is_text) for item in items)
             case _ if not isinstance(value, type | ModuleType):
                 yield _attribute(value, "__call__"), False
-                for name, item in sorted(_own_attributes(value).items()):
+                attributes = _own_attributes(value)
+                plain = {name.lstrip("_"): item for name, item in attributes.items()}
+                if "block" in plain and type(title := plain.get("name")) is str:
+                    self.pipelines.add(title)
+                for name, item in sorted(attributes.items()):
+                    self._note_tools(name, item)
                     has_text = name.lstrip("_") in _TEXTS or (is_text and name == "content")
                     if (has_text or name.strip("_") in _LINKS) and name not in self._state:
                         yield item, has_text
                     elif _TOOLS.search(name):
                         yield self._effects_in(item), True
+
+    def _note_tools(self, name: str, value: object) -> None:
+        is_listed = _TOOL_SOURCES.search(name) and not _is_proxy(value)
+        if is_listed and isinstance(value, dict | list | tuple):
+            self.shape.add(f"{len(value)} {name}")
 
     def _effects_in(self, tools: object) -> list[str]:
         """Return the declared effects of tools, whose other data is not part of any prompt."""
@@ -183,6 +203,9 @@ class _Search:
             return
         used = _read_code(code)
         self.names.update(used.names)
+        for part in nested_code(code):
+            self.names.add(part.co_name)
+            self.shape.add(part.co_code.hex())
         self.assigned |= used.assigned
         variables = {name: scope.get(name) for name in used.names} | variables
         parameters = reversed(code.co_varnames[: code.co_argcount])
@@ -203,6 +226,7 @@ class _Search:
         for name, value in variables.items():
             if value is None or name in self._state or name.startswith("__") or _is_proxy(value):
                 continue
+            self._note_tools(name, value)
             is_named = _VARIABLE.search(name) is not None
             if isinstance(text := value.value if isinstance(value, Enum) else value, str):
                 yield text, is_named or len(text.split(maxsplit=_MIN_WORDS)) >= _MIN_WORDS

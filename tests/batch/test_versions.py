@@ -154,5 +154,5 @@ def test_effects_among_tools_are_found(make: Any, monkeypatch: pytest.MonkeyPatc
         return "paid"
 
     step = make("Help.", "one", pay)
-    assert "refund" in coordinator_of(Step("ask", step)).compiled.code.names["ask"]
+    assert "refund" in coordinator_of(Step("ask", step)).compiled.code.references["ask"].effects
     assert version_of(step) != version_of(make("Help.", "one"))

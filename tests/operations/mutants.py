@@ -19,6 +19,7 @@ from agentraft_ray._runtime.journal.guarded_effects import GuardedEffectCall
 from agentraft_ray._runtime.journal.identity import EffectIds
 from agentraft_ray._runtime.journal.step_journal import StepJournal
 from agentraft_ray._runtime.journal.write_requests import WriteRequests
+from agentraft_ray._util.static_prompts import References
 from agentraft_ray.batch import _batch, _generations, _planner
 from agentraft_ray.batch._export import Exporter
 from agentraft_ray.batch._table import Entry
@@ -279,7 +280,7 @@ BUGS |= {
     ),
     "prompt_edit_unnoticed": in_batch(
         "label",
-        (pipeline_code, "references_of", always(([], set()))),
+        (pipeline_code, "references_of", always(References([], set(), set(), set(), set()))),
         PAID,
         call("edit_code", "prompt"),
     ),

@@ -75,7 +75,7 @@ async def test_move_needs_an_answer(route: str, order: int, answer: str, paid: l
     assert (await bank.fork(steps[0].name, *steps, answer=answer), bank.paid) == (1, paid)
 
 
-@pytest.mark.parametrize("route", ["declared", "once"])
+@pytest.mark.parametrize("route", ROUTES)
 @pytest.mark.parametrize("command", ["fork", "retry"])
 async def test_move_out_of_a_step_that_is_kept(route: str, command: str) -> None:
     bank = Bank()
@@ -181,3 +181,43 @@ async def test_permission_to_skip_is_not_permission_to_repeat(route: str, effect
         await coordinator.answer(TASK.id, "continue")
         assert (await coordinator.resume(TASK.id)).status == "waiting"
     assert (await bank.fork("b", *steps), bank.paid) == (1, [1])
+
+
+async def test_child_moves_out_of_the_step_that_failed() -> None:
+    bank = Bank()
+    await bank.run(failing(bank.step("a", 1, "child")), idle("b"))
+    steps = idle("a"), bank.step("b", 2, "child")
+    async with coordinator_for(*steps, store=bank.store) as coordinator:
+        assert ((await coordinator.retry(TASK.id)).status, bank.paid) == ("waiting", [1])
+
+
+@pytest.mark.parametrize("route", ROUTES)
+@pytest.mark.parametrize("command", ["fork", "retry"])
+async def test_move_that_the_code_does_not_show(route: str, command: str) -> None:
+    bank = Bank()
+    table = {"a": bank.step("a", 1, route), "b": Step("b", broken)}
+
+    async def look_up(ctx: StepContext) -> str:
+        return await table[ctx.step_name].fn(ctx)
+
+    steps = Step("a", look_up), Step("b", look_up)
+    await bank.run(*steps)
+    table.update(a=idle("a"), b=bank.step("b", 2, route))
+    if command == "fork":
+        assert await bank.fork("b", *steps) == 1
+    else:
+        async with coordinator_for(*steps, store=bank.store) as coordinator:
+            assert (await coordinator.retry(TASK.id)).status == "waiting"
+    assert bank.paid == [1]
+
+
+async def test_effect_moves_twice() -> None:
+    bank = Bank()
+    await bank.run(bank.step("a", 1), Step("b", broken), idle("c"))
+    steps = idle("a"), bank.step("b", 1), Step("c", broken)
+    async with coordinator_for(*steps, store=bank.store) as coordinator:
+        await coordinator.retry(TASK.id)
+        await coordinator.answer(TASK.id, "yes")
+        assert (await coordinator.resume(TASK.id)).status == "failed"
+    assert (await bank.fork("c", idle("a"), idle("b"), bank.step("c", 2)), bank.paid) == (1, [1])
+    assert await bank.fork("c", *steps[:2], bank.step("c", 2)) == 0
