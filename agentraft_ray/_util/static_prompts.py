@@ -154,6 +154,8 @@ class _Search:
                 items = list(value.values() if isinstance(value, dict) else value)
                 yield from ((item, is_text) for item in items)
             case _ if not isinstance(value, type | ModuleType):
+                if callable(value):
+                    self.names.add(type(value).__name__)
                 yield _attribute(value, "__call__"), False
                 attributes = _own_attributes(value)
                 plain = {name.lstrip("_"): item for name, item in attributes.items()}

@@ -770,7 +770,7 @@ async def test_mcp_tool_that_leaves_a_kept_step_needs_an_answer(
             await coordinator.run(task)
         async with release(0 if is_moved else 1, 2) as coordinator:
             if command == "resume":
-                await coordinator.approve(task.id)
+                await coordinator.approve(task.id, "gate")
             result = await getattr(coordinator, command)(task.id)
     assert ["another step" in wait.detail for wait in result.waits] == [True] * is_moved
     assert len(result.effects) == (1 if is_moved else 2)
