@@ -278,7 +278,8 @@ def _source_literals(source: bytes) -> list[str]:
 
 
 def _own_attributes(owner: object) -> dict[str, object]:
-    with suppress(AttributeError):  # `getattr` could call the object's `__getattr__`.
+    # `getattr` could call `__getattr__`. Some subclasses of native types raise TypeError.
+    with suppress(AttributeError, TypeError):
         found = dict(object.__getattribute__(owner, "__dict__"))
         return {name: value for name, value in found.items() if isinstance(name, str)}
     return {}
@@ -290,7 +291,8 @@ def _attribute(owner: object, name: str) -> object:
     if type(value) is cached_property:  # The instance has its value only after the first use.
         return MethodType(value.func, owner)
     is_method = type(value) is FunctionType
-    value = inspect.getattr_static(owner, name, None)
+    with suppress(TypeError):  # See `_own_attributes`.
+        value = inspect.getattr_static(owner, name, None)
     if type(value) is MemberDescriptorType:
         return getattr(owner, name, None)
     if type(value) is staticmethod:
