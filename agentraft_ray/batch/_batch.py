@@ -79,7 +79,13 @@ from agentraft_ray.batch._schema import (
     merged,
     record_of,
 )
-from agentraft_ray.batch._selection import RowFilter, Selection, positions_of, statuses_of
+from agentraft_ray.batch._selection import (
+    RowFilter,
+    Selection,
+    may_select_unread,
+    positions_of,
+    statuses_of,
+)
 from agentraft_ray.batch._slots import RowSlots
 from agentraft_ray.batch._table import (
     CHUNK_ROWS,
@@ -124,8 +130,10 @@ _CANCEL_TRIES = 5
 _CANCEL_RETRY_S = 0.2
 _UNREAD = (
     "The input was not read to its end, and the batch has only {:,} rows. "
-    "Run it again with its input."
+    "Run it again with the same input and options, or with all rows and without partial_input."
 )
+# Values of `Head.unread`, besides the `Planner.input_id` of a partial input.
+_WHOLE, _UNPLANNED = "whole", "unplanned"
 _CHANGEABLE: tuple[RowStatus, ...] = ("running", "waiting", "failed", "cancelled")
 
 
@@ -226,7 +234,8 @@ class AsyncBatch:
             allow: The risks to accept; see `BatchPlan.stops`.
             on_plan: Called with an accepted plan, before any row changes.
             progress: Called twice a second and at the end, on the event loop that runs the batch.
-            detach: Whether to return as soon as a named deployment has the whole input.
+            detach: Whether to return as soon as a named deployment has the whole input and has
+                checked the pipeline.
 
         Returns:
             The status. Check `state`: a paused batch is returned, not raised.
@@ -248,7 +257,9 @@ class AsyncBatch:
             await self.check_export(output)
         command = _Command(runner, checked_risks(allow), detach=detach)
         status = await self._call(lambda table: self._execute(table, command, on_plan, progress))
-        if status.state == "interrupted":
+        if status.state == "interrupted" and status.total is None:
+            _log.warning("Batch %s: %s", self.name, status.reason)
+        elif status.state == "interrupted":
             message = (
                 "Batch %s has %d rows that could not start, or that its input no longer contains. "
                 "Run it with them, or cancel them."
@@ -318,6 +329,11 @@ class AsyncBatch:
         if runner is not None:  # Reject invalid settings before any row is changed.
             self._configure(replace(head), runner)
             await runner.connection.check_code()
+        if may_stream and "partial_input" in command.allow:
+            may_stream = False  # A later run recognizes a partial input by all of its ids.
+            if not head.salt:
+                await table.create(unread=(_UNPLANNED,))
+                head = await table.head()
         if head.size:
             await self._refresh(table)
             head = await table.head()
@@ -340,7 +356,8 @@ class AsyncBatch:
             if source is not None:
                 self._is_consumed = isinstance(source, Iterator)
                 reader = await self._reader(source, head)
-                if may_stream and not head.size and filters is None:
+                is_empty = not (head.size or (head.salt and await self._handover.open()))
+                if may_stream and is_empty and filters is None:
                     planner.stream(reader)
                 else:
                     await planner.read(reader)
@@ -377,19 +394,20 @@ class AsyncBatch:
             is_whole = adds and "partial_input" not in command.allow
             given: InputKind = "whole" if is_whole else "part" if reader else "none"
             if version is not None:
-                await self._handover.make_way(table, pool, version.id, given)
+                await self._handover.make_way(table, pool, version.id, given, planner)
             await planner.apply()
             if runner is None or version is None:
                 return await self._status(table)
             self._is_rewrapped |= runner is not self._runner
             self._runner, self._is_applied = runner, True
-            start = functools.partial(_start, command, self._source, reader)
+            input_id = _WHOLE if is_whole else planner.input_id if adds else ""
+            start = functools.partial(_start, command, self._source, reader, input_id)
             try:
                 async with self._driving(table, version, command.allow, start) as head:
                     rows = planner.rows(head.salt)
                     if pool is None:
                         driver = BatchDriver(runner, table, head, version, on_head)
-                        await driver.run(rows, completes_input=adds)
+                        await driver.run(rows, input_id=input_id)
                     else:
                         await self._handover.submit(
                             runner,
@@ -397,7 +415,7 @@ class AsyncBatch:
                             version.id,
                             rows if reader else None,
                             given=given,
-                            completes_input=adds,
+                            input_id=input_id,
                             on_head=on_head,
                             detach=command.detach,
                         )
@@ -1128,7 +1146,12 @@ class AsyncBatch:
         """Cancel the selected rows that have not ended, and return their number.
 
         Without a filter, the batch is also paused, so that the rest of its input is not read.
+
+        Raises:
+            InvalidConfig: The filter may select rows that the batch has not read yet.
         """
+        if (positions := filters.get("positions")) is not None:
+            filters["positions"] = list(positions)
 
         async def cancel_row(table: BatchTable, entry: Entry) -> bool:
             if entry.status == "pending":
@@ -1138,12 +1161,18 @@ class AsyncBatch:
             return True
 
         async def cancel(table: BatchTable) -> int:
+            head = await table.head()
             if all(value is None for value in filters.values()):
-                head = await table.head()
                 if not head.is_read or await self._is_driven(head):
                     await table.change_head(
                         lambda head: pause(head, "manual", "The batch was cancelled.")
                     )
+            elif not head.is_read and may_select_unread(filters, head.size):
+                raise InvalidConfig(
+                    f"Batch {self.name!r} has read only {head.size:,} rows, and the filter may "
+                    "select later ones, so no row was changed. Run the batch without those rows "
+                    "in its input, cancel known rows by id, or cancel the whole batch."
+                )
             return await self._decide(table, filters, ("pending", "running", "waiting"), cancel_row)
 
         return await self._call(cancel)
@@ -1241,15 +1270,19 @@ async def _head_of(table: BatchTable, *, may_be_new: bool) -> Head:
     return Head(b"", 0.0)
 
 
-def _start(command: _Command, source: object, reader: RowReader | None, head: Head) -> None:
+def _start(
+    command: _Command, source: object, reader: RowReader | None, input_id: str, head: Head
+) -> None:
     head.started = (time.time(), head.ended)
     unpause(head)
     if reader is not None:
         _note_input(head, source)
         head.source = next(iter(input_urls(source)), "")
         head.is_source_partial = "partial_input" in command.allow
-        if command.filters is None:
-            head.is_read, head.expected = False, reader.total
+        if input_id:
+            others = () if input_id == _WHOLE else {*head.unread} - {input_id, _UNPLANNED}
+            head.unread = (*others, input_id)
+            head.expected = None if others else reader.total
 
 
 def _not_run(given: InputRow, entry: Entry) -> BatchRow:

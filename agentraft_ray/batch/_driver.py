@@ -146,9 +146,12 @@ class BatchDriver:
         self._released: dict[str, int] = {}
         self._decided: asyncio.Queue[int] = asyncio.Queue()
 
-    async def run(self, chunks: _Chunks, *, completes_input: bool) -> None:
-        """Continue the unfinished rows, run the given rows, and wait for other drivers."""
-        await self._supervised(self._run(chunks, completes_input=completes_input))
+    async def run(self, chunks: _Chunks, *, input_id: str = "", queue: str = "") -> None:
+        """Continue the unfinished rows, run the given rows, and wait for other drivers.
+
+        The rows complete the input `input_id`, or come from a `queue` that may be replaced.
+        """
+        await self._supervised(self._run(chunks, input_id, queue))
 
     async def process(self, chunks: _Chunks, slots: RowSlots) -> list[tuple[InputRow, int]]:
         """Run exactly the given rows, one per slot, and return them with their batch positions."""
@@ -174,10 +177,10 @@ class BatchDriver:
         await self._supervised(run())
         return rows
 
-    async def _run(self, chunks: _Chunks, *, completes_input: bool) -> None:
+    async def _run(self, chunks: _Chunks, input_id: str, queue: str) -> None:
         await self._start_unfinished(is_first=True)
         if self._head.pause is None:
-            async for pairs in self._register(chunks):
+            async for pairs in self._register(chunks, queue):
                 block = [
                     RowTask(entry, row.task)
                     for row, entry in pairs
@@ -188,8 +191,8 @@ class BatchDriver:
                 if not await self._start(await self._leases.take(block)):
                     break
             else:
-                if completes_input:
-                    await self._table.change_head(_mark_read)
+                if input_id:
+                    await self._table.change_head(lambda head: head.mark_read(input_id))
         await self._drain()
         # Repeat until nothing changes, to finish the rows of other drivers and to handle decisions
         # and retries that arrived meanwhile.
@@ -252,13 +255,19 @@ class BatchDriver:
 
     # --- finding rows ---
 
-    async def _register(self, chunks: _Chunks) -> AsyncIterator[list[tuple[InputRow, Entry]]]:
+    async def _register(
+        self, chunks: _Chunks, queue: str = ""
+    ) -> AsyncIterator[list[tuple[InputRow, Entry]]]:
         is_first = True
         async for rows in chunks:
             if is_first:
                 await check_ids(self._table, rows[0])
             is_first = False
-            entries = await self._table.transact(partial(_register, rows, self._leases.driver))
+            entries = await self._table.transact(
+                partial(_register, rows, self._leases.driver, queue)
+            )
+            if not entries:
+                return
             yield list(zip(rows, entries, strict=True))
 
     async def _start_unfinished(self, *, is_first: bool) -> None:
@@ -688,8 +697,12 @@ class BatchDriver:
             self._head = await self._table.change_head(lambda head: pause(head, "blocked", reason))
 
 
-async def _register(rows: Sequence[InputRow], driver: str, transaction: Transaction) -> list[Entry]:
+async def _register(
+    rows: Sequence[InputRow], driver: str, queue: str, transaction: Transaction
+) -> list[Entry]:
     """Add a block of rows, and lease those that are free in the same write."""
+    if queue in transaction.head.replaced_queues:
+        return []
     entries = []
     for row, old in zip(rows, await transaction.find([row.key for row in rows]), strict=True):
         entry = registered(old, row, transaction.head.size)
@@ -703,10 +716,6 @@ async def _register(rows: Sequence[InputRow], driver: str, transaction: Transact
 def _is_input_of(row: InputRow, entry: Entry) -> bool:
     source = (entry.redo and entry.correction) or entry
     return row.task is not None and row.content == source.content
-
-
-def _mark_read(head: Head) -> None:
-    head.is_read, head.expected = True, None
 
 
 def _resumed(_: Head, entry: Entry) -> Entry | None:

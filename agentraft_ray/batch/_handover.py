@@ -25,10 +25,16 @@ from agentraft_ray.batch._coordinator_port import CoordinatorPort
 from agentraft_ray.batch._driver import BatchDriver
 from agentraft_ray.batch._input import InputRow
 from agentraft_ray.batch._input_queue import ABANDONED_S, InputQueue
-from agentraft_ray.batch._planner import corrections
+from agentraft_ray.batch._planner import Planner, corrections
 from agentraft_ray.batch._table import BatchTable, Head
 from agentraft_ray.batch._versions import PipelineVersion
-from agentraft_ray.errors import AgentRaftError, FingerprintMismatch, InvalidConfig, StoreError
+from agentraft_ray.errors import (
+    AgentRaftError,
+    BatchNotFound,
+    FingerprintMismatch,
+    InvalidConfig,
+    StoreError,
+)
 
 __all__ = ["Handover", "InputKind", "StoredHandover"]
 
@@ -37,6 +43,7 @@ _log = logging.getLogger("agentraft_ray")
 _POLL_S = 0.5
 _TRIM_S = 2.0
 _ANNOUNCE_S = 5.0
+_ACCEPTED = "accepted"  # The attachment with the id of the handover that a driver last accepted.
 
 InputKind = Literal["none", "part", "whole"]
 """The input of a command. Only the whole input of a run may replace stored rows."""
@@ -122,6 +129,7 @@ class StoredHandover:
         pool: DriverPool | None,
         version: str,
         given: InputKind,
+        planner: Planner,
     ) -> None:
         """Prepare for a command. The planner cannot see stored rows, so they are kept or replaced.
 
@@ -133,10 +141,12 @@ class StoredHandover:
             is_live = found.lease == lease or await self._logs.store.lease_alive(found.lease)
             if is_live and not found.has_ended and not (await table.head()).pause:
                 self._check_command(found, lease, version, given)
-                if given == "whole":
-                    await InputQueue(self._logs, found.queue).delete()
-                return
+                break
             await self.end(found)
+        if found and given == "whole":
+            with contextlib.suppress(BatchNotFound):  # A handover may outlive its batch.
+                await planner.replace_queue(found.queue)
+            await InputQueue(self._logs, found.queue).delete()
 
     def _check_command(self, found: Handover, lease: str, version: str, given: InputKind) -> None:
         joins = given == "none" and found.version == version
@@ -155,11 +165,14 @@ class StoredHandover:
         rows: AsyncIterator[list[InputRow]] | None,
         *,
         given: InputKind,
-        completes_input: bool,
+        input_id: str,
         on_head: Callable[[Head], None],
         detach: bool,
     ) -> None:
-        """Hand the batch over, and wait for its end or, with `detach`, until `rows` are stored."""
+        """Hand the batch over, and wait for its end.
+
+        With `detach`, wait only until `rows` are stored and a driver has accepted the pipeline.
+        """
         async with Owner(self._logs.store, runner.client.lease_ttl_s, "batch-") as owner:
             new = Handover(owner.id, pool.name, pool.lease, version, pool.definition, owner.id)
             queue, announce = (
@@ -177,9 +190,11 @@ class StoredHandover:
                 is_stored = True
                 if not detach:
                     await asyncio.Future()
+                while not await self._is_accepted():  # noqa: ASYNC110 - the state is in the store
+                    await asyncio.sleep(_POLL_S)
 
             if rows is not None:
-                await queue.create(is_whole=completes_input)
+                await queue.create(input_id=input_id)
             earlier = await self._replace(new, given)
             if earlier is not None and rows is not None:
                 await InputQueue(self._logs, earlier.queue).delete()
@@ -201,6 +216,10 @@ class StoredHandover:
                 if not is_stored:  # As in one process, an unreadable input stops the batch.
                     await self._withdraw(new.id)
                 raise
+
+    async def _is_accepted(self) -> bool:
+        found = await self.open()
+        return found is not None and await self._value.attachment(_ACCEPTED) == found.id.encode()
 
     async def _withdraw(self, writer: str) -> None:
         with contextlib.suppress(StoreError):
@@ -236,17 +255,25 @@ class StoredHandover:
 
     # --- The driver ---
 
-    async def drive(self, handover: Handover, runner: CoordinatorPort, *, is_extra: bool) -> None:
-        """Run the batch until it ends or pauses, or until the handover changes.
-
-        An extra driver leases blocks of the same queue, for as long as the batch `is_divisible`.
-        """
-        version, table = PipelineVersion.of(runner.compiled), BatchTable(self._logs, self._batch)
+    async def accept(self, handover: Handover, runner: CoordinatorPort) -> PipelineVersion:
+        """Record that the driver has the planned version, or raise FingerprintMismatch."""
+        version = PipelineVersion.of(runner.compiled)
         if version.id != handover.version:
             raise FingerprintMismatch(
                 "The deployment imports a pipeline with other steps, prompts or models than the "
                 "submitting program. Give both the same source files and environment."
             )
+        await self._value.change(
+            lambda now: now if now == handover else None, {_ACCEPTED: handover.id.encode()}
+        )
+        return version
+
+    async def drive(self, handover: Handover, runner: CoordinatorPort, *, is_extra: bool) -> None:
+        """Run the batch until it ends or pauses, or until the handover changes.
+
+        An extra driver leases blocks of the same queue, for as long as the batch `is_divisible`.
+        """
+        version, table = await self.accept(handover, runner), BatchTable(self._logs, self._batch)
 
         async def is_wanted() -> bool:
             return await self.open() == handover and (not is_extra or await self.is_divisible())
@@ -269,7 +296,7 @@ class StoredHandover:
             driver = BatchDriver(runner, table, replace(head, drivers=(owner.id,)), version)
             chunks = queue.chunks(table, ttl_s, trims=not is_extra)
             await _until_first(
-                driver.run(chunks, completes_input=False),
+                driver.run(chunks, queue=handover.queue),
                 repeat(partial(queue.trim, table), every_s=_TRIM_S, name="trim the input"),
                 while_wanted(),
             )

@@ -10,6 +10,7 @@ import asyncio
 import logging
 import time
 from collections.abc import AsyncIterator
+from functools import partial
 
 import msgspec
 from msgspec import msgpack
@@ -34,9 +35,9 @@ _POLL_S = 0.1
 
 
 class _State(msgspec.Struct, frozen=True):
-    """The chunks from `first` to `end`. `is_whole` is False for the selected rows of a retry."""
+    """The chunks from `first` to `end`. `input_id` is "" for the selected rows of a retry."""
 
-    is_whole: bool
+    input_id: str
     first: int = 0
     end: int = 0
     size_bytes: int = 0
@@ -53,9 +54,9 @@ class InputQueue:
         self._taken: dict[int, tuple[int, list[str]]] = {}
         self._has_warned = False
 
-    async def create(self, *, is_whole: bool) -> None:
+    async def create(self, *, input_id: str) -> None:
         """Create an empty queue."""
-        await self._state.change(lambda _: _State(is_whole))
+        await self._state.change(lambda _: _State(input_id))
 
     async def delete(self) -> None:
         """Delete the rows. The writer and the driver then stop using the queue."""
@@ -114,8 +115,7 @@ class InputQueue:
                         self._taken[number] = len(data), [row.key for row in rows]
                 number, seen_at = number + 1, time.monotonic()
             elif state.is_closed:
-                if state.is_whole:
-                    await table.change_head(_mark_read)
+                await table.change_head(partial(self._mark_read, state.input_id))
                 return
             elif (await table.head()).pause:  # Its unstarted rows may keep the queue full.
                 return
@@ -125,6 +125,10 @@ class InputQueue:
                 elif time.monotonic() - seen_at > lease_ttl_s / 2:  # It may renew after an outage.
                     return
                 await asyncio.sleep(_POLL_S)
+
+    def _mark_read(self, input_id: str, head: Head) -> None:
+        if input_id and self._writer not in head.replaced_queues:
+            head.mark_read(input_id)
 
     async def trim(self, table: BatchTable) -> None:
         """Remove the chunks that no later driver needs."""
@@ -147,7 +151,3 @@ class InputQueue:
 
 def _is_full(state: _State) -> bool:
     return state.size_bytes >= _MAX_BYTES and state.end - state.first > 1
-
-
-def _mark_read(head: Head) -> None:
-    head.is_read, head.expected = True, None

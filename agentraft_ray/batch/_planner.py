@@ -25,12 +25,13 @@ from agentraft_ray.batch._plan import BatchPlan, Risk, reject
 from agentraft_ray.batch._revisions import claimed, compared, queued
 from agentraft_ray.batch._selection import Selection
 from agentraft_ray.batch._spool import Edit, Spool
-from agentraft_ray.batch._table import BatchTable, Change, Entry, Head, Redo
+from agentraft_ray.batch._table import BatchTable, Change, Correction, Entry, Head, Redo
 from agentraft_ray.errors import InvalidConfig, RunExpired, RunNotFound
 
 __all__ = ["PlanRequest", "Planner", "check_ids", "corrections", "mixing", "with_known_columns"]
 
 _MAX_HELD_IDS = 10
+_MAX_REPLACED_QUEUES = 8
 _CONTENT_ID = re.compile(r"[0-9a-f]{24}")  # The form of an id without an id column.
 _GENERATED_ID = re.compile(r"[0-9a-f]{12}")  # The form of the random default of `Task.id`.
 
@@ -68,6 +69,12 @@ class Planner:
         self._unreadable = ""
         self._stream: RowReader | None = None
         self._skipped: tuple[str, ...] = ()
+        self._keys = 0
+
+    @property
+    def input_id(self) -> str:
+        """A digest of the ids that `read` has found, in any order."""
+        return f"{self._keys:x}"
 
     def close(self) -> None:
         self._spool.close()
@@ -89,6 +96,7 @@ class Planner:
             is_first = False
             positions = await self._table.positions_of([row.key for row in rows])
             for row in rows:
+                self._keys ^= int(row.key, 16)
                 position = positions.get(row.key)
                 if position is not None and position >= self._head.size:
                     position = None  # Another driver has just added the row.
@@ -116,10 +124,37 @@ class Planner:
                 for entry in entries:
                     if entry.position < self._head.size:
                         await self._classify(entry, is_selected=not is_whole)
-        stops = {risk: text for risk, text in self._stops().items() if not self._allows(risk)}
         return BatchPlan(
-            **self._counts, held_ids=tuple(self._held_ids), skipped=self._skipped, stops=stops
+            **self._counts,
+            held_ids=tuple(self._held_ids),
+            skipped=self._skipped,
+            stops=self._stops(),
         )
+
+    async def replace_queue(self, queue: str) -> None:
+        """Plan the rows that a queue has added meanwhile, and let it add no more.
+
+        Raises:
+            PlanRejected: These rows add a risk. The queue then continues.
+        """
+
+        def fence(head: Head) -> None:
+            if head.size == self._head.size and queue not in head.replaced_queues:
+                head.replaced_queues = (*head.replaced_queues, queue)[-_MAX_REPLACED_QUEUES:]
+
+        while (head := await self._table.change_head(fence)).size != self._head.size:
+            if self._stream is not None:
+                raise InvalidConfig(
+                    f"Another program has just started batch {self._table.name!r}. Run it again."
+                )
+            start, self._head = self._head.size, head
+            async for entries in self._table.scan(start=start):
+                for entry in entries:
+                    if entry.position < head.size:
+                        row = self._spool.place(entry.key, entry.position)
+                        self._risks["added"] -= bool(row and row.task)
+                        await self._classify(entry, is_selected=False)
+            reject(self._table.name, self._stops())
 
     def _allows(self, risk: Risk) -> bool:
         return risk in self._request.allow
@@ -225,7 +260,7 @@ class Planner:
                 f"{risks['edited']:,} rows would run with their stored input, but {head.source!r} "
                 f"{problem}. Pass the current input"
             )
-        return stops
+        return {risk: text for risk, text in stops.items() if not self._allows(risk)}
 
     async def apply(self) -> None:
         """Record the changed inputs, and queue the rows that run again."""
@@ -234,8 +269,10 @@ class Planner:
             positions = [edit.position for edit in edits]
             corrected = []
             if self._has_input:
-                for old, row in zip(await self._table.entries(positions), rows, strict=True):
-                    if _is_corrected(old, new := self._compared(old, row)):
+                entries = await self._table.entries(positions)
+                for edit, old, row in zip(edits, entries, rows, strict=True):
+                    new = _withdrawn(edit, self._compared(old, row))
+                    if _is_corrected(old, new) or (new.is_gone and not new.has_run):
                         corrected.append(new)
             changes = [partial(self._edited, *pair) for pair in zip(edits, rows, strict=True)]
             await _update(
@@ -244,7 +281,8 @@ class Planner:
 
     def _edited(self, edit: Edit, row: InputRow | None, _: Head, entry: Entry) -> Entry:
         is_same = (entry.status, entry.generation) == (edit.status, edit.generation)
-        return self._queued(self._compared(entry, row), is_selected=edit.is_selected and is_same)
+        entry = _withdrawn(edit, self._compared(entry, row))
+        return self._queued(entry, is_selected=edit.is_selected and is_same)
 
     async def rows(self, salt: bytes) -> AsyncIterator[list[InputRow]]:
         """Yield the rows of the input that may need a first run, in chunks."""
@@ -288,6 +326,13 @@ async def corrections(
         changes = [(new.position, partial(correct, by_key[new.key])) for new in changed]
         await _update(logs, table, changes, changed)
         yield rows
+
+
+def _withdrawn(edit: Edit, entry: Entry) -> Entry:
+    """Return the entry, which is held if it is gone but has started since it was planned."""
+    if entry.is_gone and edit.status == "pending" and entry.status in ("running", "waiting"):
+        return replace(entry, correction=Correction(b"", None, None))
+    return entry
 
 
 def _is_corrected(old: Entry, new: Entry) -> bool:

@@ -11,7 +11,7 @@ from agentraft_ray.batch._results import ROW_STATUSES, BatchRow, RowStatus
 from agentraft_ray.batch._table import CHUNK_ROWS, BatchTable, Entry
 from agentraft_ray.errors import InvalidConfig
 
-__all__ = ["RowFilter", "Selection", "positions_of", "statuses_of"]
+__all__ = ["RowFilter", "Selection", "may_select_unread", "positions_of", "statuses_of"]
 
 
 class RowFilter(TypedDict, total=False):
@@ -84,6 +84,17 @@ def statuses_of(filters: RowFilter, among: Collection[RowStatus]) -> list[RowSta
             f"status must be one or more of {', '.join(ROW_STATUSES)}, got {given!r}."
         )
     return [status for status in among if status in wanted]
+
+
+def may_select_unread(filters: RowFilter, size: int) -> bool:
+    """Return True if a filter without ids may match a new row after the first `size` rows."""
+    positions = filters.get("positions")
+    return (
+        bool(statuses_of(filters, ["pending"]))
+        and filters.get("ids") is None
+        and (positions is None or any(int(position) >= size for position in positions))
+        and not (filters.get("cause") or filters.get("changed") or filters.get("stale"))
+    )
 
 
 async def positions_of(

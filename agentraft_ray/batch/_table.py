@@ -342,7 +342,8 @@ class Head(Counters):
         rules: A random value that changes whenever all writers must read the head again.
         columns: The typed output columns; see `_schema`.
         expected: The length of the input that is being read, if it is known.
-        is_read: False from the start of reading an input until its end.
+        unread: The ids of the inputs that were started and not read to their end.
+        replaced_queues: The latest input queues whose rows may no longer be added.
         drivers: The leases of the processes that last ran the batch.
         started: The time at which the batch was last started, and the value of `ended` at that
             time.
@@ -369,7 +370,8 @@ class Head(Counters):
     columns: dict[str, str] = msgspec.field(default_factory=dict)
     size: int = 0
     expected: int | None = None
-    is_read: bool = True
+    unread: tuple[str, ...] = ()
+    replaced_queues: tuple[str, ...] = ()
     drivers: tuple[str, ...] = ()
     started: tuple[float, int] = (0.0, 0)
     pause: tuple[PauseKind, str] | None = None
@@ -396,6 +398,15 @@ class Head(Counters):
         self.outdated += increment * entry.is_outdated
         if version := entry.live_version:
             self.count_version(version, increment)
+
+    def mark_read(self, input_id: str) -> None:
+        """Record that all rows of an input were added."""
+        self.unread, self.expected = tuple(one for one in self.unread if one != input_id), None
+
+    @property
+    def is_read(self) -> bool:
+        """True if every input was read to its end."""
+        return not self.unread
 
     @property
     def has_budget(self) -> bool:
@@ -675,11 +686,13 @@ class BatchTable:
 
     # --- writing ---
 
-    async def create(self) -> None:
+    async def create(self, *, unread: tuple[str, ...] = ()) -> None:
         """Create the batch unless it exists."""
         # Register the name first, so that a crash cannot leave an unlisted batch.
         await _register(self._logs, self.name)
-        head = Head(secrets.token_bytes(16), time.time(), rules=secrets.token_bytes(12))
+        head = Head(
+            secrets.token_bytes(16), time.time(), rules=secrets.token_bytes(12), unread=unread
+        )
         values = {"head": self._encrypt("head", _FORMAT + _encode(head)), _RULES: head.rules}
         await self._logs.store.write_table(self._stored_as, b"", secrets.token_bytes(12), values)
         # Another process may have removed the name meanwhile.

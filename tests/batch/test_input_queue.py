@@ -31,8 +31,8 @@ async def test_rows_are_encrypted_and_only_a_closed_queue_is_read(is_complete: b
         logs = RunLogs(coordinator.client.store, EncryptingCipher(bytes(32)))
         table, queue = BatchTable(logs, "rows"), InputQueue(logs, "writer")
         await table.create()
-        await table.change_head(lambda head: setattr(head, "is_read", False))
-        await queue.create(is_whole=True)
+        await table.change_head(lambda head: setattr(head, "unread", ("whole",)))
+        await queue.create(input_id="whole")
         with suppress(LookupError):
             await queue.fill(chunks())
         _, [stored] = await logs.store.read_table("input.writer", ["0"])
@@ -52,6 +52,6 @@ async def test_pause_ends_the_wait_for_more_input() -> None:
         logs = coordinator.client.logs
         table, queue = BatchTable(logs, "rows"), InputQueue(logs, "writer")
         await table.create()
-        await queue.create(is_whole=True)
+        await queue.create(input_id="whole")
         await coordinator.batch(name="rows").aio.pause()
         assert [rows async for rows in queue.chunks(table, 600, trims=True)] == []

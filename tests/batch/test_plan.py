@@ -376,3 +376,17 @@ async def test_repeated_job_does_not_take_a_duplicate_for_a_correction() -> None
         await batch.process(amounts(2))
         assert await job("chosen", 2, 4) == ["2", "DuplicateId"]
     assert ran == [1, 4, 2]
+
+
+@pytest.mark.parametrize(
+    ("pays", "causes"), [(0, [None, "DuplicateId"]), (1, ["InputChanged", None])]
+)
+async def test_new_duplicate_before_its_original_is_reported(pays: int, causes: Any) -> None:
+    shop = Shop()
+    async with coordinator_of(shop.steps()[pays]) as coordinator:
+        batch = batch_of(coordinator, None)
+        await batch.process(tickets(1, amount=1), job="first")
+        for job in ("second", "third"):
+            blocks = [await batch.process(tickets(1, amount=n), job=job) for n in (2, 1)]
+            assert [block["cause"][0].as_py() or None for block in blocks] == causes
+    assert shop.refunds.total() == pays
