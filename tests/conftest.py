@@ -58,6 +58,7 @@ SLOW_PATHS = (
     "tests/examples/test_addresses.py",
     "tests/hosts",
     "tests/ray/test_fleet.py",
+    "tests/ray/test_serve_secrets.py",
     "tests/typing/test_type_checkers.py",
 )
 
