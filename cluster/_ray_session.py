@@ -233,7 +233,8 @@ def network_address() -> str:
 def expects_nodes() -> bool:
     """Return True if the cluster has no CPUs yet, or its nodes come from an autoscaler or KubeRay.
 
-    Ray does not publish the autoscaler's configuration, so False is no guarantee.
+    Nodes may join even if the result is False, because Ray does not publish the autoscaler's
+    configuration.
     """
     nodes = global_worker.gcs_client.get_all_node_info().values()
     return not ray.cluster_resources().get("CPU") or any(node.node_type_name for node in nodes)
