@@ -19,8 +19,8 @@ from agentraft_ray._runtime.connection import DriverPool
 from agentraft_ray._runtime.definitions import Definition
 from agentraft_ray._runtime.lease import Owner
 from agentraft_ray._runtime.run_log import RunLogs
+from agentraft_ray._runtime.stored_value import StoredValue
 from agentraft_ray._util.periodic import repeat
-from agentraft_ray.batch._atomic_value import AtomicValue
 from agentraft_ray.batch._coordinator_port import CoordinatorPort
 from agentraft_ray.batch._driver import BatchDriver
 from agentraft_ray.batch._input import InputRow
@@ -79,9 +79,7 @@ class StoredHandover:
 
     def __init__(self, logs: RunLogs, batch: str) -> None:
         self._logs, self._batch = logs, batch
-        self._value = AtomicValue(
-            logs, f"handover.{batch}", Handover, lambda now: ABANDONED_S if now.has_ended else 0
-        )
+        self._value = StoredValue(logs, f"handover.{batch}", "value", Handover)
 
     async def open(self) -> Handover | None:
         """Return the handover unless it has ended. Its deployment may be lost."""
@@ -112,7 +110,9 @@ class StoredHandover:
     async def end(self, seen: Handover, error: str = "") -> None:
         """End the handover and delete its rows, unless it has changed."""
         ended = replace(seen, has_ended=True, error=error)
-        if await self._value.change(lambda now: ended if now in (seen, ended) else None):
+        if await self._value.change(
+            lambda now: ended if now in (seen, ended) else None, ttl_s=ABANDONED_S
+        ):
             await InputQueue(self._logs, seen.queue).delete()
 
     async def delete(self) -> None:
@@ -231,10 +231,10 @@ class StoredHandover:
         """Store a handover, and return the one that it replaces."""
         earlier = None
 
-        def change(now: Handover | None) -> Handover:
+        def change(now: Handover | None) -> Handover | None:
             nonlocal earlier
             if now is None or now.id == new.id:
-                return now or new
+                return None if now else new
             earlier = now
             if now.has_ended:
                 return new

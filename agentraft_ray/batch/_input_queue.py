@@ -17,7 +17,7 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from agentraft_ray._runtime.run_log import RunLogs
-from agentraft_ray.batch._atomic_value import AtomicValue
+from agentraft_ray._runtime.stored_value import StoredValue
 from agentraft_ray.batch._input import InputRow
 from agentraft_ray.batch._outcomes import FINISHED
 from agentraft_ray.batch._table import BatchTable, Head
@@ -49,14 +49,15 @@ class InputQueue:
 
     def __init__(self, logs: RunLogs, writer: str) -> None:
         self._store, self._writer = logs.store, writer
-        self._state = AtomicValue(logs, f"input.{writer}", _State, lambda _: ABANDONED_S)
+        self._state = StoredValue(logs, f"input.{writer}", "value", _State)
+        self._change = partial(self._state.change, ttl_s=ABANDONED_S)
         # By chunk: its size, and the keys of the rows that may still need their input.
         self._taken: dict[int, tuple[int, list[str]]] = {}
         self._has_warned = False
 
     async def create(self, *, input_id: str) -> None:
         """Create an empty queue."""
-        await self._state.change(lambda _: _State(input_id))
+        await self._change(lambda _: _State(input_id))
 
     async def delete(self) -> None:
         """Delete the rows. The writer and the driver then stop using the queue."""
@@ -76,7 +77,7 @@ class InputQueue:
         async for rows in chunks:
             if not await self._append(rows):
                 return
-        await self._state.change(lambda state: state and replace(state, is_closed=True))
+        await self._change(lambda state: state and replace(state, is_closed=True))
 
     async def _append(self, rows: list[InputRow]) -> bool:
         data = msgpack.encode(rows)
@@ -99,7 +100,7 @@ class InputQueue:
                 return now
             return replace(now, end=now.end + 1, size_bytes=now.size_bytes + len(data))
 
-        return await self._state.change(add, {str(state.end): data}) is not None
+        return await self._change(add, {str(state.end): data}) is not None
 
     async def chunks(
         self, table: BatchTable, lease_ttl_s: float, *, trims: bool
@@ -143,7 +144,7 @@ class InputQueue:
                 del self._taken[number]
         if freed:
             first, size = min(self._taken), sum(freed.values())
-            await self._state.change(
+            await self._change(
                 lambda now: now and replace(now, first=first, size_bytes=now.size_bytes - size),
                 dict.fromkeys(freed, b""),
             )

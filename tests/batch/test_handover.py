@@ -76,9 +76,10 @@ async def test_replaced_driver_starts_no_corrected_or_removed_row(deployment: De
     assert deployment.paid == [1, 90]
 
 
-async def test_row_that_starts_during_the_plan_is_corrected(
+def drive_during_plans(
     deployment: Deployment, monkeypatch: pytest.MonkeyPatch
-) -> None:
+) -> list[asyncio.Task[None]]:
+    """Make each plan wait until a driver has started a row, and return the list of drivers."""
     plan, drivers = Planner.plan, []
 
     async def slow_plan(planner: Planner) -> Any:
@@ -86,8 +87,15 @@ async def test_row_that_starts_during_the_plan_is_corrected(
         await until(lambda: deployment.started)
         return await plan(planner)
 
-    await deployment.batch(tickets(1, amount=9_000)).run(detach=True)
     monkeypatch.setattr(Planner, "plan", slow_plan)
+    return drivers
+
+
+async def test_row_that_starts_during_the_plan_is_corrected(
+    deployment: Deployment, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await deployment.batch(tickets(1, amount=9_000)).run(detach=True)
+    drivers = drive_during_plans(deployment, monkeypatch)
     await deployment.batch(tickets(1, amount=90)).run(detach=True)
     deployment.may_pay.set()
     await asyncio.gather(*drivers, deployment.drive())
@@ -192,16 +200,9 @@ async def test_cancel_rejects_a_filter_for_unread_rows(
 async def test_plan_includes_rows_that_are_added_meanwhile(
     deployment: Deployment, monkeypatch: pytest.MonkeyPatch, removed: int
 ) -> None:
-    plan, drivers = Planner.plan, []
-
-    async def slow_plan(planner: Planner) -> Any:
-        drivers.append(asyncio.create_task(deployment.drive()))
-        await until(lambda: deployment.started)
-        return await plan(planner)
-
     rows = [{"id": number, "amount": number} for number in range(3)]
     await deployment.batch(rows).run(detach=True)
-    monkeypatch.setattr(Planner, "plan", slow_plan)
+    drivers = drive_during_plans(deployment, monkeypatch)
     with nullcontext() if removed else pytest.raises(PlanRejected, match="would continue"):
         await deployment.batch([row for row in rows if row["id"] != removed]).run(detach=True)
     deployment.may_pay.set()
