@@ -6,6 +6,8 @@ child runs.
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from msgspec.structs import replace
 
 from agentraft_ray._protocol import budget, outage
@@ -81,7 +83,7 @@ def replay_for(run: Run, attempt: Attempt) -> Replay:
     )
     run.replayed |= {(attempt.step, effect.id) for effect in effects if effect.path}
     moved = _possibly_moved(run, attempt.step)
-    candidates = moved | state.unclaimed
+    candidates = {name: move.step for name, move in moved.items()} | state.unclaimed
     unclaimed = tuple(
         KnownEffect(
             name,
@@ -91,7 +93,7 @@ def replay_for(run: Run, attempt: Attempt) -> Replay:
             effect.has_failed,
             effect.former_step or run.plan.name(step),
             is_acknowledged=True,
-            claim=_claim(run, name, step, may_have_moved=name in moved),
+            claim=_claim(run, name, step, moved.get(name)),
         )
         for name, step in candidates.items()
         if step != attempt.step and (effect := state.effects.get(name)) and not effect.is_child
@@ -102,7 +104,7 @@ def replay_for(run: Run, attempt: Attempt) -> Replay:
             child.position,
             b"",
             child.former_step or run.plan.name(step),
-            _claim(run, name, step, may_have_moved=name in moved),
+            _claim(run, name, step, moved.get(name)),
         )
         for name, step in candidates.items()
         if step != attempt.step and (child := state.started_children.get(name))
@@ -125,8 +127,15 @@ def replay_for(run: Run, attempt: Attempt) -> Replay:
     )
 
 
-def _possibly_moved(run: Run, target: int) -> dict[bytes, int]:
-    """Return the step of each effect or child run that an edit may have moved to `target`."""
+class _Move(NamedTuple):
+    """The step of an effect, and whether its code has stopped naming the effect."""
+
+    step: int
+    is_removed: bool
+
+
+def _possibly_moved(run: Run, target: int) -> dict[bytes, _Move]:
+    """Return each effect or child run that an edit may have moved to `target`."""
     state, moved = run.state, {}
     for name, (step, site, is_earlier) in state.callers.items():
         known = state.effects.get(name) or state.started_children.get(name)
@@ -136,16 +145,18 @@ def _possibly_moved(run: Run, target: int) -> dict[bytes, int]:
         # A step commits only after it has requested the effects of its journal, or with a waiver.
         if (step, name) in run.replayed and state.is_committed(step) and name not in state.excused:
             continue
-        is_edited = run.locate is not None and run.locate(source, site) != site
-        if is_edited or (is_earlier and not site.is_visible):
-            moved[name] = known.step
+        now = site if run.locate is None else run.locate(source, site)
+        if now != site or (is_earlier and not site.is_visible):
+            moved[name] = _Move(known.step, site.is_visible and not now.is_visible)
     return moved
 
 
-def _claim(run: Run, effect_id: bytes, step: int, *, may_have_moved: bool) -> Claim:
+def _claim(run: Run, effect_id: bytes, step: int, move: _Move | None) -> Claim:
     state = run.state
-    if effect_id in state.excused or effect_id not in state.unclaimed:
-        return "open" if may_have_moved else state.excused[effect_id]
+    if effect_id in state.excused:
+        return "open" if move else state.excused[effect_id]
+    if move and not move.is_removed and effect_id not in state.unclaimed:
+        return "open"
     if state.is_committed(step):
         return "dropped"
     return "running" if step in state.ready else "open"

@@ -311,7 +311,7 @@ Claim = Literal["open", "running", "dropped", "settled"]
 
 - ``open``: the step may still request it, a model or human has seen it, or the step was not rerun.
 - ``running``: the same, and the step is running now.
-- ``dropped``: the step has committed without it.
+- ``dropped``: the step has committed without it, or an edit has removed it from a committed step.
 - ``settled``: another step has received its result.
 """
 

@@ -24,12 +24,14 @@ class PipelineCode:
         steps: A digest of each step's prompts, models and output fields.
         references: The functions and pipelines that each step may call.
         bodies: A digest of each step's code and references.
+        all_bodies: A digest of `bodies`.
     """
 
     version: str
     steps: dict[str, str]
     references: dict[str, References]
     bodies: dict[str, str]
+    all_bodies: str
 
     @classmethod
     def of(cls, plan: Plan, block: Sequence[Step], types: Sequence[OutputType]) -> PipelineCode:
@@ -38,7 +40,7 @@ class PipelineCode:
             found = references[spec.name] = references_of(step.fn)
             steps[spec.name] = _digest(found.texts, spec.voters, output.field_names)
             bodies[spec.name] = _digest(*(sorted(part) for part in found))
-        return cls(_digest(plan.fingerprint, steps), steps, references, bodies)
+        return cls(_digest(plan.fingerprint, steps), steps, references, bodies, _digest(bodies))
 
     def locate(self, step: str, call: CallSite) -> CallSite:
         """Return a call with the evidence that the step's current code makes it."""
@@ -47,11 +49,8 @@ class PipelineCode:
             is_visible = call.name in found.pipelines or "Pipeline" in found.names
         else:
             is_visible = call.name in (found.effects if call.kind == "declared" else found.names)
-        if not is_visible:
-            return CallSite(call.kind, call.name, False, _digest(self.bodies))
-        # Only a declared name identifies an action. A function such as `post` has many uses.
-        code = "" if call.kind == "declared" else self.bodies[step]
-        return CallSite(call.kind, call.name, True, code)
+        code = self.bodies[step] if is_visible else self.all_bodies
+        return CallSite(call.kind, call.name, is_visible, code)
 
 
 def _digest(*parts: object) -> str:

@@ -221,3 +221,40 @@ async def test_effect_moves_twice() -> None:
         assert (await coordinator.resume(TASK.id)).status == "failed"
     assert (await bank.fork("c", idle("a"), idle("b"), bank.step("c", 2)), bank.paid) == (1, [1])
     assert await bank.fork("c", *steps[:2], bank.step("c", 2)) == 0
+
+
+@pytest.mark.parametrize("route", ROUTES)
+@pytest.mark.parametrize(("answer", "paid"), [("fail", [1]), ("continue", [1, 2, 3])])
+async def test_effect_is_renamed_and_moved_out_of_a_kept_step(
+    route: str, answer: str, paid: list[int]
+) -> None:
+    bank = Bank()
+    await bank.run(bank.step("a", 1, route), Step("b", broken), idle("c"))
+
+    @Guard().effect
+    def transfer(amount: int) -> str:
+        bank.paid.append(amount)
+        return "paid"
+
+    steps = idle("a"), Step("b", lambda ctx: transfer(2)), Step("c", lambda ctx: transfer(3))
+    assert (await bank.fork("b", *steps, answer=answer), bank.paid) == (1, paid)
+
+
+async def test_child_of_the_step_that_failed_becomes_another_effect() -> None:
+    bank = Bank()
+    await bank.run(failing(bank.step("a", 1, "child")), idle("b"))
+    steps = idle("a"), bank.step("b", 2, effect="transfer")
+    async with coordinator_for(*steps, store=bank.store) as coordinator:
+        assert ((await coordinator.retry(TASK.id)).status, bank.paid) == ("waiting", [1])
+
+
+async def test_kept_step_still_names_the_moved_effect() -> None:
+    bank = Bank()
+    old = bank.step("a", 1)
+    await bank.run(old, Step("b", broken))
+
+    async def only_if_urgent(ctx: StepContext) -> str:
+        return await old.fn(ctx) if ctx.task.inputs.get("urgent") else "ready"
+
+    steps = Step("a", only_if_urgent), bank.step("b", 2)
+    assert (await bank.fork("b", *steps), bank.paid) == (1, [1])
