@@ -52,6 +52,7 @@ __all__ = [
     "StoreUnavailable",
     "VerificationResult",
     "VerifierUnavailable",
+    "WaitEnded",
     "hint_for",
 ]
 
@@ -111,6 +112,10 @@ class PlanRejected(InvalidConfig):
         batch: The name of the batch.
         risks: The values of `allow` that would accept the plan.
     """
+
+
+class WaitEnded(AgentRaftError):
+    """A decision names a wait that has ended, or that another reviewer has already decided."""
 
 
 class RunIdConflict(AgentRaftError):

@@ -9,6 +9,7 @@ import asyncio
 import json
 import sys
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
@@ -19,6 +20,7 @@ from agentraft_ray._cli.options import (
     by_option,
     client_of,
     json_option,
+    overrule_option,
     run_options,
     store_options,
 )
@@ -33,15 +35,16 @@ if TYPE_CHECKING:
 
 __all__ = ["answer", "approve", "cancel", "deny", "fork", "pick", "release"]
 
+_wait_id_option = click.option(
+    "--wait-id", default="", help="Decide only this wait (see `show`), and no later one."
+)
+
 
 @click.command()
 @click.argument("run_id")
 @click.argument("step", required=False)
-@click.option(
-    "--digest",
-    default="",
-    help="Approve only if the waiting output has this digest (see `show --json`).",
-)
+@_wait_id_option
+@overrule_option
 @click.option("--note", default="", help="A comment to record in the log.")
 @by_option
 @json_option
@@ -49,7 +52,8 @@ __all__ = ["answer", "approve", "cancel", "deny", "fork", "pick", "release"]
 def approve(
     run_id: str,
     step: str | None,
-    digest: str,
+    wait_id: str,
+    overrule: bool,
     note: str,
     by: str,
     printer: Printer,
@@ -65,17 +69,13 @@ def approve(
       agentraft show memo-17 --outputs
       agentraft approve memo-17 publish --note "checked the numbers"
     """  # noqa: D301
-    _decide("approve", run_id, step, digest, note, by, printer, deployment)
+    _decide("approve", run_id, step, wait_id, note, by, printer, deployment, overrule)
 
 
 @click.command()
 @click.argument("run_id")
 @click.argument("step", required=False)
-@click.option(
-    "--digest",
-    default="",
-    help="Deny only if the waiting output has this digest (see `show --json`).",
-)
+@_wait_id_option
 @click.option("--note", default="", help="The reason, which the next attempt receives as its hint.")
 @by_option
 @json_option
@@ -83,7 +83,7 @@ def approve(
 def deny(
     run_id: str,
     step: str | None,
-    digest: str,
+    wait_id: str,
     note: str,
     by: str,
     printer: Printer,
@@ -97,14 +97,14 @@ def deny(
     Examples:
       agentraft deny memo-17 publish --note "the second number is from last year"
     """  # noqa: D301
-    _decide("deny", run_id, step, digest, note, by, printer, deployment)
+    _decide("deny", run_id, step, wait_id, note, by, printer, deployment)
 
 
 @click.command()
 @click.argument("run_id")
 @click.argument("candidate", required=False)
 @click.option("--step", help="The step, if several are waiting.")
-@click.option("--wait-id", default="", help="Pick only during this wait (see `show --json`).")
+@_wait_id_option
 @click.option("--note", default="", help="A comment to record in the log.")
 @by_option
 @json_option
@@ -142,7 +142,7 @@ def pick(
                 run_id,
                 "picked",
                 {"candidate": candidate},
-                await _to_resume(client, run_id),
+                await client.next_step(run_id),
             )
 
     asyncio.run(decide())
@@ -186,10 +186,10 @@ def answer(
       agentraft answer invoice-7 pay
     """  # noqa: D301
 
-    async def decide() -> str | None:
+    async def decide() -> str:
         async with client_of(deployment) as client:
             await client.answer(run_id, answer, question=question, by=by)
-            return await _to_resume(client, run_id)
+            return await client.next_step(run_id)
 
     _report(printer, run_id, "answered", {"answer": answer}, asyncio.run(decide()))
 
@@ -211,26 +211,23 @@ def release(run_id: str, by: str, printer: Printer, deployment: ClusterSettings)
       agentraft release ticket-2
     """  # noqa: D301
 
-    async def decide() -> str | None:
+    async def decide() -> str:
         async with client_of(deployment) as client:
             await client.release(run_id, by=by)
-            return await _to_resume(client, run_id)
+            return await client.next_step(run_id)
 
     _report(printer, run_id, "released", {"is_released": True}, asyncio.run(decide()))
 
 
 def _report(
-    printer: Printer, run_id: str, text: str, fields: dict[str, object], unattended: str | None
+    printer: Printer, run_id: str, text: str, fields: dict[str, object], next_step: str
 ) -> None:
     if printer.as_json:
         printer.document({"run_id": run_id, **fields})
         return
     printer.line(f"{run_id}: {text}")
-    if unattended is not None:
-        printer.note(
-            "If no server or cluster serves this pipeline, continue with: agentraft resume "
-            f"{unattended}"
-        )
+    if next_step:
+        printer.note(next_step)
 
 
 @click.command()
@@ -354,43 +351,33 @@ def _decide(
     kind: Literal["approve", "deny"],
     run_id: str,
     step: str | None,
-    digest: str,
+    wait_id: str,
     note: str,
     by: str,
     printer: Printer,
     deployment: ClusterSettings,
+    overrule: bool = False,
 ) -> None:
-    async def decide() -> tuple[str, str | None]:
+    async def decide() -> None:
         async with client_of(deployment) as client:
             about = step or await _waiting_step(client, run_id)
-            call = client.approve if kind == "approve" else client.deny
-            await call(run_id, about, by=by, note=note, digest=digest)
-            return about, await _to_resume(client, run_id)
+            call = partial(client.approve, overrule=overrule) if kind == "approve" else client.deny
+            await call(run_id, about, by=by, note=note, wait_id=wait_id)
+            text = f"{about} {'approved' if kind == 'approve' else 'denied'}"
+            _report(
+                printer,
+                run_id,
+                text,
+                {"step": about, "decision": kind},
+                await client.next_step(run_id),
+            )
 
-    about, unattended = asyncio.run(decide())
-    if printer.as_json:
-        printer.document({"run_id": run_id, "step": about, "decision": kind})
-        return
-    printer.line(f"{run_id}: {about} {'approved' if kind == 'approve' else 'denied'}")
-    if unattended is not None:
-        printer.note(
-            "If no server or cluster serves this pipeline, continue with: agentraft resume "
-            f"{unattended}"
-        )
-
-
-async def _to_resume(client: Client, run_id: str) -> str | None:
-    """Return the id of the top-level run that must be resumed for `run_id` to continue.
-
-    Return None if a live coordinator already owns the top-level run.
-    """
-    root = [run_id, *await client.ancestors(run_id)][-1]
-    return None if (await client.view(root, steps_count=0)).owner_alive else root
+    asyncio.run(decide())
 
 
 async def _waiting_step(client: Client, run_id: str) -> str:
     view = await client.view(run_id, steps_count=0)
-    steps = [wait.step for wait in view.waits if wait.about != "question"]
+    steps = [wait.step for wait in view.waits if wait.about in ("output", "running")]
     if len(steps) == 1:
         return steps[0]
     if steps:
@@ -398,7 +385,9 @@ async def _waiting_step(client: Client, run_id: str) -> str:
             f"run {run_id} is waiting for several approvals: {', '.join(steps)}. Pass one of them "
             "as STEP."
         )
-    children = dict.fromkeys(wait.run_id for wait in view.child_waits if wait.about != "question")
+    children = dict.fromkeys(
+        wait.run_id for wait in view.child_waits if wait.about in ("output", "running")
+    )
     if children:
         raise click.UsageError(
             f"run {run_id} is waiting for approvals in its child runs. Pass one of their ids "
@@ -406,7 +395,7 @@ async def _waiting_step(client: Client, run_id: str) -> str:
         )
     more = (
         f". It is waiting for an answer: agentraft answer {run_id} ANSWER"
-        if view.waits or view.child_waits
+        if any(wait.about == "question" for wait in (*view.waits, *view.child_waits))
         else ""
     )
     raise click.UsageError(f"run {run_id} is not waiting for an approval{more}")

@@ -24,6 +24,7 @@ from agentraft_ray._cli.options import (
     by_option,
     client_of,
     json_option,
+    overrule_option,
     pair,
     run_options,
     store_options,
@@ -780,10 +781,11 @@ def export(
     "--all",
     "everything",
     is_flag=True,
-    help="Approve every waiting row. Required if no filter is given.",
+    help="Select every waiting row. Required if no filter is given.",
 )
 @click.option("--step", help="Approve only this step.")
 @click.option("--note", default="", help="A note for the logs.")
+@overrule_option
 @by_option
 @json_option
 @store_options
@@ -793,14 +795,16 @@ def approve(
     everything: bool,
     step: str | None,
     note: str,
+    overrule: bool,
     by: str,
     printer: Printer,
     deployment: ClusterSettings,
 ) -> int:
     """Approve the outputs and step starts that rows are waiting on.
 
-    To answer questions, use `agentraft answer`. The rows continue automatically on a cluster or
-    while the batch is running, and otherwise with the next `batch run`.
+    Rejected outputs, disagreements and questions are left for `agentraft review`. The rows continue
+    automatically on a cluster or while the batch is running, and otherwise with the next
+    `batch run`.
 
     \b
     Examples:
@@ -813,7 +817,52 @@ def approve(
         "Approved",
         _with_client(
             deployment,
-            lambda client: AsyncBatch(client, name).approve(step, by=by, note=note, **filters),
+            lambda client: AsyncBatch(client, name).approve(
+                step, by=by, note=note, overrule=overrule, **filters
+            ),
+        ),
+    )
+
+
+@batch.command()
+@click.argument("name")
+@_filter_options
+@click.option(
+    "--all",
+    "everything",
+    is_flag=True,
+    help="Deny every waiting row. Required if no filter is given.",
+)
+@click.option("--step", help="Deny only this step.")
+@click.option("--note", default="", help="The reason, which each retry receives as its hint.")
+@by_option
+@json_option
+@store_options
+def deny(
+    name: str,
+    filters: RowFilter,
+    everything: bool,
+    step: str | None,
+    note: str,
+    by: str,
+    printer: Printer,
+    deployment: ClusterSettings,
+) -> int:
+    """Deny the outputs and step starts that rows are waiting on.
+
+    A denied output is retried if its step has retries left. Denying a step start fails the row.
+
+    \b
+    Examples:
+      agentraft batch deny november --cause rejected:reply --note "Offer no vouchers"
+    """  # noqa: D301
+    _require_selection(filters, everything or step is not None)
+    return _print_count(
+        printer,
+        "Denied",
+        _with_client(
+            deployment,
+            lambda client: AsyncBatch(client, name).deny(step, by=by, note=note, **filters),
         ),
     )
 

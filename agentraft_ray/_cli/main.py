@@ -50,6 +50,7 @@ _COMMANDS: dict[str, dict[str, _Command]] = {
         "monitor": _Command("serve", "monitor", "Show runs in a browser."),
     },
     "Review": {
+        "review": _Command("review", "review", "Review the waiting items of all runs and batches."),
         "approve": _Command(
             "approve", "approve", "Approve an output or step that is waiting for review."
         ),

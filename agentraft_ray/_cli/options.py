@@ -30,6 +30,7 @@ __all__ = [
     "check_outputs",
     "client_of",
     "json_option",
+    "overrule_option",
     "pair",
     "run_options",
     "store_options",
@@ -97,6 +98,11 @@ def json_option(command: Command) -> Command:
         return command(*args, printer=Printer(as_json), **kwargs)
 
     return with_printer
+
+
+overrule_option = click.option(
+    "--overrule", is_flag=True, help="Approve even an output that has not passed verification."
+)
 
 
 def by_option(command: Command) -> Command:

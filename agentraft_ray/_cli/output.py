@@ -13,7 +13,7 @@ from typing import Any
 import click
 import msgspec
 
-from agentraft_ray._protocol.records import abbreviated
+from agentraft_ray._protocol.records import abbreviated, waits_only_for_humans
 from agentraft_ray._util.terminal import table_text
 from agentraft_ray._util.untrusted_text import coded, written_out
 from agentraft_ray._values.instances import json_value
@@ -72,7 +72,7 @@ def exit_of(result: RunResult) -> int:
     if result.status != "waiting":
         return STOPPED if result.error_kind in _STOPPED_BY else FAILED
     kinds = {wait.kind for wait in result.waits}
-    if kinds & {"approval", "answer", "entity"}:
+    if any(waits_only_for_humans([wait]) for wait in result.waits):
         return APPROVAL
     return STOPPED if "breaker" in kinds else SUSPENDED
 

@@ -22,6 +22,7 @@ from agentraft_ray._cli.options import (
     store_options,
 )
 from agentraft_ray._cli.output import (
+    APPROVAL,
     INTERRUPTED,
     Printer,
     clean,
@@ -438,11 +439,8 @@ def _report(
                 ("run", "status", "reason"),
                 [(other.run_id, other.status, abbreviated(other.error or "")) for other in rest],
             )
-        if any(wait.kind == "approval" for result in rest for wait in result.waits):
-            printer.note(
-                "To continue: agentraft show RUN --outputs; agentraft approve RUN; then repeat "
-                "this command."
-            )
+        if any(exit_of(result) == APPROVAL for result in rest):
+            printer.note("To continue: agentraft review; then repeat this command.")
     if interrupted:
         suspended = [result.run_id for result in results if not result.success]
         printer.note(
@@ -497,6 +495,8 @@ def _print_result(printer: Printer, result: RunResult) -> None:
                 f"to resume: agentraft show {name} --outputs; agentraft approve {name}; agentraft "
                 f"resume {name}"
             )
+        elif kind in ("rejected", "disagreement"):
+            printer.note(f"to resume: agentraft review; agentraft resume {name}")
         elif kind == "entity":
             printer.note(
                 "to resume: answer the other run's question, or check its effect and use agentraft "

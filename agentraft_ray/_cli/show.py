@@ -286,7 +286,7 @@ def _print_report(printer: Printer, report: _Report, *, full: bool) -> None:
     _print_actions(printer, view)
     _print_steps(printer, view)
     for output in (*report.outputs.values(), *report.rejected):
-        _print_output(printer, view.run_id, output)
+        _print_output(printer, view, output)
     for transcript, shown in report.transcripts or ():
         print_transcript(printer, transcript, shown, full=full)
     if report.entries:
@@ -477,6 +477,8 @@ def _print_steps(printer: Printer, view: RunView) -> None:
         )
     printer.table(("step", "status", "attempts", "verdict", "verifier", "ms"), rows)
     for step in view.steps_shown:
+        if step.edited_by is not None:
+            printer.line(f"{step.name}: edited by {step.edited_by or 'a reviewer'}")
         if step.traceback:
             printer.line(f"\n--- {step.name}: traceback of the last attempt\n{step.traceback}")
     if view.steps > len(view.steps_shown):
@@ -514,12 +516,17 @@ def _print_waits(printer: Printer, view: RunView) -> None:
         if wait.about == "question":
             _print_question(printer, wait)
             continue
+        if wait.about == "entity":
+            printer.line(f"          agentraft release {wait.run_id}")
+            continue
+        if (edit := wait.invalid_edit) is not None:
+            printer.line(f"          invalid edit by {edit.by}: {edit.problem}".replace("\n", " "))
         if wait.cause == "disagreement":
             printer.line(f"          agentraft pick {wait.run_id} --step {wait.step}   (or deny)")
             continue
         if wait.run_id != view.run_id:
             printer.line(f"          agentraft show {wait.run_id} --outputs")
-        printer.line(f"          agentraft approve {wait.run_id} {wait.step}   (or deny)")
+        printer.line(f"          {_approval(wait)}   (or deny)")
 
 
 def _print_question(printer: Printer, wait: WaitView) -> None:
@@ -530,7 +537,7 @@ def _print_question(printer: Printer, wait: WaitView) -> None:
         printer.line(f"          the answer must be {_describe_schema(wait.form)}")
     first, *others = map(shlex.quote, wait.options or ("ANSWER",))
     more = f"   (or {', '.join(others)})" if others else ""
-    printer.line(f"          agentraft answer {wait.run_id} {first} --question {wait.digest}{more}")
+    printer.line(f"          agentraft answer {wait.run_id} {first} --question {wait.id}{more}")
 
 
 def _describe_schema(form: dict[str, Any]) -> str:
@@ -558,7 +565,7 @@ def _describe_schema(form: dict[str, Any]) -> str:
     return describe(form)
 
 
-def _print_output(printer: Printer, run_id: str, output: OutputView) -> None:
+def _print_output(printer: Printer, view: RunView, output: OutputView) -> None:
     summary = (
         f", {_verdict(output.verdict)}"
         if output.state == "rejected" and output.verdict is not None
@@ -570,12 +577,18 @@ def _print_output(printer: Printer, run_id: str, output: OutputView) -> None:
         f"\n--- {output.step} ({output.state}{attempt}, {kind} of {output.size_bytes:,} "
         f"bytes){summary}"
     )
-    echo(highlighted(output))
-    if output.state == "proposed":
-        printer.line(
-            f"--- to approve exactly this output: agentraft approve {run_id} {output.step} "
-            f"--digest {output.digest}"
-        )
+    echo(highlighted(output.text, output.highlights))
+    for wait in view.waits:
+        if (wait.about, wait.position) == (
+            "output",
+            output.position,
+        ) and "approve" in wait.decisions:
+            printer.line(f"--- to approve exactly this output: {_approval(wait)}")
+
+
+def _approval(wait: WaitView) -> str:
+    overrule = " --overrule" if wait.cause == "rejected" else ""
+    return f"agentraft approve {wait.run_id} {wait.step} --wait-id {wait.id}{overrule}"
 
 
 def _verdict(verdict: VerdictView) -> str:

@@ -72,20 +72,20 @@ def print_value(printer: Printer, label: str, value: Any, *, full: bool, indent:
         )
 
 
-def highlighted(output: OutputView) -> str:
-    """Return an output's text with the passages that a verifier objected to highlighted.
+def highlighted(text: str, ranges: Sequence[tuple[int, int]]) -> str:
+    """Return a text with some of its ranges highlighted.
 
     Control characters are escaped. The highlighting appears only in a terminal.
     """
     pieces, end = [], 0
-    for start, stop in output.highlights:
+    for start, stop in ranges:
         marked = [
             click.style(line, fg="red", reverse=True)
-            for line in clean(output.text[start:stop]).split("\n")
+            for line in clean(text[start:stop]).split("\n")
         ]
-        pieces += [clean(output.text[end:start]), "\n".join(marked)]
+        pieces += [clean(text[end:start]), "\n".join(marked)]
         end = stop
-    return "".join(pieces) + clean(output.text[end:])
+    return "".join(pieces) + clean(text[end:])
 
 
 def _print_lines(label: str, text: str, indent: str) -> None:
@@ -101,7 +101,7 @@ def _print_outcome(
         printer.line()
     # Never shortened, because that could hide the offending words.
     if output is not None and output.highlights:
-        _print_lines("output", highlighted(output), "    ")
+        _print_lines("output", highlighted(output.text, output.highlights), "    ")
     elif output is not None:
         print_value(printer, "output", output.text, full=full, indent="    ")
     elif transcript.status == "rejected":

@@ -1,6 +1,8 @@
-"""The rules for commands from outside the run: approve, deny, pick, answer, wake and cancel."""
+"""The rules for commands from outside the run: decisions, wake and cancel."""
 
 from __future__ import annotations
+
+from msgspec.structs import replace
 
 from agentraft_ray._protocol import dispatch, verification
 from agentraft_ray._protocol.attempt import Attempt, Phase
@@ -13,20 +15,22 @@ from agentraft_ray._protocol.records import (
     ErrorInfo,
 )
 from agentraft_ray._protocol.run import Run
+from agentraft_ray._protocol.waits import OpenWait, find_wait, objection, open_waits
 from agentraft_ray.errors import ErrorType
 from agentraft_ray.taxonomy import VerificationResult
 
 __all__ = ["end_wait", "take_command"]
 
+_PHASES = {"running": Phase.GATE, "output": Phase.APPROVAL}
+
 
 def take_command(run: Run, command: CommandReceived) -> None:
-    """Apply an approve, deny, pick, answer, wake or cancel command.
+    """Apply a decision, or a wake or cancel command.
 
     A command that does not apply is recorded as having no effect, so that it is removed from the
     run's queue of pending commands.
     """
     run.taken(command.id)
-    attempt = run.attempts.get(command.step)
     if command.id in run.state.commands:
         _take(run, command, False)
     elif command.kind == "cancel":
@@ -36,38 +40,45 @@ def take_command(run: Run, command: CommandReceived) -> None:
             "cancelled",
             ErrorInfo("RunCancelled", message, {"by_parent": True} if command.by_parent else {}),
         )
-    elif command.kind == "answer":
-        _take_answer(run, attempt, command)
     elif command.kind == "wake":
         _take_wake(run, command)
-    elif attempt is not None and command.kind == "pick":
-        _take_pick(run, attempt, command)
-    elif attempt is None or command.kind not in ("approve", "deny"):
-        _take(run, command, False)
-    elif attempt.phase is Phase.GATE and command.lineage == attempt.lineage and not command.output:
-        _decide_gate(run, attempt, command)
-    elif attempt.phase is Phase.APPROVAL and _is_about(command, attempt):
-        _decide_approval(run, attempt, command)
+    elif (wait := find_wait(run.state, command.wait)) and not objection(run.state, wait, command):
+        _decide(run, wait, command)
     else:
-        _take(run, command, False)
+        _take(run, command, False, wait)
 
 
-def _take_answer(run: Run, attempt: Attempt | None, command: CommandReceived) -> None:
-    """Record the answer to an open question. Only the first valid answer counts."""
-    question = run.state.questions.get(command.step, {}).get(command.output)
-    applied = question is not None and (not question.options or command.note in question.options)
-    _take(run, command, applied)
-    if applied and attempt is not None:
-        dispatch.answered(run, attempt)
+def _decide(run: Run, wait: OpenWait, command: CommandReceived) -> None:
+    attempt = run.attempts.get(wait.step)
+    if command.kind == "answer":
+        _take(run, command, True, wait)
+        if attempt is not None:
+            dispatch.answered(run, attempt)
+    elif attempt is None or attempt.phase is not _PHASES.get(wait.about):
+        _take(run, command, False, wait)
+    elif command.kind == "pick":
+        candidate = run.state.polls[wait.step].find(command.value)
+        assert candidate is not None
+        _take(run, command, True, wait._replace(subject=candidate.output.digest))
+        verification.verify_replacement(run, attempt, candidate.output, candidate.first.sample)
+    elif command.kind == "edit":
+        _take_edit(run, attempt, wait, command)
+    else:
+        _take(run, command, True, wait)
+        (_decide_gate if wait.about == "running" else _decide_approval)(run, attempt, command)
 
 
-def _take_pick(run: Run, attempt: Attempt, command: CommandReceived) -> None:
-    poll = run.state.polls.get(attempt.step)
-    is_open = attempt.phase is Phase.APPROVAL and command.lineage == attempt.lineage
-    candidate = poll.outputs.get(command.output) if is_open and poll is not None else None
-    _take(run, command, candidate is not None)
-    if candidate is not None:
-        verification.verify_pick(run, attempt, candidate)
+def _take_edit(run: Run, attempt: Attempt, wait: OpenWait, command: CommandReceived) -> None:
+    """Verify an edited output. After an invalid edit, the previous output waits again."""
+    output = run.state.payload_of(command.data)
+    if output.digest == wait.subject and not command.problem:
+        command = replace(command, problem="the edit does not change the output")
+    if command.problem:
+        _take(run, command, True, wait)
+        verification.propose_again(run, attempt)
+    else:
+        _take(run, command, True, wait._replace(subject=output.digest))
+        verification.verify_replacement(run, attempt, output, attempt.sample)
 
 
 def _take_wake(run: Run, command: CommandReceived) -> None:
@@ -91,53 +102,42 @@ def end_wait(run: Run, attempt: Attempt) -> None:
     so that its child runs can continue.
     """
     late = [
-        (name, pending)
-        for name, pending in run.state.questions.get(attempt.step, {}).items()
-        if pending.until and pending.until <= run.now
+        wait
+        for wait in open_waits(run.state)
+        if wait.step == attempt.step and 0 < wait.question.until <= run.now
     ]
-    for name, question in late:
-        command = CommandReceived(
-            f"late-{name.hex()}",
-            "answer",
-            attempt.step,
-            attempt.lineage,
-            name,
-            "",
-            question.default,
-        )
-        _take(run, command, True)
+    for wait in late:
+        default = CommandReceived(f"late-{wait.id}", "answer", wait.id, wait.question.default)
+        _take(run, default, True, wait)
     if late:
         dispatch.answered(run, attempt)
     else:
         dispatch.resume_step(run, attempt)
 
 
-def _take(run: Run, command: CommandReceived, applied: bool) -> None:
+def _take(run: Run, command: CommandReceived, applied: bool, wait: OpenWait | None = None) -> None:
     run.persist(
         CommandTaken(
             command.id,
             command.kind,
-            command.step,
-            command.lineage,
-            command.output,
+            -1 if wait is None else wait.step,
+            0 if wait is None else run.state.history(wait.step).lineage,
+            b"" if wait is None else wait.subject,
             command.by,
-            command.note,
+            command.value if command.kind == "answer" else command.note,
             applied,
             run.now,
+            command.wait,
+            command.is_bulk,
+            command.needs_approval,
+            command.problem,
+            command.value if command.problem else "",
         )
-    )
-
-
-def _is_about(command: CommandReceived, attempt: Attempt) -> bool:
-    return attempt.payload is not None and (command.lineage, command.output) == (
-        attempt.lineage,
-        attempt.payload.digest,
     )
 
 
 def _decide_gate(run: Run, attempt: Attempt, command: CommandReceived) -> None:
     """Apply a human's approval or denial of a step that needs approval before it runs."""
-    _take(run, command, True)
     if command.kind == "approve":
         run.close(attempt, "released")
     else:
@@ -153,10 +153,6 @@ def _decide_approval(run: Run, attempt: Attempt, command: CommandReceived) -> No
     """Apply a decision on an output that is waiting for approval."""
     certificate, spec = attempt.certificate, attempt.spec
     assert certificate is not None
-    if command.kind == "approve" and certificate.is_disagreement:
-        _take(run, command, False)
-        return
-    _take(run, command, True)
     if command.kind == "approve":
         verification.commit(run, attempt, certificate)
         return

@@ -26,10 +26,12 @@ from agentraft_ray._protocol.messages import (
     Ready,
     ReleasePermit,
     StepCalled,
+    WaitEntry,
 )
 from agentraft_ray._protocol.records import RunParked, RunResumed, Wait
 from agentraft_ray._protocol.run import EFFECT_GRACE_S, Encrypt, Run
 from agentraft_ray._protocol.state import RunState
+from agentraft_ray._protocol.waits import wait_entries
 from agentraft_ray.taxonomy import FREE
 
 __all__ = ["Encrypt", "RunMachine"]
@@ -47,7 +49,16 @@ class RunMachine(Run):
         listening: Whether the run has observers and therefore needs `Announce` commands.
     """
 
-    __slots__ = ("_full", "_head", "_index", "_is_drained", "_is_started")
+    __slots__ = (
+        "_entries",
+        "_full",
+        "_has_gates",
+        "_head",
+        "_index",
+        "_is_drained",
+        "_is_started",
+        "_listed",
+    )
 
     def __init__(
         self, state: RunState, *, encrypt: Encrypt | None = None, listening: bool = True
@@ -58,6 +69,9 @@ class RunMachine(Run):
         self._full: tuple[Ready, ...] = ()  # full appends that precede the one being built
         self._is_started = False
         self._is_drained = False
+        self._has_gates = any(spec.approve_before for spec in self.plan.spec.block)
+        self._entries = self._wait_entries()
+        self._listed: tuple[WaitEntry, ...] = ()  # Each owner lists all waits again.
 
     # --- events in ---
 
@@ -176,6 +190,7 @@ class RunMachine(Run):
     def _take_next(self) -> Ready:
         state = self.state
         finished = state.finished
+        entries = self._wait_entries()
         ready = Ready(
             self.token,
             self._index,
@@ -190,12 +205,20 @@ class RunMachine(Run):
             "" if finished is None else finished.outcome,
             self._commands,
             state.committed,
+            entries and [entry for entry in entries if entry not in self._listed],
+            self._entries and [entry for entry in self._entries if entry not in entries],
         )
+        if self._records:
+            self._entries = self._listed = entries
         self._index, self._head = state.index, state.head
         self._records, self._decided, self._commands = [], [], []
         self._blobs = self._needs = self._taken = ()
         self._bytes = 0
         return ready
+
+    def _wait_entries(self) -> tuple[WaitEntry, ...]:
+        state = self.state
+        return wait_entries(state) if state.opened or state.parked or self._has_gates else ()
 
     # --- queries for the host ---
 

@@ -7,7 +7,7 @@ earlier owner or a finished attempt, therefore matches no open request.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Literal
+from typing import Literal, NamedTuple
 
 import msgspec
 
@@ -25,6 +25,7 @@ from agentraft_ray._protocol.records import (
     Record,
     TaskRecord,
     Wait,
+    WaitCause,
 )
 from agentraft_ray._util.identity import OwnerToken
 from agentraft_ray._util.outages import Outage
@@ -62,6 +63,7 @@ __all__ = [
     "Tick",
     "VerdictReturned",
     "Verify",
+    "WaitEntry",
     "WorkerLost",
 ]
 
@@ -259,20 +261,31 @@ class PermitDenied(_Event, frozen=True):
 
 
 class CommandReceived(_Event, frozen=True):
-    """An external command: approve, deny, pick, answer, wake or cancel.
+    """An external command: a decision (approve, deny, pick, edit or answer), wake or cancel.
 
-    `output` (a digest) and `lineage` (the step's rollback count) bind an approval to the output
-    that the reviewer saw. `by_parent` marks the cancellation of a child run whose parent has ended.
+    Attributes:
+        wait: The id of the wait that a decision is about.
+        value: The answer, the id of the picked candidate, or the text of an edit.
+        by_parent: Whether this cancels a child run whose parent has ended.
+        overrule: Whether an approval also applies to an output that has not passed.
+        is_bulk: Whether the decision was made for many waits at once.
+        needs_approval: Whether an edit that passes must still be approved.
+        data: For an edit, the encoded output. The sender passes the waiting output, and the run's
+            owner, which has the output type, replaces it with the new output or sets `problem`.
     """
 
     id: str
     kind: str
-    step: int = -1
-    lineage: int = 0
-    output: bytes = b""
+    wait: str = ""
+    value: str = ""
     by: str = ""
     note: str = ""
     by_parent: bool = False
+    overrule: bool = False
+    is_bulk: bool = False
+    needs_approval: bool = False
+    data: bytes = b""
+    problem: str = ""
 
 
 class Tick(_Event, frozen=True):
@@ -600,6 +613,16 @@ AnyCommand = (
 )
 
 
+class WaitEntry(NamedTuple):
+    """A wait in the index of the review inbox. The log shows it from the record at `position`."""
+
+    cause: WaitCause
+    pipeline: str
+    admitted_at: float
+    step: int
+    position: int
+
+
 class Ready(msgspec.Struct, frozen=True, gc=False):
     """The machine's next output: records to append, and commands to execute afterwards.
 
@@ -613,6 +636,8 @@ class Ready(msgspec.Struct, frozen=True, gc=False):
         blobs: The (digest, data) pairs of outputs that are stored outside their records.
         needs: The digests of referenced blobs that earlier appends wrote.
         committed: The number of committed steps after the append.
+        listed: The waits to add to the review inbox.
+        unlisted: The waits that the append ends.
     """
 
     token: OwnerToken
@@ -628,3 +653,5 @@ class Ready(msgspec.Struct, frozen=True, gc=False):
     outcome: str
     commands: Sequence[AnyCommand]
     committed: int
+    listed: Sequence[WaitEntry] = ()
+    unlisted: Sequence[WaitEntry] = ()

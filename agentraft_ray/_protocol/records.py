@@ -59,6 +59,7 @@ __all__ = [
     "SuspectCleared",
     "TaskRecord",
     "Wait",
+    "WaitCause",
     "WaitKind",
     "abbreviated",
     "decode_record",
@@ -154,6 +155,11 @@ class Certificate(_Value, frozen=True):
     @property
     def passed(self) -> bool:
         return self.kind == "pass"
+
+    @property
+    def cause(self) -> Literal["approval", "rejected", "disagreement"]:
+        """The reason why the output needs a human, if it waits for one."""
+        return "disagreement" if self.is_disagreement else "approval" if self.passed else "rejected"
 
 
 HUMAN = "human:"
@@ -378,6 +384,10 @@ EFFECT_END_STAGES = ("ended", "interrupted", "void")
 """The stages after which an effect is no longer running."""
 
 
+WaitCause = Literal["approval", "rejected", "disagreement", "unknown_effect", "question"]
+"""The reason why a human is needed. "rejected" includes outputs on which a verifier abstained."""
+
+
 class Question(_Value, frozen=True):
     """A question from a step to a human.
 
@@ -393,6 +403,7 @@ class Question(_Value, frozen=True):
     default: str = ""
     until: float = 0.0
     form: str = ""
+    cause: WaitCause = "question"
 
 
 class CallSite(_Value, frozen=True):
@@ -652,7 +663,8 @@ class CommandTaken(_Record, frozen=True, tag="command.1"):
     """The record of an external command that was removed from the inbox.
 
     `applied` is True if the command had an effect. For an answer, `output` is the id of the
-    question and `note` is the answer.
+    question and `note` is the answer. For a pick or an edit, `output` is the new output's digest.
+    `draft` is the text of an edit with a `problem`. See `CommandReceived` for the other fields.
     """
 
     id: str
@@ -664,10 +676,17 @@ class CommandTaken(_Record, frozen=True, tag="command.1"):
     note: str
     applied: bool
     at: float
+    wait: str = ""
+    is_bulk: bool = False
+    needs_approval: bool = False
+    problem: str = ""
+    draft: str = ""
 
 
 WaitKind = Literal[
     "approval",
+    "rejected",
+    "disagreement",
     "answer",
     "entity",
     "breaker",
@@ -679,10 +698,12 @@ WaitKind = Literal[
 ]
 """The reason why a run is waiting.
 
-A run can wait for a human's approval or answer, an entity that another run's effect holds, an open
+A run can wait for a human's decision or answer, an entity that another run's effect holds, an open
 breaker, an unavailable service or verifier, or a new owner ("drained"). It waits for an operator if
 it changed owners too often without progress ("poisoned") or its log has lost records ("rewound").
 """
+
+_HUMAN_WAITS = ("approval", "rejected", "disagreement", "answer", "entity")
 
 
 class Wait(msgspec.Struct, frozen=True, order=True, array_like=True, gc=False):
@@ -712,7 +733,7 @@ class Wait(msgspec.Struct, frozen=True, order=True, array_like=True, gc=False):
         # Keep only the step and the kind of fault, because the message can quote a model's reply.
         if self.kind == "verifier":
             return ": ".join(str(self).split(": ")[:2])
-        if self.kind not in ("approval", "answer", "entity", "outage"):
+        if self.kind not in (*_HUMAN_WAITS, "outage"):
             return str(self)
         return f"{self.kind}:{self.detail.partition(': ')[0].partition(' (')[0]}"
 
@@ -756,7 +777,7 @@ def needs_operator(waits: Iterable[Wait]) -> bool:
 
 def waits_only_for_humans(waits: Iterable[Wait]) -> bool:
     """Return True if the run is waiting only for approvals, answers and unknown effects."""
-    return all(wait.kind in ("approval", "answer", "entity") for wait in waits)
+    return all(wait.kind in _HUMAN_WAITS for wait in waits)
 
 
 def needs_human(waits: Iterable[Wait], resume_at: float | None) -> bool:

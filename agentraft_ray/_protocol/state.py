@@ -17,8 +17,10 @@ from collections.abc import Callable, Iterable, Set
 from itertools import takewhile
 from typing import Any, NamedTuple, TypeVar
 
+from msgspec.structs import replace
+
 from agentraft_ray._protocol.history import StepHistory
-from agentraft_ray._protocol.impact import Impact
+from agentraft_ray._protocol.impact import BY_HUMAN, Impact
 from agentraft_ray._protocol.journal import Journal
 from agentraft_ray._protocol.messages import Claim
 from agentraft_ray._protocol.plan import Plan, Stage, StepSpec, fingerprint_of, plan_of
@@ -160,6 +162,13 @@ class StartedChild(NamedTuple):
     former_step: str = ""
 
 
+class Edit(NamedTuple):
+    """The command with which a reviewer replaced a step's output, and the step's own output."""
+
+    command: CommandTaken
+    original: Payload
+
+
 class RunState:
     """The state of one run according to its log. Modify it only through `apply`."""
 
@@ -187,6 +196,7 @@ class RunState:
         "committed",
         "committed_traces",
         "cost",
+        "edits",
         "effects",
         "excused",
         "finished",
@@ -199,12 +209,15 @@ class RunState:
         "impact",
         "index",
         "inherited",
+        "invalid_edits",
         "journals",
         "keys_of",
         "max_score",
         "not_performed",
+        "opened",
         "parked",
         "parked_at",
+        "parked_position",
         "paused_s",
         "plan",
         "polls",
@@ -212,6 +225,7 @@ class RunState:
         "questions",
         "ready",
         "rejected_count",
+        "reopened_position",
         "reservations",
         "resumed_at",
         "rollbacks",
@@ -228,7 +242,6 @@ class RunState:
         "version",
         "versions",
         "waits_since",
-        "was_reopened",
     )
 
     def __init__(self, run_id: str) -> None:
@@ -260,7 +273,7 @@ class RunState:
         # The (step, lineage) pairs that were approved to run.
         self.approved_to_run: Set[tuple[int, int]] = _NOTHING
         self.commands: Set[str] = _NOTHING
-        self.was_reopened = False
+        self._init_waits()
         # The last known cost of each child run whose result no step has received yet.
         self.children: dict[str, Cost] = {}
         # The reservations of this epoch, by (step, attempt, sample).
@@ -307,6 +320,13 @@ class RunState:
         # The trace contexts of the previous epoch and of the current one.
         self.traced_epochs = ("", "")
 
+    def _init_waits(self) -> None:
+        # For each open step, the positions of its questions by id, and of its proposal under b"".
+        self.opened: dict[int, dict[bytes, int]] = {}
+        self.parked_position = self.reopened_position = 0
+        self.edits: dict[int, Edit] = {}  # for proposed and committed outputs
+        self.invalid_edits: dict[int, CommandTaken] = {}
+
     def _init_effects(self) -> None:
         # Effects by id. They outlive rejections and rollbacks.
         self.effects: dict[bytes, Effect] = {}
@@ -323,6 +343,10 @@ class RunState:
         self.step_effects: dict[int, dict[bytes, TraceEntry]] = {}
 
     # --- queries ---
+
+    @property
+    def was_reopened(self) -> bool:
+        return self.reopened_position > 0
 
     def is_committed(self, step: int) -> bool:
         return self._status[step] == _COMMITTED
@@ -441,7 +465,20 @@ class RunState:
         poll = self.polls.get(step)
         if poll is None or not self.plan.step(step).votes:  # A fork may have removed the vote.
             return None
-        return poll.tally(self.history(step).attempt, self.stage(step), output)
+        tally = poll.tally(self.history(step).attempt, self.stage(step), output)
+        edit = self.edit_of(step, output)
+        return tally if edit is None else replace(tally, picked_by=edit.by)
+
+    def edit_of(self, step: int, output: bytes) -> CommandTaken | None:
+        """Return the command with which a reviewer wrote this output of a step, or None."""
+        edit = self.edits.get(step)
+        return edit.command if edit is not None and edit.command.output == output else None
+
+    def needs_approval(self, certificate: Certificate) -> bool:
+        """Return True if a passing output needs an approval. An edit usually includes one."""
+        if self.edits and (edit := self.edit_of(certificate.step, certificate.output)):
+            return edit.needs_approval
+        return self.plan.step(certificate.step).requires_approval(certificate.approval)
 
     def steps_to_restart(self) -> tuple[int, ...]:
         """Return the steps that must restart when the failed run is retried."""
@@ -587,6 +624,7 @@ class RunState:
             )
         self._settle(record.step, record.attempt, record.cost)
         self.proposed[record.step] = record
+        self.opened.setdefault(record.step, {})[b""] = self.index
         self._progress(record.at)
 
     def _committed(self, record: StepCommitted) -> None:
@@ -605,6 +643,8 @@ class RunState:
         self._count_verdict(certificate)
         if (trace := self.trace_of(step, certificate.sample)).positions:
             self.committed_traces[step] = trace
+        if self.opened.pop(step, None) and step in self.edits:
+            self.impact.accepted = BY_HUMAN
         self._forget_attempts(step)
         self.trace_edits.pop(step, None)
         status[step] = _COMMITTED
@@ -641,6 +681,7 @@ class RunState:
         history = self.histories.setdefault(step, StepHistory())
         history.add_rejection(record, self.trace_of(step, certificate.sample))
         self._note_finding(certificate, record.reasoning or record.hint)
+        self.edits.pop(step, None)
         if step in self.polls:
             self.polls[step].picked = None
         journal = self.journals.get(step)
@@ -754,6 +795,7 @@ class RunState:
             self._add_to_trace(record.id, record.step)
         elif record.question is not None:
             self.questions.setdefault(record.step, {})[record.id] = record.question
+            self.opened.setdefault(record.step, {})[record.id] = self.index
         elif record.kind == "question":  # a cancelled question needs no answer
             self.questions.get(record.step, {}).pop(record.id, None)
         if record.step in self.ready and (record.path or record.stage in ("waived", "shown")):
@@ -933,6 +975,8 @@ class RunState:
                 self.polls,
                 self.proposed,
                 self.approved,
+                self.edits,
+                self.invalid_edits,
                 self.journals,
                 self.questions,
                 self.booked,
@@ -969,7 +1013,12 @@ class RunState:
             if self.questions.get(record.step, {}).pop(record.output, None) is None:
                 self._reject_record("the answer does not match an open question")
             self._journal(record.step).answers[record.output] = record.note
+        elif record.applied:
+            self.invalid_edits.pop(record.step, None)
+        if record.applied and record.kind == "edit":
+            self._edited(record)
         if record.applied and record.kind == "pick":
+            self.edits.pop(record.step, None)
             poll = self.polls[record.step]
             poll.picked, poll.picked_by = poll.outputs[record.output], record.by
         if record.applied and record.kind == "approve":
@@ -981,6 +1030,15 @@ class RunState:
         if record.applied:
             self._progress(record.at)
 
+    def _edited(self, record: CommandTaken) -> None:
+        step, shown = record.step, self.proposed[record.step].output
+        if record.problem:
+            self.invalid_edits[step] = record
+            return
+        self.edits[step] = Edit(record, self.edits[step].original if step in self.edits else shown)
+        if (poll := self.polls.get(step)) is not None:  # The edit keeps its candidate's calls.
+            poll.picked = poll.picked or poll.outputs.get(shown.digest)
+
     def _parked(self, record: RunParked) -> None:
         if self.parked is None:  # The reasons may change during a single wait.
             if record.since and self.resumed_at:  # The run resumed only for a probe that failed.
@@ -990,7 +1048,7 @@ class RunState:
                 record.since or record.at,
                 0.0,
             )
-        self.parked = record.waits
+        self.parked, self.parked_position = record.waits, self.index
         self.has_answered = self.has_answered or record.has_answered
 
     def _resumed(self, record: RunResumed) -> None:
@@ -1005,7 +1063,7 @@ class RunState:
         self.finished = record
 
     def _reopened(self, record: RunReopened) -> None:
-        finished, self.finished, self.was_reopened = self.finished, None, True
+        finished, self.finished, self.reopened_position = self.finished, None, self.index
         if finished is None or finished.outcome == "succeeded":
             self._reject_record("only a failed or cancelled run can be retried")
         else:  # The run has no owner yet, and the time since it ended does not count.
@@ -1034,6 +1092,8 @@ class RunState:
             self.blocks.pop(step, None)
             self._rewind_journal(step)
             self.approved.pop(step, None)
+            self.edits.pop(step, None)
+            self.invalid_edits.pop(step, None)
             # The attempt that proposed the output is over.
             if self.proposed.pop(step, None) is not None:
                 history.attempt += 1
@@ -1200,7 +1260,7 @@ class RunState:
             self._reject_record(
                 f"step {self.plan.name(step)!r} is committed without a passing verdict"
             )
-        if (spec.requires_approval(certificate.approval) and not approved) or (
+        if (self.needs_approval(certificate) and not approved) or (
             spec.approve_before and (step, certificate.lineage) not in self.approved_to_run
         ):
             self._reject_record(

@@ -28,6 +28,7 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
         accepted: See `Impact`, also for `extra` and `first_reply`.
         verdicts: The kind of verdict on each output that waits for a human.
         versions: See `RunState.versions`.
+        edited_by: See `BatchRow.edited_by`.
     """
 
     log_index: int = 0
@@ -41,6 +42,7 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
     first_reply: FirstReply = UNKNOWN_REPLY
     verdicts: tuple[str, ...] = ()
     versions: dict[str, int] = {}
+    edited_by: str = ""
 
     @classmethod
     def of(cls, state: RunState) -> RunTotals:
@@ -52,6 +54,9 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
             state.charged,
             state.inherited,
             versions=state.versions,
+            edited_by="; ".join(
+                f"{state.plan.name(step)}: {edit.command.by}" for step, edit in state.edits.items()
+            ),
             accepted=state.impact.accepted,
             extra=state.impact.extra,
             first_reply=state.impact.first_reply,

@@ -15,6 +15,7 @@ from agentraft_ray._protocol.records import (
     AttemptRejected,
     Certificate,
     OutputProposed,
+    Payload,
     Remarks,
     RolledBack,
     StepCommitted,
@@ -23,7 +24,7 @@ from agentraft_ray._protocol.records import (
     verdict_in,
 )
 from agentraft_ray._protocol.run import Run
-from agentraft_ray._protocol.votes import Candidate, Poll
+from agentraft_ray._protocol.votes import Poll
 from agentraft_ray.errors import CORRECTION_HINTS, ErrorType
 from agentraft_ray.taxonomy import (
     APPROVAL_NEEDED,
@@ -36,6 +37,7 @@ from agentraft_ray.taxonomy import (
 
 __all__ = [
     "commit",
+    "propose_again",
     "recheck",
     "rechecked",
     "reject",
@@ -45,7 +47,7 @@ __all__ = [
     "verifier_failed",
     "verify",
     "verify_again",
-    "verify_pick",
+    "verify_replacement",
 ]
 
 
@@ -122,7 +124,7 @@ def verdict_returned(run: Run, attempt: Attempt, event: VerdictReturned) -> None
             verify_again(run, attempt)
         case VerdictKind.PASS:
             certificate = _certify_attempt(run, attempt, result)
-            if attempt.spec.requires_approval(certificate.approval):
+            if run.state.needs_approval(certificate):
                 _propose(run, attempt, certificate)
             else:
                 commit(run, attempt, certificate)
@@ -146,7 +148,9 @@ def _retry_or_propose(
 ) -> None:
     """Discard an output that did not pass, unless it is the last one and a human may accept it."""
     state, step = run.state, attempt.step
-    is_picked = step in state.polls and state.polls[step].picked is not None
+    is_picked = step in state.edits or (
+        step in state.polls and state.polls[step].picked is not None
+    )
     is_last = state.is_last_attempt(step) and not _is_free(run, attempt)
     if not is_picked and not (is_last and (is_doubtful or attempt.spec.voters)):
         reject(run, attempt, rejection or verdict)
@@ -170,9 +174,14 @@ def request_pick(run: Run, attempt: Attempt, poll: Poll) -> None:
     _propose(run, attempt, _certify_attempt(run, attempt, verdict))
 
 
-def verify_pick(run: Run, attempt: Attempt, candidate: Candidate) -> None:
-    """Replace the waiting output with the candidate that a reviewer has picked, and verify it."""
-    attempt.payload, attempt.sample = candidate.output, candidate.first.sample
+def propose_again(run: Run, attempt: Attempt) -> None:
+    """Begin a new wait for the waiting output."""
+    run.persist(_proposal(run, attempt, attempt.certificate))
+
+
+def verify_replacement(run: Run, attempt: Attempt, output: Payload, sample: int) -> None:
+    """Replace the waiting output with a reviewer's pick or edit, and verify it."""
+    attempt.payload, attempt.sample = output, sample
     attempt.certificate, attempt.waits_for, attempt.faults, attempt.parked = None, None, 0, False
     run.persist(_proposal(run, attempt, None))
     verify_again(run, attempt)
@@ -324,7 +333,7 @@ def _settle_repeat(run: Run, attempt: Attempt, opinion: VerificationResult | Non
     )
     is_fact = verdict.is_fact or any(earlier.is_fact for earlier in before)
     rejection = opinion or _from_memory(verdict, is_fact)
-    if is_fact or attempt.spec.voters:
+    if is_fact or attempt.spec.voters or attempt.step in run.state.edits:
         _retry_or_propose(run, attempt, verdict, rejection, is_doubtful=False)
         return
     suspect = run.state.suspect_of(attempt.step, _blamed(run, verdict), is_repeat=True)
@@ -465,10 +474,10 @@ def _propose(run: Run, attempt: Attempt, certificate: Certificate) -> None:
         _await_approval(run, attempt)
     else:
         name, verifier = run.plan.name(attempt.step), certificate.verifier
-        remedy = "Pick a candidate" if certificate.is_disagreement else "Approve the output"
+        remedy = "Pick a candidate" if certificate.is_disagreement else "Review the output"
         why = (
-            f"{_undecided_reason(certificate)}; on_undecided='fail' does not allow waiting for a "
-            f"human. {remedy}, or retry the run."
+            f"{_undecided_reason(run, certificate)}; on_undecided='fail' does not allow "
+            f"waiting for a human. {remedy}, or retry the run."
         )
         run.fail(attempt.step, "OutputUndecided", f"step {name!r}: {why}", verifier=verifier)
 
@@ -478,22 +487,26 @@ def _await_approval(run: Run, attempt: Attempt) -> None:
     attempt.phase, attempt.due = Phase.APPROVAL, None
     approval = attempt.certificate.approval
     why = (
-        _undecided_reason(attempt.certificate)
+        _undecided_reason(run, attempt.certificate)
         if not attempt.certificate.passed
         else ""
         if approval == APPROVAL_NEEDED
         else approval
     )
-    attempt.waits_for = Wait("approval", run.plan.name(attempt.step) + (f" ({why})" if why else ""))
+    attempt.waits_for = Wait(
+        attempt.certificate.cause, run.plan.name(attempt.step) + (f" ({why})" if why else "")
+    )
 
 
-def _undecided_reason(certificate: Certificate) -> str:
+def _undecided_reason(run: Run, certificate: Certificate) -> str:
     """Explain why an undecided output needs a human, including the verifier's reasoning."""
     remarks = certificate.remarks or Remarks()
     is_generic = remarks.hint in CORRECTION_HINTS.values()
     finding = remarks.reasoning or ("" if is_generic else remarks.hint)
     if certificate.is_disagreement:
         summary, remarks_text = "the voters did not agree", remarks.reasoning
+    elif certificate.kind == "reject" and certificate.step in run.state.edits:
+        summary, remarks_text = f"{certificate.verifier} rejected the edit", finding
     elif certificate.kind == "reject" and certificate.tally is not None and not certificate.cached:
         summary = f"{certificate.verifier} rejected the chosen output"
         remarks_text = finding

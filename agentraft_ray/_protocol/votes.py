@@ -64,6 +64,10 @@ class Candidate:
     calls: list[TraceEntry]
     finding: str = ""
 
+    @property
+    def id(self) -> str:
+        return self.output.digest.hex()[:12]
+
 
 @dataclass(slots=True)
 class Poll:
@@ -94,6 +98,11 @@ class Poll:
             and record.voter == stage.voters[record.sample]
         ]
         return sorted(found, key=lambda record: record.sample)
+
+    def find(self, candidate_id: str) -> Candidate | None:
+        """Return the only candidate with this id, or None."""
+        found = [candidate for candidate in self.outputs.values() if candidate.id == candidate_id]
+        return found[0] if len(found) == 1 else None
 
     def supporters(self, candidate: Candidate) -> list[SampleRecorded]:
         """Return the samples of all stages that agree with a candidate."""

@@ -1,6 +1,6 @@
 """External commands for runs.
 
-Approve, deny, answer and cancel go through a run's inbox. Retry reopens the run's log.
+Decisions and cancellations go through a run's inbox. Retry reopens the run's log.
 """
 
 from __future__ import annotations
@@ -19,16 +19,17 @@ from agentraft_ray._protocol.machine import RunMachine
 from agentraft_ray._protocol.messages import Announce, CommandReceived
 from agentraft_ray._protocol.plan import BudgetSpec
 from agentraft_ray._protocol.records import (
-    Question,
     RunAdmitted,
     RunReopened,
     abbreviated,
     encode_record,
 )
 from agentraft_ray._protocol.state import RunState
+from agentraft_ray._protocol.waits import wait_entries
 from agentraft_ray._runtime.compiled_pipeline import budget_spec
 from agentraft_ray._runtime.run_log import RunLogs, append_entry
 from agentraft_ray._runtime.sanitize import plain_text
+from agentraft_ray._runtime.wait_index import index_entries
 from agentraft_ray._util.identity import OwnerToken, chain, digest_of_parts
 from agentraft_ray.checkpoint.base import AnswerKind, AppendEntry, Command
 from agentraft_ray.checkpoint.encryption import Cipher
@@ -47,19 +48,15 @@ __all__ = [
     "MAX_ANSWER_CHARS",
     "add_parent",
     "added_parents",
-    "answer_command",
-    "approval_command",
-    "asking_run",
     "cancel_children",
     "cancel_command",
     "cancel_if_abandoned",
     "command_event",
     "end_children",
     "end_unattended",
-    "is_undecided",
-    "open_question",
     "push",
     "reopen",
+    "stored_command",
     "wake_command",
     "wake_parent",
 ]
@@ -77,12 +74,15 @@ _ENDING = "ending"
 
 class _Body(msgspec.Struct, frozen=True, omit_defaults=True):
     kind: str
-    step: int = -1
-    lineage: int = 0
-    output: bytes = b""
+    wait: str = ""
+    value: str = ""
     by: str = ""
     note: str = ""
     by_parent: bool = False
+    overrule: bool = False
+    is_bulk: bool = False
+    needs_approval: bool = False
+    data: bytes = b""
 
 
 async def push(logs: RunLogs, run_id: str, command: Command, *, wakes_parent: bool = True) -> bool:
@@ -166,150 +166,14 @@ def command_event(run_id: str, command: Command, cipher: Cipher) -> CommandRecei
         )
     except (msgspec.MsgspecError, ValueError, LogCorrupted):
         body = _Body("unreadable")
-    return CommandReceived(
-        command.id,
-        body.kind,
-        body.step,
-        body.lineage,
-        body.output,
-        body.by,
-        body.note,
-        body.by_parent,
-    )
+    return CommandReceived(command.id, **msgspec.structs.asdict(body))
 
 
-def approval_command(
-    state: RunState, kind: str, step: str, by: str, note: str, candidate: bytes = b""
-) -> Command:
-    """Return the command that approves or denies a step's pending output, or its start.
-
-    For the kind "pick", `candidate` is the digest of the output that replaces the pending one.
-
-    Raises:
-        AgentRaftError: The step does not exist or is not waiting for approval.
-    """
-    index = state.plan.require_index(step, state.run_id)
-    by, note = plain_text(by, _MAX_TEXT_CHARS), plain_text(note, _MAX_TEXT_CHARS)
-    lineage = state.history(index).lineage
-    proposal = state.proposed.get(index)
-    if proposal is not None and proposal.certificate is not None:
-        if proposal.certificate.is_disagreement and kind not in ("pick", "deny"):
-            raise AgentRaftError(
-                f"run {state.run_id}: the voters of step {step!r} did not agree, so there is no "
-                f"output to approve. Pick a candidate: agentraft pick {state.run_id}",
-                step=step,
-            )
-        body = _Body(kind, index, lineage, candidate or proposal.output.digest, by, note)
-    elif (
-        index in state.ready
-        and state.plan.step(index).approve_before
-        and (index, lineage) not in state.approved_to_run
-    ):
-        body = _Body(kind, index, lineage, b"", by, note)
-    else:
-        raise AgentRaftError(
-            f"run {state.run_id}: step {step!r} is not waiting for approval. Check the run's "
-            "status first.",
-            step=step,
-        )
-    return Command(uuid.uuid4().hex, msgspec.msgpack.encode(body))
-
-
-async def asking_run(logs: RunLogs, state: RunState, question: str) -> RunState:
-    """Return the run that asks a question: the given run, or one of its descendants.
-
-    `question` is the text or id of the question, or "" for any question.
-
-    Raises:
-        AgentRaftError: Several descendants ask the question.
-    """
-    found: list[RunState] = []
-    family = [state]
-    for run in family:
-        if run.finished is not None:
-            continue
-        if _open_questions(run, question):
-            found.append(run)
-        for child in () if found[:1] == [state] else run.children:
-            with contextlib.suppress(RunNotFound, RunExpired):
-                family.append(await logs.fold(child))
-    if len(found) > 1:
-        children = ", ".join(run.run_id for run in found)
-        raise AgentRaftError(
-            f"several child runs of {state.run_id} are waiting for an answer. Pass question=, or "
-            f"answer each by its id: {children}"
-        )
-    return found[0] if found else state
-
-
-def _open_questions(state: RunState, question: str) -> list[tuple[int, bytes, Question]]:
-    asked = [
-        (step, name, pending)
-        for step, questions in state.questions.items()
-        for name, pending in questions.items()
-    ]
-    return [entry for entry in asked if not question or question in (entry[1].hex(), entry[2].text)]
-
-
-def open_question(state: RunState, question: str) -> tuple[int, bytes, Question]:
-    """Return the step, id and record of the open question with this id or text.
-
-    If `question` is "", every open question matches.
-
-    Raises:
-        AgentRaftError: No question matches, or several do.
-    """
-    asked, found = _open_questions(state, ""), _open_questions(state, question)
-    if state.finished is not None or not found:
-        raise AgentRaftError(
-            f"run {state.run_id} has no {'matching ' if question and asked else ''}open question. "
-            "Check the run's status first."
-        )
-    if len(found) > 1:
-        texts = "; ".join(
-            f"{name.hex()} {abbreviated(pending.text, 100)!r}" for _, name, pending in found
-        )
-        raise AgentRaftError(
-            f"run {state.run_id} has several open questions. Select one by its id: {texts}"
-        )
-    return found[0]
-
-
-def answer_command(
-    state: RunState, answer: str, question: str, by: str, *, endorses: str = ""
-) -> Command:
-    """Return the command that answers a question; see `open_question`.
-
-    To record one reviewer's answer without continuing the run, pass the command kind `ENDORSE` as
-    `endorses`. This is used when several reviewers must agree.
-
-    Raises:
-        AgentRaftError: The question is not open, or the answer is not allowed.
-    """
-    step, name, record_of_question = open_question(state, question)
-    answer = plain_text(answer)
-    if answer not in record_of_question.options and (
-        record_of_question.options or len(answer) > MAX_ANSWER_CHARS
-    ):
-        allowed = (
-            f"one of {', '.join(map(repr, record_of_question.options))}"
-            if record_of_question.options
-            else f"at most {MAX_ANSWER_CHARS:,} characters"
-        )
-        raise AgentRaftError(
-            f"run {state.run_id}: the answer to {record_of_question.text!r:.200} must be "
-            f"{allowed}, got {answer!r:.100}"
-        )
-    about = digest_of_parts(name, answer.encode()) if endorses else name
-    body = _Body(
-        endorses or "answer",
-        step,
-        state.history(step).lineage,
-        about,
-        plain_text(by, _MAX_TEXT_CHARS),
-        answer,
-    )
-    return Command(uuid.uuid4().hex, msgspec.msgpack.encode(body))
+def stored_command(event: CommandReceived) -> Command:
+    """Return the command that `command_event` converts to an event, with its texts shortened."""
+    by, note = plain_text(event.by, _MAX_TEXT_CHARS), plain_text(event.note, _MAX_TEXT_CHARS)
+    body = msgspec.convert(replace(event, by=by, note=note), _Body, from_attributes=True)
+    return Command(event.id, msgspec.msgpack.encode(body))
 
 
 def cancel_command(by: str = "", *, by_parent: bool = False) -> Command:
@@ -525,7 +389,9 @@ async def reopen(
             status="parked",
             reopens=True,
         )
-        answer = await logs.store.append(entry)
+        state.apply(record, stored)
+        listed = index_entries(logs.cipher, run_id, wait_entries(state))
+        answer = await logs.store.append(replace(entry, listed=listed))
         if answer.kind is AnswerKind.APPENDED:
             return
         if answer.kind is AnswerKind.FOREIGN:
@@ -536,16 +402,6 @@ async def reopen(
                 run_id=run_id,
                 outcome="",
             )
-
-
-def is_undecided(state: RunState, step: str) -> bool:
-    """Return True if the run failed because no verifier could decide on the output of `step`.
-
-    The output must still be open to approval by a human.
-    """
-    index = state.plan.index_of(step)
-    error = None if state.finished is None else state.finished.error
-    return error is not None and error.kind == "OutputUndecided" and index in state.proposed
 
 
 def _merged_budget(present: BudgetSpec | None, given: BudgetSpec) -> BudgetSpec:

@@ -26,6 +26,7 @@ from agentraft_ray._protocol.records import (
 from agentraft_ray._protocol.state import RunState, digest_of_task
 from agentraft_ray._runtime.labels import encode_label
 from agentraft_ray._runtime.outputs import TASK_INPUTS
+from agentraft_ray._runtime.wait_index import index_entries
 from agentraft_ray._util.identity import GENESIS, NO_OWNER, OwnerToken, chain
 from agentraft_ray._values.codec import decode_output, encode_output, legacy_encoding
 from agentraft_ray.checkpoint._log_reader import MAX_READ_RECORDS, read_blob, read_records
@@ -191,6 +192,8 @@ def append_entry(run_id: str, ready: Ready, cipher: Cipher) -> AppendEntry:
         ready.outcome,
         False,
         ready.committed,
+        index_entries(cipher, run_id, ready.listed) if ready.listed else (),
+        index_entries(cipher, run_id, ready.unlisted, all_keys=True) if ready.unlisted else (),
     )
 
 

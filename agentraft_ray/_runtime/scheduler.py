@@ -47,13 +47,15 @@ from agentraft_ray._protocol.records import (
     describe_waits,
 )
 from agentraft_ray._protocol.state import RunState
+from agentraft_ray._protocol.waits import find_wait
 from agentraft_ray._runtime.commands import command_event
 from agentraft_ray._runtime.compiled_pipeline import HostedPipeline
+from agentraft_ray._runtime.edits import typed_edit
 from agentraft_ray._runtime.judging import waits_long
 from agentraft_ray._runtime.outputs import History, RunOutputs, task_copy
 from agentraft_ray._runtime.run_log import append_entry
 from agentraft_ray._runtime.sanitize import described, summary, type_mismatch_verdict
-from agentraft_ray._util.identity import is_batch_run
+from agentraft_ray._runtime.wait_index import batch_of
 from agentraft_ray._util.outages import OVERLOADS
 from agentraft_ray.checkpoint.base import Answer, AnswerKind, AppendEntry, Command, RunStore
 from agentraft_ray.checkpoint.encryption import Cipher
@@ -117,7 +119,7 @@ class ActiveRun:
         listening: bool = False,
     ) -> None:
         self.run_id = state.run_id
-        self.batch = state.run_id.partition(".")[0] if is_batch_run(state.run_id) else ""
+        self.batch = batch_of(state.run_id)
         self.hosted = hosted
         self.state = state
         self.task = task_copy(state.task)  # a copy for the rules that the scheduler runs inline
@@ -608,7 +610,11 @@ class Scheduler(Generic[R]):
             run.seen = set()
         if command.id not in run.seen:
             run.seen.add(command.id)
-            run.machine.feed(command_event(run.run_id, command, self.cipher), now)
+            event = command_event(run.run_id, command, self.cipher)
+            if event.kind == "edit" and (wait := find_wait(run.state, event.wait)):
+                declared = run.hosted.block[wait.step % run.hosted.width].output_type
+                event = typed_edit(event, declared, run.hosted.compiled.limits.max_payload_bytes)
+            run.machine.feed(event, now)
 
     def _go(self, run: R) -> None:
         self._due[run] = None

@@ -46,6 +46,7 @@ from agentraft_ray._util.in_evaluation import reject_in_evaluation
 from agentraft_ray._util.retries import retry
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray.batch._answers import Compare
+from agentraft_ray.batch._bulk import bulk_waits
 from agentraft_ray.batch._concurrency import INITIAL_CONCURRENCY, AdaptiveConcurrency
 from agentraft_ray.batch._coordinator_port import CoordinatorPort
 from agentraft_ray.batch._display import batch_html, leftovers
@@ -97,7 +98,7 @@ from agentraft_ray.batch._table import (
     batch_names,
 )
 from agentraft_ray.batch._versions import PipelineVersion
-from agentraft_ray.client import Client
+from agentraft_ray.client import Client, Decision
 from agentraft_ray.errors import (
     AgentRaftError,
     BatchNotFound,
@@ -105,6 +106,7 @@ from agentraft_ray.errors import (
     RunExpired,
     RunNotFound,
     StoreError,
+    WaitEnded,
 )
 from agentraft_ray.pipeline import Pipeline
 
@@ -874,6 +876,7 @@ class AsyncBatch:
             input_changed=entry.input_changed,
             outdated=entry.is_outdated,
             accepted=(result.accepted or None) if result else None,
+            edited_by=(result.edited_by or None) if result else None,
             pipeline_version=((result or entry).version or None) if run_id else None,
             inputs=inputs,
             answer=None if entry.answer is None else decode_output(entry.answer),
@@ -1178,42 +1181,80 @@ class AsyncBatch:
         return await self._call(cancel)
 
     async def approve(
-        self, step: str | None = None, *, by: str = "", note: str = "", **filters: Unpack[RowFilter]
+        self,
+        step: str | None = None,
+        *,
+        by: str = "",
+        note: str = "",
+        overrule: bool = False,
+        **filters: Unpack[RowFilter],
     ) -> int:
         """Approve the selected rows that wait for approval of an output or of starting a step.
 
         Questions, including the approval of a tool call, are not answered, and no candidate of a
         vote is picked. The rows continue automatically on a cluster or while the batch is running,
-        and otherwise with the next `run`.
+        and otherwise with the next `run`. Bulk decisions never become labels.
 
         Args:
             step: The only step to approve. By default, any step.
             by: The name to record in the logs.
             note: A note to record in the logs.
+            overrule: Whether to also approve outputs that have not passed verification.
             filters: See `RowFilter`.
 
         Returns:
-            The number of rows with an approval.
+            The number of rows that this call has approved, without rows that were already decided.
         """
+        decision = Decision("", "", "approve", by=by, note=note, overrule=overrule, is_bulk=True)
+        return await self._review(decision, step, filters)
 
-        async def approve_row(table: BatchTable, entry: Entry) -> bool:
+    async def deny(
+        self, step: str | None = None, *, by: str = "", note: str = "", **filters: Unpack[RowFilter]
+    ) -> int:
+        """Deny the waiting outputs and step starts of the selected rows. See `approve`.
+
+        Args:
+            step: The only step to deny. By default, any step.
+            by: The name to record in the logs.
+            note: The reason, which each retry receives as its hint.
+            filters: See `RowFilter`.
+
+        Returns:
+            The number of rows that this call has denied.
+        """
+        decision = Decision("", "", "deny", by=by, note=note, is_bulk=True)
+        return await self._review(decision, step, filters)
+
+    async def _review(self, template: Decision, step: str | None, filters: RowFilter) -> int:
+        async def review_row(table: BatchTable, entry: Entry) -> bool:
             if entry.status == "failed" and not entry.cause.startswith("OutputUndecided"):
                 return False
-            view = await self._client.view(table.run_id(entry), steps_count=0)
-            waits = [
-                wait
-                for wait in (*view.waits, *view.child_waits)
-                if wait.cause not in ("question", "disagreement") and step in (None, wait.step)
-            ]
-            for wait in waits:
-                await self._client.approve(
-                    wait.run_id, wait.step, by=by, note=note, digest=wait.digest or None
-                )
-            return bool(waits)
+            cause, is_decided = entry.cause if filters.get("cause") else None, False
+            for wait in await bulk_waits(self._client, table.run_id(entry), cause):
+                if step in (None, wait.step):
+                    decision = replace_field(template, run_id=wait.run_id, wait_id=wait.id)
+                    try:
+                        await self._client.decide(decision)
+                        is_decided = True
+                    except StoreError:
+                        raise
+                    except AgentRaftError as error:
+                        skipped[
+                            "already decided" if isinstance(error, WaitEnded) else wait.cause
+                        ] += 1
+            return is_decided
 
-        return await self._call(
-            lambda table: self._decide(table, filters, ("waiting", "failed"), approve_row)
+        skipped = Counter[str]()
+        count = await self._call(
+            lambda table: self._decide(table, filters, ("waiting", "failed"), review_row)
         )
+        if skipped:
+            _log.warning(
+                "Some waits were skipped (%s). See `agentraft review --batch %s`.",
+                ", ".join(f"{reason}: {waits}" for reason, waits in sorted(skipped.items())),
+                self.name,
+            )
+        return count
 
     async def _decide(
         self,
@@ -1464,4 +1505,5 @@ class Batch:
     fork = _blocking(AsyncBatch.fork)
     cancel = _blocking(AsyncBatch.cancel)
     approve = _blocking(AsyncBatch.approve)
+    deny = _blocking(AsyncBatch.deny)
     delete = _blocking(AsyncBatch.delete)

@@ -36,7 +36,7 @@ _PART = re.compile(r"part-\d{5,}\.parquet")
 _BATCH_KEY = b"agentraft.batch"  # The Parquet metadata that holds `Head.uid`.
 _IDENTIFYING_COLUMNS = 13  # The exports of all releases start with the same columns.
 # Spreadsheets may skip leading space, and also accept the full-width forms of these characters.
-_FORMULA = re.compile(r"[\t\r\n]|\s*[-=+@\uff0d\uff1d\uff0b\uff20]")
+FORMULA = re.compile(r"[\t\r\n]|\s*[-=+@\uff0d\uff1d\uff0b\uff20]")
 _NEGATIVE_NUMBER = re.compile(r"-[0-9]+(\.[0-9]+)?([eE][-+]?[0-9]+)?")
 _MAX_PART_BYTES = 32 * 1024 * 1024
 _MAX_GROUP_BYTES = 4 * 1024 * 1024  # The maximum size of a Parquet row group in memory.
@@ -189,7 +189,7 @@ class Exporter:
             csv.writer(file).writerows(map(self._csv_cell, record.values()) for record in records)
 
     def _csv_cell(self, value: object) -> object:
-        if isinstance(value, str) and self._escapes and _FORMULA.match(value):
+        if isinstance(value, str) and self._escapes and FORMULA.match(value):
             return value if _NEGATIVE_NUMBER.fullmatch(value) else f"'{value}"
         is_json = isinstance(value, (list, dict, bool))
         return json.dumps(value, ensure_ascii=False) if is_json else value

@@ -126,6 +126,7 @@ def entry_with(entry: Entry, outcome: RunOutcome) -> Entry:
         kept=None if result.success else entry.kept,
         score=totals.score,
         accepted=totals.accepted,
+        edited_by=totals.edited_by,
         extra=entry.earlier_extra + Amount.of(totals.extra),
         blocked=sum(not action.is_shadow for action in result.blocked),
         first_reply=totals.first_reply,

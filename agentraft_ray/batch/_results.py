@@ -51,6 +51,7 @@ class BatchRow:
             replace it has not succeeded.
         accepted: How `output` was accepted: "at once", "human", or its last repair, such as
             "extract: retry 1". None if the row has no output.
+        edited_by: The steps whose outputs reviewers wrote, with the authors, such as "reply: ann".
         pipeline_version: The version that produced `output`, or else that ran the row. If the row
             continued with other prompts, the versions are joined by "+".
         inputs: The inputs of that run, if they were requested and its log still exists.
@@ -70,6 +71,7 @@ class BatchRow:
     input_changed: bool = False
     outdated: bool = False
     accepted: str | None = None
+    edited_by: str | None = None
     pipeline_version: str | None = None
     inputs: Any = field(default=None, repr=False)
     answer: Any = field(default=None, repr=False)

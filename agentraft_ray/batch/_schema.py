@@ -66,6 +66,7 @@ _FIXED = {
     "input_changed": "bool",
     "outdated": "bool",
     "accepted": "text",
+    "edited_by": "text",
     "pipeline_version": "text",
     "output": "text",
 }
@@ -188,6 +189,7 @@ def record_of(row: BatchRow, columns: Mapping[str, str]) -> Record:
         "input_changed": row.input_changed,
         "outdated": row.outdated,
         "accepted": row.accepted,
+        "edited_by": row.edited_by,
         "pipeline_version": row.pipeline_version,
         "output": None if is_null else text,
         **{

@@ -178,6 +178,7 @@ class Result(msgspec.Struct, frozen=True, array_like=True):
     version: str
     accepted: str
     output: bytes | None
+    edited_by: str = ""
 
 
 class StoredEffect(NamedTuple):
@@ -282,6 +283,7 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
     is_gone: bool = False
     claim: tuple[str, bytes] | None = None
     duplicates: tuple[bytes, ...] = ()
+    edited_by: str = ""
 
     @property
     def input_changed(self) -> bool:
@@ -298,7 +300,7 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
         """The result of the latest generation that has succeeded."""
         if (self.redo or self).status != "succeeded":
             return self.kept
-        return Result(self.generation, self.version, self.accepted, self.output)
+        return Result(self.generation, self.version, self.accepted, self.output, self.edited_by)
 
     @property
     def is_outdated(self) -> bool:

@@ -212,6 +212,8 @@ class AppendEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
             the tombstone and unread commands are discarded.
         committed: The number of committed steps after the append, for run lists. -1 keeps the
             previous number.
+        listed: The entries that must be in the index of waits before the records are visible.
+        unlisted: The entries to remove from that index once the records are written.
     """
 
     run_id: str
@@ -229,6 +231,8 @@ class AppendEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
     outcome: str = ""
     reopens: bool = False
     committed: int = -1
+    listed: tuple[str, ...] = ()
+    unlisted: tuple[str, ...] = ()
 
 
 class AnswerKind(str, Enum):
@@ -764,6 +768,24 @@ class RunStore(ABC):
                 metadata.
         """
         return [RunBrief() for _ in runs]
+
+    @abstractmethod
+    async def list_waits(self, prefix: str, after: str, count: int) -> tuple[list[str], int]:
+        """Return a page of the entries with a prefix in the index of waits, and their total number.
+
+        Args:
+            prefix: The start of the entries, which are ASCII strings in ascending order.
+            after: Only entries greater than ``prefix + after`` are returned.
+            count: The page size.
+        """
+
+    @abstractmethod
+    async def unlist_waits(self, entries: Sequence[str]) -> None:
+        """Remove entries from the index of waits.
+
+        Args:
+            entries: Entries that were passed as `AppendEntry.listed`.
+        """
 
     @abstractmethod
     async def count_finished(self) -> dict[RunPart, int]:

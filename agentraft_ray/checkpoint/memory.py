@@ -11,6 +11,7 @@ import contextlib
 import itertools
 import threading
 import time
+from bisect import bisect_left, bisect_right
 from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
@@ -110,6 +111,7 @@ class LogTable:
         self.queues: dict[str, deque[tuple[int, str]]] = {}  # (position, run id) pairs by owner.
         self._queued = 0
         self.documents: dict[str, bytes] = {}
+        self.waits: list[str] = []  # sorted
         self._last_number = 0  # not an itertools.count, which Python 3.14 cannot copy
 
     def _next_number(self) -> int:
@@ -223,10 +225,21 @@ class LogTable:
         for command_id in entry.taken:
             row.inbox.pop(command_id, None)
             row.command_ids.add(command_id)
+        for wait in entry.listed:
+            self.waits[self._span(wait)] = [wait]
+        self.unlist_waits(entry.unlisted)
         if entry.committed >= 0:
             row.committed = entry.committed
         if entry.status == "finished":
             self._finish(entry.run_id, row, entry.outcome)
+
+    def unlist_waits(self, entries: Sequence[str]) -> None:
+        """Remove entries from the index of waits."""
+        for wait in entries:
+            del self.waits[self._span(wait)]
+
+    def _span(self, wait: str) -> slice:
+        return slice(bisect_left(self.waits, wait), bisect_right(self.waits, wait))
 
     def _finish(self, run_id: str, row: RunRow, outcome: str) -> None:
         self._forget_expired()
@@ -808,6 +821,28 @@ class InMemoryCheckpointStore(LoggedCheckpointStore):
         """Return the data that run lists show for these runs, in order."""
         with self._lock:
             return [self.table.brief(run_id, meta.index) for run_id, meta in runs]
+
+    async def list_waits(self, prefix: str, after: str, count: int) -> tuple[list[str], int]:
+        """Return a page of the entries with a prefix in the index of waits, and their total number.
+
+        Args:
+            prefix: The start of the entries, which are ASCII strings in ascending order.
+            after: Only entries greater than ``prefix + after`` are returned.
+            count: The page size.
+        """
+        with self._lock:
+            waits = self.table.waits
+            first, start, end = (bisect_right(waits, prefix + rest) for rest in ("", after, "\x7f"))
+            return waits[start : min(end, start + count)], end - first
+
+    async def unlist_waits(self, entries: Sequence[str]) -> None:
+        """Remove entries from the index of waits.
+
+        Args:
+            entries: Entries that were passed as `AppendEntry.listed`.
+        """
+        with self._lock:
+            self.table.unlist_waits(entries)
 
     async def count_finished(self) -> dict[RunPart, int]:
         """Count the "finished", "failed" and "cancelled" runs."""

@@ -1,14 +1,17 @@
 """The client for reading and managing runs, used by the CLI, the HTTP API and the monitor."""
 
 from agentraft_ray.client._audit import AuditReport, audit_file
-from agentraft_ray.client._candidates import CandidateView
 from agentraft_ray.client._change_feed import Change, FeedUpdate
 from agentraft_ray.client._client import Client
+from agentraft_ray.client._decisions import Decision
+from agentraft_ray.client._review_inbox import ReviewFilter, ReviewInbox, ReviewPage
+from agentraft_ray.client._review_items import CandidateView, ReviewEntry, ReviewItem, ShownValue
 from agentraft_ray.client._scoreboard import VerifierScore
 from agentraft_ray.client._summaries import MAX_PAGE_RUNS, STATUSES, RunFilter, statuses_of
 from agentraft_ray.client._transcripts import Transcript, TranscriptCall
 from agentraft_ray.client._views import (
     EntryView,
+    InvalidEdit,
     NodeView,
     OutputView,
     RunPage,
@@ -28,14 +31,22 @@ __all__ = [
     "CandidateView",
     "Change",
     "Client",
+    "Decision",
     "EntryView",
     "FeedUpdate",
+    "InvalidEdit",
     "NodeView",
     "OutputView",
+    "ReviewEntry",
+    "ReviewFilter",
+    "ReviewInbox",
+    "ReviewItem",
+    "ReviewPage",
     "RunFilter",
     "RunPage",
     "RunSummary",
     "RunView",
+    "ShownValue",
     "StepView",
     "TallyView",
     "Timeline",

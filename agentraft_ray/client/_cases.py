@@ -1,7 +1,8 @@
 """Extraction of labelled cases from the log of a run.
 
-A case is an output that was committed, rejected, rolled back, approved or denied. A log holds a
-rejected output only if the run used ``wrap(..., keep_rejected=True)``.
+A case is an output that was committed, rejected, rolled back, approved, denied or edited. Bulk
+decisions give no labels. A log holds a rejected output only if the run used
+``wrap(..., keep_rejected=True)``.
 """
 
 from __future__ import annotations
@@ -73,9 +74,17 @@ class _Reader:
         self._verdicts: dict[tuple[int, bytes], Certificate] = {}
         self._doubts: dict[tuple[int, bytes], str] = {}
         self._traces: dict[int, Trace] = {}  # The trace of each step's latest output.
+        self._decisions: dict[int, CommandTaken] = {}  # The latest one of each open attempt.
+        self._corrected: dict[int, tuple[int, bytes]] = {}  # The output that an edit has replaced.
 
     def note_trace(self, state: RunState, record: Record) -> None:
         """Remember the calls that led to the output in `record`. `state` precedes the record."""
+        if isinstance(record, CommandTaken) and record.applied and record.kind == "edit":
+            if record.step not in state.edits:
+                shown = state.proposed[record.step].output
+                self._corrected[record.step] = self._key(record.step, shown.digest)
+        elif isinstance(record, StepCommitted) and record.certificate.step not in state.edits:
+            self._corrected.pop(record.certificate.step, None)
         if isinstance(record, OutputProposed | StepCommitted | AttemptRejected):
             about = record if isinstance(record, OutputProposed) else record.certificate
             if isinstance(record, OutputProposed) or about.step not in state.proposed:
@@ -102,6 +111,8 @@ class _Reader:
                 await self._keep(
                     certificate.step, certificate.attempt, Payload(certificate.output, 0, None)
                 )
+            if (decision := self._decisions.pop(certificate.step, None)) and decision.is_bulk:
+                return
             self._note_verdict(key, certificate)
             if certificate.kind != "reject":
                 return
@@ -131,6 +142,10 @@ class _Reader:
 
     def _command(self, record: CommandTaken) -> None:
         key = self._key(record.step, record.output)
+        if record.kind != "answer":
+            self._decisions[record.step] = record
+        if record.is_bulk:
+            return
         if record.kind == "approve":
             if (verdict := self._verdicts.get(key)) and not verdict.passed:
                 self._doubts[key] = (
@@ -150,7 +165,16 @@ class _Reader:
         )
         self._positions[position] = key
         self._note_verdict(key, record.certificate)
-        if self._origin(key) != "log:approved":
+        decision = self._decisions.pop(step, None)
+        if decision and not decision.is_bulk and decision.output == record.output.digest:
+            if (corrected := self._corrected.pop(step, None)) is not None:
+                found = self._verdicts[corrected]
+                error = (
+                    ErrorType(found.error_type) if found.kind == "reject" else ErrorType.GOAL_DRIFT
+                )
+                self._labels[corrected] = (error, "log:denied")
+            self._labels[key] = (ErrorType.NONE, "log:approved")
+        elif record.certificate.passed and self._origin(key) != "log:approved":
             self._labels[key] = (ErrorType.NONE, "log:committed")
 
     def _roll_back(self, record: RolledBack) -> None:

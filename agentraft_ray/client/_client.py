@@ -11,28 +11,19 @@ import time
 import uuid
 from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import replace
-from typing import Any
 
 from agentraft_ray._protocol.plan import Plan
+from agentraft_ray._protocol.records import abbreviated
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._runtime.commands import (
     added_parents,
-    answer_command,
-    approval_command,
-    asking_run,
     cancel_command,
-    command_event,
     end_children,
     end_unattended,
-    is_undecided,
-    open_question,
     push,
     reopen,
-    wake_command,
-    wake_parent,
 )
 from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline
-from agentraft_ray._runtime.entities.table import release_unknown
 from agentraft_ray._runtime.forking import fork
 from agentraft_ray._runtime.lease import Owner
 from agentraft_ray._runtime.log_watcher import LogWatcher
@@ -41,8 +32,8 @@ from agentraft_ray._runtime.outputs import RunOutputs, types_in_log
 from agentraft_ray._runtime.recovery import changed_pipeline, check_outputs_readable
 from agentraft_ray._runtime.run_log import RunLogs, is_partial
 from agentraft_ray._runtime.traces import ActionCache, CallReader
+from agentraft_ray._runtime.wait_index import batch_of
 from agentraft_ray._util.identity import check_new_run_id, check_run_id
-from agentraft_ray._values.codec import decode_output
 from agentraft_ray.checkpoint.base import (
     ArchiveReport,
     Command,
@@ -53,12 +44,14 @@ from agentraft_ray.checkpoint.base import (
 )
 from agentraft_ray.checkpoint.encryption import Cipher, NoCipher
 from agentraft_ray.client import _audit as auditing
-from agentraft_ray.client._candidates import CandidateView, candidate_digest, candidate_views
 from agentraft_ray.client._cases import cases_of_run
 from agentraft_ray.client._change_feed import ChangeFeed
+from agentraft_ray.client._decisions import Decision, RunDecisions, send_decision
 from agentraft_ray.client._outputs import output_at, output_now, rejected_outputs
+from agentraft_ray.client._review_inbox import ReviewInbox
+from agentraft_ray.client._review_items import CandidateView
 from agentraft_ray.client._scoreboard import StoreScores
-from agentraft_ray.client._subscriptions import ENDORSE, FoldCache, RunFold, follow, require_run
+from agentraft_ray.client._subscriptions import FoldCache, RunFold, follow, require_run
 from agentraft_ray.client._summaries import RunFilter, list_page, summaries_of
 from agentraft_ray.client._traces import trace_of_attempt
 from agentraft_ray.client._transcripts import Transcript, transcript
@@ -73,6 +66,7 @@ from agentraft_ray.client._views import (
     WaitView,
     run_view,
     timeline,
+    wait_view,
     waits_of,
 )
 from agentraft_ray.errors import (
@@ -83,6 +77,7 @@ from agentraft_ray.errors import (
     RunIdConflict,
     RunNotFound,
     StoreUnavailable,
+    WaitEnded,
 )
 from agentraft_ray.events import Event, event_of
 from agentraft_ray.limits import Budget, Limits
@@ -122,6 +117,7 @@ class Client:
         self.watch = LogWatcher(store)
         self.change_feed = ChangeFeed(self.logs)
         self.scores = StoreScores(self.logs)
+        self.reviews = ReviewInbox(self.logs)
         self._actions = ActionCache()
         self._folds = FoldCache(self.logs, _MAX_CACHED_FOLDS)
 
@@ -398,7 +394,7 @@ class Client:
     async def labelled_cases(
         self, run_ids: Sequence[str] | None = None, *, trust_verifiers: bool = False
     ) -> list[LabelledCase]:
-        """Return the outputs that humans approved or denied, as cases for `Calibration.measure`.
+        """Return the outputs that humans decided singly, as cases for `Calibration.measure`.
 
         Args:
             run_ids: The runs to read. By default, all finished runs.
@@ -442,6 +438,100 @@ class Client:
 
     # Managing runs.
 
+    async def decide(self, decision: Decision, *, command_id: str = "", reviewers: int = 1) -> int:
+        """Store a decision, which the run's owner applies to the named wait and to no other.
+
+        The owner verifies a pick or an edit. If that fails, the step waits again, under a new id.
+
+        Args:
+            decision: The decision.
+            command_id: An id that makes the request safe to repeat.
+            reviewers: The number of reviewers who must make the same decision.
+
+        Returns:
+            The number of reviewers who are still missing.
+
+        Raises:
+            WaitEnded: The wait has ended, or another decision came first.
+            AgentRaftError: The decision does not fit the wait.
+        """
+        return await send_decision(self.logs, self._folds, decision, command_id, reviewers)
+
+    async def next_step(self, run_id: str) -> str:
+        """Describe what makes a run's stored decisions take effect, or return "" if they have."""
+        root = [run_id, *await self.ancestors(run_id)][-1]
+        if not await self.store.inboxes([run_id, root]):
+            return ""
+        batch = batch_of(root)
+        return (
+            "A decision takes effect in a process that has the pipeline. If none is running, "
+            + (
+                f"run the batch {batch} again."
+                if batch
+                else f"continue with: agentraft resume {root}"
+            )
+        )
+
+    async def waits(self, run_id: str) -> list[WaitView]:
+        """Return the waits of a run and all its descendants, as their logs show them."""
+        await require_run(self.logs, check_run_id(run_id))
+        state = (await self._current(run_id)).state
+        found = list(waits_of(state))
+        for child in list(state.children) if state.finished is None else ():
+            with contextlib.suppress(RunNotFound, RunExpired):
+                found += await self.waits(child)
+        return found
+
+    async def wait_at(self, run_id: str, step: str, wait_id: str = "") -> WaitView:
+        """Return the wait for the output or the start of a step.
+
+        Args:
+            run_id: The id of the run.
+            step: The name of the step.
+            wait_id: The id that the wait must have, or "" for the current wait.
+
+        Raises:
+            WaitEnded: The wait `wait_id` has ended.
+            AgentRaftError: The step is not waiting.
+        """
+        run = await RunDecisions.read(self.logs, run_id, self._folds)
+        _index_of(run.state, step)
+        for wait in [wait_view(run.state, run.wait(wait_id))] if wait_id else waits_of(run.state):
+            if wait.step == step and wait.about in ("output", "running"):
+                return wait
+        raise AgentRaftError(
+            f"run {run_id} has finished; there is nothing left to decide"
+            if run.state.finished is not None
+            else f"run {run_id}: step {step!r} is not waiting for approval. Check its status.",
+            run_id=run_id,
+            step=step,
+        )
+
+    async def question(self, run_id: str, question: str = "") -> WaitView:
+        """Return an open question from a run or, if it has none, from one of its descendants.
+
+        Args:
+            run_id: The id of the run.
+            question: The text or the wait id of the question, if there are several.
+
+        Raises:
+            AgentRaftError: No question or more than one question matches.
+        """
+        asked = [wait for wait in await self.waits(run_id) if wait.about == "question"]
+        found = [wait for wait in asked if question in ("", wait.id, wait.question)]
+        found = [wait for wait in found if wait.run_id == run_id] or found
+        if not found:
+            raise AgentRaftError(
+                f"run {run_id} has no {'matching ' if asked else ''}open question. Check the run's "
+                "status first."
+            )
+        if len(found) > 1:
+            texts = "; ".join(f"{wait.id} {abbreviated(wait.question, 100)!r}" for wait in found)
+            raise AgentRaftError(
+                f"run {run_id} has several open questions. Select one by its id: {texts}"
+            )
+        return found[0]
+
     async def approve(
         self,
         run_id: str,
@@ -449,26 +539,36 @@ class Client:
         *,
         by: str = "",
         note: str = "",
-        digest: str | None = "",
-        command_id: str = "",
+        wait_id: str = "",
+        overrule: bool = False,
     ) -> None:
-        """Approve the output, or the start, of a step that is waiting for review.
-
-        The decision is placed in the run's inbox, where its coordinator reads it.
+        """Approve the output, or the start, of a step. See `wait_at` and `decide`.
 
         Args:
             run_id: The id of the run.
             step: The name of the step.
             by: The reviewer's name, for the log.
             note: A comment for the log.
-            digest: The hex digest of the output that was reviewed. None approves only the start of
-                the step, and "" approves whatever is waiting.
-            command_id: An id that makes the request safe to repeat.
-
-        Raises:
-            AgentRaftError: The step is not waiting for approval, or `digest` does not match.
+            wait_id: The `WaitView.id` of the wait that was reviewed, or "" for the current wait.
+            overrule: Whether to approve an output that has not passed verification.
         """
-        await self._decide(run_id, "approve", step, by, note, digest, command_id)
+        wait = await self.wait_at(run_id, step, wait_id)
+        await self.decide(Decision(run_id, wait.id, "approve", by=by, note=note, overrule=overrule))
+
+    async def deny(
+        self, run_id: str, step: str, *, by: str = "", note: str = "", wait_id: str = ""
+    ) -> None:
+        """Deny an output, which retries its step, or the start of a step, which ends the run.
+
+        Args:
+            run_id: The id of the run.
+            step: The name of the step.
+            by: The reviewer's name, for the log.
+            note: The reason, which the retry receives as its hint.
+            wait_id: See `approve`.
+        """
+        wait = await self.wait_at(run_id, step, wait_id)
+        await self.decide(Decision(run_id, wait.id, "deny", by=by, note=note))
 
     async def candidates(self, run_id: str, step: str) -> list[CandidateView]:
         """Return the distinct answers of a vote that waits for review, the most promising first.
@@ -480,8 +580,10 @@ class Client:
         Raises:
             AgentRaftError: The step has no waiting candidates.
         """
-        await require_run(self.logs, check_run_id(run_id))
-        return await candidate_views(self.logs, (await self._current(run_id)).state, step)
+        wait = await self.wait_at(run_id, step)
+        if "pick" not in wait.decisions:
+            raise AgentRaftError(f"run {run_id}: step {step!r} has no candidates.", step=step)
+        return list((await self.reviews.item(run_id, wait.id)).candidates)
 
     async def pick(
         self,
@@ -492,12 +594,8 @@ class Client:
         by: str = "",
         note: str = "",
         wait_id: str = "",
-        command_id: str = "",
     ) -> None:
-        """Choose the output of a vote that waits for review.
-
-        The candidate is verified, and committed if it passes. Otherwise the step waits again, and
-        the reviewer can pick another candidate or overrule the verifier with `approve`.
+        """Choose the output of a vote that waits for review. See `Coordinator.pick`.
 
         Args:
             run_id: The id of the run.
@@ -505,231 +603,22 @@ class Client:
             candidate: The `CandidateView.id` of the output.
             by: The reviewer's name, for the log.
             note: A comment for the log.
-            wait_id: The `WaitView.id` of the wait that was reviewed, or "" for the current wait.
-            command_id: An id that makes the request safe to repeat.
-
-        Raises:
-            AgentRaftError: There is no such candidate, or the wait has ended.
+            wait_id: See `approve`.
         """
-        await require_run(self.logs, check_run_id(run_id))
-        state = (await self._current(run_id)).state
-        if command_id in state.commands:
-            return
-        if wait_id and (step, wait_id) not in {(wait.step, wait.id) for wait in waits_of(state)}:
-            raise AgentRaftError(
-                f"run {run_id}: the wait {wait_id} has ended. Review the run again."
-            )
-        await self._decide(
-            run_id, "pick", step, by, note, "", command_id, candidate_digest(state, step, candidate)
-        )
+        wait = await self.wait_at(run_id, step, wait_id)
+        await self.decide(Decision(run_id, wait.id, "pick", candidate, by=by, note=note))
 
-    async def awaited(self, run_id: str, step: str, digest: str = "") -> tuple[Any, str | None]:
-        """Return the output that is waiting for review at a step.
-
-        Args:
-            run_id: The id of the run.
-            step: The name of the step.
-            digest: The expected hex digest of the output, or "" to accept any output.
-
-        Returns:
-            The output as plain data and its digest, or ``(None, None)`` if no output is waiting.
-
-        Raises:
-            AgentRaftError: `digest` does not match.
-        """
-        await require_run(self.logs, check_run_id(run_id))
-        state = (await self._current(run_id)).state
-        proposal = state.proposed.get(_index_of(state, step))
-        _check_digest(state, step, digest)
-        if proposal is None:
-            return None, None
-        payload = proposal.output
-        data = (
-            payload.data
-            if payload.data is not None
-            else await self.logs.blob(run_id, payload.digest)
-        )
-        return None if data is None else decode_output(data), payload.digest.hex()
-
-    async def endorse(
-        self,
-        run_id: str,
-        step: str,
-        *,
-        by: str,
-        note: str = "",
-        digest: str | None = "",
-        command_id: str = "",
-    ) -> frozenset[str]:
-        """Record one reviewer's approval without continuing the run.
-
-        Use this to require several reviewers, and call `approve` when there are enough.
-
-        Args:
-            run_id: The id of the run.
-            step: The name of the step.
-            by: The reviewer's name.
-            note: A comment for the log.
-            digest: See `approve`.
-            command_id: An id that makes the request safe to repeat.
-
-        Returns:
-            The names of all reviewers who have endorsed the same output or step start.
-
-        Raises:
-            AgentRaftError: The step is not waiting for approval, or `digest` does not match.
-        """
-        await self._decide(run_id, ENDORSE, step, by, note, digest, command_id)
-        return await self._endorsers(
-            run_id, by, lambda state: approval_command(state, ENDORSE, step, by, note)
-        )
-
-    async def _endorsers(
-        self, run_id: str, by: str, command: Callable[[RunState], Command]
-    ) -> frozenset[str]:
-        # Read the inbox before the log, because commands move from the inbox to the log.
-        waits = await self.store.inbox(run_id)
-        inbox = [command_event(run_id, waiting, self.logs.cipher) for waiting in waits]
-        fold = await self._current(run_id)
-        wanted = command_event(run_id, command(fold.state), NoCipher())
-        about = (wanted.step, wanted.lineage, wanted.output)
-        waiting = {
-            pending.by
-            for pending in inbox
-            if pending.kind == ENDORSE and (pending.step, pending.lineage, pending.output) == about
-        }
-        return frozenset({by} | waiting | fold.endorsed.get(about, set()))
-
-    async def deny(
-        self,
-        run_id: str,
-        step: str,
-        *,
-        by: str = "",
-        note: str = "",
-        digest: str = "",
-        command_id: str = "",
-    ) -> None:
-        """Deny the output, or the start, of a step that is waiting for review.
-
-        A denied output is discarded and the step is retried. Denying the start of a step ends the
-        run.
-
-        Args:
-            run_id: The id of the run.
-            step: The name of the step.
-            by: The reviewer's name, for the log.
-            note: The reason, which the retry receives as its hint.
-            digest: The hex digest of the output that was reviewed, or "" for any output.
-            command_id: An id that makes the request safe to repeat.
-
-        Raises:
-            AgentRaftError: The step is not waiting for approval, or `digest` does not match.
-        """
-        await self._decide(run_id, "deny", step, by, note, digest, command_id)
-
-    async def answer(
-        self, run_id: str, answer: str, *, question: str = "", by: str = "", command_id: str = ""
-    ) -> None:
+    async def answer(self, run_id: str, answer: str, *, question: str = "", by: str = "") -> None:
         """Answer a question from a run or one of its child runs. See `Coordinator.answer`.
 
         Args:
             run_id: The id of the run.
             answer: The answer.
-            question: The text or id of the question, if there are several.
+            question: The text or the wait id of the question, if there are several.
             by: The name to record in the log.
-            command_id: An id that makes the request safe to repeat.
         """
-        if await self.has_command(run_id, command_id):
-            await wake_parent(
-                self.logs, (await self.logs.first_record(run_id)).task.parent, run_id, command_id
-            )
-        else:
-            await self.answer_exactly(
-                run_id, await self.question(run_id, question), answer, by=by, command_id=command_id
-            )
-
-    async def question(self, run_id: str, question: str = "") -> WaitView:
-        """Return an open question from a run or one of its child runs.
-
-        Args:
-            run_id: The id of the run.
-            question: The text or id of the question. It may be omitted if there is only one.
-
-        Raises:
-            AgentRaftError: No question or more than one question matches.
-        """
-        await require_run(self.logs, check_run_id(run_id))
-        asking = await asking_run(self.logs, (await self._current(run_id)).state, question)
-        question_id = open_question(asking, question)[1].hex()
-        return next(wait for wait in waits_of(asking) if wait.digest == question_id)
-
-    async def answer_exactly(
-        self, run_id: str, asked: WaitView, answer: str, *, by: str = "", command_id: str = ""
-    ) -> None:
-        """Answer the given question, and fail if it has since been closed or replaced.
-
-        Args:
-            run_id: The id of the run that was passed to `question`.
-            asked: The result of `question`.
-            answer: The answer.
-            by: The name to record in the log.
-            command_id: An id that makes the request safe to repeat.
-
-        Raises:
-            AgentRaftError: The question is no longer open.
-        """
-        await self._answer(
-            asked.run_id, lambda state: answer_command(state, answer, asked.digest, by), command_id
-        )
-        # Record the id in the parent too, so that a repeated request cannot answer another child's
-        # question.
-        if command_id and asked.run_id != run_id:
-            await push(self.logs, run_id, _with_id(wake_command(), command_id))
-
-    async def has_command(self, run_id: str, command_id: str) -> bool:
-        """Return True if a run has received a command.
-
-        Args:
-            run_id: The id of the run.
-            command_id: The id of the command. An empty id never matches.
-        """
-        if not command_id:
-            return False
-        await require_run(self.logs, check_run_id(run_id))
-        # Read the inbox before the log, because commands move from the inbox to the log.
-        waiting = {command.id for command in await self.store.inbox(run_id)}
-        return command_id in waiting or command_id in (await self._current(run_id)).state.commands
-
-    async def endorse_answer(
-        self, run_id: str, answer: str, *, question: str = "", by: str, command_id: str = ""
-    ) -> frozenset[str]:
-        """Record one reviewer's answer without continuing the run. See `endorse`.
-
-        Args:
-            run_id: The id of the run that asked the question.
-            answer: The answer.
-            question: The text or id of the question, if there are several.
-            by: The reviewer's name.
-            command_id: An id that makes the request safe to repeat.
-
-        Returns:
-            The names of all reviewers who have given the same answer.
-        """
-
-        def command(state: RunState) -> Command:
-            return answer_command(state, answer, question, by, endorses=ENDORSE)
-
-        await self._answer(run_id, command, command_id)
-        return await self._endorsers(run_id, by, command)
-
-    async def _answer(
-        self, run_id: str, command: Callable[[RunState], Command], command_id: str
-    ) -> None:
-        await require_run(self.logs, check_run_id(run_id))
-        state = (await self._current(run_id)).state
-        if not command_id or command_id not in state.commands:
-            await push(self.logs, run_id, _with_id(command(state), command_id))
+        wait = await self.question(run_id, question)
+        await self.decide(Decision(wait.run_id, wait.id, "answer", answer, by=by))
 
     async def release(self, run_id: str, *, by: str = "") -> None:
         """Release the entities that a run is waiting for. See `Coordinator.release`.
@@ -738,14 +627,16 @@ class Client:
             run_id: The id of the waiting run.
             by: The name to record in the logs of the runs that continue.
         """
-        await require_run(self.logs, check_run_id(run_id))
-        waits = (await self._current(run_id)).state.parked or ()
-        if not await release_unknown(self.logs, waits, by):
+        waits = [wait for wait in await self.waits(run_id) if wait.about == "entity"]
+        if not waits:
             raise AgentRaftError(
                 f"run {run_id} is not waiting for the unknown effect of another run. Pass the id "
                 "of a run that waits for an entity.",
                 run_id=run_id,
             )
+        for wait in waits:
+            with contextlib.suppress(WaitEnded):  # An earlier release has woken its run.
+                await self.decide(Decision(wait.run_id, wait.id, "release", by=by))
 
     async def cancel(
         self,
@@ -873,34 +764,6 @@ class Client:
             raise AgentRaftError(f"run {run_id}: its log is missing from the store", run_id=run_id)
         return fold
 
-    async def _decide(
-        self,
-        run_id: str,
-        kind: str,
-        step: str,
-        by: str,
-        note: str,
-        digest: str | None,
-        command_id: str,
-        candidate: bytes = b"",
-    ) -> None:
-        await require_run(self.logs, check_run_id(run_id))
-        state = (await self._current(run_id)).state
-        if command_id and command_id in state.commands:
-            return
-        if state.finished is not None and not is_undecided(state, step):
-            raise AgentRaftError(
-                f"run {run_id} has finished; there is nothing left to {kind}", run_id=run_id
-            )
-        command = _with_id(approval_command(state, kind, step, by, note, candidate), command_id)
-        _check_digest(state, step, digest)
-        if state.finished is not None:  # The run failed because of on_undecided="fail".
-            await reopen(self.logs, run_id, by=by, anew=False)
-        if not await push(self.logs, run_id, command) and not command_id:
-            raise AgentRaftError(
-                f"run {run_id} has finished; there is nothing left to {kind}", run_id=run_id
-            )
-
     async def _is_fork_at(self, run_id: str, origin: str, step: str) -> bool:
         """Return True if a run is a fork of `origin` at `step` whose log has been fully copied."""
         meta, first = await require_run(self.logs, run_id), await self.logs.first_record(run_id)
@@ -909,22 +772,6 @@ class Client:
             is_whole
             and first.forked_from is not None
             and (first.forked_from[0], first.forked_at) == (origin, step)
-        )
-
-
-def _check_digest(state: RunState, step: str, digest: str | None) -> None:
-    """Raise AgentRaftError unless the waiting output has the given digest.
-
-    A digest of "" matches anything, and None matches only if no output is waiting.
-    """
-    proposal = state.proposed.get(_index_of(state, step))
-    if digest != "" and digest != (None if proposal is None else proposal.output.digest.hex()):
-        expected = "none" if digest is None else f"{digest[:16]}..."
-        raise AgentRaftError(
-            f"run {state.run_id}: the output waiting at step {step!r} does not match the given "
-            f"digest ({expected}). Review the current output first.",
-            run_id=state.run_id,
-            step=step,
         )
 
 

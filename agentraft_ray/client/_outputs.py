@@ -2,7 +2,7 @@
 
 The terminal, the HTTP API and the monitor all display a string verbatim, and other values in Python
 notation. Nothing is hidden: two values that look the same have the same bytes, so a reviewer
-approves the digest of exactly what was displayed.
+approves exactly what was displayed.
 """
 
 from __future__ import annotations
@@ -220,7 +220,14 @@ async def output_now(
     proposal = state.proposed.get(step)
     if proposal is not None:
         return await _output_view(
-            logs, state, step, proposal.output, "proposed", proposal.certificate, -1, part
+            logs,
+            state,
+            step,
+            proposal.output,
+            "proposed",
+            proposal.certificate,
+            state.opened[step][b""],
+            part,
         )
     if state.is_committed(step):
         return await output_at(logs, state, state.position(step), part)
@@ -317,6 +324,19 @@ async def _rejected(
     )
 
 
+async def payload_data(logs: RunLogs, run_id: str, payload: Payload, position: int) -> bytes:
+    """Return an encoded output, or raise LogCorrupted if it is missing."""
+    data = payload.data or await logs.blob(run_id, payload.digest)
+    if data is None:
+        raise LogCorrupted(
+            f"run {run_id}: the output at position {position} is missing from the store. Run "
+            "`agentraft audit` on this run.",
+            run_id=run_id,
+            index=position,
+        )
+    return data
+
+
 async def _output_view(
     logs: RunLogs,
     state: RunState,
@@ -327,16 +347,7 @@ async def _output_view(
     position: int,
     part: tuple[int, int | None],
 ) -> OutputView:
-    data = payload.data
-    if data is None:
-        data = await logs.blob(state.run_id, payload.digest)
-        if data is None:
-            raise LogCorrupted(
-                f"run {state.run_id}: the output at position {position} is missing from the "
-                "store. Run `agentraft audit` on this run.",
-                run_id=state.run_id,
-                index=position,
-            )
+    data = await payload_data(logs, state.run_id, payload, position)
     is_small = payload.size <= _MAX_VALUE_BYTES
     found = (
         display_text(data, *part)
@@ -356,11 +367,11 @@ async def _output_view(
         position=position,
         attempt=0 if certificate is None else certificate.attempt,
         verdict=None if certificate is None else verdict_view(certificate),
-        highlights=_highlights(found, certificate),
+        highlights=highlights(found, certificate),
     )
 
 
-def _highlights(shown: DisplayText, certificate: Certificate | None) -> tuple[tuple[int, int], ...]:
+def highlights(shown: DisplayText, certificate: Certificate | None) -> tuple[tuple[int, int], ...]:
     """Return the ranges of a text that contain the values to which a verifier objected."""
     if certificate is None or certificate.passed or certificate.remarks is None:
         return ()

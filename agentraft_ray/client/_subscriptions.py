@@ -5,7 +5,7 @@ One periodic query serves all subscribers.
 
 from __future__ import annotations
 
-from collections import OrderedDict, defaultdict
+from collections import OrderedDict
 from collections.abc import AsyncIterator, Sequence
 from typing import NamedTuple
 
@@ -70,8 +70,8 @@ class RunFold:
     def __init__(self, logs: RunLogs, run_id: str) -> None:
         self.state = RunState(run_id)
         self.commits: dict[int, CurrentCommit] = {}
-        # The endorsing reviewers, by step, lineage and output digest.
-        self.endorsed: defaultdict[tuple[int, int, bytes], set[str]] = defaultdict(set)
+        # The endorsements and the applied decisions, by the id that they name.
+        self.decisions: dict[str, list[CommandTaken]] = {}
         # The latest attempt that recorded a call, for each step that has not committed.
         self.calling: dict[int, int] = {}
         self.updated_at = 0.0
@@ -127,8 +127,12 @@ class RunFold:
         elif type(record) is RolledBack:
             for step, _ in record.removed:
                 self.commits.pop(step, None)
-        elif type(record) is CommandTaken and record.kind == ENDORSE:
-            self.endorsed[record.step, record.lineage, record.output].add(record.by)
+        elif (
+            type(record) is CommandTaken
+            and record.wait
+            and (record.applied or record.kind == ENDORSE)
+        ):
+            self.decisions.setdefault(record.wait, []).append(record)
         return record
 
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
-from functools import partial
 from typing import Any, Literal, TypeVar
 
 import msgspec
@@ -36,16 +35,16 @@ from agentraft_ray._protocol.records import (
     SampleRecorded,
     StepCommitted,
     SuspectCleared,
+    WaitCause,
     abbreviated,
     decode_record,
     describe_waits,
     verdict_in,
 )
 from agentraft_ray._protocol.state import RunState
-from agentraft_ray._runtime.commands import is_undecided
+from agentraft_ray._protocol.waits import DecisionKind, OpenWait, WaitSubject, open_waits
 from agentraft_ray._runtime.journal.step_journal import MAX_NAME_CHARS
 from agentraft_ray._runtime.run_log import RunLogs
-from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray._values.instances import json_value
 from agentraft_ray.checkpoint.base import RunMeta
@@ -78,8 +77,6 @@ __all__ = [
 
 A = TypeVar("A", bound=Action)
 
-WaitCause = Literal["approval", "rejected", "abstained", "disagreement", "question"]
-_CAUSES: dict[str, WaitCause] = {"pass": "approval", "reject": "rejected", "abstain": "abstained"}
 StepStatus = Literal["pending", "running", "waiting", "committed", "failed"]
 
 
@@ -189,6 +186,7 @@ class StepView:
             raised an exception.
         traceback: The truncated traceback of that exception.
         calls: The number of calls in the trace of the committed or current attempt.
+        edited_by: The reviewer who wrote the output, or None if the step did.
     """
 
     index: int
@@ -203,6 +201,7 @@ class StepView:
     error: str = ""
     traceback: str = ""
     calls: int = 0
+    edited_by: str | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -222,6 +221,21 @@ class NodeView:
     needs_approval: bool = False
 
 
+@dataclass(frozen=True, slots=True)
+class InvalidEdit:
+    """An edit that did not fit the step's output type.
+
+    Attributes:
+        by: The author.
+        text: The text of the edit.
+        problem: The reason why it was not used.
+    """
+
+    by: str
+    text: str
+    problem: str
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WaitView:
     """A decision that a run needs from a human.
@@ -229,30 +243,36 @@ class WaitView:
     Attributes:
         id: The id of this wait. A later wait of the same step has another id.
         cause: Why a human is needed: a routine "approval", an output that a verifier "rejected" or
-            "abstained" on, a "disagreement" among voters, or a "question".
+            abstained on, a "disagreement" among voters, an "unknown_effect", or a "question".
         run_id: The id of the waiting run.
         step: The name of the waiting step.
-        about: "output" to approve an output, "running" to approve the start of a step, or
-            "question" to answer a question.
-        digest: The hex digest of the output, or the id of the question.
+        about: An "output", "running" the step, a "question", or an "entity" that the unknown effect
+            of another run holds.
+        decisions: The kinds of `Decision` that apply.
+        position: The log position at which the wait began. `Client.output` finds the output there.
         size_bytes: The encoded size of the output.
         verdict: The verifier's verdict on the output.
         question: The text of the question.
         options: The allowed answers. An empty tuple allows any text.
         form: The JSON Schema of the answer, or None if the answer is text.
+        edited_by: The reviewer who wrote the output, or None if the step did.
+        invalid_edit: The latest edit of this output, if it did not fit the step's type.
     """
 
     id: str
     cause: WaitCause
     run_id: str
     step: str
-    about: Literal["output", "running", "question"]
-    digest: str = ""
+    about: WaitSubject
+    decisions: tuple[DecisionKind, ...]
+    position: int
     size_bytes: int = 0
     verdict: VerdictView | None = None
     question: str = ""
     options: tuple[str, ...] = ()
     form: dict[str, Any] | None = None
+    edited_by: str | None = None
+    invalid_edit: InvalidEdit | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -357,7 +377,7 @@ class OutputView:
         next: The `start` of the next part of `text`, or None if this is the last part.
         is_shown: Whether the output is small enough to be included as `value`.
         value: The output as JSON data, or None if `is_shown` is false.
-        position: The log position of the output's record, or -1 for the output that is waiting.
+        position: The log position of the output's record.
         attempt: The number of the attempt that produced the output.
         verdict: The verdict on the output.
         highlights: The ranges of `text`, in code points, that the verdict names as offending.
@@ -458,15 +478,15 @@ def run_view(
         steps_shown=tuple(
             _step(fold, run_result, waiting, step) for step in range(steps_from, last)
         ),
-        effects=tuple(map(_shown, run_result.effects[-MAX_SHOWN_ACTIONS:])),
+        effects=tuple(map(shown_action, run_result.effects[-MAX_SHOWN_ACTIONS:])),
         effects_total=len(run_result.effects),
-        blocked=tuple(map(_shown, run_result.blocked[-MAX_SHOWN_ACTIONS:])),
+        blocked=tuple(map(shown_action, run_result.blocked[-MAX_SHOWN_ACTIONS:])),
         blocked_total=len(run_result.blocked),
         output_position=state.position(state.plan.size - 1) if run_result.success else None,
     )
 
 
-def _shown(action: A) -> A:
+def shown_action(action: A) -> A:
     arguments = {str(name): _bounded(value) for name, value in action.arguments.items()}
     return replace(action, arguments=arguments, result=_bounded(action.result))
 
@@ -482,55 +502,34 @@ def _bounded(value: Any) -> Any:
 
 
 def waits_of(state: RunState) -> tuple[WaitView, ...]:
-    """Return the decisions that a run needs from a human.
-
-    A run that failed with `OutputUndecided` is included, because a decision on its output reopens
-    the run.
-    """
-    found = []
-    for step in sorted(state.ready):
-        if state.finished is not None and not is_undecided(state, state.plan.name(step)):
-            continue
-        wait = partial(WaitView, run_id=state.run_id, step=state.plan.name(step))
-        for key, asked in state.questions.get(step, {}).items():
-            form = msgspec.json.decode(asked.form) if asked.form else None
-            found.append(
-                wait(
-                    id=_wait_id(state, step, key),
-                    cause="question",
-                    about="question",
-                    digest=key.hex(),
-                    question=asked.text,
-                    options=asked.options,
-                    form=form,
-                )
-            )
-        proposal = state.proposed.get(step)
-        if proposal is not None and proposal.certificate is not None:
-            output, verdict = proposal.output, verdict_view(proposal.certificate)
-            found.append(
-                wait(
-                    id=_wait_id(state, step, msgspec.msgpack.encode(proposal.certificate)),
-                    cause="disagreement"
-                    if proposal.certificate.is_disagreement
-                    else _CAUSES[verdict.kind],
-                    about="output",
-                    digest=output.digest.hex(),
-                    size_bytes=output.size,
-                    verdict=verdict,
-                )
-            )
-        elif (
-            state.plan.step(step).approve_before
-            and (step, state.history(step).lineage) not in state.approved_to_run
-        ):
-            found.append(wait(id=_wait_id(state, step, b""), cause="approval", about="running"))
-    return tuple(found)
+    """Return the decisions that a run needs from a human."""
+    return tuple(wait_view(state, wait) for wait in open_waits(state))
 
 
-def _wait_id(state: RunState, step: int, subject: bytes) -> str:
-    attempt = f"{state.run_id}/{step}/{state.history(step).attempt}"
-    return digest_of_parts(attempt.encode(), subject).hex()[:16]
+def wait_view(state: RunState, wait: OpenWait) -> WaitView:
+    """Convert a wait to its view."""
+    proposal = state.proposed[wait.step] if wait.about == "output" else None
+    asked, edit = wait.question, state.invalid_edits.get(wait.step)
+    return WaitView(
+        id=wait.id,
+        cause=wait.cause,
+        run_id=state.run_id,
+        step=state.plan.name(wait.step),
+        about=wait.about,
+        decisions=wait.decisions,
+        position=wait.position,
+        size_bytes=proposal.output.size if proposal else 0,
+        verdict=verdict_view(proposal.certificate) if proposal and proposal.certificate else None,
+        question=asked.text,
+        options=asked.options,
+        form=msgspec.json.decode(asked.form) if asked.form else None,
+        edited_by=_editor(state, wait.step),
+        invalid_edit=InvalidEdit(edit.by, edit.draft, edit.problem) if edit else None,
+    )
+
+
+def _editor(state: RunState, step: int) -> str | None:
+    return state.edits[step].command.by if step in state.edits else None
 
 
 def _inputs(encoded: bytes) -> Any:
@@ -604,6 +603,7 @@ def _step(fold: RunFold, run_result: RunResult, waiting: frozenset[str], step: i
         error="" if is_committed else last_error(history),
         traceback=history.traceback,
         calls=len(state.trace_of(step, None).positions),
+        edited_by=_editor(state, step),
     )
 
 
@@ -808,6 +808,7 @@ def _command(_: Plan, record: CommandTaken) -> dict[str, Any]:
         return {"detail": "a child run received a command"}
     author = f" by {record.by}" if record.by else ""
     note = f": {record.note}" if record.note else ""
+    note += " (in bulk)" * record.is_bulk + (f" ({record.problem})" if record.problem else "")
     return {"detail": record.kind + author + note + ("" if record.applied else " (no effect)")}
 
 

@@ -25,7 +25,7 @@ from agentraft_ray._util.identity import check_new_run_id, check_run_id
 from agentraft_ray.batch._batch import AsyncBatch, Batch
 from agentraft_ray.batch._input import BatchInput
 from agentraft_ray.batch._table import checked_settings
-from agentraft_ray.client._candidates import CandidateView
+from agentraft_ray.client import CandidateView, Decision
 from agentraft_ray.client._client import Client
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, RunExpired, RunWaiting
 from agentraft_ray.events import Event
@@ -407,8 +407,24 @@ class Coordinator:
             for event in batch:
                 yield event
 
+    async def decide(self, decision: Decision) -> None:
+        """Decide a wait, for example with an edit of its output. See `Client.decide`.
+
+        Args:
+            decision: The decision.
+        """
+        await self.connection.call(self.client.decide(decision))
+        await self.connection.changed(decision.run_id)
+
     async def approve(
-        self, run_id: str, step: str, *, by: str = "", note: str = "", digest: str | None = ""
+        self,
+        run_id: str,
+        step: str,
+        *,
+        by: str = "",
+        note: str = "",
+        wait_id: str = "",
+        overrule: bool = False,
     ) -> None:
         """Approve the output, or the start, of a step that is waiting for review.
 
@@ -419,19 +435,19 @@ class Coordinator:
             step: The name of the step.
             by: The reviewer's name, for the log.
             note: A comment for the log.
-            digest: The digest of the output that was reviewed, as in `WaitView.digest`. None
-                approves only the start of the step, and "" approves whatever is waiting.
+            wait_id: The `WaitView.id` of the wait that was reviewed, or "" for the current wait.
+            overrule: Whether to approve an output that has not passed verification.
 
         Raises:
-            AgentRaftError: The step is not waiting for approval, or `digest` does not match.
+            AgentRaftError: The step is not waiting for approval, or the wait has ended.
         """
         await self.connection.call(
-            self.client.approve(run_id, step, by=by, note=note, digest=digest)
+            self.client.approve(run_id, step, by=by, note=note, wait_id=wait_id, overrule=overrule)
         )
         await self.connection.changed(run_id)
 
     async def deny(
-        self, run_id: str, step: str, *, by: str = "", note: str = "", digest: str = ""
+        self, run_id: str, step: str, *, by: str = "", note: str = "", wait_id: str = ""
     ) -> None:
         """Deny the output, or the start, of a step that is waiting for review.
 
@@ -443,12 +459,14 @@ class Coordinator:
             step: The name of the step.
             by: The reviewer's name, for the log.
             note: The reason, which the retry receives as its hint.
-            digest: The digest of the output that was reviewed, or "" for any output.
+            wait_id: The `WaitView.id` of the wait that was reviewed, or "" for the current wait.
 
         Raises:
-            AgentRaftError: The step is not waiting for approval, or `digest` does not match.
+            AgentRaftError: The step is not waiting for approval, or the wait has ended.
         """
-        await self.connection.call(self.client.deny(run_id, step, by=by, note=note, digest=digest))
+        await self.connection.call(
+            self.client.deny(run_id, step, by=by, note=note, wait_id=wait_id)
+        )
         await self.connection.changed(run_id)
 
     async def candidates(self, run_id: str, step: str) -> list[CandidateView]:
@@ -695,7 +713,7 @@ class RunHandle:
         return await self.coordinator.result(self.run_id)
 
     async def approve(
-        self, step: str, *, by: str = "", note: str = "", digest: str | None = ""
+        self, step: str, *, by: str = "", note: str = "", wait_id: str = "", overrule: bool = False
     ) -> None:
         """Approve a step's output or start. See `Coordinator.approve`.
 
@@ -703,20 +721,23 @@ class RunHandle:
             step: The name of the step.
             by: The reviewer's name, for the log.
             note: A comment for the log.
-            digest: The digest of the reviewed output, None for the step's start, or "" for either.
+            wait_id: The `WaitView.id` of the wait that was reviewed, or "" for the current wait.
+            overrule: Whether to approve an output that has not passed verification.
         """
-        await self.coordinator.approve(self.run_id, step, by=by, note=note, digest=digest)
+        await self.coordinator.approve(
+            self.run_id, step, by=by, note=note, wait_id=wait_id, overrule=overrule
+        )
 
-    async def deny(self, step: str, *, by: str = "", note: str = "", digest: str = "") -> None:
+    async def deny(self, step: str, *, by: str = "", note: str = "", wait_id: str = "") -> None:
         """Deny a step's output or start. See `Coordinator.deny`.
 
         Args:
             step: The name of the step.
             by: The reviewer's name, for the log.
             note: The reason, which the retry receives as its hint.
-            digest: The digest of the reviewed output, or "" for any output.
+            wait_id: The `WaitView.id` of the wait that was reviewed, or "" for the current wait.
         """
-        await self.coordinator.deny(self.run_id, step, by=by, note=note, digest=digest)
+        await self.coordinator.deny(self.run_id, step, by=by, note=note, wait_id=wait_id)
 
     async def answer(self, answer: str, *, question: str = "", by: str = "") -> None:
         """Answer a question from the run. See `Coordinator.answer`.

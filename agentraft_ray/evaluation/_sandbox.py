@@ -204,14 +204,14 @@ class Sandbox:
             if answer is None and self._answer is not None:
                 answer = self._answer(wait.question)
             if answer is not None and (not wait.options or answer in wait.options):
-                await coordinator.answer(wait.run_id, answer, question=wait.digest, by="evaluation")
+                await coordinator.answer(wait.run_id, answer, question=wait.id, by="evaluation")
                 return True
         return False
 
 
 def _is_routine(wait: WaitView, interceptor: TrialInterceptor) -> bool:
     """Return True if a request for approval was caused by neither a verifier nor the fault."""
-    if wait.verdict is not None and wait.verdict.kind != "pass":
+    if wait.cause != "approval":
         return False
     clean = interceptor.clean
     if (

@@ -15,7 +15,10 @@ from typing import Any, Literal, get_args
 
 from agentraft_ray._util.blocking import user_threads
 from agentraft_ray._util.import_paths import import_object
-from agentraft_ray.client import Client
+from agentraft_ray._values.codec import decode_output
+from agentraft_ray.client import Client, Decision
+from agentraft_ray.client._decisions import RunDecisions
+from agentraft_ray.client._outputs import payload_data
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.serve._schemas import Refusal
 
@@ -27,9 +30,8 @@ __all__ = [
     "Principal",
     "Scope",
     "Tokens",
-    "answer",
-    "approve",
     "check_pipeline_access",
+    "decide",
     "new_token",
     "read_tokens",
 ]
@@ -189,6 +191,11 @@ class Approvers:
                 f"{rule!r}."
             )
 
+    @property
+    def is_default(self) -> bool:
+        """Whether any one reviewer may decide."""
+        return self._rule == 1
+
     async def needed(self, approval: Approval) -> int:
         """Return the number of reviewers required. Raises Refusal if this reviewer is rejected."""
         if not callable(self._rule):
@@ -206,87 +213,43 @@ class Approvers:
         return needed
 
 
-async def approve(
-    client: Client,
-    approvers: Approvers,
-    run_id: str,
-    step: str,
-    *,
-    by: str,
-    note: str,
-    digest: str,
-    command_id: str,
+async def decide(
+    client: Client, approvers: Approvers, principal: Principal, decision: Decision, command_id: str
 ) -> int:
-    """Record a reviewer's approval, and approve the step once enough reviewers agree.
+    """Record a client's decision, and return the number of reviewers who must still agree.
 
-    Return the number of approvals that are still missing. Raises Refusal and the errors of
-    `Client.approve`.
+    Permissions are checked against the waiting run, so its parent run grants no extra access.
+    Raises Refusal and the errors of `Client.decide`.
     """
-    # Pin the output's digest, so that the approval applies only to the output that the rule saw.
-    output, pinned_digest = await client.awaited(run_id, step, digest)
-    pipeline = (await client.summary(run_id)).pipeline
-    needed = await approvers.needed(
-        Approval(by=by, run_id=run_id, pipeline=pipeline, step=step, output=output)
-    )
-    if needed > 1:
-        reviewers = await client.endorse(
-            run_id,
-            step,
-            by=by,
-            note=note,
-            digest=pinned_digest,
-            command_id=command_id and f"{command_id}-endorse",
+    run = await RunDecisions.read(client.logs, decision.run_id)
+    state, needed = run.state, 1
+    check_pipeline_access(principal, state.plan.spec.name)
+    # The rule must see an edit in its final form, which only the run's owner can compute.
+    needs_approval = decision.kind == "edit" and not approvers.is_default
+    decision = replace(decision, by=principal.name, needs_approval=needs_approval)
+    if not run.has(command_id) and (command := await run.command(decision)).kind != "deny":
+        wait, output = run.wait(decision.wait_id), None
+        if wait.about == "output":
+            picked = state.polls[wait.step].find(command.value) if command.kind == "pick" else None
+            payload = (picked or state.proposed[wait.step]).output
+            output = decode_output(
+                await payload_data(client.logs, state.run_id, payload, wait.position)
+            )
+        elif wait.about != "running":
+            answer = command.value if wait.about == "question" else command.kind
+            output = {"question": wait.question.text, "answer": answer}
+        needed = await approvers.needed(
+            Approval(
+                by=principal.name,
+                run_id=state.run_id,
+                pipeline=state.plan.spec.name,
+                step=state.plan.name(wait.step),
+                output=output,
+            )
         )
-        missing = needed - len({reviewer.casefold() for reviewer in reviewers})
-        if missing > 0:
-            return missing
-    await client.approve(
-        run_id, step, by=by, note=note, digest=pinned_digest, command_id=command_id
+    return await client.decide(
+        decision, command_id=command_id, reviewers=1 if needs_approval else needed
     )
-    return 0
-
-
-async def answer(
-    client: Client,
-    approvers: Approvers,
-    run_id: str,
-    response: str,
-    *,
-    question: str,
-    principal: Principal,
-    command_id: str,
-) -> int:
-    """Record a reviewer's answer, and submit it once enough reviewers give the same answer.
-
-    Return the number of answers that are still missing. Permissions are checked against the run
-    that asked the question, so answering through its parent run grants no extra access. Raises the
-    errors of `approve`.
-    """
-    if await client.has_command(run_id, command_id):
-        return 0
-    asked = await client.question(run_id, question)
-    pipeline = (await client.summary(asked.run_id)).pipeline
-    check_pipeline_access(principal, pipeline)
-    output = {"question": asked.question, "answer": response}
-    needed = await approvers.needed(
-        Approval(
-            by=principal.name,
-            run_id=asked.run_id,
-            pipeline=pipeline,
-            step=asked.step,
-            output=output,
-        )
-    )
-    if needed > 1:
-        endorsement = command_id and f"{command_id}-endorse"
-        reviewers = await client.endorse_answer(
-            asked.run_id, response, question=asked.digest, by=principal.name, command_id=endorsement
-        )
-        missing = needed - len({reviewer.casefold() for reviewer in reviewers})
-        if missing > 0:
-            return missing
-    await client.answer_exactly(run_id, asked, response, by=principal.name, command_id=command_id)
-    return 0
 
 
 def check_pipeline_access(principal: Principal, pipeline: str) -> None:

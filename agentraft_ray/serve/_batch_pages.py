@@ -11,15 +11,18 @@ import heapq
 import json
 from collections import Counter
 from collections.abc import Callable, Collection
+from functools import partial
 from typing import Any, Literal
 
 from pydantic import BaseModel
 
-from agentraft_ray._protocol.records import abbreviated
+from agentraft_ray._protocol.records import OutputProposed, abbreviated
 from agentraft_ray._values.codec import decode_output, output_as_json
 from agentraft_ray.batch import ROW_STATUSES, AsyncBatch, RowFilter, RowStatus
+from agentraft_ray.batch._bulk import bulk_waits
 from agentraft_ray.batch._outcomes import refresh
 from agentraft_ray.batch._table import BatchTable, Entry
+from agentraft_ray.client._outputs import payload_data
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, StoreError
 from agentraft_ray.taxonomy import CostView
 
@@ -59,7 +62,7 @@ class RowView(BaseModel):
 
     `inputs` and `output` map up to 20 fields to shortened text, or are null if unavailable. A value
     without fields, such as a string, appears under the key "". For a waiting row, `output` is the
-    output that awaits approval, and `digest` identifies it.
+    output that awaits approval, and `digest` is the id of that wait, or of a step start.
     """
 
     position: int
@@ -74,6 +77,7 @@ class RowView(BaseModel):
     input_changed: bool
     outdated: bool
     accepted: str | None
+    edited_by: str | None
     pipeline_version: str | None
     inputs: dict[str, str] | None = None
     output: dict[str, str] | None = None
@@ -217,6 +221,7 @@ class BatchPages(AsyncBatch):
             input_changed=entry.input_changed,
             outdated=entry.is_outdated,
             accepted=(result.accepted or None) if result else None,
+            edited_by=(result.edited_by or None) if result else None,
             pipeline_version=(result or entry).version or None,
         )
         if result is not None and result.output is not None and entry.status != "waiting":
@@ -238,12 +243,15 @@ class BatchPages(AsyncBatch):
         if entry.status == "succeeded" and entry.output is None:
             row.output = _preview(await self._output(table, entry))
         elif entry.status == "waiting" or entry.cause.startswith("OutputUndecided"):
-            run = await self._client.view(row.run_id, steps_count=0)
-            if wait := next(
-                (wait for wait in (*run.waits, *run.child_waits) if wait.about == "output"), None
-            ):
-                output, row.digest = await self._client.awaited(wait.run_id, wait.step, wait.digest)
-                row.output = _preview(output)
+            logs = self._client.logs
+            waits = partial(bulk_waits, self._client, row.run_id)
+            for wait in (await waits(entry.cause) or await waits(None))[:1]:
+                if wait.about == "running" and f"{wait.step} before it runs" not in entry.reason:
+                    return  # The row does not show this wait.
+                row.digest, record = wait.id, await logs.record(wait.run_id, wait.position)
+                if isinstance(record, OutputProposed):
+                    data = await payload_data(logs, wait.run_id, record.output, wait.position)
+                    row.output = _preview(decode_output(data))
 
 
 def _preview(value: object) -> dict[str, str]:

@@ -11,17 +11,20 @@ from typing import Annotated
 from fastapi import APIRouter, Depends, Path, Query
 from pydantic import BaseModel, ConfigDict, Field
 
+from agentraft_ray._protocol.waits import DecisionKind
 from agentraft_ray.batch import (
     BatchStatus,
     RowFilter,
     RowStatus,
     list_batches,
 )
+from agentraft_ray.batch._bulk import bulk_waits
 from agentraft_ray.batch._plan import BatchPlan
 from agentraft_ray.batch._revisions import is_held
 from agentraft_ray.batch._table import Entry, Redo
+from agentraft_ray.client import Decision, WaitView
 from agentraft_ray.errors import AgentRaftError, StoreError
-from agentraft_ray.serve._auth import Principal, approve, check_pipeline_access
+from agentraft_ray.serve._auth import Principal, check_pipeline_access
 from agentraft_ray.serve._batch_pages import BatchPages, CausePage, RowPage, RowSort
 from agentraft_ray.serve._routes import (
     HeavySlot,
@@ -29,10 +32,11 @@ from agentraft_ray.serve._routes import (
     Operator,
     Reader,
     Serving,
+    deliver,
     key_id,
     notify,
 )
-from agentraft_ray.serve._schemas import Refusal, problems
+from agentraft_ray.serve._schemas import Refusal, WaitId, problems
 from agentraft_ray.serve._services import Services
 
 __all__ = ["batch_router"]
@@ -66,15 +70,16 @@ class RowRetry(RowSelection):
     dry_run: bool = Field(False, description="Whether to only return the plan.")
 
 
-class RowApproval(RowSelection):
-    """The rows to approve."""
+class RowDecision(RowSelection):
+    """The rows to approve or deny."""
 
-    digests: list[Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]] | None = Field(
+    digests: list[WaitId] | None = Field(
         None,
         max_length=_MAX_ROWS,
-        description="If given, an output is approved only if it has one of these digests.",
+        description="If given, only the waits with these ids are decided.",
     )
     note: str = Field("", max_length=2_000)
+    overrule: bool = Field(False, description="Whether to approve outputs that have not passed.")
 
 
 class SkippedRow(BaseModel):
@@ -254,7 +259,7 @@ async def cancel_batch_rows(
 async def approve_batch_rows(
     principal: Operator,
     batch: NamedBatch,
-    selection: RowApproval,
+    selection: RowDecision,
     services: Serving,
     idempotency_key: IdempotencyKey = None,
 ) -> RowsChanged:
@@ -262,42 +267,64 @@ async def approve_batch_rows(
 
     The server's `approvers` rule applies. Questions are not answered.
     """
-    client = services.client
+    return await _decide_rows(services, principal, batch, "approve", selection, idempotency_key)
 
-    async def approve_row(_: Entry, run_id: str | None) -> str | None:
+
+@batch_router.post(
+    "/{name}/deny", status_code=202, response_model=RowsChanged, responses=problems(404)
+)
+async def deny_batch_rows(
+    principal: Operator,
+    batch: NamedBatch,
+    selection: RowDecision,
+    services: Serving,
+    idempotency_key: IdempotencyKey = None,
+) -> RowsChanged:
+    """Deny the waiting outputs and step starts of the selected rows."""
+    return await _decide_rows(services, principal, batch, "deny", selection, idempotency_key)
+
+
+async def _decide_rows(
+    services: Services,
+    principal: Principal,
+    batch: BatchPages,
+    kind: DecisionKind,
+    selection: RowDecision,
+    key: str | None,
+) -> RowsChanged:
+    async def decide_row(entry: Entry, run_id: str | None) -> str | None:
         if run_id is None:
             return "The row has not run."
-        run = await client.view(run_id, steps_count=0)
-        waits = [wait for wait in (*run.waits, *run.child_waits) if wait.about != "question"]
+        waits = await bulk_waits(services.client, run_id, entry.cause if selection.cause else None)
         if not waits:
             return "The row is not waiting for an approval."
         waits = [
-            wait
-            for wait in waits
-            if selection.digests is None or not wait.digest or wait.digest in selection.digests
+            wait for wait in waits if selection.digests is None or wait.id in selection.digests
         ]
         if not waits:
-            return "The waiting output differs from the one that was displayed."
-        missing = 0
-        for wait in waits:
-            check_pipeline_access(principal, (await client.summary(wait.run_id)).pipeline)
-            command_id = key_id(principal, idempotency_key, "approve", wait.run_id, wait.step)
-            details = {
-                "by": principal.name,
-                "note": selection.note,
-                "digest": wait.digest,
-                "command_id": command_id,
-            }
-            missing = max(
-                missing,
-                await approve(client, services.approvers, wait.run_id, wait.step, **details),
-            )
-            await notify(services, wait.run_id)
+            return "The row's wait differs from the one that was displayed."
+        reasons = [await decide_wait(wait) for wait in waits]
+        return None if None in reasons else reasons[0]
+
+    async def decide_wait(wait: WaitView) -> str | None:
+        decision = Decision(
+            wait.run_id,
+            wait.id,
+            kind,
+            note=selection.note,
+            overrule=selection.overrule,
+            is_bulk=True,
+        )
+        command_id = key_id(principal, key, kind, wait.run_id, wait.step)
+        try:
+            missing = (await deliver(services, principal, decision, command_id)).missing
+        except StoreError:
+            raise
+        except (AgentRaftError, Refusal) as error:
+            return str(error)
         return f"Your approval was recorded, and {missing} more must approve." if missing else None
 
-    return await _for_each(
-        services, principal, batch, selection, ("waiting", "failed"), approve_row
-    )
+    return await _for_each(services, principal, batch, selection, ("waiting", "failed"), decide_row)
 
 
 async def _for_each(

@@ -15,10 +15,13 @@ from fastapi.security import HTTPBearer
 from pydantic import AfterValidator
 
 from agentraft_ray import __version__
-from agentraft_ray._protocol.plan import PlanSpec
+from agentraft_ray._protocol.plan import PlanSpec, fingerprint_of
+from agentraft_ray._protocol.waits import DecisionKind
+from agentraft_ray._runtime.commands import push, wake_command
 from agentraft_ray._runtime.observers import location_of
 from agentraft_ray.client import (
     AuditReport,
+    Decision,
     FeedUpdate,
     NodeView,
     OutputView,
@@ -28,16 +31,16 @@ from agentraft_ray.client import (
     Timeline,
     Transcript,
 )
+from agentraft_ray.client._decisions import RunDecisions
 from agentraft_ray.cluster._pipeline_references import budget_of
 from agentraft_ray.errors import AgentRaftError
 from agentraft_ray.events import Event, EventType
 from agentraft_ray.pipeline import Task
 from agentraft_ray.result import RunStatusName
-from agentraft_ray.serve._auth import Principal, Scope, answer, approve, check_pipeline_access
+from agentraft_ray.serve._auth import Principal, Scope, check_pipeline_access, decide
 from agentraft_ray.serve._schemas import (
     Accepted,
     AnswerRequest,
-    Decision,
     Done,
     Forked,
     Forking,
@@ -46,6 +49,7 @@ from agentraft_ray.serve._schemas import (
     Refusal,
     Retrying,
     RunId,
+    StepDecision,
     Submission,
     Whoami,
     problem_of,
@@ -60,7 +64,9 @@ __all__ = [
     "IdempotencyKey",
     "Operator",
     "Reader",
+    "RunPath",
     "Serving",
+    "deliver",
     "key_id",
     "notify",
     "run_router",
@@ -151,6 +157,19 @@ async def notify(services: Services, run_id: str) -> None:
     """
     for related_id in (run_id, *await services.client.ancestors(run_id)):
         await services.host.wake(related_id)
+
+
+async def deliver(
+    services: Services, principal: Principal, decision: Decision, command_id: str
+) -> Done:
+    """Store a client's decision, and continue its run if this server has the pipeline."""
+    client, run_id = services.client, decision.run_id
+    missing = await decide(client, services.approvers, principal, decision, command_id)
+    await notify(services, run_id)
+    root = await client.logs.first_record([run_id, *await client.ancestors(run_id)][-1])
+    is_served = root.fingerprint in map(fingerprint_of, services.host.plans().values())
+    next_step = "" if missing or is_served else await client.next_step(run_id)
+    return Done(run_id=run_id, missing=missing, next_step=next_step)
 
 
 Decider = Annotated[Principal, Depends(_decider)]
@@ -364,7 +383,7 @@ async def get_output(
 
     With `position`, return the output in that record instead. Position 0 holds the task's inputs,
     and rejected outputs are available if the run keeps them. `text` is the form for reviewers, in
-    parts of 65,536 characters. Pass `digest` with a decision to bind it to exactly this output.
+    parts of 65,536 characters. The `position` of a wait selects exactly its output.
     """
     return await services.client.output(
         run_id, step, position=position, start=start, count=_TEXT_CHARS
@@ -412,7 +431,7 @@ async def audit_run(run_id: RunPath, services: Serving, _: Reader, __: HeavySlot
 )
 async def approve_step(
     run_id: RunPath,
-    decision: Decision,
+    posted: StepDecision,
     services: Serving,
     principal: Decider,
     idempotency_key: IdempotencyKey = None,
@@ -421,13 +440,7 @@ async def approve_step(
 
     If several reviewers are required, the approval takes effect once enough have approved.
     """
-    details = {"by": principal.name, "note": decision.note, "digest": decision.digest or ""}
-    command_id = key_id(principal, idempotency_key, "approve", run_id)
-    missing = await approve(
-        services.client, services.approvers, run_id, decision.step, command_id=command_id, **details
-    )
-    await notify(services, run_id)
-    return Done(run_id=run_id, missing=missing)
+    return await _decide_step(services, principal, run_id, "approve", posted, idempotency_key)
 
 
 @run_router.post(
@@ -435,7 +448,7 @@ async def approve_step(
 )
 async def deny_step(
     run_id: RunPath,
-    decision: Decision,
+    posted: StepDecision,
     services: Serving,
     principal: Decider,
     idempotency_key: IdempotencyKey = None,
@@ -445,15 +458,32 @@ async def deny_step(
     A denied output is discarded, and the step runs again if it has retries left. Denying the start
     of a step ends the run.
     """
-    details = {"by": principal.name, "note": decision.note, "digest": decision.digest or ""}
-    await services.client.deny(
-        run_id,
-        decision.step,
-        command_id=key_id(principal, idempotency_key, "deny", run_id),
-        **details,
-    )
+    return await _decide_step(services, principal, run_id, "deny", posted, idempotency_key)
+
+
+async def _decide_step(
+    services: Services,
+    principal: Principal,
+    run_id: str,
+    kind: DecisionKind,
+    posted: StepDecision,
+    key: str | None,
+) -> Done:
+    command_id = key_id(principal, key, kind, run_id)
+    if await _is_repeated(services, run_id, command_id):
+        return Done(run_id=run_id)
+    wait = await services.client.wait_at(run_id, posted.step, posted.digest or "")
+    decision = Decision(run_id, wait.id, kind, note=posted.note, overrule=posted.overrule)
+    return await deliver(services, principal, decision, command_id)
+
+
+async def _is_repeated(services: Services, run_id: str, command_id: str) -> bool:
+    if not command_id or not (await RunDecisions.read(services.client.logs, run_id)).has(
+        command_id
+    ):
+        return False
     await notify(services, run_id)
-    return Done(run_id=run_id)
+    return True
 
 
 @run_router.post(
@@ -468,22 +498,20 @@ async def answer_question(
 ) -> Done:
     """Answer a question from a run or one of its child runs.
 
-    `question` is the `digest` that the run's view shows with the question. The first answer is used
+    `question` is the `id` that the run's view shows with the question. The first answer is used
     or, if several reviewers are required, the first answer on which enough of them agree.
     Permissions are checked against the run that asked the question.
     """
     command_id = key_id(principal, idempotency_key, "answer", run_id)
-    missing = await answer(
-        services.client,
-        services.approvers,
-        run_id,
-        posted.answer,
-        question=posted.question,
-        principal=principal,
-        command_id=command_id,
-    )
-    await notify(services, run_id)
-    return Done(run_id=run_id, missing=missing)
+    if await _is_repeated(services, run_id, command_id):
+        return Done(run_id=run_id)
+    wait = await services.client.question(run_id, posted.question)
+    decision = Decision(wait.run_id, wait.id, "answer", posted.answer)
+    done = await deliver(services, principal, decision, command_id)
+    # Record the id in the parent too, so that a repeated request cannot answer another child.
+    if command_id and wait.run_id != run_id and not done.missing:
+        await push(services.client.logs, run_id, wake_command()._replace(id=command_id))
+    return done.model_copy(update={"run_id": run_id})
 
 
 @run_router.post("/{run_id}/label", response_model=Label, responses=problems(404, 409, 410))

@@ -29,13 +29,13 @@ from agentraft_ray.errors import (
     StoreError,
     StoreFull,
     StoreUnavailable,
+    WaitEnded,
 )
 
 __all__ = [
     "PROBLEM_JSON",
     "Accepted",
     "AnswerRequest",
-    "Decision",
     "Done",
     "Forked",
     "Forking",
@@ -45,7 +45,9 @@ __all__ = [
     "Refusal",
     "Retrying",
     "RunId",
+    "StepDecision",
     "Submission",
+    "WaitId",
     "Whoami",
     "encoded",
     "problem_of",
@@ -58,6 +60,7 @@ _KINDS: tuple[tuple[type[AgentRaftError], int, str], ...] = (
     (RunNotFound, 404, "run-not-found"),
     (BatchNotFound, 404, "batch-not-found"),
     (RunExpired, 410, "run-expired"),
+    (WaitEnded, 409, "wait-ended"),
     (RunIdConflict, 409, "run-id-conflict"),
     (FingerprintMismatch, 409, "pipeline-changed"),
     (LogRewound, 409, "log-rewound"),
@@ -152,6 +155,7 @@ RunId = Annotated[
         examples=["memo-17"],
     ),
 ]
+WaitId = Annotated[str, Field(pattern=r"^[0-9a-f]{32}$", description="The `id` of a wait.")]
 StepName = Annotated[
     str,
     Field(
@@ -175,13 +179,12 @@ class Submission(_Body):
     run_id: RunId | None = None
 
 
-class Decision(_Body):
-    """An approval or denial of a step. With `digest`, it applies only to that output."""
+class StepDecision(_Body):
+    """An approval or denial of a step. `digest` is the id of the wait that was reviewed."""
 
     step: StepName
-    digest: str | None = Field(
-        None, pattern=r"^[0-9a-f]{64}$", description="The digest of the output that was reviewed."
-    )
+    digest: WaitId | None = None
+    overrule: bool = Field(False, description="Whether to approve an output that has not passed.")
     note: str = Field(
         "",
         max_length=_MAX_NOTE_CHARS,
@@ -252,15 +255,17 @@ class Forked(BaseModel):
 
 
 class Done(BaseModel):
-    """The response to an accepted approval, denial, answer or cancellation.
+    """The response to an accepted decision or cancellation.
 
     `is_ended` is true if the run has already ended. Otherwise its coordinator applies the decision.
     `missing` is the number of further reviewers who must agree before it takes effect.
+    `next_step` describes how to continue the run if no process has taken the decision yet.
     """
 
     run_id: str
     is_ended: bool = False
     missing: int = 0
+    next_step: str = ""
 
 
 class PipelineView(BaseModel):

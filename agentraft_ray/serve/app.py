@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from agentraft_ray._util.extras import importing_extra
+from agentraft_ray.serve._review_routes import review_router
 
 with importing_extra("The HTTP server", "serve"):
     from fastapi import FastAPI, Request, Response
@@ -98,7 +99,14 @@ def create_app(settings: ServeSettings, opening: Opening) -> FastAPI:
         redoc_url=None,
     )
     app.state.calibrations = calibrations_of(settings.calibrations)
-    for router in (run_router, batch_router, audit_router, stream_router, store_router):
+    for router in (
+        run_router,
+        review_router,
+        batch_router,
+        audit_router,
+        stream_router,
+        store_router,
+    ):
         app.include_router(router)
     if importlib.util.find_spec("mcp") is not None:
         app.router.routes.append(Route(PATH, McpEndpoint(app)))

@@ -7,6 +7,7 @@ import copy
 from collections.abc import Callable
 
 from agentraft_ray import Coordinator, InMemoryCheckpointStore, RunResult, Task
+from agentraft_ray._protocol.waits import open_waits
 from agentraft_ray._runtime.run_log import RunLogs
 from agentraft_ray.checkpoint.base import Answer, AnswerKind, AppendEntry
 from agentraft_ray.checkpoint.encryption import NoCipher
@@ -45,9 +46,9 @@ async def _open_questions(logs: RunLogs, run_id: str) -> list[tuple[str, str, st
     if state.finished is not None:
         return []
     found = [
-        (run_id, key.hex(), question.text)
-        for asked in state.questions.values()
-        for key, question in asked.items()
+        (run_id, wait.id, wait.question.text)
+        for wait in open_waits(state)
+        if wait.about == "question"
     ]
     for child in state.children:
         found += await _open_questions(logs, child)

@@ -134,7 +134,7 @@ async def _run_tickets(
                     unfinished.remove(ticket)
                 elif any(wait.kind == "answer" for wait in result.waits):
                     view = await coordinator.connection.call(coordinator.client.view(ticket))
-                    for question in {wait.digest for wait in view.waits}:
+                    for question in {wait.id for wait in view.waits if wait.about == "question"}:
                         if (ticket, question) not in answers:
                             is_paid = any(item[2] == ticket for item in _payments(tickets[ticket]))
                             answer = answers[ticket, question] = "yes" if is_paid else "no"

@@ -211,7 +211,7 @@ async def chains(
                 await coordinator.pick(task.id, str(at), first.id)
                 result = await coordinator.resume(task.id)
                 if result.verified_count == at:  # The rules have rejected the candidate.
-                    await coordinator.approve(task.id, str(at))
+                    await coordinator.approve(task.id, str(at), overrule=True)
                     result = await coordinator.resume(task.id)
             if not result.success:
                 raise RuntimeError(f"a chain must finish, got {result.error}")

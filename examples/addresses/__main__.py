@@ -55,7 +55,7 @@ async def run(start: int, count: int) -> bool:
             bar.erase()
         for row in await batch.rows(status="waiting", limit=3, with_inputs=True):
             print(f"\nHeld back: {one_line(row.inputs['text'])}")
-            if row.run_id is None or not row.cause.startswith("approval"):
+            if row.run_id is None or not row.cause.startswith(("rejected", "disagreement")):
                 print(f"  {one_line(row.reason)}")
                 continue
             for reply in await coordinator.candidates(row.run_id, "extract"):

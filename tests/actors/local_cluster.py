@@ -31,7 +31,7 @@ from redis.exceptions import ConnectionError as ConnectionLost
 from agentraft_ray import Event, Pipeline, RulesVerifier, RunResult, Step, Task, Verifier
 from agentraft_ray._protocol.records import Record, RunFinished, StepCommitted, decode_record
 from agentraft_ray._protocol.state import RunState, fold
-from agentraft_ray._runtime.commands import approval_command, cancel_command
+from agentraft_ray._runtime.commands import cancel_command
 from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline, RunSettings
 from agentraft_ray._runtime.definitions import Definition
 from agentraft_ray._runtime.run_log import task_record
@@ -64,6 +64,7 @@ from agentraft_ray.limits import Limits
 from agentraft_ray.pipeline import StepContext
 from agentraft_ray.telemetry._tracing import current_trace
 from tests.actors.channels import LocalChannel
+from tests.decisions import decision_command
 
 WAIT_S = 20.0
 # `Faults` and `calls` identify each write script of a coordinator as (SERVER, "append").
@@ -758,7 +759,7 @@ class Client:
         """Approve or deny a step by pushing a command to the store."""
         state = await self.cluster.state(run_id)
         assert await self.store.push_command(
-            run_id, approval_command(state, kind, step, "somebody", note)
+            run_id, decision_command(state, kind, step, "somebody", note)
         )
 
     async def cancel(self, run_id: str) -> None:

@@ -9,11 +9,11 @@ import pytest
 
 from agentraft_ray import Step
 from agentraft_ray._protocol.records import CallRecorded
-from agentraft_ray._runtime.commands import answer_command
 from agentraft_ray.actors.rpc import names
 from agentraft_ray.pipeline import StepContext
 from tests.actors.conftest import Start
 from tests.actors.local_cluster import LocalCluster, until
+from tests.decisions import decision_command
 
 pytestmark = pytest.mark.server
 
@@ -165,7 +165,7 @@ async def test_question_frees_worker_and_answer_repeats_no_call(start: Start) ->
     assert cluster.actor(names.worker("local", "", 0))._statistics()["running"] == 0
     cluster.kill(COORDINATOR)
     assert await client.store.push_command(
-        "run", answer_command(await cluster.state("run"), "yes", "", "ann")
+        "run", decision_command(await cluster.state("run"), "answer", "", "ann", "", "yes")
     )
     result = await client.run(compiled, "run", None)
     assert (result.output, agent.executed) == ("yes", ["price"])

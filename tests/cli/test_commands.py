@@ -183,11 +183,8 @@ def test_run_waits_for_approval_and_resumes(agentraft: Agentraft) -> None:
             "runs"
         ]
     ] == ["asks"]
-    digest = agentraft("show", "asks", "--json").document["waits"][0]["digest"]
-    assert (
-        "does not match the given digest"
-        in agentraft("approve", "asks", "--digest", "0" * 64, code=1).err
-    )
+    wait_id = agentraft("show", "asks", "--json").document["waits"][0]["id"]
+    assert "has ended" in agentraft("approve", "asks", "--wait-id", "0" * 64, code=1).err
     denied = agentraft("deny", "asks", "--note", "too long", "--by", "ann")
     assert "agentraft resume asks" in denied.err
     assert "decision  recorded; to resume: agentraft resume asks" in agentraft("show", "asks").out
@@ -201,7 +198,7 @@ def test_run_waits_for_approval_and_resumes(agentraft: Agentraft) -> None:
         "deny by ann: too long",
         "approve by ann",
     ]
-    assert digest
+    assert wait_id
     assert "is not waiting for an approval" in agentraft("approve", "asks", code=2).err
 
 

@@ -24,7 +24,7 @@ from agentraft_ray import (
 )
 from agentraft_ray.checkpoint.base import Answer, AppendEntry
 from agentraft_ray.checkpoint.encryption import EncryptingCipher
-from agentraft_ray.client import Client, RunFilter, audit_file, statuses_of
+from agentraft_ray.client import Client, Decision, RunFilter, audit_file, statuses_of
 from agentraft_ray.client._scoreboard import Scoreboard
 from agentraft_ray.errors import (
     AgentRaftError,
@@ -225,7 +225,7 @@ async def test_view_shows_waits_graph_and_steps(
         step.name for step in (await client.view("r", steps_from=1, steps_count=2)).steps_shown
     ] == ["left", "right"]
     output = await client.output("r", "publish")
-    assert (output.state, output.value, output.digest) == ("proposed", "published", wait.digest)
+    assert (output.state, output.value, output.position) == ("proposed", "published", wait.position)
     assert (await client.output("r", "right")).value == {"base64": "AP8="}
 
 
@@ -326,27 +326,25 @@ async def test_follow_raises_when_log_is_replaced(store: InMemoryCheckpointStore
 # Decisions.
 
 
-async def test_approval_with_wrong_output_digest_is_rejected(
+async def test_approval_with_wrong_wait_id_is_rejected(
     store: InMemoryCheckpointStore,
 ) -> None:
     coordinator, client = graph(store), Client(store)
     await coordinator.run(Task("t", id="r"))
-    output = await client.output("r", "publish")
-    with pytest.raises(AgentRaftError, match="does not match the given digest"):
-        await client.approve("r", "publish", digest="00" * 32)
+    decision = Decision("r", (await client.wait_at("r", "publish")).id, "approve", by="ann")
+    with pytest.raises(AgentRaftError, match="has ended"):
+        await client.approve("r", "publish", wait_id="00" * 16)
     with pytest.raises(AgentRaftError, match="is not waiting for approval"):
         await client.approve("r", "read")
     with pytest.raises(AgentRaftError, match=r"no step 'nothing'\. Its steps are: read, "):
         await client.deny("r", "nothing")
     assert await store.inbox("r") == []
     for _ in range(2):  # Repeating the request with the same id has no further effect.
-        await client.approve(
-            "r", "publish", by="ann", digest=output.digest, command_id="decision-1"
-        )
+        await client.decide(decision, command_id="decision-1")
     assert len(await store.inbox("r")) == 1
     assert (await coordinator.resume("r")).success
-    await client.approve("r", "publish", command_id="decision-1")
-    with pytest.raises(AgentRaftError, match="nothing left to deny"):
+    await client.decide(decision, command_id="decision-1")
+    with pytest.raises(AgentRaftError, match="nothing left to decide"):
         await client.deny("r", "publish")
     [taken] = [entry for entry in (await client.timeline("r")).entries if entry.kind == "command"]
     assert taken.detail == "approve by ann"

@@ -209,9 +209,11 @@ class Payouts:
                         answer = "continue" if "continue" in wait.options else known
                         if row.id in self._paid and "another step" in wait.question:
                             answer = "fail"
-                        await self.client.answer(row.run_id, answer, question=wait.digest)
-                    else:
-                        output, _ = await self.client.awaited(row.run_id, wait.step, wait.digest)
+                        await self.client.answer(row.run_id, answer, question=wait.id)
+                    elif wait.about == "output":
+                        output = (
+                            await self.client.output(row.run_id, position=wait.position)
+                        ).value
                         self._approved[row.id].add(int(output["text"].split()[-1]))
         await self.batch.approve()
 

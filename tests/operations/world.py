@@ -189,8 +189,8 @@ class World:
             else:
                 answer = "yes"
                 ticket.approvals[kind, refund] += 1
-            await coordinator.answer(run.id, answer, question=wait.digest)
-        self._unanswered.discard((wait.run_id, wait.digest))
+            await coordinator.answer(run.id, answer, question=wait.id)
+        self._unanswered.discard((wait.run_id, wait.id))
         self.counts["answer", f"{kind}: {answer}"] += 1
 
     async def check(self, *tickets: Ticket) -> None:
@@ -201,7 +201,9 @@ class World:
             run.result, self.waits[run] = await self.client.result(run.id), ()
             if run.status in ("waiting", "running"):
                 view = await self.client.view(run.id)
-                self.waits[run] = (*view.waits, *view.child_waits)
+                self.waits[run] = tuple(
+                    wait for wait in (*view.waits, *view.child_waits) if wait.about != "entity"
+                )
         for ticket in tickets:
             oracle.check_payments(ticket, self.bank)
             oracle.check_ledger(ticket, self.bank)
@@ -209,8 +211,8 @@ class World:
             ticket.latest = None
         for run in runs:
             for wait in self.waits[run]:
-                if (wait.run_id, wait.digest) not in self._unanswered:
-                    self._unanswered.add((wait.run_id, wait.digest))
+                if (wait.run_id, wait.id) not in self._unanswered:
+                    self._unanswered.add((wait.run_id, wait.id))
                     oracle.check_question(run, wait, self.bank, self._earlier_bank)
             oracle.check_entity_waits(run, self.tickets)
         self._earlier_bank = copy.deepcopy(self.bank)

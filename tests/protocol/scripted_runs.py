@@ -38,6 +38,7 @@ from agentraft_ray._protocol.records import (
     TaskRecord,
     encode_record,
 )
+from agentraft_ray._protocol.waits import open_waits
 from agentraft_ray._util.identity import OwnerToken, digest
 from agentraft_ray.errors import ErrorType
 from agentraft_ray.taxonomy import Cost, FailureCause, VerificationResult
@@ -116,7 +117,13 @@ class ScriptedRun:
         )
 
     def answers_question(self, question: str, answer: str, name: str) -> ScriptedRun:
-        return self.feed(CommandReceived(name, "answer", 0, 0, question.encode(), "ann", answer))
+        return self.feed(
+            CommandReceived(name, "answer", self._wait(0, question.encode()), answer, "ann")
+        )
+
+    def _wait(self, step: int, subject: bytes | None) -> str:
+        waits = [wait for wait in open_waits(self.machine.state) if wait.step == step]
+        return next((wait.id for wait in waits if subject in (None, wait.subject)), "")
 
     def calls(
         self,
@@ -177,10 +184,12 @@ class ScriptedRun:
         return self.returns(output).passes()
 
     def receives_command(
-        self, kind: str, step: int = -1, output: str = "", lineage: int = 0, name: str = "c1"
+        self, kind: str, step: int = -1, output: str = "", name: str = "c1", overrule: bool = False
     ) -> ScriptedRun:
         data = digest(output.encode()) if output else b""
-        return self.feed(CommandReceived(name, kind, step, lineage, data, "ann"))
+        subject, value = (None, data.hex()[:12]) if kind == "pick" else (data, "")
+        wait = self._wait(step, subject)
+        return self.feed(CommandReceived(name, kind, wait, value, "ann", overrule=overrule))
 
     def feed_tick(self, after_s: float) -> ScriptedRun:
         return self.feed(Tick(), after_s)
@@ -322,7 +331,10 @@ def drain_and_resume() -> ScriptedRun:
 def repeated_output() -> ScriptedRun:
     run = ScriptedRun(date=None).returns("2 May").rejects()
     return (
-        run.returns("2 May").answers(None).returns("2 May").receives_command("approve", 0, "2 May")
+        run.returns("2 May")
+        .answers(None)
+        .returns("2 May")
+        .receives_command("approve", 0, "2 May", overrule=True)
     )
 
 

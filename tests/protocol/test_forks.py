@@ -9,7 +9,7 @@ from agentraft_ray._protocol import RunMachine, decode_record, encode_record, fo
 from agentraft_ray._protocol.messages import CommandReceived
 from agentraft_ray._protocol.plan import StepSpec
 from agentraft_ray._protocol.records import OwnerClaimed, RunAdmitted, StepCommitted
-from agentraft_ray._util.identity import digest
+from agentraft_ray._protocol.waits import open_waits
 from agentraft_ray.errors import LogCorrupted
 from tests.protocol.scripted_runs import RUN, ScriptedRun
 
@@ -32,7 +32,7 @@ def test_fork_can_approve_inherited_pending_output() -> None:
     log = forked(ScriptedRun(only=StepSpec("only", (), needs_approval=True)).commits("one"))
     machine = RunMachine(fold(FORK, log))
     machine.start(200.0)
-    machine.feed(CommandReceived("c1", "approve", 0, 0, digest(b"one"), "ann"), 201.0)
+    machine.feed(CommandReceived("c1", "approve", open_waits(machine.state)[0].id), 201.0)
     ready = machine.take_ready()
     assert ready is not None
     assert ready.outcome == "succeeded"

@@ -299,7 +299,7 @@ def test_unknown_command_is_removed_from_inbox_and_ignored(
         if machine.state.finished is not None:
             continue
         parked = machine.state.parked
-        machine.feed(CommandReceived("strange", kind, step, lineage, output), 1e6)
+        machine.feed(CommandReceived("strange", kind, f"{step}{lineage}", data=output), 1e6)
         ready = machine.take_ready()
         assert ready is not None
         assert ready.taken == ("strange",)

@@ -26,6 +26,7 @@ from agentraft_ray import (
     wrap,
 )
 from agentraft_ray.errors import ApprovalDenied, RunCancelled, RunNotFound, RunWaiting
+from tests.decisions import decision_command
 
 pytestmark = pytest.mark.usefixtures("fast_polling", "short_drain")
 
@@ -132,12 +133,11 @@ async def test_step_can_need_approval_before_and_after_running() -> None:
 
 
 async def test_approval_of_outdated_output_has_no_effect() -> None:
-    from agentraft_ray._runtime.commands import approval_command
 
     setup = ApprovalSetup(needs_approval=True)
     await setup.here.run(Task("t", id="r"))
     manager = await setup.elsewhere.connection.manager()
-    stale = approval_command(await manager.logs.fold("r"), "approve", "asked", "ann", "")
+    stale = decision_command(await manager.logs.fold("r"), "approve", "asked", "ann", "")
     await setup.here.deny("r", "asked")
     await setup.here.resume("r")
     await setup.store.push_command("r", stale)

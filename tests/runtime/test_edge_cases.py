@@ -38,7 +38,6 @@ from agentraft_ray import (
     VerifyInput,
     wrap,
 )
-from agentraft_ray._runtime.commands import approval_command
 from agentraft_ray.checkpoint.base import Command
 from agentraft_ray.errors import (
     InvalidConfig,
@@ -48,6 +47,7 @@ from agentraft_ray.errors import (
     StoreUnavailable,
 )
 from agentraft_ray.taxonomy import VerdictKind
+from tests.decisions import decision_command
 
 pytestmark = pytest.mark.usefixtures("fast_polling", "short_drain")
 
@@ -480,7 +480,7 @@ async def test_submitted_run_reports_lost_records_to_caller() -> None:
     async with setup.coordinator as coordinator, asyncio.timeout(5):
         handle = await coordinator.submit(Task("t", id="r"))
         await until(lambda: setup.store.table.runs["r"].status == "parked")
-        approval = approval_command(
+        approval = decision_command(
             await coordinator.client.logs.fold("r"), "approve", "asked", "", ""
         )
         setup.lose_the_tail()

@@ -201,10 +201,10 @@ async def test_close_leaves_no_task_when_the_store_hangs(monkeypatch: pytest.Mon
 async def test_coordinator_approves_only_the_reviewed_output() -> None:
     async with asyncio.timeout(WAIT_S), coordinator_for(InMemoryCheckpointStore()) as coordinator:
         await coordinator.run(Task("quick", id="r"))
-        _, digest = await coordinator.client.awaited("r", "work")
-        with pytest.raises(AgentRaftError, match="does not match the given digest"):
-            await coordinator.approve("r", "work", digest="00" * 32)
-        await coordinator.handle("r").approve("work", digest=digest)
+        [wait] = await coordinator.client.waits("r")
+        with pytest.raises(AgentRaftError, match="has ended"):
+            await coordinator.approve("r", "work", wait_id="00" * 16)
+        await coordinator.handle("r").approve("work", wait_id=wait.id)
         assert (await coordinator.handle("r").result()).success
 
 

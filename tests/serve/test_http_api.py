@@ -27,13 +27,18 @@ from agentraft_ray import (
     wrap,
 )
 from agentraft_ray._runtime.compiled_pipeline import RunSettings
-from agentraft_ray._util.identity import digest
-from agentraft_ray._values.codec import encode_output
-from agentraft_ray.client import Client
+from agentraft_ray.client import Client, Decision
 from agentraft_ray.cluster._pipeline_references import load_reference
 from agentraft_ray.cluster._settings import load_settings
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
-from agentraft_ray.serve._auth import Approval, Approvers, approve, new_token, read_tokens
+from agentraft_ray.serve._auth import (
+    VISITOR,
+    Approval,
+    Approvers,
+    decide,
+    new_token,
+    read_tokens,
+)
 from agentraft_ray.serve._guard import Rates
 from agentraft_ray.serve._services import LocalHost
 from agentraft_ray.serve.app import create_app
@@ -96,11 +101,11 @@ async def test_run_can_be_submitted_streamed_approved_and_read() -> None:
         output = (await client.get("/v1/runs/memo-1/output", params={"step": "draft"})).json()
         assert output["value"] == {"text": "draft from sources on rollbacks", "n": 7}
         following = asyncio.create_task(server.events("memo-1"))
-        wrong = {"step": "publish", "digest": "0" * 64}
+        wrong = {"step": "publish", "digest": "0" * 32}
         assert "does not match the given digest" in refused(
             await client.post("/v1/runs/memo-1/approve", json=wrong), 409, "conflict"
         )
-        right = {"step": "publish", "digest": wait["digest"], "note": "good"}
+        right = {"step": "publish", "digest": wait["id"], "note": "good"}
         assert (await client.post("/v1/runs/memo-1/approve", json=right)).status_code == 202
         run = await server.status("memo-1", "succeeded")
         assert (run["committed"], run["steps"]) == (3, 3)
@@ -143,7 +148,7 @@ async def test_answer_requires_configured_number_of_reviewers() -> None:
             headers = {"Authorization": f"Bearer {secrets[name]}"}
             return await server.client.post(
                 "/v1/runs/r/answer",
-                json={"answer": answer, "question": wait["digest"]},
+                json={"answer": answer, "question": wait["id"]},
                 headers=headers,
             )
 
@@ -168,7 +173,7 @@ async def test_output_read_in_parts_has_one_digest() -> None:
             part = (
                 await server.client.get("/v1/runs/r/output", params={"step": "pay", "start": start})
             ).json()
-            assert part["digest"] == wait["digest"]
+            assert part["position"] == wait["position"]
             text, start = text + part["text"], part["next"]
         assert text.startswith('{\n  "total": "\\u202e19",')
         assert text.count('"a line"') == 8_000
@@ -307,7 +312,7 @@ async def test_undecided_output_can_be_approved_after_failure() -> None:
         assert (await coordinator.run(Task("t", id="r"))).status == "failed"
         [wait] = (await server.client.get("/v1/runs/r")).json()["waits"]
         answer = await server.client.post(
-            "/v1/runs/r/approve", json={"step": "say", "digest": wait["digest"]}
+            "/v1/runs/r/approve", json={"step": "say", "digest": wait["id"]}
         )
         assert answer.status_code == 202, answer.text
         assert (await coordinator.resume("r")).output == "hello"
@@ -823,7 +828,7 @@ async def test_approvers_rule_can_require_two_reviewers() -> None:
             assert (await request_as("ann", "large")).json()["missing"] == 1, (
                 "repeated approvals by one reviewer count once"
             )
-        refused(await request_as("bob", "large", digest="0" * 64), 409, "conflict")
+        refused(await request_as("bob", "large", digest="0" * 32), 409, "wait-ended")
         assert (await server.status("large", "waiting"))["committed"] == 0
         assert (await request_as("bob", "large")).json()["missing"] == 0
         await server.status("large", "succeeded")
@@ -877,11 +882,9 @@ async def test_approval_is_rejected_if_output_changes_while_approvers_rule_runs(
             return 1
 
     assert (await coordinator.run(Task("pay them", id="r"))).status == "waiting"
-    wanted = "" if asked_to_run else digest(encode_output(10**6)).hex()
-    with pytest.raises(AgentRaftError, match="does not match the given digest"):
-        await approve(
-            client, SmallSums(1), "r", "pay", by="ann", note="", digest=wanted, command_id=""
-        )
+    decision = Decision("r", (await client.wait_at("r", "pay")).id, "approve")
+    with pytest.raises(AgentRaftError, match="has ended"):
+        await decide(client, SmallSums(1), VISITOR, decision, "")
     assert (await coordinator.resume("r")).status == "waiting"
 
 

@@ -120,7 +120,7 @@ async def test_answer_to_child_resumes_parent(
 async def test_approval_of_child_resumes_parent() -> None:
     async with served(pipelines=PIPELINES, **SETTINGS) as server:
         [wait] = await waiting(server, "letters")
-        decision = {"step": wait["step"], "digest": wait["digest"]}
+        decision = {"step": wait["step"], "digest": wait["id"]}
         assert (
             await server.client.post(f"/v1/runs/{wait['run_id']}/approve", json=decision)
         ).status_code == 202

@@ -26,6 +26,8 @@ from agentraft_ray._protocol.records import (
     SuspectCleared,
     WaitKind,
 )
+from agentraft_ray._util.identity import digest
+from agentraft_ray._values.codec import encode_output
 from tests.simulator.log_model import LogModel
 from tests.simulator.scenario import MAX_STEP_TOKENS, key_of, output_needs_approval
 from tests.simulator.tally import Execution, Tally
@@ -66,7 +68,7 @@ def commit_is_certified(log: LogModel, record: Record, tally: Tally) -> str | No
         output_needs_approval(certificate.output)
         if needs_approval == "by_output"
         else needs_approval
-    ) and not approved:
+    ) and not (approved or (step, certificate.lineage, certificate.output) in log.edits):
         return f"step {step} is committed without the required approval"
     if certificate.kind != "pass" and not (certificate.kind in ("abstain", "reject") and approved):
         return f"step {step} is committed with a verdict of kind {certificate.kind}"
@@ -92,8 +94,8 @@ def rejection_is_certified(log: LogModel, record: Record, tally: Tally) -> str |
             for (run, _), command in tally.commands.items()
             if run == log.run and command.kind == "deny"
         ]
-        known = (certificate.step, certificate.lineage, certificate.output) in [
-            (d.step, d.lineage, d.output) for d in denials
+        known = (log.run, certificate.step, certificate.output) in [
+            tally.shown.get(denial.wait) for denial in denials
         ]
         return None if known else f"step {certificate.step}: no reviewer denied this output"
     return _check_certificate(log, certificate, tally) or _check_output_was_returned(
@@ -257,19 +259,47 @@ def command_was_sent(log: LogModel, record: Record, tally: Tally) -> str | None:
     given = tally.commands.get((log.run, record.id))
     if given is None:
         return f"command {record.id} was never sent"
-    taken = (record.kind, record.step, record.lineage, record.output, record.by)
-    if taken != (given.kind, given.step, given.lineage, given.output, given.by):
+    if (record.kind, record.wait, record.by) != (given.kind, given.wait, given.by):
         return f"command {record.id} was sent as {given} but recorded as {record}"
     if record.applied and record.kind not in {
         "answer",
         "approve",
         "deny",
         "pick",
+        "edit",
         "cancel",
         "wake",
     }:
         return f"a command of kind {record.kind!r} had an effect"
     return None
+
+
+def decision_fits_its_wait(log: LogModel, record: Record, tally: Tally) -> str | None:
+    """Check that a wait is decided once, as it was seen, and that overruling is explicit."""
+    if (
+        not isinstance(record, CommandTaken)
+        or not record.applied
+        or record.kind in ("cancel", "wake")
+    ):
+        return None
+    given, proposal = tally.commands[log.run, record.id], log.proposals.get(record.step)
+    subject = proposal.output.digest if record.kind in ("pick", "edit") else record.output
+    if record.wait in log.decided or tally.shown.get(record.wait) != (
+        log.run,
+        record.step,
+        subject,
+    ):
+        return f"command {record.id} decides a wait that its sender has not seen"
+    if (
+        record.kind == "edit"
+        and not record.problem
+        and record.output != digest(encode_output(given.value))
+    ):
+        return f"command {record.id} proposes an output that its sender has not written"
+    is_overruled = record.kind == "approve" and subject and not proposal.certificate.passed
+    return (
+        f"command {record.id} overrules a verifier" if is_overruled and not given.overrule else None
+    )
 
 
 def retries_are_bounded(log: LogModel, record: Record, tally: Tally) -> str | None:
@@ -479,6 +509,8 @@ def _check_suspect_verdict(
 def _returned(
     log: LogModel, about: Certificate | OutputProposed, tally: Tally, is_candidate: bool = False
 ) -> set[bytes]:
+    if (about.step, about.lineage, log.picks.get(about.step)) in log.edits:
+        return {log.picks[about.step]}
     if is_candidate or about.step in log.picks:
         return tally.candidates_of(log.run, about.step, about.lineage, about.inputs)
     return tally.outputs_of(log.run, about.step, about.lineage, about.attempt, about.inputs)
@@ -509,6 +541,7 @@ RECORD_INVARIANTS: tuple[RecordInvariant, ...] = (
     rollback_is_complete,
     clearing_is_certified,
     command_was_sent,
+    decision_fits_its_wait,
     retries_are_bounded,
     waiting_costs_no_retries,
     outcome_is_justified,

@@ -122,6 +122,8 @@ class LogModel:
         self.proposals: dict[int, OutputProposed] = {}
         self.samples: dict[tuple[int, int], dict[int, SampleRecorded]] = {}  # by (step, attempt)
         self.picks: dict[int, bytes] = {}
+        self.edits: set[tuple[int, int, bytes]] = set()
+        self.decided: set[str] = set()
         self.commands: set[str] = set()
         self.journals: dict[int, JournalModel] = {}
         self.questions: dict[int, set[bytes]] = {}  # step -> ids of its unanswered questions
@@ -330,6 +332,11 @@ class LogModel:
                     self.questions.get(record.step, set()).discard(record.output)
                     self.answers.setdefault(record.output, []).append(record.note)
                     self.journal(record.step).answers[record.output] = record.note
+                if record.applied and record.wait:
+                    self.decided.add(record.wait)
+                if record.applied and record.kind == "edit" and not record.problem:
+                    self.picks[record.step] = record.output
+                    self.edits.add((record.step, record.lineage, record.output))
                 if record.applied and record.kind == "pick":
                     self.picks[record.step] = record.output
                 if record.applied and record.kind == "approve":

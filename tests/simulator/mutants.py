@@ -41,6 +41,7 @@ from agentraft_ray._protocol.records import (
 )
 from agentraft_ray._protocol.run import Run
 from agentraft_ray._protocol.state import _APPLY, RunState
+from agentraft_ray._protocol.waits import open_waits
 from agentraft_ray._runtime import append_queue, forking, run_log
 from agentraft_ray._runtime.lease import Owner
 from agentraft_ray._runtime.manager import RunManager
@@ -394,18 +395,14 @@ def finishes_twice(finish: Any) -> Any:
     return finish_again
 
 
-def approves_anything(decide_approval: Any) -> Any:
-    def approve(run: Run, attempt: Attempt, command: CommandReceived) -> None:
-        assert attempt.payload is not None
-        decide_approval(
-            run,
-            attempt,
-            msgspec.structs.replace(
-                command, lineage=attempt.lineage, output=attempt.payload.digest
-            ),
-        )
+def finds_any_wait(find_wait: Any) -> Any:
+    return lambda state, wait: find_wait(state, wait) or next(iter(open_waits(state)), None)
 
-    return approve
+
+def always_overrules(objection: Any) -> Any:
+    return lambda state, wait, command: objection(
+        state, wait, msgspec.structs.replace(command, overrule=True)
+    )
 
 
 def skips_the_function(_: Any) -> Any:
@@ -684,9 +681,8 @@ BUGS: dict[str, Bug] = {
     ),
     "timeouts_refunded": planted((RunState, "_keep_reserved", always(None))),
     "dispatch_without_reservation": planted((dispatch, "_send", reserves_nothing)),
-    "approval_of_another_output": planted(
-        (commands, "_is_about", always(True)), (commands, "_decide_approval", approves_anything)
-    ),
+    "approval_of_another_output": planted((commands, "find_wait", finds_any_wait)),
+    "verifier_overruled_implicitly": planted((commands, "objection", always_overrules)),
     "approval_by_output_skipped": planted((StepSpec, "requires_approval", skips_the_function)),
     "gate_stands_open": planted((dispatch, "open_attempt", opens_every_gate)),
     "command_stays_in_the_inbox": planted((commands, "take_command", leaves_commands)),

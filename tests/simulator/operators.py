@@ -11,12 +11,14 @@ import msgspec
 
 from agentraft_ray._protocol.plan import BudgetSpec, plan_of
 from agentraft_ray._protocol.records import needs_operator
+from agentraft_ray._protocol.waits import DecisionKind, open_waits
 from agentraft_ray._runtime.commands import command_event, push, wake_command
 from agentraft_ray._runtime.managed_run import RunRequest
-from agentraft_ray._util.identity import digest
+from agentraft_ray._values.codec import encode_output
 from agentraft_ray.checkpoint.base import Command, RunStore
 from agentraft_ray.checkpoint.encryption import NoCipher
-from agentraft_ray.client import Client
+from agentraft_ray.client import Client, Decision
+from agentraft_ray.client._decisions import RunDecisions
 from agentraft_ray.errors import StoreError
 from agentraft_ray.limits import Budget
 from tests.simulator.agents import ANSWERS
@@ -47,8 +49,6 @@ class Operators:
         self._client = Client(cast("RunStore", Connection(world, self._loop)))
         self._sent = 0
         self._answered: dict[tuple[str, int, int, bytes], float] = {}
-        # Command id -> kind, step and subject.
-        self._intended: dict[str, tuple[str, int, bytes]] = {}
         self._accepted: set[str] = set()
         self._failed: set[str] = set()
 
@@ -127,13 +127,12 @@ class Operators:
             and world.rng.random() < 0.2
         )
         if is_cancelled:
-            self._send(log.run, "cancel", -1, b"", partial(self._client.cancel, log.run))
+            cancel = partial(self._client.cancel, log.run, by=_BY, command_id=self._new_id())
+            self._spawn(self._waking_on_error(log.run, cancel))
         if world.chance("late_command"):
             self._send_invalid_command(log)
         for step, proposal in log.proposals.items():
-            if proposal.certificate is not None and proposal.certificate.verifier == "vote":
-                self._pick(log, step, proposal.output.digest)
-            elif proposal.certificate is not None:
+            if proposal.certificate is not None:
                 self._decide(log, step, proposal.output.digest)
         for step, questions in log.questions.items() if is_asking else ():
             for question in sorted(questions):
@@ -175,34 +174,16 @@ class Operators:
         return True
 
     def _decide(self, log: LogModel, step: int, output: bytes) -> None:
-        if self._is_due(log, step, output):
-            kind = "deny" if self.world.chance("denial") else "approve"
-            subject = output.hex() or (None if kind == "approve" else "")
-            self._send(
-                log.run,
-                kind,
-                step,
-                output,
-                partial(getattr(self._client, kind), log.run, log.name(step), digest=subject),
-            )
-
-    def _pick(self, log: LogModel, step: int, output: bytes) -> None:
-        """Pick a candidate, or send a denial or an approval, which must have no effect."""
         if not self._is_due(log, step, output):
             return
-        rng = self.world.rng
-
-        async def pick() -> None:
-            candidate = rng.choice(await self._client.candidates(log.run, log.name(step)))
-            await self._client.pick(
-                log.run, log.name(step), candidate.id, by=_BY, command_id=self._new_id()
-            )
-
-        if not self.world.healed and rng.random() < 0.3:
-            kind = rng.choice(("approve", "deny"))
-            self._push(log.run, kind=kind, step=step, lineage=log.lineage[step], output=output)
+        world, rng = self.world, self.world.rng
+        is_vote = output and log.proposals[step].certificate.verifier == "vote"
+        if output and not world.healed and rng.random() < 0.3:
+            kind = rng.choice(("approve", "edit", "deny" if is_vote else "edit"))
+            self._send(log.run, kind, step, output, f"edit {self._sent}", is_checked=False)
         else:
-            self._spawn(self._waking_on_error(log.run, pick))
+            kind = "pick" if is_vote else "deny" if world.chance("denial") else "approve"
+            self._send(log.run, kind, step, output)
 
     def _answer(self, log: LogModel, step: int, question: bytes) -> int:
         """Answer a question, sometimes twice. Return the number of answers."""
@@ -210,33 +191,18 @@ class Operators:
         times = rng.choice((1, 1, 2)) if self._is_due(log, step, question) else 0
         for _ in range(times):
             if rng.random() < 0.25:
-                self._push(
-                    log.run,
-                    kind="answer",
-                    step=step,
-                    lineage=log.lineage[step],
-                    output=question,
-                    note="something else",
-                )
+                self._send(log.run, "answer", step, question, "something else", is_checked=False)
             else:
-                answer = partial(
-                    self._client.answer, log.run, rng.choice(ANSWERS), question=question.hex()
-                )
-                self._send(log.run, "answer", step, question, answer)
+                self._send(log.run, "answer", step, question, rng.choice(ANSWERS))
         return times
 
     def _send_invalid_command(self, log: LogModel) -> None:
-        """Send a stale or mismatched command, bypassing the client's validation."""
-        rng = self.world.rng
-        step = rng.choice([rng.randrange(len(log.parents)), *log.proposals])
+        """Decide an earlier wait or another run's wait, bypassing the client's validation."""
+        rng, shown = self.world.rng, self.world.tally.shown
+        own = [wait for wait, (run, _, _) in shown.items() if run == log.run]
+        wait = rng.choice(own or ["", *shown])
         kind = rng.choice(("approve", "approve", "deny", "shrug"))
-        lineage = max(0, log.lineage[step] - rng.choice((0, 0, 1)))
-        proposal = log.proposals.get(step)
-        if proposal is not None and proposal.certificate is not None and kind == "approve":
-            output = digest(b"another output")
-        else:
-            output = rng.choice([b"", *(output for of, _, output in log.judges if of == step)])
-        self._push(log.run, kind=kind, step=step, lineage=lineage, output=output)
+        self._push(log.run, kind=kind, wait=wait, overrule=True)
 
     def _try_again(self, log: LogModel) -> None:
         rng, budget = self.world.rng, log.plan.policies.budget
@@ -246,14 +212,40 @@ class Operators:
     def _send(
         self,
         run: str,
-        kind: str,
+        kind: DecisionKind,
         step: int,
         subject: bytes,
-        decide: Callable[..., Awaitable[object]],
+        value: str = "",
+        *,
+        is_checked: bool = True,
     ) -> None:
-        command_id = self._new_id()
-        self._intended[command_id] = (kind, step, subject)
-        self._spawn(self._waking_on_error(run, partial(decide, by=_BY, command_id=command_id)))
+        """Read the id of a wait and decide it, with or without the client's validation."""
+        rng = self.world.rng
+
+        async def decide() -> None:
+            state = (await RunDecisions.read(self._client.logs, run)).state
+            for wait in open_waits(state):
+                if (wait.step, wait.subject) != (step, subject):
+                    continue
+                self.world.tally.shown[wait.id] = (run, step, subject)
+                if is_checked:
+                    text = (
+                        rng.choice(state.polls[step].candidates()).id if kind == "pick" else value
+                    )
+                    decision = Decision(run, wait.id, kind, text, by=_BY, overrule=True)
+                    await self._client.decide(decision, command_id=self._new_id())
+                else:  # An edit of a number is invalid, because its text is not JSON.
+                    data = encode_output(rng.choice(("text", "text", 0)))
+                    self._push(
+                        run,
+                        kind=kind,
+                        wait=wait.id,
+                        value=value,
+                        data=data,
+                        overrule=rng.random() < 0.5,
+                    )
+
+        self._spawn(self._waking_on_error(run, decide))
 
     def _push(self, run: str, **body: object) -> None:
         command = Command(self._new_id(), msgspec.msgpack.encode({**body, "by": _BY}))
@@ -279,15 +271,8 @@ class Operators:
     # --- commands as the store receives them ---
 
     def pushed(self, run: str, command: Command, is_new: bool) -> None:
-        """Record a stored command, and check that it is what was sent and that it is delivered."""
+        """Record a stored command, and check that it is delivered."""
         world, event = self.world, command_event(run, command, NoCipher())
-        kind, step, subject = self._intended.get(command.id, (event.kind, event.step, event.output))
-        if (kind, step) != (event.kind, event.step) or (
-            subject != event.output and (subject or kind != "deny")
-        ):
-            raise Violation(
-                "the client sends what was decided", f"{run}: {kind} of step {step} became {event}"
-            )
         if is_new and (run, command.id) in world.tally.commands and world.checkers.failovers:
             world.tally.repeated_commands.add((run, command.id))
         world.tally.commands[run, command.id] = event

@@ -106,6 +106,8 @@ class Tally:
     judgements: dict[str, Judgement] = field(default_factory=dict)
     # The commands that were sent, by (run, command id).
     commands: dict[tuple[str, str], CommandReceived] = field(default_factory=dict)
+    # The run, step and subject that a reviewer saw, by wait id.
+    shown: dict[str, tuple[str, int, bytes]] = field(default_factory=dict)
     # The commands that a store accepted again after losing them.
     repeated_commands: set[tuple[str, str]] = field(default_factory=set)
     # For each run, the runs that existed when it was last marked as ending.

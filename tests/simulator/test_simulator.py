@@ -68,6 +68,7 @@ def test_smoke_seeds_cover_all_faults_records_and_outcomes(
         "run failed",
         "run cancelled",
         "command pick",
+        "command edit",
         "child succeeded",
         "child failed",
         "breaker open",

@@ -10,7 +10,6 @@ from typing import Literal
 import msgspec
 
 from agentraft_ray._protocol.messages import Call
-from agentraft_ray._protocol.records import Wait
 from agentraft_ray._runtime.commands import push, wake_command
 from agentraft_ray._runtime.entities.messages import Holder, LeaseRequest
 from agentraft_ray._runtime.run_log import RunLogs
@@ -105,12 +104,11 @@ def tables_of(logs: RunLogs, keys: Iterable[bytes]) -> list[EntityTable]:
     return [EntityTable(logs, name) for name in sorted(names)]
 
 
-async def release_unknown(logs: RunLogs, waits: Iterable[Wait], by: str) -> bool:
-    """Release the entities of the unknown effects that `waits` name. Return False without any."""
-    matches = [_REFERENCE.search(wait.detail) for wait in waits if wait.kind == "entity"]
-    for match in filter(None, matches):
-        await _release_hold(logs, EntityTable(logs, match[1]), match[2], by)
-    return any(matches)
+async def release_unknown(logs: RunLogs, wait: str, by: str) -> None:
+    """Release the entities of the unknown effect that the text of a wait names."""
+    match = _REFERENCE.search(wait)
+    assert match is not None
+    await _release_hold(logs, EntityTable(logs, match[1]), match[2], by)
 
 
 async def _release_hold(logs: RunLogs, named: EntityTable, hold_id: str, by: str) -> None:

@@ -269,7 +269,10 @@ class _ChildHistory:
         question_id = digest_of_parts(b"replaced", *skipped)[:16]
         if (
             await request_answer(
-                self._execution, scope, question_id, Question(text, ("continue", "fail"))
+                self._execution,
+                scope,
+                question_id,
+                Question(text, ("continue", "fail"), cause="unknown_effect"),
             )
             == "fail"
         ):
@@ -331,6 +334,7 @@ class _Moves:
                 f"Step {step!r} requested {record.name!r} earlier, and now this step does. "
                 "Is it the same action? If not, it runs again.",
                 ("yes", "no"),
+                cause="unknown_effect",
             )
             question_id = digest_of_parts(b"moved", record.id)[:16]
             answer = await request_answer(self._execution, scope, question_id, question)
@@ -366,6 +370,7 @@ class _Moves:
             f"{name!r} is new in this step, and may repeat an effect that another step has not "
             f"requested again: {listed}. Continue anyway?",
             ("continue", "fail"),
+            cause="unknown_effect",
         )
         question_id = digest_of_parts(b"replaces", name.encode())[:16]
         if await request_answer(execution, scope, question_id, question) == "fail":
@@ -588,6 +593,7 @@ class EffectHistory:
             f"The outcome of {names} is unknown, and the step calls {name} again with other "
             "arguments. Continue anyway?",
             ("continue", "fail"),
+            cause="unknown_effect",
         )
         question_id = digest_of_parts(b"lost", effect_id, *sorted(lost))[:16]
         if await request_answer(self._execution, scope, question_id, question) == "fail":
@@ -636,7 +642,10 @@ class EffectHistory:
         question_id = digest_of_parts(b"skipped", *(effect.id for effect in skipped))[:16]
         if (
             await request_answer(
-                execution, scope, question_id, Question(text, ("continue", "fail"))
+                execution,
+                scope,
+                question_id,
+                Question(text, ("continue", "fail"), cause="unknown_effect"),
             )
             == "fail"
         ):
@@ -805,6 +814,7 @@ class EffectCall(_RunOnce):
             f"The log of {runs} has expired, so {self.spec.name!r} may repeat one of its effects. "
             "Continue anyway?",
             ("continue", "fail"),
+            cause="unknown_effect",
         )
         question_id = digest_of_parts(b"expired", self.effect.id, runs.encode())[:16]
         if (
@@ -926,6 +936,7 @@ class EffectCall(_RunOnce):
         question = Question(
             f"The effect {name!r} started, but has no recorded result{reason}. Has it happened?",
             ("yes", "no"),
+            cause="unknown_effect",
         )
         question_id = digest_of_parts(effect.id, b"%d" % reply.position)[:16]
         answer = await self.bridge.on_host(

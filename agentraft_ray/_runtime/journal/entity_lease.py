@@ -102,6 +102,7 @@ class EntityLease:
             f"The outcome of {holder.name!r} is unknown, and the step calls {name} on the same "
             "entity. Continue anyway?",
             ("continue", "fail"),
+            cause="unknown_effect",
         )
         question_id = digest_of_parts(b"entity", holder.reference.rpartition("/")[2].encode())[:16]
         if await request_answer(execution, self._scope, question_id, question) == "fail":

@@ -10,6 +10,7 @@ import inspect
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+import msgspec
 from msgspec.structs import replace
 
 from agentraft_ray._protocol.journal import CLARIFICATION
@@ -421,6 +422,8 @@ class StepJournal:
         refusal of that call.
         """
         self._check_unrestricted("ask a question")
+        if approves is not None:
+            question = msgspec.structs.replace(question, cause="approval")
         scope = parent.child(
             b"question", question.text.encode(), key, *map(str.encode, question.options)
         )

@@ -83,6 +83,7 @@ class Op:
     CHANGE = b"\x07"
     ARCHIVE = b"\x08"
     RESTORE = b"\x09"
+    LIST = b"\x0a"
 
 
 def frame(fields: Iterable[bytes]) -> bytes:
@@ -138,6 +139,7 @@ class Keys:
             "finished": self.finished,
         }
         self.index = (f"{prefix}:{{runs}}:expiry", *self.parts.values())
+        self.waits = f"{prefix}:{{runs}}:waits"
         self.catalog = f"{prefix}:{{runs}}:catalog"
         self.archiver = f"{prefix}:{{runs}}:archiver"
         self.documents = f"{prefix}:{{{DOCUMENTS}}}"
@@ -187,7 +189,7 @@ class Keys:
 
     def is_ours(self, key: str) -> bool:
         """Return True if the key has the form of a key that AgentRaft uses under this prefix."""
-        if key in {*self.index, self.catalog, self.archiver, self.documents}:
+        if key in {*self.index, self.waits, self.catalog, self.archiver, self.documents}:
             return True
         head, _, rest = key.partition(":{")
         inside, _, suffix = rest.partition("}")

@@ -357,7 +357,7 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         """
         await self._calls.revive()
         for key, ours in (
-            *((key, b"zset") for key in self.keys.index),
+            *((key, b"zset") for key in (*self.keys.index, self.keys.waits)),
             (self.keys.documents, b"hash"),
             (self.keys.catalog, b"hash"),
         ):
@@ -487,6 +487,8 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         claimed = {_claimed_from(entry) for entry in entries if entry.claim is not None} - {""}
         try:
             live = await self._live_owners(list(claimed)) if claimed else claimed
+            # On a Redis Cluster the index is in another slot. Readers skip an entry without a wait.
+            await self._change_waits([wait for entry in entries for wait in entry.listed], ())
         except StoreError as error:
             return [copy(error) for _ in entries]  # Raising an exception modifies it, so copy it.
         encoded = [
@@ -501,8 +503,30 @@ class RedisCheckpointStore(LoggedCheckpointStore):
                     state.writer.note_end(entry.run_id, entry.outcome)
                 elif reply == 1 and entry.reopens:
                     state.writer.note("reopen", entry.run_id)
+        with contextlib.suppress(StoreError):  # Readers remove the entries otherwise.
+            pairs = zip(entries, replies, strict=True)
+            await self.unlist_waits(
+                [wait for entry, reply in pairs if reply == 1 for wait in entry.unlisted]
+            )
         url = self._calls.shown_url
         return [answer_of(entry, reply, url) for entry, reply in zip(entries, replies, strict=True)]
+
+    async def unlist_waits(self, entries: Sequence[str]) -> None:
+        """Remove entries from the index of waits.
+
+        Args:
+            entries: Entries that were passed as `AppendEntry.listed`.
+        """
+        await self._change_waits((), entries)
+
+    async def _change_waits(self, added: Sequence[str], removed: Sequence[str]) -> None:
+        if not added and not removed:
+            return
+        fields = [*frame_list([*map(str.encode, added)]), *frame_list([*map(str.encode, removed)])]
+        state = await self._calls.loop_state()
+        reply = await state.writer.submit(one_write(Op.LIST, "runs", fields, (self.keys.waits,)))
+        if isinstance(reply, list):
+            raise refused("the index of waits", reply, self._calls.shown_url)
 
     async def push_command(self, run_id: str, command: Command) -> bool:
         """Add a command to a run's inbox, and return False if it was ignored.
@@ -886,6 +910,26 @@ class RedisCheckpointStore(LoggedCheckpointStore):
                 )
             )
         return briefs
+
+    async def list_waits(self, prefix: str, after: str, count: int) -> tuple[list[str], int]:
+        """Return a page of the entries with a prefix in the index of waits, and their total number.
+
+        Args:
+            prefix: The start of the entries, which are ASCII strings in ascending order.
+            after: Only entries greater than ``prefix + after`` are returned.
+            count: The page size.
+        """
+        key, end = self.keys.waits, f"({prefix}\x7f"
+        found, total = await self._calls.read(
+            lambda client: (
+                client.pipeline(transaction=False)
+                .zrangebylex(key, f"({prefix}{after}", end, 0, count)
+                .zlexcount(key, f"({prefix}", end)
+                .execute()
+            ),
+            key,
+        )
+        return [entry.decode() for entry in found], total
 
     async def count_finished(self) -> dict[RunPart, int]:
         """Count the "finished", "failed" and "cancelled" runs, including archived ones."""

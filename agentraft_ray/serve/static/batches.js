@@ -14,7 +14,7 @@ const COLLAPSED_FIELDS = 4;
 const SORTS = { position: "#", id: "id", status: "status", attempts: "attempts", cost: "cost", seconds: "time" };
 const ACTIONS = {
   retry: { label: "Retry", done: "Queued", statuses: ["failed", "cancelled", "waiting"], about: "Committed steps are kept, and no effect runs twice. An output or question that waits for a human is discarded." },
-  approve: { label: "Approve", done: "Approved", statuses: ["waiting"], about: "The outputs and step starts that these rows are waiting on are approved. This page may show only the beginning of an output. Questions are not answered." },
+  approve: { label: "Approve", done: "Approved", statuses: ["waiting"], about: "The outputs and step starts that these rows are waiting on are approved. This page may show only the beginning of an output. Rejected outputs, disagreements and questions are skipped." },
   cancel: { label: "Cancel", done: "Cancelled", statuses: ["pending", "running", "waiting"], about: "Effects that have happened are not undone. A cancelled row can be retried." },
 };
 

@@ -83,7 +83,7 @@ export function percent(share) {
 
 // A reason for waiting has the form `kind:detail`.
 export function reason(text) {
-  return text.replace(/^drained$/, "a coordinator to resume it").replace(/^answer:/, "an answer in ").replace(/^approval:/, "approval of ").replace(/^(breaker|verifier|poisoned|rewound):/, "$1: ");
+  return text.replace(/^drained$/, "a coordinator to resume it").replace(/^answer:/, "an answer in ").replace(/^approval:/, "approval of ").replace(/^(rejected|disagreement):/, "review of ").replace(/^(breaker|verifier|poisoned|rewound):/, "$1: ");
 }
 
 // Redraw part of the page, and move the focus to the new element with the same id or data-key.

@@ -22,8 +22,8 @@ const NO_OUTPUT = {
 };
 
 // Questions are shown in full further down the page.
+const sendDecision = (wait, body) => post(`/v1/review/~${wait.run_id}/${wait.id}`, body);
 const abbreviated = (text) => (text.startsWith("answer:") && text.length > REASON_CHARS ? `${text.slice(0, REASON_CHARS)} […]` : text);
-const keyOf = (wait) => `${wait.run_id} ${wait.step}${wait.about === "question" ? wait.digest : ""}`;
 
 function waitingFor({ waiting_for: reasons, waits_since: since }) {
   const more = reasons.length > MAX_REASONS ? ` and ${number(reasons.length - MAX_REASONS)} more` : "";
@@ -56,7 +56,7 @@ class RunPage {
     this.shownFrom = 0; // The log position of the first record shown.
     this.nextPosition = null; // The log position after the last record shown.
     this.keepsEarlier = false;
-    this.answered = new Map(); // keyOf(wait) -> the reviewed digest, until the log has the decision.
+    this.answered = new Set(); // The ids of decided waits, until the log has the decision.
     replace(main,
       h("p", { class: "crumb" }, h("a", { href: "#/" }, "← Runs")),
       this.head, this.waits, h("div", { class: "columns" }, this.input, this.output), this.actions, transcript.element,
@@ -222,8 +222,8 @@ class RunPage {
   }
 
   drawWaits() {
-    const open = [...this.run.waits, ...this.run.child_waits].filter((wait) => this.answered.get(keyOf(wait)) !== (wait.digest || "running"));
-    const key = open.map((wait) => keyOf(wait) + wait.digest).join();
+    const open = [...this.run.waits, ...this.run.child_waits].filter((wait) => !this.answered.has(wait.id));
+    const key = open.map((wait) => wait.id).join();
     if (key === this.waitsKey) return; // Do not replace a field while the user is typing.
     this.waitsKey = key;
     replace(this.waits, open.map((wait) => this.waitBox(wait)));
@@ -233,8 +233,8 @@ class RunPage {
     const answer = async (said, button) => {
       button.disabled = true;
       try {
-        const { missing } = await post(`${pathOf(wait.run_id)}/answer`, { answer: said, question: wait.digest });
-        this.answered.set(keyOf(wait), wait.digest);
+        const { missing } = await sendDecision(wait, wait.about === "entity" ? { kind: "release" } : { kind: "answer", value: said });
+        this.answered.add(wait.id);
         toast(missing ? `Answer recorded. It needs ${count(missing, "more reviewer")}.` : "Answer recorded.");
         this.drawWaits();
         this.readNew();
@@ -244,8 +244,9 @@ class RunPage {
       }
     };
     const form = formOf(wait.form ?? { type: "string" });
-    const buttons = wait.options.length
-      ? wait.options.map((option) => h("button", { type: "button", class: "answer", onclick: (event) => answer(option, event.currentTarget) }, option))
+    const options = wait.about === "entity" ? ["Release"] : wait.options;
+    const buttons = options.length
+      ? options.map((option) => h("button", { type: "button", class: "answer", onclick: (event) => answer(option, event.currentTarget) }, option))
       : [...form.inputs, h("button", { type: "button", class: "main answer", onclick: (event) => answer(form.answer(), event.currentTarget) }, "Answer")];
     return h("div", { class: "card wait", "data-step": wait.step },
       h("h2", {}, `${wait.step} asks`), this.childLink(wait), h("p", { class: "goal question" }, wait.question),
@@ -257,17 +258,16 @@ class RunPage {
   }
 
   waitBox(wait) {
-    if (wait.about === "question") return this.questionBox(wait);
+    if (wait.about === "question" || wait.about === "entity") return this.questionBox(wait);
     if (wait.run_id !== this.runId) return h("div", { class: "card wait" }, h("h2", {}, `${wait.step} is waiting for your approval`), this.childLink(wait));
-    const output = this.outputBox(wait.about === "output" ? { step: wait.step } : { position: 0 });
+    const output = this.outputBox({ position: wait.about === "output" ? wait.position : 0 });
     const note = h("input", { type: "text", placeholder: "Optional note. If you deny, the next attempt receives it as a hint.", maxlength: 2000, "aria-label": "Note" });
     const decide = async (kind, button) => {
-      const digest = output.dataset.digest ?? (kind === "deny" ? wait.digest : null); // approve exactly what was shown
-      if (digest === null) return toast("Wait until the output has loaded.", "bad");
+      if (kind === "approve" && !output.dataset.digest) return toast("Wait until the output has loaded.", "bad");
       button.disabled = true;
       try {
-        const { missing } = await post(`${this.path}/${kind}`, { step: wait.step, note: note.value, ...(wait.digest ? { digest } : {}) });
-        this.answered.set(keyOf(wait), wait.digest || "running");
+        const { missing } = await sendDecision(wait, { kind, note: note.value, overrule: wait.cause === "rejected" });
+        this.answered.add(wait.id);
         toast(missing ? `${wait.step}: approval recorded. It needs ${count(missing, "more reviewer")}.` : `${wait.step}: ${kind === "approve" ? "approved" : "denied"}`);
         this.drawWaits();
         this.readNew();
@@ -284,7 +284,7 @@ class RunPage {
       wait.about === "output" ? null : h("p", { class: "dim" }, "The step has not run yet. These are the task's inputs:"),
       output,
       session.may("operate") ? h("div", { class: "row" }, note,
-        h("button", { type: "button", class: "main approve", onclick: (event) => decide("approve", event.currentTarget) }, "Approve"),
+        !wait.decisions.includes("approve") ? null : h("button", { type: "button", class: "main approve", onclick: (event) => decide("approve", event.currentTarget) }, wait.cause === "rejected" ? "Overrule and approve" : "Approve"),
         h("button", { type: "button", class: "danger deny", onclick: (event) => decide("deny", event.currentTarget) }, "Deny")) : null);
   }
 

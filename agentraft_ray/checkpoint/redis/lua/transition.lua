@@ -21,6 +21,7 @@
 --   has this pointer, and 0 if the run has changed.
 -- - RESTORE: pointer, label, committed steps, records, blobs.
 -- - PUT: name, data.
+-- - LIST: the entries to add and the entries to remove. Its only key is the index of waits.
 -- - CHANGE: consumed, appended, TTL in seconds or 0, and four lists of alternating fields and
 --   values: expected, values, ceilings, increments (see `TableChange`). Its only key is the table.
 --   Returns {applied, version, journal}.
@@ -396,7 +397,16 @@ local function change()
   return {1, call('HGET', key, '') or '', journal}
 end
 
-local ops, answers = {append, admit, push, delete, meta, put, change, archive, restore}, {}
+local function list()
+  local key, added, removed = KEYS[take_keys(1)], take_list(), take_list()
+  local problem = foreign(key, 'zset')
+  if problem then return problem end
+  for i = 1, #added do call('ZADD', key, 0, added[i]) end
+  for i = 1, #removed do call('ZREM', key, removed[i]) end
+  return 1
+end
+
+local ops, answers = {append, admit, push, delete, meta, put, change, archive, restore, list}, {}
 for i = 1, tonumber(ARGV[4]) do
   cursor = cursor + 1
   answers[i] = ops[byte(items, cursor - 1)]()

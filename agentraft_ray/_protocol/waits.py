@@ -1,0 +1,122 @@
+"""The decisions that a run needs from humans, and the rule for which decision fits which wait."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Literal, NamedTuple
+
+import msgspec
+
+from agentraft_ray._protocol.messages import CommandReceived, WaitEntry
+from agentraft_ray._protocol.records import Question, WaitCause
+from agentraft_ray._protocol.state import RunState
+from agentraft_ray._util.identity import digest_of_parts
+
+DecisionKind = Literal["approve", "deny", "pick", "edit", "answer", "release"]
+WaitSubject = Literal["output", "running", "question", "entity"]
+
+
+class OpenWait(NamedTuple):
+    """A decision that a run needs.
+
+    Attributes:
+        id: A digest of the run, the step, the content, and the point at which the wait began.
+        position: The position of the record that began the wait.
+        subject: The digest of the output, the id of the question, or b"".
+    """
+
+    id: str
+    cause: WaitCause
+    about: WaitSubject
+    step: int
+    position: int
+    decisions: tuple[DecisionKind, ...]
+    subject: bytes = b""
+    question: Question = Question("")
+
+    def entry(self, state: RunState) -> WaitEntry:
+        # A retry revives the waits of a cancelled run, whose entries may be removed at any time.
+        position = max(self.position, state.reopened_position)
+        return WaitEntry(self.cause, state.plan.spec.name, state.admitted_at, self.step, position)
+
+
+def open_waits(state: RunState) -> list[OpenWait]:
+    """Return the waits of a run, without those of its child runs.
+
+    A run that failed with `OutputUndecided` keeps its outputs' waits, as a decision reopens it.
+    """
+    ended = state.finished
+    if ended is not None and (ended.error is None or ended.error.kind != "OutputUndecided"):
+        return []
+    waits = [wait for step in sorted(state.ready) for wait in _waits_of_step(state, step)]
+    return [wait for wait in waits if ended is None or wait.about == "output"]
+
+
+def find_wait(state: RunState, wait_id: str) -> OpenWait | None:
+    """Return the wait with this id, or None if it is not open."""
+    return next((wait for wait in open_waits(state) if wait.id == wait_id), None)
+
+
+def wait_entries(state: RunState) -> tuple[WaitEntry, ...]:
+    """Return the entries that a run needs in the index of the review inbox."""
+    return tuple(wait.entry(state) for wait in open_waits(state))
+
+
+def _waits_of_step(state: RunState, step: int) -> Iterator[OpenWait]:
+    def name(*content: object) -> str:
+        run = (state.run_id, state.admitted_at, step)
+        return digest_of_parts(*map(msgspec.msgpack.encode, (run, content))).hex()[:32]
+
+    kinds: tuple[DecisionKind, ...]
+    for key, asked in state.questions.get(step, {}).items():
+        at = state.opened[step][key]
+        kinds = ("approve", "deny", "answer") if asked.cause == "approval" else ("answer",)
+        wait_id = name(at, key, asked.text, asked.options)
+        yield OpenWait(wait_id, asked.cause, "question", step, at, kinds, key, asked)
+    proposal, lineage = state.proposed.get(step), state.history(step).lineage
+    if proposal is not None and (verdict := proposal.certificate) is not None:
+        at = state.opened[step][b""]
+        kinds = ("deny", "edit") if verdict.is_disagreement else ("approve", "deny", "edit")
+        kinds += ("pick",) if step in state.polls else ()
+        wait_id = name(at, verdict.inputs, verdict.output, verdict.kind)
+        yield OpenWait(wait_id, verdict.cause, "output", step, at, kinds, verdict.output)
+    elif state.plan.step(step).approve_before and (step, lineage) not in state.approved_to_run:
+        parents, inputs, *_ = state.verdict_binding(step)
+        at = max((state.reopened_position, *parents))
+        yield OpenWait(name(at, inputs), "approval", "running", step, at, ("approve", "deny"))
+    for wait in state.parked or ():
+        text = wait.detail.removeprefix(f"{state.plan.name(step)}: ")
+        if wait.kind == "entity" and text != wait.detail and not text.startswith("child run "):
+            at, held = state.parked_position, Question(text)  # The text names one lease.
+            yield OpenWait(
+                name(text), "unknown_effect", "entity", step, at, ("release",), b"", held
+            )
+
+
+def objection(state: RunState, wait: OpenWait, command: CommandReceived) -> str:
+    """Return the reason why a decision cannot apply to an open wait, or ""."""
+    kind, value, options = command.kind, command.value, wait.question.options
+    step = state.plan.name(wait.step)
+    if kind == "approve" and wait.cause == "disagreement":
+        return (
+            f"the voters of step {step!r} did not agree, so there is no output to approve. "
+            f"Pick a candidate: agentraft pick {state.run_id}"
+        )
+    if kind not in wait.decisions:
+        return f"the decision must be one of {', '.join(wait.decisions)}, got {kind!r:.100}."
+    if kind == "approve" and wait.cause != "approval" and not command.overrule:
+        return (
+            f"the output of step {step!r} has not passed verification. Edit or deny it, or "
+            "overrule the verifier (overrule=True, --overrule)."
+        )
+    if kind == "approve" and command.is_bulk and wait.step in state.invalid_edits:
+        return f"a reviewer has tried to correct the output of step {step!r}. Review it singly."
+    if kind == "pick" and state.polls[wait.step].find(value) is None:
+        known = ", ".join(candidate.id for candidate in state.polls[wait.step].candidates())
+        return f"the candidate must be one of {known}, got {value!r:.100}."
+    if kind == "answer" and options and value not in options:
+        return (
+            f"the answer to {wait.question.text!r:.200} must be one of "
+            f"{', '.join(map(repr, options))}, got {value!r:.100}"
+        )
+    return ""

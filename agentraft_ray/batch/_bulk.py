@@ -1,0 +1,32 @@
+"""The selection of the waits of a row that a bulk approval or denial covers."""
+
+from __future__ import annotations
+
+from agentraft_ray._protocol.records import Wait
+from agentraft_ray.batch._outcomes import wait_text
+from agentraft_ray.client import Client, WaitView
+
+
+async def bulk_waits(client: Client, run_id: str, cause: str | None) -> list[WaitView]:
+    """Return the waiting outputs and step starts of a row's run and its descendants.
+
+    If the row was selected by its `cause`, its other and later waits are omitted.
+    """
+    waits = [wait for wait in await client.waits(run_id) if wait.about in ("output", "running")]
+    if cause is None:
+        return waits
+    has_children = any(wait.run_id != run_id for wait in waits)
+    parked = (await client.logs.fold(run_id)).parked or () if has_children else ()
+
+    def has_cause(wait: WaitView) -> bool:
+        label = f"{wait.step} before it runs" if wait.about == "running" else wait.step
+        if wait.run_id == run_id:
+            own = wait_text([Wait.of(f"{wait.cause}:{label}")])[0]
+            return cause in (own, f"OutputUndecided:{label}")
+        return any(
+            wait_text([outer])[0] == cause and f"child run {wait.run_id}: {label}" in outer.detail
+            for outer in parked
+            if outer.kind == wait.cause
+        )
+
+    return list(filter(has_cause, waits))

@@ -1,0 +1,199 @@
+"""The one path on which a reviewer's decision reaches a run."""
+
+from __future__ import annotations
+
+import contextlib
+import uuid
+from collections.abc import Sequence
+from dataclasses import KW_ONLY, dataclass
+
+import msgspec
+from msgspec.structs import replace
+
+from agentraft_ray._protocol.messages import CommandReceived
+from agentraft_ray._protocol.records import CommandTaken
+from agentraft_ray._protocol.waits import DecisionKind, OpenWait, find_wait, objection, open_waits
+from agentraft_ray._runtime.commands import (
+    MAX_ANSWER_CHARS,
+    command_event,
+    push,
+    reopen,
+    stored_command,
+    wake_parent,
+)
+from agentraft_ray._runtime.edits import parse_edit
+from agentraft_ray._runtime.entities.table import release_unknown
+from agentraft_ray._runtime.run_log import RunLogs
+from agentraft_ray._runtime.sanitize import plain_text
+from agentraft_ray._runtime.wait_index import index_entries
+from agentraft_ray._util.identity import check_run_id, digest_of_parts
+from agentraft_ray.client._outputs import payload_data
+from agentraft_ray.client._subscriptions import ENDORSE, FoldCache, RunFold, require_run
+from agentraft_ray.errors import AgentRaftError, StoreError, WaitEnded
+
+_TOOL_ANSWERS = {"approve": "yes", "deny": "no"}
+
+
+@dataclass(frozen=True, slots=True)
+class Decision:
+    """A reviewer's decision on one wait.
+
+    Attributes:
+        run_id: The `WaitView.run_id` of the wait.
+        wait_id: The `WaitView.id` of the wait.
+        kind: One of `WaitView.decisions`.
+        value: The answer, the id of the picked candidate, or the edited output. An edit is plain
+            text if the waiting output is a string, and otherwise JSON.
+        by: The reviewer's name, for the log.
+        note: A comment for the log. After a denial, the retry receives it as its hint.
+        overrule: Whether to approve an output that has not passed verification.
+        is_bulk: Whether many waits are decided at once. Such a decision never becomes a label.
+        needs_approval: Whether an edit that passes verification must still be approved.
+    """
+
+    run_id: str
+    wait_id: str
+    kind: DecisionKind
+    value: str = ""
+    _: KW_ONLY
+    by: str = ""
+    note: str = ""
+    overrule: bool = False
+    is_bulk: bool = False
+    needs_approval: bool = False
+
+
+class RunDecisions:
+    """A run's log, together with the commands that its owner has not taken yet."""
+
+    def __init__(self, logs: RunLogs, fold: RunFold, pending: Sequence[CommandReceived]) -> None:
+        self.state = fold.state
+        self._logs, self._fold = logs, fold
+        # A retry discards the commands of a finished run.
+        self._pending = pending if fold.state.finished is None else ()
+
+    @classmethod
+    async def read(cls, logs: RunLogs, run_id: str, folds: FoldCache | None = None) -> RunDecisions:
+        """Read a run. A state from `folds` is shared, and may advance during any `await`."""
+        # Read the commands before the log, because they move to the log.
+        commands = await logs.store.inbox(check_run_id(run_id))
+        fold = await (folds or FoldCache(logs, 0)).current(run_id)
+        if not fold.state.index:
+            await require_run(logs, run_id)
+            raise AgentRaftError(f"run {run_id}: its log is missing from the store", run_id=run_id)
+        return cls(logs, fold, [command_event(run_id, item, logs.cipher) for item in commands])
+
+    def has(self, command_id: str) -> bool:
+        """Return True if the run has received a command."""
+        return command_id in self.state.commands or any(
+            item.id == command_id for item in self._pending
+        )
+
+    def about(self, wait_id: str) -> list[CommandTaken | CommandReceived]:
+        """Return the applied and pending commands that name an id, in order."""
+        pending = [item for item in self._pending if item.id not in self.state.commands]
+        taken = self._fold.decisions.get(wait_id, ())
+        return [*taken, *(item for item in pending if item.wait == wait_id)]
+
+    def undecided(self) -> list[OpenWait]:
+        """Return the open waits that no pending command ends."""
+        kinds = {item.kind for item in self._pending if item.id not in self.state.commands}
+        return [
+            wait
+            for wait in open_waits(self.state)
+            if not self.about(wait.id) and not (wait.about == "entity" and "wake" in kinds)
+        ]
+
+    def wait(self, wait_id: str) -> OpenWait:
+        """Return a wait that can be decided, or raise WaitEnded."""
+        wait = find_wait(self.state, wait_id)
+        if wait is None or self.about(wait_id):
+            raise self.ended(wait_id)
+        return wait
+
+    def ended(self, wait_id: str) -> WaitEnded:
+        """Return the error for a decision that comes too late."""
+        run_id, earlier = self.state.run_id, self.about(wait_id)
+        how = f" ({earlier[0].kind} by {earlier[0].by or 'a reviewer'})" if earlier else ""
+        return WaitEnded(
+            f"run {run_id}: the wait {wait_id:.64} has ended{how}. Review the run again.",
+            run_id=run_id,
+        )
+
+    async def command(self, decision: Decision, command_id: str = "") -> CommandReceived:
+        """Return the command for a decision. See `Client.decide` for the errors."""
+        wait, run_id = self.wait(decision.wait_id), self.state.run_id
+        command = CommandReceived(
+            command_id or uuid.uuid4().hex,
+            decision.kind,
+            wait.id,
+            plain_text(decision.value),
+            decision.by,
+            decision.note,
+            overrule=decision.overrule,
+            is_bulk=decision.is_bulk,
+            needs_approval=decision.needs_approval,
+        )
+        kind, value = command.kind, command.value
+        problem = objection(self.state, wait, command)
+        if len(value) > MAX_ANSWER_CHARS and not wait.question.options:
+            problem = (
+                f"the {kind} must be at most {MAX_ANSWER_CHARS:,} characters, got {len(value):,}."
+            )
+        elif value and kind in ("approve", "deny", "release"):
+            problem = f"{kind} takes no value, got {value!r:.100}. Use edit, pick or answer."
+        elif kind == "edit" and not problem:
+            output = self.state.proposed[wait.step].output
+            data = await payload_data(self._logs, run_id, output, wait.position)
+            command = replace(command, data=data)
+            try:
+                parse_edit(data, value)
+            except (msgspec.DecodeError, RecursionError) as error:
+                problem = f"the edit must be JSON, because the output is not a string: {error}"
+        if problem:
+            raise AgentRaftError(f"run {run_id}: {problem}", run_id=run_id)
+        if wait.about == "question" and kind in _TOOL_ANSWERS:
+            return replace(command, kind="answer", value=_TOOL_ANSWERS[kind])
+        return command
+
+
+async def send_decision(
+    logs: RunLogs, folds: FoldCache, decision: Decision, command_id: str, reviewers: int
+) -> int:
+    """Send a decision to its run. See `Client.decide`."""
+    run_id = decision.run_id
+    run = await RunDecisions.read(logs, run_id, folds)
+    if run.has(command_id):
+        await wake_parent(logs, run.state.task.parent, run_id, command_id)
+        return 0
+    wait = run.wait(decision.wait_id)
+    entries = {wait.entry(run.state)}
+    command = await run.command(decision, command_id)
+    if run.state.finished is not None:  # The run failed because of on_undecided="fail".
+        await reopen(logs, run_id, by=decision.by, anew=False)
+    if reviewers > 1 and (missing := reviewers - await _endorse(logs, folds, run_id, command)) > 0:
+        return missing
+    if command.kind == "release":
+        await release_unknown(logs, wait.question.text, decision.by)
+        return 0
+    await push(logs, run_id, stored_command(command))
+    # Commands are taken in order, so the first one that names the wait is the one that applies.
+    run = await RunDecisions.read(logs, run_id, folds)
+    if [item.id for item in run.about(wait.id)[:1]] != [command.id]:
+        if find_wait(run.state, wait.id) and not run.about(wait.id):
+            raise AgentRaftError(f"run {run_id} could not apply the decision. Resume it first.")
+        raise run.ended(wait.id)
+    with contextlib.suppress(StoreError):  # Readers remove the entries otherwise.
+        entries.add(wait.entry(run.state))
+        await logs.store.unlist_waits(index_entries(logs.cipher, run_id, entries, all_keys=True))
+    return 0
+
+
+async def _endorse(logs: RunLogs, folds: FoldCache, run_id: str, command: CommandReceived) -> int:
+    """Record one reviewer's support for a decision, and return the number of its supporters."""
+    motion = digest_of_parts(*map(str.encode, (command.wait, command.kind, command.value))).hex()
+    note = command.note or command.value
+    endorsement = CommandReceived(f"{command.id}-endorse", ENDORSE, motion, "", command.by, note)
+    await push(logs, run_id, stored_command(endorsement))
+    run = await RunDecisions.read(logs, run_id, folds)
+    return len({item.by.casefold() for item in run.about(motion)})

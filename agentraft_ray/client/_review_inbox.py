@@ -1,0 +1,206 @@
+"""The review inbox: the waits of all runs and batches in a store."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator, Collection
+from dataclasses import dataclass
+from typing import get_args
+
+from agentraft_ray._protocol.records import WaitCause
+from agentraft_ray._runtime.run_log import RunLogs
+from agentraft_ray._runtime.stored_value import StoredValue
+from agentraft_ray._runtime.wait_index import cursor_of, list_names, location_of
+from agentraft_ray._util.identity import digest
+from agentraft_ray.client._decisions import RunDecisions
+from agentraft_ray.client._review_items import ReviewEntry, ReviewItem, review_entry, review_item
+from agentraft_ray.client._views import WaitView
+from agentraft_ray.errors import InvalidConfig, LogCorrupted, RunExpired, RunNotFound, WaitEnded
+
+_log = logging.getLogger("agentraft_ray")
+
+CAUSES: tuple[WaitCause, ...] = get_args(WaitCause)
+CLAIM_S = 300
+MAX_PAGE_ENTRIES = 100
+_READ_AHEAD = 8
+
+
+@dataclass(frozen=True, slots=True)
+class ReviewFilter:
+    """A selection of waits. An empty attribute selects all.
+
+    Attributes:
+        causes: The causes; see `WaitView.cause`.
+        batch: The name of a batch.
+        pipelines: The names of the waiting runs' pipelines.
+    """
+
+    causes: Collection[WaitCause] = ()
+    batch: str = ""
+    pipelines: Collection[str] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class ReviewPage:
+    """A page of the review inbox, oldest run first. It may be short even if more entries follow.
+
+    Attributes:
+        entries: The waits that nobody has decided.
+        counts: The size of the index for each selected cause. It is an upper bound, because a wait
+            that has expired counts until a page reaches it, and a batch counts with all pipelines.
+        next: The cursor for the next page, or None if this is the last page.
+    """
+
+    entries: tuple[ReviewEntry, ...]
+    counts: dict[WaitCause, int]
+    next: str | None
+
+
+_ALL = ReviewFilter()
+
+
+class ReviewInbox:
+    """The waits of all runs in a store, as `Client.reviews`. Decide them with `Client.decide`.
+
+    Args:
+        logs: The store and its cipher.
+    """
+
+    def __init__(self, logs: RunLogs) -> None:
+        self._logs = logs
+
+    async def page(
+        self, wanted: ReviewFilter = _ALL, *, limit: int = 25, after: str | None = None
+    ) -> ReviewPage:
+        """Return a page of waits. Its cost does not depend on the number of other waits.
+
+        Args:
+            wanted: The waits to list.
+            limit: The size of the page, from 1 to 100.
+            after: The `next` cursor of the previous page.
+        """
+        if not 1 <= limit <= MAX_PAGE_ENTRIES:
+            raise InvalidConfig(f"limit must be 1 to {MAX_PAGE_ENTRIES}, got {limit}.")
+        if not set(wanted.causes) <= set(CAUSES):
+            raise InvalidConfig(f"causes must be among {CAUSES}, got {wanted.causes!r:.100}.")
+        store, cipher = self._logs.store, self._logs.cipher
+        lists = {
+            name: cause
+            for cause in wanted.causes or CAUSES
+            for pipeline in (not wanted.batch and wanted.pipelines) or [""]
+            for name in list_names(cipher, cause, pipeline, wanted.batch)
+        }
+        pages = await asyncio.gather(
+            *(store.list_waits(name, after or "", limit + 1) for name in lists)
+        )
+        counts, names = dict.fromkeys(lists.values(), 0), dict[str, list[str]]()
+        for name, (stored, total) in zip(lists, pages, strict=True):
+            counts[lists[name]] += total
+            for text in stored:
+                names.setdefault(text.removeprefix(name), []).append(name)
+        cursors, entries, ended = sorted(names)[:limit], list[ReviewEntry](), list[str]()
+        for cursor, found in zip(
+            cursors, await asyncio.gather(*map(self._at, cursors)), strict=True
+        ):
+            entries += [
+                entry
+                for entry in found or ()
+                if entry.wait.cause in counts
+                and entry.pipeline in (wanted.pipelines or [entry.pipeline])
+            ]
+            for name in names[cursor] if found == [] else ():
+                ended.append(name + cursor)
+                counts[lists[name]] -= 1
+        await store.unlist_waits(ended)
+        return ReviewPage(tuple(entries), counts, cursors[-1] if len(names) > limit else None)
+
+    async def _at(self, cursor: str) -> list[ReviewEntry] | None:
+        """Return the undecided waits of an index entry, or None if they cannot be read yet."""
+        run_id, position = location_of(cursor)
+        try:
+            run = await RunDecisions.read(self._logs, run_id)
+        except (RunNotFound, RunExpired):
+            return []
+        except LogCorrupted as error:
+            _log.warning("The review inbox omits run %s: %s", run_id, error)
+            return None
+        if run.state.index <= position:  # An entry is written before its record.
+            return None
+        return [
+            await review_entry(self._logs, run.state, wait)
+            for wait in run.undecided()
+            if cursor_of(run_id, wait.entry(run.state)) == cursor
+        ]
+
+    async def entries(
+        self, wanted: ReviewFilter = _ALL, *, after: str | None = None
+    ) -> AsyncIterator[ReviewEntry]:
+        """Yield the entries of all pages.
+
+        Args:
+            wanted: The waits to list.
+            after: The cursor after which to start.
+        """
+        while True:
+            page = await self.page(wanted, limit=_READ_AHEAD, after=after)
+            for entry in page.entries:
+                yield entry
+            if (after := page.next) is None:
+                return
+
+    async def item(self, run_id: str, wait_id: str, *, max_chars: int | None = None) -> ReviewItem:
+        """Return a wait with its inputs, output, candidates and effects.
+
+        Args:
+            run_id: The id of the waiting run.
+            wait_id: The id of the wait.
+            max_chars: The length at which each value's text is cut, or None for no limit.
+
+        Raises:
+            WaitEnded: The wait has ended or has been decided.
+        """
+        run = await RunDecisions.read(self._logs, run_id)
+        return await review_item(self._logs, run.state, run.wait(wait_id), max_chars)
+
+    async def claim_next(
+        self,
+        reviewer: str,
+        wanted: ReviewFilter = _ALL,
+        *,
+        after: str | None = None,
+        max_chars: int | None = None,
+    ) -> ReviewItem | None:
+        """Claim and return the first item that no other reviewer holds, or return None.
+
+        Args:
+            reviewer: A name that no other reviewer uses.
+            wanted: The waits to choose from.
+            after: The cursor of the last item to skip.
+            max_chars: See `item`.
+        """
+        async for entry in self.entries(wanted, after=after):
+            if await self.claim(reviewer, entry.wait):
+                try:
+                    return await self.item(entry.wait.run_id, entry.wait.id, max_chars=max_chars)
+                except WaitEnded:
+                    continue
+        return None
+
+    async def claim(self, reviewer: str, wait: WaitView, *, release: bool = False) -> bool:
+        """Keep a wait from other reviewers' `claim_next` for five minutes from now.
+
+        Args:
+            reviewer: A name that no other reviewer uses.
+            wait: The wait.
+            release: Whether to end the reviewer's claim instead.
+
+        Returns:
+            True if the reviewer now holds the claim.
+        """
+        # Table names are not encrypted, and the id of a wait depends on its content.
+        name = digest(f"{wait.run_id}:{wait.position}:{wait.step}".encode()).hex()[:32]
+        holder = StoredValue(self._logs, f"review-{name}", "claim", list[str])
+        if await holder.read() not in (None, [], [reviewer]):
+            return False
+        return await holder.write([] if release else [reviewer], CLAIM_S) and not release

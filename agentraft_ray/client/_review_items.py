@@ -1,0 +1,229 @@
+"""The items of the review inbox, with everything that a reviewer needs for a decision."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from difflib import SequenceMatcher
+from itertools import accumulate
+from typing import Any
+
+from agentraft_ray._protocol.records import Certificate, Payload, abbreviated
+from agentraft_ray._protocol.state import RunState
+from agentraft_ray._protocol.waits import OpenWait
+from agentraft_ray._runtime.commands import MAX_ANSWER_CHARS
+from agentraft_ray._runtime.edits import edit_text
+from agentraft_ray._runtime.outputs import RunOutputs, types_in_log
+from agentraft_ray._runtime.run_log import RunLogs
+from agentraft_ray._runtime.wait_index import batch_of, cursor_of
+from agentraft_ray._util.blocking import runtime_threads
+from agentraft_ray._values.codec import decode_output
+from agentraft_ray.client._outputs import display_text, highlights, payload_data
+from agentraft_ray.client._views import MAX_SHOWN_ACTIONS, WaitView, shown_action, wait_view
+from agentraft_ray.errors import RunExpired, RunNotFound
+from agentraft_ray.trace import Action, BlockedAction
+
+_WORD = re.compile(r"\w+\s*|\W\s*")
+_MAX_COMPARED_WORDS = 2_000  # The comparison takes at least quadratic time.
+
+
+@dataclass(frozen=True, slots=True)
+class ShownValue:
+    """A value, formatted like `OutputView.text`.
+
+    Attributes:
+        text: The value as text, with invisible characters escaped.
+        is_text: Whether the value is a string that is shown verbatim.
+        is_truncated: Whether the end of the text is missing.
+        marks: The ranges of `text`, in code points, that a verifier objected to or that differ from
+            the alternatives.
+        edit_text: The text from which an edit starts, or None if the value cannot be edited.
+    """
+
+    text: str
+    is_text: bool
+    is_truncated: bool
+    marks: tuple[tuple[int, int], ...] = ()
+    edit_text: str | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CandidateView:
+    """One distinct answer of a vote.
+
+    Attributes:
+        id: The start of the output's hex digest. Pass it to `pick`.
+        output: The output of one of the voters, as plain data.
+        voters: The voters of all stages that gave this answer.
+        is_usable: False if the vote's key returned None for the output.
+        finding: A verifier's reason for not passing the output, or "". Candidates that won no
+            stage have not been verified.
+        shown: The output as text, with its differences from the other candidates marked.
+    """
+
+    id: str
+    output: Any
+    voters: tuple[str, ...]
+    is_usable: bool
+    finding: str
+    shown: ShownValue
+
+
+@dataclass(frozen=True, kw_only=True)
+class ReviewEntry:
+    """A wait in the list of the review inbox.
+
+    Attributes:
+        wait: The wait.
+        pipeline: The name of the waiting run's pipeline.
+        goal: The goal of its task. It is abbreviated, except in a `ReviewItem`.
+        batch: The name of the batch that the run or its parent belongs to.
+        row_id: The id of the row in that batch.
+        started_at: When the run was submitted, in seconds since the epoch.
+        finding: The reason why the output or its latest edit has not passed, or "".
+        cursor: The `after` value that selects the following entries.
+    """
+
+    wait: WaitView
+    pipeline: str
+    goal: str
+    batch: str | None
+    row_id: str | None
+    started_at: float
+    finding: str
+    cursor: str
+
+
+@dataclass(frozen=True, kw_only=True)
+class ReviewItem(ReviewEntry):
+    """A wait with its context. Extends `ReviewEntry`.
+
+    Attributes:
+        inputs: The inputs of the task.
+        earlier: The outputs that the step directly depends on, by step.
+        output: The waiting output.
+        original: The step's own output, if `output` is a reviewer's edit.
+        candidates: The distinct answers of a vote, the most promising first.
+        effects: The latest effects of the run; see `RunView.effects`.
+        effects_total: The total number of effects.
+    """
+
+    inputs: ShownValue
+    earlier: dict[str, ShownValue]
+    output: ShownValue | None
+    original: ShownValue | None
+    candidates: tuple[CandidateView, ...]
+    effects: tuple[Action, ...]
+    effects_total: int
+
+
+async def review_entry(logs: RunLogs, state: RunState, wait: OpenWait) -> ReviewEntry:
+    """Return the entry of a wait."""
+    view, batch, task = wait_view(state, wait), batch_of(state.run_id), state.task
+    findings = [f"invalid edit: {view.invalid_edit.problem}"] if view.invalid_edit else []
+    if (verdict := view.verdict) is not None and verdict.kind != "pass":
+        findings.append(f"{verdict.verifier}: {verdict.reasoning or verdict.hint or verdict.kind}")
+    entry = ReviewEntry(
+        wait=view,
+        pipeline=state.plan.spec.name,
+        goal=abbreviated(task.goal),
+        batch=batch or None,
+        row_id=None,
+        started_at=state.admitted_at,
+        finding="; ".join(findings),
+        cursor=cursor_of(state.run_id, wait.entry(state)),
+    )
+    try:
+        while batch and task.parent:
+            task = (await logs.first_record(task.parent)).task
+    except (RunNotFound, RunExpired):
+        return entry
+    return replace(entry, row_id=task.id or None) if batch else entry
+
+
+async def review_item(
+    logs: RunLogs, state: RunState, wait: OpenWait, max_chars: int | None
+) -> ReviewItem:
+    """Return the item of a wait. `state` must not change during the call."""
+
+    async def read(payload: Payload) -> bytes:
+        return await payload_data(logs, state.run_id, payload, wait.position)
+
+    outputs = RunOutputs(state, types_in_log(state, []), logs.store, logs.cipher)
+    parents = await outputs.fetch(state.plan.parents(wait.step))
+    effects = [item for item in await outputs.actions() if not isinstance(item, BlockedAction)]
+    entry = replace(await review_entry(logs, state, wait), goal=state.task.goal)
+    proposal = state.proposed[wait.step] if wait.about == "output" else None
+    output = await read(proposal.output) if proposal else b""
+    original = await read(state.edits[wait.step].original) if wait.step in state.edits else b""
+    poll = state.polls[wait.step] if "pick" in wait.decisions else None
+    votes = (
+        [
+            (item, await read(item.output), tuple(record.name for record in poll.supporters(item)))
+            for item in poll.candidates()
+        ]
+        if poll
+        else []
+    )
+
+    def formatted() -> ReviewItem:
+        compared = _compared([data for _, data, _ in votes], max_chars)
+        return ReviewItem(
+            **vars(entry),
+            inputs=_shown(state.task.inputs, max_chars),
+            earlier={state.plan.name(step): _shown(parents[step], max_chars) for step in parents},
+            output=_editable(output, max_chars, proposal.certificate) if proposal else None,
+            original=_compared([original, output], max_chars)[0] if original else None,
+            candidates=tuple(
+                CandidateView(
+                    id=item.id,
+                    output=decode_output(data),
+                    voters=voters,
+                    is_usable=item.first.key is not None,
+                    finding=item.finding,
+                    shown=shown,
+                )
+                for (item, data, voters), shown in zip(votes, compared, strict=True)
+            ),
+            effects=tuple(map(shown_action, effects[-MAX_SHOWN_ACTIONS:])),
+            effects_total=len(effects),
+        )
+
+    return await runtime_threads.run(formatted)
+
+
+def _shown(data: bytes, max_chars: int | None, verdict: Certificate | None = None) -> ShownValue:
+    found = display_text(data, 0, max_chars)
+    return ShownValue(found.text, found.is_text, found.next is not None, highlights(found, verdict))
+
+
+def _editable(data: bytes, max_chars: int | None, verdict: Certificate | None = None) -> ShownValue:
+    shown, text = _shown(data, max_chars, verdict), edit_text(data)
+    return replace(shown, edit_text=text) if len(text) <= MAX_ANSWER_CHARS else shown
+
+
+def _compared(outputs: Sequence[bytes], max_chars: int | None) -> list[ShownValue]:
+    """Mark where the first output differs from any other, and each other from the first."""
+    values = [_editable(data, max_chars) for data in outputs]
+    texts = [value.text for value in values]
+    return [
+        replace(value, marks=_differences(value.text, texts[:1] if index else texts[1:]))
+        for index, value in enumerate(values)
+    ]
+
+
+def _differences(text: str, others: Sequence[str]) -> tuple[tuple[int, int], ...]:
+    """Return the ranges of the words that another text lacks. An uncompared rest is one of them.
+
+    >>> _differences("Pay 12 EUR now", ["Pay 21 EUR now", "Pay 12 USD now"])
+    ((4, 11),)
+    """
+    words, changed, cut = _WORD.findall(text), set[int](), _MAX_COMPARED_WORDS
+    for other in map(_WORD.findall, others):
+        for tag, start, end, _, _ in SequenceMatcher(None, words[:cut], other[:cut]).get_opcodes():
+            changed.update(() if tag == "equal" else range(start, end))
+        changed.update(() if words[cut:] == other[cut:] else range(cut, len(words)))
+    offsets = [0, *accumulate(map(len, words))]
+    edges = [at for index, at in enumerate(offsets) if (index in changed) != (index - 1 in changed)]
+    return tuple(zip(edges[::2], edges[1::2], strict=True))

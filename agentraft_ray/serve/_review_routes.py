@@ -1,0 +1,166 @@
+"""The routes of the review inbox, under ``/v1/review``."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from typing import Annotated
+
+from fastapi import APIRouter, Path, Query
+from pydantic import BaseModel, ConfigDict, Field
+
+from agentraft_ray._protocol.records import WaitCause
+from agentraft_ray._protocol.waits import DecisionKind
+from agentraft_ray._runtime.commands import MAX_ANSWER_CHARS
+from agentraft_ray._values.instances import json_value
+from agentraft_ray.client import Decision, ReviewFilter, ReviewItem, ReviewPage
+from agentraft_ray.client._decisions import RunDecisions
+from agentraft_ray.client._review_inbox import CLAIM_S, MAX_PAGE_ENTRIES
+from agentraft_ray.client._views import wait_view
+from agentraft_ray.serve._auth import Principal, check_pipeline_access
+from agentraft_ray.serve._routes import (
+    HeavySlot,
+    IdempotencyKey,
+    Operator,
+    Reader,
+    RunPath,
+    Serving,
+    deliver,
+    key_id,
+)
+from agentraft_ray.serve._schemas import Done, problems
+
+__all__ = ["review_router"]
+
+_TEXT_CHARS = 65_536
+
+review_router = APIRouter(prefix="/v1/review", tags=["review"], responses=problems(404, 409, 410))
+
+_WaitPath = Annotated[str, Path(pattern=r"^[0-9a-f]{32}$", description="The id of the wait.")]
+_Session = Annotated[
+    str, Field(max_length=100, description="Distinguishes reviewers who share a token.")
+]
+
+
+class _Selection(BaseModel):
+    cause: list[WaitCause] = Field([], max_length=10)
+    batch: str = Field("", max_length=64)
+    pipeline: str = Field("", max_length=500)
+    after: str | None = Field(None, max_length=200, description="The cursor to start after.")
+
+    def allowed(self, principal: Principal) -> ReviewFilter:
+        if self.pipeline:
+            check_pipeline_access(principal, self.pipeline)
+        pipelines = [self.pipeline] if self.pipeline else principal.pipelines
+        return ReviewFilter(self.cause, self.batch, pipelines)
+
+
+class _Listing(_Selection):
+    limit: int = Field(25, ge=1, le=MAX_PAGE_ENTRIES)
+
+
+class NextClaim(_Selection):
+    """A request for the next item that matches the given fields."""
+
+    model_config = ConfigDict(extra="forbid")
+
+    session: _Session = ""
+
+
+class ClaimChange(BaseModel, extra="forbid"):
+    """A request to take, renew or release the claim on an item."""
+
+    session: _Session = ""
+    release: bool = False
+
+
+class WaitDecision(BaseModel, extra="forbid"):
+    """A decision. `value` is the answer, the id of a candidate, or the text of an edit."""
+
+    kind: DecisionKind
+    value: str = Field("", max_length=MAX_ANSWER_CHARS)
+    note: str = Field("", max_length=2_000)
+    overrule: bool = Field(False, description="Whether to approve an output that has not passed.")
+
+
+@dataclass(frozen=True, slots=True)
+class ClaimedItem:
+    """The claimed item, or null if none is free, and the seconds until the claim expires."""
+
+    item: ReviewItem | None
+    expires_s: int = CLAIM_S
+
+
+@dataclass(frozen=True, slots=True)
+class ClaimState:
+    """Whether the client holds the claim on an item."""
+
+    is_held: bool
+
+
+@review_router.get("", response_model=ReviewPage)
+async def list_waits(
+    query: Annotated[_Listing, Query()], services: Serving, principal: Reader, _: HeavySlot
+) -> ReviewPage:
+    """List the undecided waits of the pipelines that the client may use, oldest run first."""
+    wanted = query.allowed(principal)
+    return await services.client.reviews.page(wanted, limit=query.limit, after=query.after)
+
+
+@review_router.post("/claim", response_model=ClaimedItem)
+async def claim_next_wait(
+    posted: NextClaim, services: Serving, principal: Operator, _: HeavySlot
+) -> ClaimedItem:
+    """Claim and return the first item that no other reviewer holds."""
+    item = await services.client.reviews.claim_next(
+        f"{principal.name} {posted.session}",
+        posted.allowed(principal),
+        after=posted.after,
+        max_chars=_TEXT_CHARS,
+    )
+    return ClaimedItem(item and _as_json(item))
+
+
+@review_router.get("/{run_id}/{wait_id}", response_model=ReviewItem)
+async def get_wait(
+    run_id: RunPath, wait_id: _WaitPath, services: Serving, principal: Reader, _: HeavySlot
+) -> ReviewItem:
+    """Return a wait with its inputs, output, candidates and effects."""
+    item = await services.client.reviews.item(run_id, wait_id, max_chars=_TEXT_CHARS)
+    check_pipeline_access(principal, item.pipeline)
+    return _as_json(item)
+
+
+@review_router.post("/{run_id}/{wait_id}/claim", response_model=ClaimState)
+async def claim_wait(
+    run_id: RunPath, wait_id: _WaitPath, posted: ClaimChange, services: Serving, principal: Operator
+) -> ClaimState:
+    """Take, renew or release the claim on an item."""
+    run = await RunDecisions.read(services.client.logs, run_id)
+    check_pipeline_access(principal, run.state.plan.spec.name)
+    reviewer, wait = f"{principal.name} {posted.session}", wait_view(run.state, run.wait(wait_id))
+    return ClaimState(await services.client.reviews.claim(reviewer, wait, release=posted.release))
+
+
+@review_router.post("/{run_id}/{wait_id}", status_code=202, response_model=Done)
+async def decide_wait(
+    run_id: RunPath,
+    wait_id: _WaitPath,
+    posted: WaitDecision,
+    services: Serving,
+    principal: Operator,
+    idempotency_key: IdempotencyKey = None,
+) -> Done:
+    """Approve, deny, pick, edit, answer or release. The server's `approvers` rule applies.
+
+    The run's owner verifies a pick or an edit. If that fails, the step waits again, under a new id.
+    """
+    command_id = key_id(principal, idempotency_key, posted.kind, wait_id)
+    return await deliver(services, principal, Decision(run_id, wait_id, **dict(posted)), command_id)
+
+
+def _as_json(item: ReviewItem) -> ReviewItem:
+    candidates = [
+        replace(one, output=None if one.shown.is_truncated else json_value(one.output))
+        for one in item.candidates
+    ]
+    return replace(item, candidates=tuple(candidates))

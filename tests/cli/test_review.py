@@ -1,0 +1,111 @@
+"""Tests of `agentraft review`."""
+
+from __future__ import annotations
+
+import csv
+import json
+import os
+import pty
+import subprocess
+import sys
+import termios
+import time
+import uuid
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from tests.cli.conftest import CommandResult
+
+pytestmark = [pytest.mark.server, pytest.mark.slow]
+
+Agentraft = Callable[..., CommandResult]
+REPLIES = """
+from agentraft_ray import Pipeline, Step
+
+pipeline = Pipeline([Step("reply", lambda ctx: ctx.task.inputs["text"], needs_approval=True)])
+"""
+TEXTS = ["=1+1", '\'=1\r\n"b", ü', "'quoted", "plain"]
+RUN = "batch run reviewed:pipeline rows.jsonl --goal Reply --id-column id".split()
+
+
+@pytest.fixture
+def name(agentraft: Agentraft, project: Path) -> str:
+    name = f"b{uuid.uuid4().hex}"
+    (project / "reviewed.py").write_text(REPLIES)
+    rows = [json.dumps({"id": number, "text": text}) for number, text in enumerate(TEXTS)]
+    (project / "rows.jsonl").write_text("\n".join(rows))
+    agentraft(*RUN, "--name", name, code=3)
+    return name
+
+
+def results(agentraft: Agentraft, project: Path, name: str) -> list[tuple[str, str | None]]:
+    agentraft(*RUN, "--name", name, code=None)
+    agentraft("batch", "export", name, "out.jsonl", "--status", "succeeded")
+    rows = map(json.loads, (project / "out.jsonl").read_text().splitlines())
+    return [(json.loads(row["output"]), row["edited_by"]) for row in rows]
+
+
+def test_csv_round_trip(agentraft: Agentraft, project: Path, name: str) -> None:
+    path = project / "items.csv"
+    agentraft("review", "--batch", name, "--export", path.name)
+    assert path.stat().st_mode & 0o077 == 0
+    with path.open(encoding="utf-8-sig", newline="") as file:
+        rows = sorted(csv.DictReader(file), key=lambda row: row["row_id"])
+    assert rows[0]["output"] == rows[0]["value"] == "'=1+1"
+
+    def imported(*decisions: str, code: int | None = 0) -> CommandResult:
+        with path.open("w", encoding="utf-8", newline="") as file:
+            writer = csv.DictWriter(file, rows[0])
+            writer.writeheader()
+            writer.writerows(
+                row | {"decision": kind} for row, kind in zip(rows, decisions, strict=True)
+            )
+        return agentraft("review", "--import", path.name, "--by", "ann", code=code)
+
+    rows[1]["value"] += "!"
+    rows[2] |= {"value": rows[2]["value"] + "!", "by": "bob"}
+    error = imported("approve", "approve", "shrug", "edit", code=None).err
+    assert [f"row {number}:" in error for number in (2, 3, 4, 5)] == [False, True, True, True]
+    assert "approval: 4" in agentraft("review", "--batch", name).err
+    assert "| plain" in agentraft("review", rows[3]["id"]).out
+    assert "run the batch b" in agentraft("review", rows[3]["id"], "deny").err
+    decisions = ("approve", "edit", "Edit", "approve")
+    assert f"3 decided, 0 repeated, 1 stale\nstale: {rows[3]['id']}" in imported(*decisions).out
+    assert results(agentraft, project, name) == [
+        (TEXTS[0], None),
+        (TEXTS[1] + "!", "reply: ann"),
+        (TEXTS[2] + "!", "reply: bob"),
+    ]
+    assert "0 decided, 3 repeated, 1 stale" in imported(*decisions).out
+    assert "reply: edited by bob" in agentraft("show", rows[2]["id"].split(":")[0]).out
+    assert "Denied 1" in agentraft("batch", "deny", name, "--all").out
+
+
+def test_single_keys_decide_in_a_terminal(agentraft: Agentraft, project: Path, name: str) -> None:
+    keyboard, terminal = pty.openpty()
+    (project / "editor.sh").write_text('echo Better > "$1"')
+    with subprocess.Popen(
+        [sys.executable, "-m", "agentraft_ray", "review", "--batch", name, "--by", "ann"],
+        stdin=terminal,
+        stdout=terminal,
+        cwd=project,
+        env=os.environ | {"VISUAL": "sh editor.sh"},
+    ) as process:
+        os.close(terminal)
+        try:
+            for key in (b"a", b"s", b"e", b"q"):
+                screen = b""
+                while b"[q] quit" not in screen:
+                    screen += os.read(keyboard, 4096)
+                while termios.tcgetattr(keyboard)[3] & termios.ICANON:  # Earlier keys are dropped.
+                    time.sleep(0.01)
+                os.write(keyboard, key)
+            assert process.wait(60) == 0
+        finally:
+            process.kill()
+            os.close(keyboard)
+    found = results(agentraft, project, name)
+    assert len(found) == 2
+    assert ("Better", "reply: ann") in found

@@ -1,0 +1,282 @@
+"""Tests of decisions, edits and the review inbox."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from dataclasses import dataclass
+from datetime import date
+from decimal import Decimal
+from enum import Enum
+from typing import Any
+
+import pytest
+from pydantic import BaseModel
+
+from agentraft_ray import Coordinator, Pipeline, Step, StepContext, Task, Vote, wrap
+from agentraft_ray._protocol.messages import CommandReceived
+from agentraft_ray._runtime.commands import push, stored_command
+from agentraft_ray._runtime.edits import edit_text, typed_edit
+from agentraft_ray._values.output_type import OutputType
+from agentraft_ray.checkpoint import InMemoryCheckpointStore
+from agentraft_ray.checkpoint.encryption import EncryptingCipher
+from agentraft_ray.client import Client, Decision, ReviewFilter, ReviewItem
+from agentraft_ray.errors import AgentRaftError, ErrorType, WaitEnded
+from agentraft_ray.verifier import CallableVerifier
+
+
+@dataclass
+class Refund:
+    amount: int
+    text: str
+
+
+async def refund(ctx: StepContext) -> Refund:
+    return Refund(20, ctx.task.inputs.get("text", "Sorry"))
+
+
+APPROVED = Step("refund", refund, needs_approval=True)
+
+
+def shop(*steps: Step, name: str = "shop", **options: Any) -> Coordinator:
+    verifier = CallableVerifier(lambda request: "voucher" not in str(request.output))
+    options.setdefault("store", InMemoryCheckpointStore())
+    return wrap(Pipeline(list(steps or [APPROVED]), name=name), verifier=verifier, **options)
+
+
+async def only_item(coordinator: Coordinator) -> ReviewItem:
+    [entry] = (await coordinator.client.reviews.page()).entries
+    return await coordinator.client.reviews.item(entry.wait.run_id, entry.wait.id)
+
+
+async def edit(coordinator: Coordinator, value: object) -> Any:
+    wait = (await only_item(coordinator)).wait
+    text = value if isinstance(value, str) else json.dumps(value)
+    await Client(coordinator.client.store).decide(Decision("r", wait.id, "edit", text, by="ann"))
+    return await coordinator.resume("r")
+
+
+@pytest.mark.parametrize("on_undecided", ["ask", "fail"])
+async def test_bad_edits_wait_again_and_a_good_edit_commits(on_undecided: str) -> None:
+    coordinator = shop(
+        APPROVED, Step("pay", lambda ctx: ctx.outputs["refund"].amount), on_undecided=on_undecided
+    )
+    await coordinator.run(Task("t", {"text": "A voucher"}, id="r"))
+    first = await only_item(coordinator)
+    with pytest.raises(AgentRaftError, match="must be JSON"):
+        await edit(coordinator, "{")
+    await edit(coordinator, {"amount": "lots", "text": "Hi"})
+    item = await only_item(coordinator)
+    assert (item.output, item.wait.cause) == (first.output, "rejected")
+    assert item.wait.id != first.wait.id
+    assert "amount" in item.finding
+    assert "lots" in item.wait.invalid_edit.text
+    await edit(coordinator, {"amount": 15, "text": "No voucher"})
+    item = await only_item(coordinator)
+    assert (item.wait.edited_by, item.original.text) == ("ann", first.output.text)
+    assert not (await edit(coordinator, item.original.edit_text)).success
+    assert (await edit(coordinator, {"amount": 15, "text": "Hi"})).output == 15
+    client = coordinator.client
+    assert {
+        (case.request.output["text"], case.expected is ErrorType.NONE)
+        for case in await client.labelled_cases()
+    } == {("A voucher", False), ("Hi", True)}
+    assert client.store.table.waits == []
+    fork = await client.fork("r", "pay")
+    assert (await coordinator.resume(fork)).output == 15
+    assert [step.edited_by for step in (await client.view(fork)).steps_shown] == ["ann", None]
+
+
+async def test_retry_after_a_denied_edit_needs_its_own_approval() -> None:
+    coordinator = shop()
+    await coordinator.run(Task("t", id="r"))
+    await edit(coordinator, {"amount": 1, "text": "voucher"})
+    await coordinator.deny("r", "refund")
+    await coordinator.resume("r")
+    wait = (await only_item(coordinator)).wait
+    assert (wait.cause, wait.edited_by) == ("approval", None)
+
+
+class Colour(Enum):
+    RED = "red"
+
+
+class Order(BaseModel):
+    due: date
+    total: Decimal = Decimal("1.50")
+
+
+@dataclass
+class Parcel:
+    due: date
+    total: Decimal
+    colour: Colour
+    size: tuple[int, int]
+
+
+DAY = date(2026, 1, 2)
+
+
+@pytest.mark.parametrize(
+    "value", [Order(due=DAY), Parcel(DAY, Decimal("1.50"), Colour.RED, (1, 2)), DAY, Colour.RED]
+)
+def test_edit_keeps_declared_types(value: object) -> None:
+    declared = OutputType.of_annotation(type(value))
+    data = declared.encode(value)
+    edited = typed_edit(
+        CommandReceived("c", "edit", value=edit_text(data), data=data), declared, 999
+    )
+    assert not edited.problem
+    assert declared.decode(edited.data) == value
+
+
+@pytest.mark.parametrize("value", [{"due": DAY}, [(1, 2)], {1: "a"}, [b"a"]])
+def test_edit_that_would_lose_undeclared_types_is_invalid(value: object) -> None:
+    declared = OutputType.of_annotation(Any)
+    data = declared.encode(value)
+    edited = typed_edit(
+        CommandReceived("c", "edit", value=edit_text(data), data=data), declared, 999
+    )
+    assert "would lose" in edited.problem
+
+
+@pytest.mark.parametrize("text", ["Pay 15 EUR", "Pay 12 EUR"])
+async def test_disagreement_marks_differences_and_can_be_edited(text: str) -> None:
+    coordinator = shop(
+        Step("sum", lambda ctx: f"Pay {ctx.voter} EUR", vote=Vote(voters=["12", "21"]))
+    )
+    await coordinator.run(Task("t", id="r"))
+    item = await only_item(coordinator)
+    assert [one.shown.marks for one in item.candidates] == [((4, 7),)] * 2
+    assert (await edit(coordinator, "A voucher")).status == "waiting"
+    assert (await edit(coordinator, text)).output == text
+    cases = await coordinator.client.labelled_cases()
+    assert [case.request.output for case in cases if case.expected is ErrorType.NONE] == [text]
+
+
+async def test_protocol_ignores_stale_decisions_and_implicit_overruling() -> None:
+    coordinator = shop(Step("refund", refund, approve_before=True))
+
+    async def send(name: str, wait: str, **fields: Any) -> str:
+        command = stored_command(CommandReceived(name, "approve", wait, **fields))
+        await push(coordinator.client.logs, "r", command)
+        await coordinator.resume("r")
+        return "".join(wait.id for wait in await coordinator.client.waits("r"))
+
+    await coordinator.run(Task("t", {"text": "A voucher"}, id="r"))
+    denied = (await only_item(coordinator)).wait.id
+    await coordinator.deny("r", "refund")
+    await coordinator.resume("r")
+    await coordinator.retry("r")
+    start = (await only_item(coordinator)).wait.id
+    assert await send("stale", denied) == start != denied
+    output = await send("start", start)
+    assert await send("late", start, overrule=True) == output != start
+    assert await send("implicit", output) == output
+    assert await send("explicit", output, overrule=True) == ""
+
+
+async def test_only_the_first_of_two_concurrent_decisions_succeeds() -> None:
+    both = asyncio.Barrier(2)
+
+    class Slow(InMemoryCheckpointStore):
+        async def push_command(self, run_id: str, command: Any) -> bool:
+            await both.wait()
+            return await super().push_command(run_id, command)
+
+    coordinator = shop(store=Slow())
+    await coordinator.run(Task("t", id="r"))
+    client = coordinator.client
+    outcomes = await asyncio.gather(
+        client.approve("r", "refund"), client.deny("r", "refund"), return_exceptions=True
+    )
+    assert set(map(type, outcomes)) == {type(None), WaitEnded}
+    assert "agentraft resume r" in await client.next_step("r")
+    assert (await coordinator.resume("r")).success == (outcomes[0] is None)
+    assert await client.next_step("r") == ""
+
+
+@pytest.mark.parametrize("in_child", [False, True])
+async def test_bulk_decisions_count_truly_and_give_no_labels(in_child: bool) -> None:
+    async def parent(ctx: StepContext) -> Refund:
+        await ctx.run(Pipeline([APPROVED]), Task("child", ctx.task.inputs))
+        return Refund(0, "Done")
+
+    coordinator = shop(Step("refund", parent)) if in_child else shop()
+    rows = [{"text": text} for text in ("a", "b", "c", "voucher")]
+    batch = coordinator.batch(rows, name="b", id_column="text", goal="Reply").aio
+    await batch.run()
+    [entry] = (await coordinator.client.reviews.page(ReviewFilter(["rejected"], "b"))).entries
+    assert (entry.batch, entry.row_id) == ("b", "voucher")
+    assert await batch.deny(ids=["a"]) == 1
+    assert await batch.approve(cause="approval:refund", overrule=True) == 2
+    assert await batch.approve() == 0
+    assert await batch.approve(cause="rejected:refund", overrule=True) == 1
+    assert (await batch.run()).succeeded == 3
+    assert await coordinator.client.labelled_cases() == []
+    cases = await coordinator.client.labelled_cases(trust_verifiers=True)
+    assert not any(
+        case.expected is ErrorType.NONE and "voucher" in str(case.request.output) for case in cases
+    )
+
+
+async def test_bulk_approval_of_a_cause_leaves_other_waits_of_the_row() -> None:
+    pay = Step("send", refund, after=[], approve_before=True)
+    coordinator = shop(APPROVED, pay, Step("end", refund, after=["refund", "send"]))
+    batch = coordinator.batch([{"text": "a"}], name="b", goal="Reply").aio
+    await batch.run()
+    assert await batch.approve(cause="approval:refund") == 1
+    assert (await only_item(coordinator)).wait.step == "send"
+
+
+async def test_pages_filter_and_read_only_their_own_runs() -> None:
+    reads = set()
+
+    class Counting(InMemoryCheckpointStore):
+        async def read(self, run_id: str, *span: Any) -> list[bytes]:
+            reads.add(run_id)
+            return await super().read(run_id, *span)
+
+    store = Counting()
+    coordinator, reviews = shop(store=store), Client(store).reviews
+    for number in range(20):
+        await coordinator.run(Task("t", id=f"r{number}"))
+    await shop(Step("ask", lambda ctx: ctx.ask("Who?")), name="asks", store=store).run(
+        Task("t", id="q")
+    )
+    reads.clear()
+    page = await reviews.page(limit=2)
+    assert (page.counts["approval"], page.counts["question"]) == (20, 1)
+    for wanted in (ReviewFilter(["question"]), ReviewFilter(pipelines=["asks"])):
+        assert [entry.wait.question for entry in (await reviews.page(wanted)).entries] == ["Who?"]
+    assert reads == {"r0", "r1", "q"}
+    await coordinator.cancel("r5")
+    assert len([entry async for entry in reviews.entries(after=page.next)]) == 18
+    await coordinator.client.retry("r5")
+    assert len([entry async for entry in reviews.entries()]) == 21
+
+
+async def test_claims_are_exclusive_until_they_expire_or_are_released() -> None:
+    now = [0.0]
+    coordinator = shop(store=InMemoryCheckpointStore(clock=lambda: now[0]))
+    for name in "ab":
+        await coordinator.run(Task("t", id=name))
+    reviews = coordinator.client.reviews
+    ann, bob, eve = await asyncio.gather(*map(reviews.claim_next, ("ann", "bob", "eve")))
+    assert (ann.wait.run_id, bob.wait.run_id, eve) == ("a", "b", None)
+    await reviews.claim("eve", ann.wait, release=True)
+    await reviews.claim("bob", bob.wait, release=True)
+    assert await reviews.claim_next("eve") == bob
+    now[0] += 301
+    assert await reviews.claim_next("bob") == ann
+
+
+async def test_index_claims_and_edits_are_encrypted() -> None:
+    key, store = bytes(32), InMemoryCheckpointStore()
+    coordinator = shop(name="secret", store=store, encryption_key=key)
+    await coordinator.run(Task("t", id="r"))
+    client = Client(store, EncryptingCipher(key))
+    item = await client.reviews.claim_next("secret")
+    index = list(store.table.waits)
+    await client.decide(Decision("r", item.wait.id, "edit", '"secret"', by="secret"))
+    assert "secret" not in repr((index, store._tables, store.table.runs))
