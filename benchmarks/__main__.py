@@ -130,6 +130,11 @@ _PERFORMANCE = Suite(
             "How much memory does a run hold while it waits for a human?",
             ("bench", "cluster"),
         ),
+        "inbox": Entry(
+            "performance.inbox.command:main",
+            "Does the review inbox slow down as more items wait?",
+            ("bench",),
+        ),
         "rate-limits": Entry(
             "performance.rate_limits.command:main",
             "Does a rate limit hold across workers, and is it used in full?",

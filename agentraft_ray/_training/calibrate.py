@@ -63,6 +63,8 @@ def _selected(
     cases: Sequence[LabelledCase], pipeline: str | None, trust_verifiers: bool
 ) -> list[LabelledCase]:
     cases = [case for case in cases if pipeline in (None, case.pipeline)]
+    # Edited and picked outputs are no sample of the outputs that the step returns.
+    cases = [case for case in cases if case.origin != "log:corrected"]
     trusted = [case for case in cases if trust_verifiers or case.is_reviewed]
     if len(trusted) < len(cases):
         print(

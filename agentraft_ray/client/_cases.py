@@ -38,6 +38,8 @@ from agentraft_ray.verifier.tiered import BORDERLINE_BELOW
 
 __all__ = ["cases_of_run"]
 
+_ACCEPTED = ("log:approved", "log:corrected")
+
 
 async def cases_of_run(logs: RunLogs, run_id: str) -> list[LabelledCase]:
     """Return the labelled cases of one run. Raises RunNotFound or LogCorrupted."""
@@ -173,8 +175,12 @@ class _Reader:
                     ErrorType(found.error_type) if found.kind == "reject" else ErrorType.GOAL_DRIFT
                 )
                 self._labels[corrected] = (error, "log:denied")
-            self._labels[key] = (ErrorType.NONE, "log:approved")
-        elif record.certificate.passed and self._origin(key) != "log:approved":
+            is_corrected = corrected is not None or decision.kind == "pick"
+            self._labels[key] = (
+                ErrorType.NONE,
+                "log:corrected" if is_corrected else "log:approved",
+            )
+        elif record.certificate.passed and self._origin(key) not in _ACCEPTED:
             self._labels[key] = (ErrorType.NONE, "log:committed")
 
     def _roll_back(self, record: RolledBack) -> None:
@@ -183,7 +189,7 @@ class _Reader:
             self._outputs.pop(step, None)
             if key is not None and step == record.suspect:
                 self._note_verdict(key, record.certificate)
-            if key is not None and self._origin(key) == "log:approved":
+            if key is not None and self._origin(key) in _ACCEPTED:
                 continue
             if key is not None and step == record.suspect:
                 self._labels[key] = (ErrorType(record.certificate.error_type), "log:rolled-back")

@@ -526,7 +526,9 @@ class Client:
                 "status first."
             )
         if len(found) > 1:
-            texts = "; ".join(f"{wait.id} {abbreviated(wait.question, 100)!r}" for wait in found)
+            texts = "; ".join(
+                f"{wait.id} {abbreviated(wait.question, 100)!r} in {wait.run_id}" for wait in found
+            )
             raise AgentRaftError(
                 f"run {run_id} has several open questions. Select one by its id: {texts}"
             )

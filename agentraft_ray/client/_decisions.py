@@ -163,8 +163,9 @@ async def send_decision(
     """Send a decision to its run. See `Client.decide`."""
     run_id = decision.run_id
     run = await RunDecisions.read(logs, run_id, folds)
+    for earlier in run.about(decision.wait_id)[:1]:  # Its sender may have failed before this.
+        await wake_parent(logs, run.state.task.parent, run_id, earlier.id)
     if run.has(command_id):
-        await wake_parent(logs, run.state.task.parent, run_id, command_id)
         return 0
     wait = run.wait(decision.wait_id)
     entries = {wait.entry(run.state)}

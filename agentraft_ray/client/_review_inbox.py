@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 from collections.abc import AsyncIterator, Collection
 from dataclasses import dataclass
@@ -16,7 +17,15 @@ from agentraft_ray._util.identity import digest
 from agentraft_ray.client._decisions import RunDecisions
 from agentraft_ray.client._review_items import ReviewEntry, ReviewItem, review_entry, review_item
 from agentraft_ray.client._views import WaitView
-from agentraft_ray.errors import InvalidConfig, LogCorrupted, RunExpired, RunNotFound, WaitEnded
+from agentraft_ray.errors import (
+    AgentRaftError,
+    InvalidConfig,
+    RunExpired,
+    RunNotFound,
+    StoreError,
+    StoreUnavailable,
+    WaitEnded,
+)
 
 _log = logging.getLogger("agentraft_ray")
 
@@ -112,7 +121,8 @@ class ReviewInbox:
             for name in names[cursor] if found == [] else ():
                 ended.append(name + cursor)
                 counts[lists[name]] -= 1
-        await store.unlist_waits(ended)
+        with contextlib.suppress(StoreError):  # The store may be full or read-only.
+            await store.unlist_waits(ended)
         return ReviewPage(tuple(entries), counts, cursors[-1] if len(names) > limit else None)
 
     async def _at(self, cursor: str) -> list[ReviewEntry] | None:
@@ -122,7 +132,9 @@ class ReviewInbox:
             run = await RunDecisions.read(self._logs, run_id)
         except (RunNotFound, RunExpired):
             return []
-        except LogCorrupted as error:
+        except StoreUnavailable:
+            raise
+        except AgentRaftError as error:  # A damaged run must not hide the others.
             _log.warning("The review inbox omits run %s: %s", run_id, error)
             return None
         if run.state.index <= position:  # An entry is written before its record.

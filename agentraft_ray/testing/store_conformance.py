@@ -1086,6 +1086,20 @@ class StoreConformance:
             assert await store.document(names[0]) == b"second"
             await store.put_document(names[0], bytes(MAX_DOCUMENT_BYTES))
 
+    async def test_waits_are_listed_in_order(self) -> None:
+        """Check that appends maintain the index of waits, and that a fenced one removes nothing."""
+        async with self.opened() as store:
+            writer, name = await create_run(store), f"{new_run_id()}:"
+            first, second, third = (name + letter for letter in "abc")
+            await writer.write(b"waits", listed=(third, first, second, first, f"x{first}"))
+            assert await store.list_waits(name, "", 2) == ([first, second], 3)
+            assert await store.list_waits(name, "b", 2) == ([third], 3)
+            stale = LogWriter(store, writer.run_id, OwnerToken(0, "stale"))
+            await stale.write(b"decided", unlisted=(third,))
+            await writer.write(b"decided", unlisted=(first,))
+            await store.unlist_waits([first, second, f"x{first}"])
+            assert await store.list_waits(name, "", 9) == ([third], 1)
+
     async def test_table_writes_compare_the_version(self) -> None:
         """Check that a table write succeeds only if the expected version matches."""
         async with self.opened() as store:

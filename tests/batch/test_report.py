@@ -40,7 +40,9 @@ async def test_retries_are_reported_without_logs(monkeypatch: pytest.MonkeyPatch
         lenient = await batch.report(compare=lambda output, _: output.isdigit())
         assert await batch.report() == report
         monkeypatch.undo()
-        await batch.approve()
+        await batch.approve(
+            overrule=True,
+        )
         await batch.run()
         reviewed = await batch.report()
     assert (report.passed_at_once, report.failed, report.waiting_for_review) == (2, 1, 1)

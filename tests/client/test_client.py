@@ -483,7 +483,7 @@ async def test_approved_abstention_is_not_counted_as_pass(
     judge = CallableVerifier(lambda request: VerificationResult.abstain("who knows"), name="unsure")
     coordinator, client, scores = chain(store, steps=1, verifier=judge), Client(store), Scoreboard()
     await coordinator.run(Task("t", id="r"))
-    await client.approve("r", "s0", by="ann")
+    await client.approve("r", "s0", by="ann", overrule=True)
     assert (await coordinator.resume("r")).success
     report = await client.audit("r")
     assert (report.commits, report.approvals, report.verdicts) == (1, 1, {})
@@ -716,7 +716,7 @@ async def test_verdicts_of_retried_run_count_once(
     )
     await coordinator.run(Task("t", id="r"))
     assert await judged(client) == {"judge": 1}, "the same output is not verified again"
-    await client.approve("r", "a")
+    await client.approve("r", "a", overrule=True)
     assert await judged(client) == {"judge": 1}
     assert (await coordinator.resume("r")).success
     assert await judged(client) == await judged(client) == {"judge": 1}

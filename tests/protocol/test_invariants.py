@@ -283,11 +283,9 @@ def test_late_and_unknown_replies_change_nothing(make: Callable[[], ScriptedRun]
 
 
 @pytest.mark.slow
-@given(st.text(max_size=12), st.integers(-2, 3), st.integers(0, 3), st.binary(max_size=32))
-def test_unknown_command_is_removed_from_inbox_and_ignored(
-    kind: str, step: int, lineage: int, output: bytes
-) -> None:
-    if kind in {"approve", "deny", "cancel"}:
+@given(st.text(max_size=12), st.text(max_size=32))
+def test_unknown_command_is_removed_from_inbox_and_ignored(kind: str, wait: str) -> None:
+    if kind in {"wake", "cancel"}:
         return
     for make in SCRIPTED.values():
         run = make()
@@ -299,7 +297,7 @@ def test_unknown_command_is_removed_from_inbox_and_ignored(
         if machine.state.finished is not None:
             continue
         parked = machine.state.parked
-        machine.feed(CommandReceived("strange", kind, f"{step}{lineage}", data=output), 1e6)
+        machine.feed(CommandReceived("strange", kind, wait), 1e6)
         ready = machine.take_ready()
         assert ready is not None
         assert ready.taken == ("strange",)

@@ -183,7 +183,7 @@ async def test_model_refusal_waits_for_a_reviewer(server: ModelServer) -> None:
         waiting = await coordinator.run(Task("t", id="run"))
         assert waiting.waiting_for == (
             (
-                "approval:draft (the verifier abstained: the model gave no verdict (refused): I'd "
+                "rejected:draft (the verifier abstained: the model gave no verdict (refused): I'd "
                 "rather not.)"
             ),
         )

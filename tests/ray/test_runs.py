@@ -348,7 +348,7 @@ async def test_repeated_rejected_output_waits_for_human(cluster: Cluster) -> Non
     waiting = await coordinator.run(task)
     assert waiting.waiting_for == (
         (
-            "approval:date (the step returned the same output after editor rejected it: The output "
+            "rejected:date (the step returned the same output after editor rejected it: The output "
             "failed the check 'editor'.)"
         ),
     )

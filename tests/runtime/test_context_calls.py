@@ -398,7 +398,8 @@ async def test_answer_resumes_step_without_repeating_calls() -> None:
     with pytest.raises(AgentRaftError, match="'pay', 'refuse'"):
         await coordinator.answer("r", "perhaps")
     await coordinator.answer("r", "pay", by="ann")
-    await Client(tools.store).answer("r", "refuse", by="bob")  # This second answer is too late.
+    with pytest.raises(AgentRaftError, match="answer by ann"):
+        await Client(tools.store).answer("r", "refuse", by="bob")  # This second answer is too late.
     result = await coordinator.resume("r")
     assert (result.output, result.steps[0].attempts) == ("paid 12000", 1)
     assert tools.used == ["x", 12_000]

@@ -40,7 +40,7 @@ from agentraft_ray.verifier import (
 pytestmark = pytest.mark.usefixtures("fast_polling", "short_drain")
 
 WAIT_REASON = (
-    "approval:date (the step returned the same output after editor rejected it: the year is "
+    "rejected:date (the step returned the same output after editor rejected it: the year is "
     "missing)"
 )
 
@@ -86,7 +86,7 @@ async def test_repeated_output_waits_for_approval_after_the_last_attempt() -> No
         (WAIT_REASON,),
         [*range(6)],
     )
-    await coordinator.approve("r", "date", by="ann")
+    await coordinator.approve("r", "date", by="ann", overrule=True)
     result = await coordinator.resume("r")
     assert (result.output, attempts) == ("See you on 2 May.", [*range(6)])
     verdict = result.steps[0].verification
@@ -125,7 +125,7 @@ async def test_background_run_continues_after_repeated_output_is_approved() -> N
         async with asyncio.timeout(10):
             while (await coordinator.result("r")).status != "waiting":
                 await asyncio.sleep(0.01)
-        await coordinator.approve("r", "date")
+        await coordinator.approve("r", "date", overrule=True)
         assert (await handle.result()).success
 
 
@@ -187,7 +187,7 @@ async def test_higher_tier_verifies_repeated_output_before_human_is_asked() -> N
     assert (waiting.waiting_for, attempts) == (
         (
             (
-                "approval:date (the step returned the same output after chief rejected it: the "
+                "rejected:date (the step returned the same output after chief rejected it: the "
                 "year is missing)"
             ),
         ),

@@ -100,7 +100,7 @@ async def test_retry_raises_for_run_that_has_not_failed() -> None:
         AgentRaftError, match="is waiting for approval:ask before it runs. Resume it instead"
     ):
         await coordinator.retry("waits")
-    await coordinator.approve("waits", "ask")
+    await coordinator.approve("waits", "ask", overrule=True)
     assert (await coordinator.resume("waits")).success
     with pytest.raises(AgentRaftError, match="has succeeded and cannot be retried. Fork it"):
         await coordinator.retry("waits")
@@ -168,7 +168,7 @@ async def test_cancelled_run_can_be_retried() -> None:
     await coordinator.cancel("r")
     assert (await coordinator.result("r")).status == "cancelled"
     assert (await coordinator.retry("r")).waiting_for == (
-        "approval:pay (the verifier abstained: who knows)",
+        "rejected:pay (the verifier abstained: who knows)",
     )
 
 
@@ -185,10 +185,10 @@ async def test_undecided_output_of_failed_run_can_be_approved_or_denied() -> Non
     assert [wait.step for wait in (await client.view("r")).waits] == ["letter"]
     await client.deny("r", "letter", by="ann", note="make it final")
     assert (await coordinator.resume("r")).error_kind == "OutputUndecided"
-    await coordinator.approve("r", "letter", by="ann")
+    await coordinator.approve("r", "letter", by="ann", overrule=True)
     result = await coordinator.resume("r")
     assert (result.error_kind, result.steps[0].output) == ("OutputUndecided", "final")
-    await coordinator.approve("r", "send")
+    await coordinator.approve("r", "send", overrule=True)
     assert (await coordinator.resume("r")).output == "sent"
 
 

@@ -119,7 +119,7 @@ async def test_step_verifier_abstention_overrides_pipeline_pass() -> None:
     result = await run(Step("letter", Writer(), verifier=silent))
     assert (result.status, result.waiting_for) == (
         "waiting",
-        ("approval:letter (the verifier abstained: no such letters are known)",),
+        ("rejected:letter (the verifier abstained: no such letters are known)",),
     )
 
 

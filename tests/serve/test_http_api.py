@@ -103,7 +103,7 @@ async def test_run_can_be_submitted_streamed_approved_and_read() -> None:
         following = asyncio.create_task(server.events("memo-1"))
         wrong = {"step": "publish", "digest": "0" * 32}
         assert "does not match the given digest" in refused(
-            await client.post("/v1/runs/memo-1/approve", json=wrong), 409, "conflict"
+            await client.post("/v1/runs/memo-1/approve", json=wrong), 409, "wait-ended"
         )
         right = {"step": "publish", "digest": wait["id"], "note": "good"}
         assert (await client.post("/v1/runs/memo-1/approve", json=right)).status_code == 202
@@ -312,7 +312,7 @@ async def test_undecided_output_can_be_approved_after_failure() -> None:
         assert (await coordinator.run(Task("t", id="r"))).status == "failed"
         [wait] = (await server.client.get("/v1/runs/r")).json()["waits"]
         answer = await server.client.post(
-            "/v1/runs/r/approve", json={"step": "say", "digest": wait["id"]}
+            "/v1/runs/r/approve", json={"step": "say", "overrule": True, "digest": wait["id"]}
         )
         assert answer.status_code == 202, answer.text
         assert (await coordinator.resume("r")).output == "hello"

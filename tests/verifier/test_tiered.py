@@ -191,7 +191,7 @@ async def test_oversized_output_waits_for_a_reviewer():
         verifier=TieredVerifier(l2=judge, on_fault="l1"),
     ).run(Task("t"))
     assert (result.status, asked) == ("waiting", [])
-    assert result.waiting_for[0].startswith("approval:s (the verifier abstained: the output needs ")
+    assert result.waiting_for[0].startswith("rejected:s (the verifier abstained: the output needs ")
 
 
 async def test_l1_fault_never_passes():

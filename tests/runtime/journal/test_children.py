@@ -151,7 +151,7 @@ async def test_answer_must_name_question_when_several_children_wait() -> None:
 
     async with coordinator_for(step) as coordinator:
         assert len((await coordinator.run(TASK)).waiting_for) == 2
-        with pytest.raises(AgentRaftError, match="several child runs"):
+        with pytest.raises(AgentRaftError, match="several open questions"):
             await coordinator.answer(TASK.id, "oak")
         await coordinator.answer(TASK.id, "brass", question="Which lamp?")
         assert len((await coordinator.resume(TASK.id)).waiting_for) == 1
@@ -273,11 +273,12 @@ async def test_parent_continues_after_lost_wake_command(repair: str) -> None:
         child = await waiting_child(coordinator)
         target = TASK.id if repair == "repeat at the parent" else child
         with pytest.raises(StoreUnavailable):
-            await Client(store).answer(target, "oak", command_id="once")
+            await Client(store).answer(target, "oak")
         if repair == "owner of the child":
             await owner.resume(child)
         else:
-            await Client(store).answer(target, "oak", command_id="once")
+            with pytest.raises(AgentRaftError, match="has ended"):
+                await Client(store).answer(target, "oak")
         assert (await asyncio.wait_for(handle.result(), 60)).output == "bought oak"
 
 

@@ -1,0 +1,1 @@
+"""The cost of the review inbox's first page."""
