@@ -162,7 +162,7 @@ class StartedChild(NamedTuple):
     former_step: str = ""
 
 
-class Edit(NamedTuple):
+class OutputEdit(NamedTuple):
     """The command with which a reviewer replaced a step's output, and the step's own output."""
 
     command: CommandTaken
@@ -324,7 +324,7 @@ class RunState:
         # For each open step, the positions of its questions by id, and of its proposal under b"".
         self.opened: dict[int, dict[bytes, int]] = {}
         self.parked_position = self.reopened_position = 0
-        self.edits: dict[int, Edit] = {}  # for proposed and committed outputs
+        self.edits: dict[int, OutputEdit] = {}  # for proposed and committed outputs
         self.invalid_edits: dict[int, CommandTaken] = {}
 
     def _init_effects(self) -> None:
@@ -1035,7 +1035,9 @@ class RunState:
         if record.problem:
             self.invalid_edits[step] = record
             return
-        self.edits[step] = Edit(record, self.edits[step].original if step in self.edits else shown)
+        self.edits[step] = OutputEdit(
+            record, self.edits[step].original if step in self.edits else shown
+        )
         if (poll := self.polls.get(step)) is not None:  # The edit keeps its candidate's calls.
             poll.picked = poll.picked or poll.outputs.get(shown.digest)
 

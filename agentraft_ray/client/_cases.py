@@ -36,7 +36,10 @@ from agentraft_ray.verifier.base import VerifyInput
 from agentraft_ray.verifier.calibration._cases import LabelledCase, with_attributes
 from agentraft_ray.verifier.tiered import BORDERLINE_BELOW
 
-__all__ = ["cases_of_run"]
+__all__ = ["UNCHECKED", "cases_of_run"]
+
+UNCHECKED = "log:unchecked"
+"""The origin of an output that shipped because a bulk decision overruled its verifier."""
 
 _ACCEPTED = ("log:approved", "log:corrected")
 
@@ -180,8 +183,11 @@ class _Reader:
                 ErrorType.NONE,
                 "log:corrected" if is_corrected else "log:approved",
             )
-        elif record.certificate.passed and self._origin(key) not in _ACCEPTED:
-            self._labels[key] = (ErrorType.NONE, "log:committed")
+        elif self._origin(key) not in _ACCEPTED:
+            self._labels[key] = (
+                ErrorType.NONE,
+                "log:committed" if record.certificate.passed else UNCHECKED,
+            )
 
     def _roll_back(self, record: RolledBack) -> None:
         for step, position in record.removed:

@@ -44,7 +44,7 @@ from agentraft_ray.checkpoint.base import (
 )
 from agentraft_ray.checkpoint.encryption import Cipher, NoCipher
 from agentraft_ray.client import _audit as auditing
-from agentraft_ray.client._cases import cases_of_run
+from agentraft_ray.client._cases import UNCHECKED, cases_of_run
 from agentraft_ray.client._change_feed import ChangeFeed
 from agentraft_ray.client._decisions import Decision, RunDecisions, send_decision
 from agentraft_ray.client._outputs import output_at, output_now, rejected_outputs
@@ -406,6 +406,7 @@ class Client:
             case
             for run_id in run_ids
             for case in await cases_of_run(self.logs, check_run_id(run_id))
+            if case.origin != UNCHECKED
         ]
         return [case for case in cases if trust_verifiers or case.is_reviewed]
 

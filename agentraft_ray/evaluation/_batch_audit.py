@@ -13,6 +13,7 @@ import msgspec
 
 from agentraft_ray.batch import AsyncBatch
 from agentraft_ray.batch._table import BatchTable, Head, Transaction
+from agentraft_ray.client._cases import cases_of_run
 from agentraft_ray.client._client import Client
 from agentraft_ray.errors import InvalidConfig, RunExpired, RunNotFound
 from agentraft_ray.evaluation._sampling import (
@@ -208,7 +209,7 @@ class BatchAudit:
     async def _case(self, run_id: str) -> LabelledCase | None:
         try:
             plan = (await self._client.logs.fold(run_id)).plan
-            cases = await self._client.labelled_cases([run_id], trust_verifiers=True)
+            cases = await cases_of_run(self._client.logs, run_id)
         except (RunExpired, RunNotFound):
             return None
         return next(

@@ -24,6 +24,7 @@ from agentraft_ray import (
 from agentraft_ray.agents import current_step, pydantic_ai
 from agentraft_ray.agents.adapter import describe_rejection
 from agentraft_ray.agents.agent_run import LOST_RESULT, AgentRun
+from agentraft_ray.client import Decision
 from agentraft_ray.errors import EffectNotPerformed
 from agentraft_ray.pipeline import StepFunction
 from agentraft_ray.testing import check_replay, interrupt_at_call
@@ -312,8 +313,11 @@ async def test_approved_tool_that_raises_runs_again_only_after_a_new_approval() 
         fork = await coordinator.fork(TASK.id, "agent")
         assert (await coordinator.resume(fork)).status == "waiting"
         assert shop.paid == ["room"]
-        await coordinator.answer(fork, "yes")
+        [wait] = await coordinator.client.waits(fork)
+        await coordinator.decide(Decision(fork, wait.id, "approve"))
         assert "Has it happened?" in (await coordinator.resume(fork)).waiting_for[0]
+        [later] = await coordinator.client.waits(fork)
+        assert (wait.cause, later.cause) == ("approval", "unknown_effect")
         await coordinator.answer(fork, "no")
         result = await coordinator.resume(fork)
     assert result.success, result.error or result.waiting_for

@@ -85,7 +85,7 @@ def test_answering_child_run_question_lets_parent_resume(agentraft: Command, thr
     )
     [wait] = agentraft("show", run_id, "--json").document["child_waits"]
     assert (
-        f"agentraft answer {wait['run_id']} yes --question {wait['digest']}"
+        f"agentraft answer {wait['run_id']} yes --question {wait['id']}"
         in agentraft("show", run_id).out
     )
     assert f"parent    {run_id}" in agentraft("show", wait["run_id"]).out

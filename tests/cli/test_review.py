@@ -11,7 +11,7 @@ import sys
 import termios
 import time
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
@@ -31,13 +31,14 @@ RUN = "batch run reviewed:pipeline rows.jsonl --goal Reply --id-column id".split
 
 
 @pytest.fixture
-def name(agentraft: Agentraft, project: Path) -> str:
+def name(agentraft: Agentraft, project: Path) -> Iterator[str]:
     name = f"b{uuid.uuid4().hex}"
     (project / "reviewed.py").write_text(REPLIES)
     rows = [json.dumps({"id": number, "text": text}) for number, text in enumerate(TEXTS)]
     (project / "rows.jsonl").write_text("\n".join(rows))
     agentraft(*RUN, "--name", name, code=3)
-    return name
+    yield name
+    agentraft("batch", "cancel", name, "--all")
 
 
 def results(agentraft: Agentraft, project: Path, name: str) -> list[tuple[str, str | None]]:
@@ -80,7 +81,6 @@ def test_csv_round_trip(agentraft: Agentraft, project: Path, name: str) -> None:
     ]
     assert "0 decided, 3 repeated, 1 stale" in imported(*decisions).out
     assert "reply: edited by bob" in agentraft("show", rows[2]["id"].split(":")[0]).out
-    assert "Denied 1" in agentraft("batch", "deny", name, "--all").out
 
 
 def test_single_keys_decide_in_a_terminal(agentraft: Agentraft, project: Path, name: str) -> None:
@@ -109,3 +109,4 @@ def test_single_keys_decide_in_a_terminal(agentraft: Agentraft, project: Path, n
     found = results(agentraft, project, name)
     assert len(found) == 2
     assert ("Better", "reply: ann") in found
+    assert "Denied 2" in agentraft("batch", "deny", name, "--all").out

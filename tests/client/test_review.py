@@ -22,6 +22,7 @@ from agentraft_ray.checkpoint import InMemoryCheckpointStore
 from agentraft_ray.checkpoint.encryption import EncryptingCipher
 from agentraft_ray.client import Client, Decision, ReviewFilter, ReviewItem
 from agentraft_ray.errors import AgentRaftError, ErrorType, WaitEnded
+from agentraft_ray.evaluation._batch_audit import BatchAudit
 from agentraft_ray.verifier import CallableVerifier
 
 
@@ -218,6 +219,30 @@ async def test_bulk_decisions_count_truly_and_give_no_labels(in_child: bool) -> 
     assert not any(
         case.expected is ErrorType.NONE and "voucher" in str(case.request.output) for case in cases
     )
+
+
+async def test_audit_shows_an_output_that_was_overruled_in_bulk() -> None:
+    coordinator = shop()
+    batch = coordinator.batch([{"text": "voucher"}], name="b", goal="Reply").aio
+    await batch.run()
+    await batch.approve(overrule=True)
+    await batch.run()
+    audit = BatchAudit(coordinator.client, "b")
+    await audit.draw()
+    [item] = await audit.unlabelled()
+    assert "voucher" in item.given
+
+
+async def test_retried_row_leaves_one_item() -> None:
+    coordinator = shop()
+    batch = coordinator.batch([{"text": "a"}], name="b", goal="Reply").aio
+    await batch.run()
+    old = (await only_item(coordinator)).wait
+    await batch.retry(status="waiting")
+    await batch.run()
+    assert (await only_item(coordinator)).wait.id != old.id
+    with pytest.raises(WaitEnded):
+        await coordinator.decide(Decision(old.run_id, old.id, "approve"))
 
 
 async def test_bulk_approval_of_a_cause_leaves_other_waits_of_the_row() -> None:

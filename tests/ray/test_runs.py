@@ -352,7 +352,7 @@ async def test_repeated_rejected_output_waits_for_human(cluster: Cluster) -> Non
             "failed the check 'editor'.)"
         ),
     )
-    await coordinator.approve(task.id, "date")
+    await coordinator.approve(task.id, "date", overrule=True)
     assert (await coordinator.resume(task.id)).output == "See you on 2 May."
 
 

@@ -162,7 +162,10 @@ async def test_unknown_effect_holds_entity_until_release() -> None:
         with pytest.raises(AgentRaftError, match="not waiting"):
             await coordinator.release("other")
         shop.paid["A"] = 120  # The service completes the first refund late.
+        [entry] = (await coordinator.client.reviews.page()).entries
+        assert (entry.wait.cause, entry.wait.decisions) == ("unknown_effect", ("release",))
         await coordinator.release("second")
+        assert not (await coordinator.client.reviews.page()).entries
         assert (await coordinator.resume("second")).output == "blocked"
 
 

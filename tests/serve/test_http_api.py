@@ -102,7 +102,7 @@ async def test_run_can_be_submitted_streamed_approved_and_read() -> None:
         assert output["value"] == {"text": "draft from sources on rollbacks", "n": 7}
         following = asyncio.create_task(server.events("memo-1"))
         wrong = {"step": "publish", "digest": "0" * 32}
-        assert "does not match the given digest" in refused(
+        assert "has ended" in refused(
             await client.post("/v1/runs/memo-1/approve", json=wrong), 409, "wait-ended"
         )
         right = {"step": "publish", "digest": wait["id"], "note": "good"}
