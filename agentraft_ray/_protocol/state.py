@@ -321,7 +321,8 @@ class RunState:
         self.traced_epochs = ("", "")
 
     def _init_waits(self) -> None:
-        # For each open step, the positions of its questions by id, and of its proposal under b"".
+        # For each open step, the positions of its questions by id. The key b"" has the position
+        # of its latest proposal or rollback.
         self.opened: dict[int, dict[bytes, int]] = {}
         self.parked_position = self.reopened_position = 0
         self.edits: dict[int, OutputEdit] = {}  # for proposed and committed outputs
@@ -990,6 +991,7 @@ class RunState:
         ]:
             del self.reservations[reserved]
         self.ready.add(suspect)
+        self.opened[suspect] = {b"": self.index}
         self._progress(record.at)
 
     def _cleared(self, record: SuspectCleared) -> None:

@@ -82,7 +82,7 @@ def _waits_of_step(state: RunState, step: int) -> Iterator[OpenWait]:
         yield OpenWait(wait_id, verdict.cause, "output", step, at, kinds, verdict.output)
     elif state.plan.step(step).approve_before and (step, lineage) not in state.approved_to_run:
         parents, inputs, *_ = state.verdict_binding(step)
-        at = max((state.reopened_position, *parents))
+        at = max((state.reopened_position, state.opened.get(step, {}).get(b"", 0), *parents))
         yield OpenWait(name(at, inputs), "approval", "running", step, at, ("approve", "deny"))
     for wait in state.parked or ():
         text = wait.detail.removeprefix(f"{state.plan.name(step)}: ")

@@ -23,6 +23,7 @@ from agentraft_ray.checkpoint.encryption import EncryptingCipher
 from agentraft_ray.client import Client, Decision, ReviewFilter, ReviewItem
 from agentraft_ray.errors import AgentRaftError, ErrorType, WaitEnded
 from agentraft_ray.evaluation._batch_audit import BatchAudit
+from agentraft_ray.taxonomy import VerificationResult
 from agentraft_ray.verifier import CallableVerifier
 
 
@@ -175,6 +176,21 @@ async def test_protocol_ignores_stale_decisions_and_implicit_overruling() -> Non
     assert await send("late", start, overrule=True) == output != start
     assert await send("implicit", output) == output
     assert await send("explicit", output, overrule=True) == ""
+
+
+async def test_start_after_a_rollback_is_a_new_wait() -> None:
+    def blame(request: Any) -> VerificationResult:
+        if request.step.name == "refund" and not request.is_suspect:
+            return VerificationResult.ok()
+        return VerificationResult.fail(ErrorType.INCOMPLETE, blame="refund")
+
+    steps = [Step("refund", refund, approve_before=True), Step("check", refund)]
+    coordinator = wrap(Pipeline(steps), verifier=CallableVerifier(blame), store="memory")
+    await coordinator.run(Task("t", id="r"))
+    first = (await only_item(coordinator)).wait
+    await coordinator.approve("r", "refund")
+    assert (await coordinator.resume("r")).waiting_for == ("approval:refund before it runs",)
+    assert (await only_item(coordinator)).wait.id != first.id
 
 
 async def test_only_the_first_of_two_concurrent_decisions_succeeds() -> None:
