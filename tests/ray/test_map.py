@@ -138,7 +138,7 @@ def test_map_ends_when_remaining_runs_wait_for_humans(cluster: Cluster) -> None:
         "waiting",
         "waiting",
     ], "waiting runs are yielded last and hold no concurrency slot"
-    assert all(result.waiting_for[0].startswith("approval:pay") for result in results[2:])
+    assert all(result.waiting_for[0].startswith("rejected:pay") for result in results[2:])
     last = updates[-1]
     assert (last.done, last.failed, last.waiting, last.in_flight, last.total) == (2, 0, 2, 0, 4)
 
@@ -154,7 +154,7 @@ async def test_run_approved_during_map_yields_final_result(
     def decide(progress: Progress) -> None:
         if progress.waiting == 2 and not updates:
             updates.append(progress)
-            cluster.handle("decided-2000").approve("pay", by="ann")
+            cluster.handle("decided-2000").approve("pay", by="ann", overrule=True)
             go.touch()
 
     found = {

@@ -597,14 +597,17 @@ def merges_equal_calls(called: Any) -> Any:
     return answer
 
 
-def uses_the_last_answer(command: Any) -> Any:
-    def applied(self: RunState, record: Any) -> None:
-        command(self, record)
-        journal = self.journals.get(record.step)
-        if record.kind == "answer" and journal is not None and record.output in journal.answers:
-            journal.answers[record.output] = record.note
+def uses_the_last_answer(apply: Any) -> Any:
+    questions: dict[str, tuple[int, bytes]] = {}
 
-    return applied
+    def overwrite(state: RunState, record: CommandTaken) -> None:
+        apply(state, record)
+        step, question = questions.setdefault(record.wait, (record.step, record.output))
+        journal = state.journals.get(step)
+        if record.kind == "answer" and journal is not None and question in journal.answers:
+            journal.answers[question] = record.note
+
+    return overwrite
 
 
 Bug = Callable[[], AbstractContextManager[None]]
