@@ -180,7 +180,10 @@ class Operators:
         is_vote = output and log.proposals[step].certificate.verifier == "vote"
         if output and not world.healed and rng.random() < 0.3:
             kind = rng.choice(("approve", "edit", "deny" if is_vote else "edit"))
-            self._send(log.run, kind, step, output, f"edit {self._sent}", is_checked=False)
+            quality = "bad" if world.faults.bad_output and self._sent % 2 else "good"
+            self._send(
+                log.run, kind, step, output, f"{quality} edit {self._sent}", is_checked=False
+            )
         else:
             kind = "pick" if is_vote else "deny" if world.chance("denial") else "approve"
             self._send(log.run, kind, step, output)

@@ -36,6 +36,7 @@ from agentraft_ray._protocol.records import (
     decode_record,
 )
 from agentraft_ray._protocol.state import fold
+from agentraft_ray._protocol.waits import open_waits
 from agentraft_ray.checkpoint.base import Answer, AppendEntry
 from agentraft_ray.checkpoint.memory import LogTable
 from agentraft_ray.errors import AgentRaftError, ErrorType
@@ -371,26 +372,28 @@ class Process:
         world = self.world
         for run in world.table.open_runs():
             state = fold(run, world.table.read(run))
-            questions = [item for asked in state.questions.values() for item in asked.items()]
+            questions = [
+                (wait.id, wait.question) for wait in open_waits(state) if wait.about == "question"
+            ]
             for name, question in world.rng.sample(questions, len(questions))[
                 : world.rng.choice((1, 10, 10))
             ]:
                 await self._answer(run, name, question.text)
             if any(
-                wait.kind == "approval" and "child run" not in wait.detail
+                wait.kind == "rejected" and "child run" not in wait.detail
                 for wait in state.parked or ()
             ):
                 with contextlib.suppress(AgentRaftError):
-                    await self._coordinator.approve(run, "work")
-        if any(wait.kind not in ("answer", "approval") for wait in result.waits):
+                    await self._coordinator.approve(run, "work", overrule=True)
+        if any(wait.kind not in ("answer", "rejected") for wait in result.waits):
             await asyncio.sleep(20.0)
 
-    async def _answer(self, run: str, question: bytes, text: str) -> None:
+    async def _answer(self, run: str, question: str, text: str) -> None:
         # The question was withdrawn or answered meanwhile.
         with contextlib.suppress(AgentRaftError):
             if self.is_alive:
                 await self._coordinator.answer(
-                    run, self.world.services.answer(run, text), question=question.hex()
+                    run, self.world.services.answer(run, text), question=question
                 )
 
     async def _check_breaker(self) -> None:
