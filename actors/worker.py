@@ -354,7 +354,11 @@ class WorkerActor(RequestActor):
             }
             threads = StepThreads(compiled.limits.max_step_threads)
             runner = self._runners[compiled.identity] = StepRunner(
-                threads, compiled.limits.max_payload_bytes, self._child_definitions, self._permits
+                threads,
+                compiled.limits.max_payload_bytes,
+                self._child_definitions,
+                self._permits,
+                is_worker=True,
             )
         return runner
 

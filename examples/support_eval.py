@@ -60,7 +60,7 @@ refund = guarded_refund(shop, guard)
 @guard.before(refund)
 def matches_ticket(trace: GuardTrace, order_id: str, amount: int) -> bool:
     """Refund exactly the order and the amount that the ticket claims."""
-    return {"order_id": order_id, "amount": amount} == trace.task.inputs
+    return (order_id, amount) == (trace.task.inputs["order_id"], trace.task.inputs["amount"])
 
 
 after = Pipeline([support_step(model, refund, verifier=GroundingVerifier())], "support")

@@ -23,6 +23,7 @@ from agentraft_ray._cli.options import (
     RunOptions,
     by_option,
     client_of,
+    input_options,
     json_option,
     pair,
     run_options,
@@ -227,9 +228,7 @@ def _execution_options(command: Command) -> Command:
 @click.argument("pipeline", required=False)
 @click.argument("rows", metavar="[INPUT]", required=False)
 @click.option("--name", help="The name under which the batch is stored. Optional with --prompt.")
-@click.option("--id-column", help="The column that identifies a row (default: the whole row).")
-@click.option("--answer-column", help="A column of known answers, which the pipeline never sees.")
-@click.option("--goal", help='The goal of every row (default: the column "goal").')
+@input_options
 @click.option("--detach", is_flag=True, help="Exit once a named deployment has the whole input.")
 @_execution_options
 def run(

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import hashlib
-import json
 import os
 import shlex
 import sys
@@ -22,6 +20,7 @@ from agentraft_ray._cli.options import (
     RunOptions,
     check_outputs,
     client_of,
+    input_options,
     json_option,
     pair,
     store_options,
@@ -33,15 +32,14 @@ from agentraft_ray._cli.output import (
     Printer,
     as_json,
     echo,
+    file_errors,
     only_results_on_stdout,
 )
 from agentraft_ray._cli.run import resolve_invocation
 from agentraft_ray._util.display import price_text
 from agentraft_ray._util.extras import require_extra
 from agentraft_ray._util.import_paths import import_object
-from agentraft_ray._util.in_evaluation import evaluation_process
 from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.pipeline import Task
 
 if TYPE_CHECKING:
     from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline, RunSettings
@@ -74,9 +72,10 @@ _PROGRESS_S = 2.0
 @click.argument("pipeline", metavar="PIPELINE")
 @click.option(
     "--tasks",
-    type=_FILE,
-    help='A JSONL file with one {"goal", "inputs", "id"} object for each task.',
+    metavar="INPUT",
+    help="A file, directory or URL with one task per row, as for `batch run`.",
 )
+@input_options
 @click.option(
     "--run",
     "run_ids",
@@ -176,8 +175,8 @@ _PROGRESS_S = 2.0
 @click.option(
     "--name",
     help=(
-        "The name under which results are stored. Reusing a name resumes that evaluation "
-        "(default: a new name)."
+        "The name under which results are stored. Reusing a name resumes an unfinished "
+        "evaluation (default: a new name)."
     ),
 )
 @click.option(
@@ -217,7 +216,7 @@ _PROGRESS_S = 2.0
 @click.option(
     "--max-silent-rate",
     type=click.FloatRange(0, 1),
-    help="Exit with code 1 if a larger share of the faults is silent.",
+    help="Exit with code 1 if a larger share of the faults at any place is silent or unmeasured.",
 )
 @click.option("--quiet", is_flag=True, help="Do not show progress.")
 @json_option
@@ -244,9 +243,9 @@ def eval_command(printer: Printer, deployment: ClusterSettings, **options: Any) 
     from agentraft_ray.evaluation._engine import Campaign, new_name, run_campaign  # noqa: PLC0415
 
     if not (options["tasks"] or options["run_ids"] or options["recent"]):
-        raise click.UsageError("No tasks were given. Pass --tasks FILE, --run ID or --recent N.")
+        raise click.UsageError("No tasks were given. Pass --tasks INPUT, --run ID or --recent N.")
     _check_reports(options["reports"])
-    check_outputs(options["reports"], [options["tasks"]] if options["tasks"] else [])
+    check_outputs(options["reports"], [Path(options["tasks"])] if options["tasks"] else [])
     sys.path.insert(0, str(Path.cwd()))
     earlier = (
         None if options["compare"] is None else EvaluationReport.load(options["compare"]).evaluation
@@ -259,7 +258,10 @@ def eval_command(printer: Printer, deployment: ClusterSettings, **options: Any) 
         options["pipeline"], options["verifier"], RunOptions(retries), deployment, None
     )
     compile_pipeline = partial(_compiled, work.pipeline, work.verifier, work.settings)
-    with only_results_on_stdout(), evaluation_process():
+    on_cluster = bool(
+        os.environ.get("RAY_ADDRESS") if options["cluster"] is None else options["cluster"]
+    )
+    with only_results_on_stdout(), file_errors():
         recent = (
             asyncio.run(_recent(deployment, compile_pipeline().pipeline.name, options["recent"]))
             if options["recent"]
@@ -267,7 +269,8 @@ def eval_command(printer: Printer, deployment: ClusterSettings, **options: Any) 
         )
         runs = sorted({*options["run_ids"], *recent})
         campaign = Campaign(
-            [] if options["tasks"] is None else _tasks_of(options["tasks"]),
+            options["tasks"] or (),
+            {key: options[key] for key in ("id_column", "answer_column", "goal")},
             runs,
             name,
             _Confirmation(printer, name, is_given=options["yes"]),
@@ -276,9 +279,10 @@ def eval_command(printer: Printer, deployment: ClusterSettings, **options: Any) 
             options["concurrency"],
             None if options["quiet"] else _Progress(printer),
             options["ignore_code_changes"],
+            on_cluster,
         )
         experiment = _experiment(compile_pipeline, options, work.pipeline, _command(name))
-        with _configured_wrap(deployment, options["cluster"]) as deploy:
+        with _configured_wrap(deployment, on_cluster=on_cluster) as deploy:
             evaluation = asyncio.run(run_campaign(experiment, campaign, deploy, None))
     try:
         report = EvaluationReport(evaluation, earlier)
@@ -403,12 +407,12 @@ async def _recent(deployment: ClusterSettings, pipeline: str, count: int) -> lis
 
 @contextmanager
 def _configured_wrap(
-    deployment: ClusterSettings, on_cluster: bool | None
+    deployment: ClusterSettings, *, on_cluster: bool
 ) -> Iterator[Callable[..., Coordinator]]:
     """Yield `wrap`, bound to the configured store or cluster."""
     from agentraft_ray.coordinator._wrap import wrap  # noqa: PLC0415
 
-    if not (bool(os.environ.get("RAY_ADDRESS")) if on_cluster is None else on_cluster):
+    if not on_cluster:
         from agentraft_ray.cluster._stores import store_of  # noqa: PLC0415
 
         key = (
@@ -496,55 +500,3 @@ def _report(printer: Printer, report: EvaluationReport, options: Mapping[str, An
         printer.note(reason)
         return FAILED
     return STOPPED if report.evaluation.incomplete else OK
-
-
-def _tasks_of(file: Path) -> list[Task]:
-    """Read tasks from a JSONL file.
-
-    A task's default id is derived from the file name, the line number and the task's content.
-    """
-    try:
-        text = file.read_text(encoding="utf-8-sig")
-    except UnicodeDecodeError as error:
-        raise click.UsageError(f"{file} must be UTF-8 text: {error}.") from None
-    tasks = []
-    for number, line in enumerate(text.split("\n"), 1):
-        if not line.strip():
-            continue
-        try:
-            entry = json.loads(line)
-            goal, inputs = entry["goal"], entry.get("inputs", {})
-            unknown = set(entry) - {"goal", "inputs", "id"}
-        except (json.JSONDecodeError, KeyError, TypeError, AttributeError) as error:
-            raise click.UsageError(
-                f'{file}, line {number}: a task must be {{"goal": ..., "inputs": {{...}}, "id": '
-                f"...}}. Reading the line failed with {error!r}."
-            ) from None
-        if unknown or not isinstance(goal, str) or not isinstance(inputs, dict):
-            raise click.UsageError(
-                f"{file}, line {number}: a task may only have the keys goal (a string), inputs "
-                "(an object) and id."
-            )
-        given = entry.get("id")
-        tasks.append(
-            Task(
-                goal,
-                inputs,
-                f"{_stem(file)}-{number}-{_digest(goal, inputs)}"
-                if given in (None, "")
-                else str(given),
-            )
-        )
-    if not tasks:
-        raise click.UsageError(f"{file} contains no tasks.")
-    return tasks
-
-
-def _stem(file: Path) -> str:
-    return "".join(
-        char if char.isascii() and (char.isalnum() or char in "._-") else "-" for char in file.stem
-    )[:60]
-
-
-def _digest(goal: str, inputs: dict[str, Any]) -> str:
-    return hashlib.sha256(json.dumps([goal, inputs], sort_keys=True).encode()).hexdigest()[:12]

@@ -29,6 +29,7 @@ __all__ = [
     "by_option",
     "check_outputs",
     "client_of",
+    "input_options",
     "json_option",
     "pair",
     "run_options",
@@ -314,6 +315,22 @@ def pair(text: str) -> tuple[str, str]:
     if not mark or not name:
         raise click.BadParameter(f"must be NAME=VALUE, got {text!r}.")
     return name, value
+
+
+def input_options(command: Command) -> Command:
+    """Add the options that turn the rows of a table into tasks."""
+    options = (
+        click.option(
+            "--id-column", help="The column that identifies a row (default: the whole row)."
+        ),
+        click.option(
+            "--answer-column", help="A column of known answers, which the pipeline never sees."
+        ),
+        click.option("--goal", help='The goal of every row (default: the column "goal").'),
+    )
+    for option in reversed(options):
+        command = option(command)
+    return command
 
 
 def check_outputs(outputs: Iterable[Path], inputs: Iterable[Path]) -> None:

@@ -143,7 +143,7 @@ def ls(
 @click.option(
     "--log/--no-log",
     default=None,
-    help="Show the log, one record per line. This is the default without --transcript.",
+    help="Show the log, one record per line. --json includes it by default.",
 )
 @click.option(
     "--outputs",
@@ -175,12 +175,12 @@ def show(
     printer: Printer,
     deployment: ClusterSettings,
 ) -> None:
-    """Show a run's status, input, output, effects, steps and log, or its transcript.
+    """Show a run's status, input, output, effects and steps, and optionally its log.
 
     \b
     Examples:
       agentraft show memo-17
-      agentraft show memo-17 --outputs --no-log
+      agentraft show memo-17 --outputs --log
       agentraft show memo-17 --transcript
       agentraft show memo-17 --step draft --attempt 0 --full
       agentraft show memo-17 --json | jq .waits
@@ -192,7 +192,10 @@ def show(
     async def read() -> _Report:
         async with client_of(deployment) as client:
             report = await _read_report(
-                client, run_id, log=not transcript if log is None else log, outputs=outputs
+                client,
+                run_id,
+                log=(printer.as_json and not transcript) if log is None else log,
+                outputs=outputs,
             )
             if transcript:
                 report.transcripts = await _read_transcripts(client, report.view, step, attempt)

@@ -170,7 +170,8 @@ class RunningStep:
         ctx.host = self
         labelled = running_step.set(ctx)
         self._interceptor = current_interceptor.get()
-        evaluated = None if self._interceptor is None else in_evaluation.set(True)
+        is_trial = self._interceptor is not None
+        evaluated = in_evaluation.set(is_trial) if is_trial or self._runner.is_worker else None
         limits = self._compiled.limit_scope(self._runner.permits, is_batch=self._replay.is_batch)
         limited = current_limits.set(limits and replace(limits, wait=self._wait_for_permit))
         metered = current_meter.set(self)
@@ -621,7 +622,8 @@ def is_cancellation_or_exit(error: BaseException) -> bool:
 class StepRunner:
     """A runner that executes steps on this event loop or in `threads`.
 
-    An encoded output may have at most `max_bytes` bytes.
+    An encoded output may have at most `max_bytes` bytes. With `is_worker`, the steps come from a
+    cluster, so they may perform effects while this process also runs the trials of an evaluation.
     """
 
     def __init__(
@@ -630,9 +632,12 @@ class StepRunner:
         max_bytes: int,
         children: ChildDefinitions | None = None,
         permits: Permits = process_permits,
+        *,
+        is_worker: bool = False,
     ) -> None:
         propagate_to_thread_pools(default_executor)
         install_hooks()
+        self.is_worker = is_worker
         self.threads = threads
         self.permits = permits
         self.max_bytes = max_bytes

@@ -13,6 +13,8 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import Context, ContextVar, copy_context
 from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 
+from agentraft_ray._util.in_evaluation import in_evaluation
+
 T = TypeVar("T")
 
 
@@ -84,6 +86,12 @@ def thread_origin() -> ThreadOrigin | None:
     return getattr(threading.current_thread(), "_agentraft_origin", None)
 
 
+def _run_evaluated(job: Callable[[], T]) -> T:
+    """Run work for an evaluated step. The work may outlive the evaluation."""
+    with assigned(in_evaluation, True):
+        return job()
+
+
 def _noting_origin(start: Callable[[threading.Thread], None]) -> Callable[..., None]:
     @functools.wraps(start)
     def wrapper(thread: threading.Thread) -> None:
@@ -95,6 +103,8 @@ def _noting_origin(start: Callable[[threading.Thread], None]) -> Callable[..., N
             origin = thread_origin()
         if origin is not None and not starts_shared_threads.get():
             vars(thread)["_agentraft_origin"] = origin
+            if in_evaluation.get():
+                vars(thread)["run"] = functools.partial(_run_evaluated, thread.run)
         start(thread)
 
     return wrapper
@@ -174,6 +184,6 @@ def _is_awaited() -> bool:
 def _run_outside_step(submitter: Context, job: Callable[[], Any]) -> Any:
     _thread.submitter = submitter
     try:
-        return job()
+        return _run_evaluated(job) if submitter.get(in_evaluation) else job()
     finally:
         _thread.submitter = None

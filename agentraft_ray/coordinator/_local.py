@@ -33,7 +33,7 @@ from agentraft_ray._runtime.recovery import changed_pipeline
 from agentraft_ray._runtime.run_log import Acknowledged, AcknowledgedLogs, task_record
 from agentraft_ray._runtime.window import OnWaiting, RunWait
 from agentraft_ray._util.event_loop import run_sync_loop
-from agentraft_ray._util.in_evaluation import reject_in_evaluation
+from agentraft_ray._util.in_evaluation import in_evaluation, reject_in_evaluation
 from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
 from agentraft_ray.client._client import Client
 from agentraft_ray.coordinator._coordinator import background_result
@@ -479,7 +479,9 @@ class LocalConnection:
         *,
         in_background: bool,
     ) -> RunRequest[LocalPipeline]:
-        if self._mirror is not None or not isinstance(self._client.store, InMemoryCheckpointStore):
+        if in_evaluation.get() and (
+            self._mirror is not None or not isinstance(self._client.store, InMemoryCheckpointStore)
+        ):
             reject_in_evaluation(
                 "start a run in a durable store, which would record stubbed effects as real"
             )

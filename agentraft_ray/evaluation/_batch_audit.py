@@ -6,13 +6,14 @@ The sample and the labels are stored with the batch, so they are encrypted and d
 from __future__ import annotations
 
 import itertools
+from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from typing import get_args
 
 import msgspec
 
 from agentraft_ray.batch import AsyncBatch
-from agentraft_ray.batch._table import BatchTable, Head, Transaction
+from agentraft_ray.batch._table import BatchTable, Entry, Head, Transaction
 from agentraft_ray.client._client import Client
 from agentraft_ray.errors import InvalidConfig, RunExpired, RunNotFound
 from agentraft_ray.evaluation._sampling import (
@@ -22,6 +23,7 @@ from agentraft_ray.evaluation._sampling import (
     Stratum,
     estimate,
     in_order,
+    is_replaced,
     proportional,
 )
 from agentraft_ray.taxonomy import ErrorType
@@ -71,6 +73,7 @@ class _Sample(msgspec.Struct, frozen=True):
     strata: tuple[Stratum, ...]
     batch_version: tuple[int, int]
     seed: int = 0
+    discarded: int = 0
 
 
 def _version_of(head: Head) -> tuple[int, int]:
@@ -99,36 +102,61 @@ class BatchAudit:
         return _SAMPLE in (await self._table.read([_SAMPLE]))[1]
 
     async def draw(self, *, seed: int | None = None, again: bool = False) -> None:
-        """Draw a random sample of the successful rows, unless the batch already has a sample.
+        """Draw a random sample of the rows that have a result, unless the batch has a sample.
+
+        If a retry, a fork or a corrected input has replaced a sampled output, this always draws a
+        new sample that is independent of the old one.
 
         Args:
             seed: The seed of the sample. Defaults to that of the existing sample, or to 0.
             again: Whether to replace an existing sample, for example after more rows have run.
-                Existing labels are kept, and count once the new sample reaches their outputs. With
-                the same seed, most labels count immediately.
+                Existing labels are kept, and count once the new sample reaches their outputs. If
+                rows were only added and the seed is the same, the order is kept.
 
         Raises:
             InvalidConfig: No row has succeeded.
         """
-        if (is_drawn := await self.is_drawn()) and not again:
-            return
-        if seed is None:
-            seed = (await self._read())[0].seed if is_drawn else 0
         # Reading the status copies later decisions from the logs to the rows.
         await AsyncBatch(self._client, self._table.name).status()
-        version, sampler = _version_of(await self._table.head()), Sampler(seed)
-        async for entries in self._table.scan(["succeeded"]):
-            sampler.add((self._table.run_id(entry), entry.score) for entry in entries)
+        version = _version_of(await self._table.head())
+        old = (await self._read())[0] if await self.is_drawn() else _Sample((), version)
+        is_discarded = await self._is_replaced(old)
+        if old.strata and not again and not is_discarded:
+            return
+        seed, discarded = old.seed if seed is None else seed, old.discarded + is_discarded
+        sampler = Sampler(seed, discarded)
+        async for entries in self._table.scan():
+            sampler.add(self._scores(entries).items())
+        if not is_discarded and await self._is_replaced(old):  # A repair ended during the scan.
+            await self.draw(seed=seed)
+            return
         if not (strata := sampler.strata()):
             raise InvalidConfig(
                 f"batch {self._table.name!r} has no successful rows to audit. Run the batch first."
             )
 
         async def store(transaction: Transaction) -> None:
-            if again or not await self.is_drawn():
-                transaction.writes[_SAMPLE] = msgspec.msgpack.encode(_Sample(strata, version, seed))
+            if not await self.is_drawn() or (await self._read())[0] == old:
+                transaction.writes[_SAMPLE] = msgspec.msgpack.encode(
+                    _Sample(strata, version, seed, discarded)
+                )
 
         await self._table.transact(store)
+
+    def _scores(self, entries: Iterable[Entry]) -> dict[str, float]:
+        """Return the scores by run id. A row keeps its result until a repair has succeeded."""
+        return {
+            self._table.run_id(entry, result.generation): entry.score
+            for entry in entries
+            if (result := entry.result) is not None
+        }
+
+    async def _is_replaced(self, sample: _Sample) -> bool:
+        if not sample.strata or sample.batch_version == _version_of(await self._table.head()):
+            return False
+        keys = [run_id.split(".")[1] for run_id in in_order(sample.strata)]
+        entries = await self._table.entries([*(await self._table.positions_of(keys)).values()])
+        return is_replaced(sample.strata, self._scores(entries))
 
     async def _read(self) -> tuple[_Sample, dict[str, Judgment]]:
         _, values = await self._table.read([_SAMPLE, _LABELS])
@@ -178,10 +206,13 @@ class BatchAudit:
         await self._table.transact(store)
 
     async def estimate(self) -> AuditEstimate:
-        """Return the error rate that the labels so far imply."""
+        """Return the error rate that the labels so far imply.
+
+        Once sampled outputs have been replaced, there is no estimate until the next `draw`.
+        """
         sample, labels = await self._read()
         return replace(
-            estimate(sample.strata, labels),
+            estimate(sample.strata, {} if await self._is_replaced(sample) else labels),
             is_outdated=sample.batch_version != _version_of(await self._table.head()),
         )
 
@@ -238,7 +269,8 @@ class BatchAudit:
             )
         except RunExpired:
             row = None
-        if row is None or row.run_id != run_id:
+        current = self._scores(await self._table.entries([*positions.values()]))
+        if row is None or run_id not in current:
             return AuditItem(
                 run_id=run_id, given="The run and its output have expired.", effects=(), output=""
             )

@@ -17,14 +17,18 @@ from typing import Any, TypedDict, Unpack
 
 import msgspec
 
+from agentraft_ray._protocol.records import TaskRecord
 from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline
 from agentraft_ray._runtime.definitions import step_modules
-from agentraft_ray._runtime.run_log import task_record
+from agentraft_ray._util.blocking import user_threads
 from agentraft_ray._util.identity import check_run_id, digest_of_parts
 from agentraft_ray._util.import_paths import import_object, path_of
+from agentraft_ray._util.in_evaluation import evaluation_process
 from agentraft_ray.batch._batch import AsyncBatch
+from agentraft_ray.batch._input import BatchInput, RowReader
 from agentraft_ray.batch._plan import RISKS
 from agentraft_ray.batch._results import BatchStatus
+from agentraft_ray.batch._table import BatchSettings, BatchTable, Transaction, checked_settings
 from agentraft_ray.checkpoint.base import CheckpointStore
 from agentraft_ray.client._client import Client
 from agentraft_ray.config import AgentRaftConfig
@@ -48,7 +52,7 @@ from agentraft_ray.evaluation._report import EvaluationReport
 from agentraft_ray.evaluation._sandbox import Answer, NoVerifier, check_placement
 from agentraft_ray.evaluation._scoring import NOT_HAPPENED, Scorer, scorer_parameters
 from agentraft_ray.evaluation._tools import known_tools
-from agentraft_ray.evaluation._trials import CleanRun, Evaluation, Mode, Trial
+from agentraft_ray.evaluation._trials import CleanRun, Evaluation, Mode, Trial, parts_at
 from agentraft_ray.limits import Budget, Limits, OnUndecided, Price, RateLimit
 from agentraft_ray.pipeline import Pipeline, Step, Task
 from agentraft_ray.trace import Redact
@@ -62,11 +66,13 @@ Confirm = Callable[[Sequence[str]], bool]
 """A function that receives the names of undeclared tools, and returns whether they may run."""
 
 _NAME = re.compile(r"[A-Za-z0-9_-]{1,48}")
+_JOB_FORMAT = 2  # Increase this when stored jobs can no longer be resumed.
 _TRIALS_PER_JOB = 8
 # The job size if the trials only run rule-based verifiers, which are fast and free.
 _FREE_TRIALS_PER_JOB = 2_000
 _OTHER_TASKS = 3  # The number of other tasks from which a fault may borrow values.
 _MAX_LISTED = 25
+_FINISHED = "evaluation.finished"  # A field of the batch's table.
 _NEVER = 1_000_000_000  # A failure threshold so high that the breaker never opens.
 
 
@@ -89,8 +95,11 @@ class PipelineOptions(TypedDict, total=False):
 
 async def evaluate(
     pipeline: Pipeline | str,
-    tasks: Iterable[Task] = (),
+    tasks: BatchInput = (),
     *,
+    id_column: str | None = None,
+    answer_column: str | None = None,
+    goal: str | None = None,
     runs: Iterable[str] = (),
     source: Client | None = None,
     faults: Iterable[Fault | str] | None = None,
@@ -123,11 +132,16 @@ async def evaluate(
     Each task runs once without a fault (the clean run). For each fault, a trial replays that run up
     to the place where the fault is injected (its site) and continues from there, with and without
     verifiers and guards. Calls that are declared as effects never run. Step code does run, so I/O
-    that bypasses the step's context happens again.
+    that bypasses the step's context happens again. Without `cluster`, other runs in this process
+    fail at their next effect until the evaluation ends.
 
     Args:
         pipeline: The pipeline, or its import path.
-        tasks: The tasks to record. Give them ids to resume or compare evaluations.
+        tasks: The tasks to record, as any input of `Coordinator.batch`. Give `Task` objects ids to
+            resume or compare evaluations.
+        id_column: The column that identifies a row. Defaults to the whole row.
+        answer_column: A column of known answers, which the pipeline never sees.
+        goal: The goal of every row. Defaults to the column "goal".
         runs: The ids of stored runs to use as clean runs. They are only read.
         source: The client of the store that has `runs`. Defaults to that of `store` or `cluster`.
         faults: The faults, or the names of built-in ones. Defaults to all built-in faults.
@@ -157,8 +171,8 @@ async def evaluate(
         budget: The limit on the tokens and dollars of the whole evaluation. A job that has already
             started runs to completion. Each job injects at most eight faults.
         run_budget: The budget of each run, which `wrap` calls `budget`.
-        name: The name under which results are stored. An evaluation with the same name and settings
-            resumes. Defaults to a new name.
+        name: The name under which results are stored. An unfinished evaluation with the same name
+            and settings resumes, and a finished one is replaced. Defaults to a new name.
         ignore_code_changes: Whether to resume although the application's source has changed.
         store: The store of those results; see `wrap`. Defaults to "memory", or to the default of
             `wrap` if `runs` must be read from it.
@@ -208,7 +222,8 @@ async def evaluate(
     )
     deploy = partial(wrap, store=store, encryption_key=encryption_key, cluster=cluster)
     campaign = Campaign(
-        list(tasks),
+        tasks,
+        {"id_column": id_column, "answer_column": answer_column, "goal": goal},
         run_ids,
         name or new_name(),
         confirm,
@@ -217,6 +232,7 @@ async def evaluate(
         max_concurrency,
         on_progress,
         ignore_code_changes,
+        on_cluster=cluster is not None,
     )
     return EvaluationReport(await run_campaign(experiment, campaign, deploy, source))
 
@@ -267,7 +283,8 @@ def new_name() -> str:
 class Campaign:
     """The settings of an evaluation that the workers do not need. See `evaluate`."""
 
-    tasks: Sequence[Task]
+    tasks: BatchInput
+    columns: Mapping[str, str | None]
     runs: Sequence[str]
     name: str
     confirm: bool | Confirm = False
@@ -276,6 +293,7 @@ class Campaign:
     max_concurrency: int = 16
     on_progress: Callable[[BatchStatus], None] | None = field(default=None, repr=False)
     ignore_code_changes: bool = False
+    on_cluster: bool = False
 
 
 async def run_campaign(
@@ -287,24 +305,38 @@ async def run_campaign(
     """Run an evaluation. `deploy` is `wrap` with the store or cluster of the jobs."""
     compiled = experiment.compile()
     _check(experiment, campaign, compiled)
+    tasks = await _read_tasks(campaign, compiled.limits)
     code = notebook_digests() | module_digests(compiled.pipeline)
     experiment = dataclasses.replace(
         experiment, code=code, controls=0 if experiment.mode == "detect" else experiment.controls
     )
     async with AsyncExitStack() as coordinators:
+        if not campaign.on_cluster:  # This also covers the time between jobs.
+            coordinators.enter_context(evaluation_process())
         jobs = _Jobs(experiment, campaign, compiled, deploy, coordinators)
-        return await _Driver(experiment, campaign, compiled, jobs).run(source)
+        return await _Driver(experiment, campaign, compiled, jobs).run(tasks, source)
+
+
+async def _read_tasks(campaign: Campaign, limits: Limits) -> list[TaskRecord]:
+    settings = BatchSettings(**checked_settings(budget=None, **campaign.columns))
+    reader, tasks = (
+        await user_threads.run(RowReader, campaign.tasks, settings, limits),
+        list[TaskRecord](),
+    )
+    async for rows in reader.chunks(b""):
+        for row in rows:
+            if row.task is None:
+                raise InvalidConfig(
+                    f"every task must be valid, but row {len(tasks) + 1} is not: {row.reason}"
+                )
+            tasks.append(row.task)
+    if not tasks and not campaign.runs:
+        raise InvalidConfig("an evaluation requires tasks or stored runs. Pass tasks= or runs=.")
+    _check_unique("the ids of tasks and runs", [*(task.id for task in tasks), *campaign.runs])
+    return tasks
 
 
 def _check(experiment: Experiment, campaign: Campaign, compiled: CompiledPipeline) -> None:
-    if not campaign.tasks and not campaign.runs:
-        raise InvalidConfig("an evaluation requires tasks or stored runs. Pass tasks= or runs=.")
-    for task in campaign.tasks:
-        if not isinstance(task, Task):
-            raise InvalidConfig(f"tasks must be Task objects, got {type(task).__name__}.")
-    _check_unique(
-        "the ids of tasks and runs", [*(task.id for task in campaign.tasks), *campaign.runs]
-    )
     if experiment.mode not in ("full", "detect"):
         raise InvalidConfig(f"mode must be 'full' or 'detect', got {experiment.mode!r}.")
     numbers = {
@@ -431,17 +463,32 @@ class _Jobs:
             self.coordinator = self._new_coordinator()
 
     async def resume(self) -> None:
-        """Retry the failed jobs of an earlier evaluation with this name, if there is one.
+        """Continue an unfinished evaluation with this name, or delete a finished one.
 
         Raises InvalidConfig if the application's code has changed since that evaluation.
         """
         with suppress(BatchNotFound):
             status = await self._batch().status()
+            _, fields = await self.coordinator.connection.call(self._table().read([_FINISHED]))
+            if fields and not self._campaign.trial:
+                await self._batch().delete()
+                return
             for row in await self._batch().rows(status="succeeded", limit=1, refresh=False):
                 self.is_resumed = True
                 self._result(row.output)
             if status.failed:
                 await self._batch().retry()
+
+    async def finish(self) -> None:
+        """Keep later evaluations from reusing the results, except to reproduce a trial."""
+
+        async def mark(transaction: Transaction) -> None:
+            transaction.writes[_FINISHED] = b"1"
+
+        await self.coordinator.connection.call(self._table().transact(mark))
+
+    def _table(self) -> BatchTable:
+        return BatchTable(self.coordinator.client.logs, self._batch_name)
 
     def _result(self, data: bytes) -> JobResult:
         """Decode the result of a job. Raises InvalidConfig if the code has changed since."""
@@ -534,6 +581,7 @@ def _identity_of(experiment: Experiment, compiled: CompiledPipeline) -> bytes:
     steps = [step.fn for step in compiled.pipeline.block]
     functions = [experiment.path, *map(_label, (experiment.scorer, experiment.answer, *steps))]
     numbers = [
+        _JOB_FORMAT,
         experiment.mode,
         experiment.seed,
         experiment.repeats,
@@ -574,12 +622,12 @@ class _Driver:
         self._unusable: list[CleanRun] = []
         self._recorded_tools: set[str] = set()
 
-    async def run(self, source: Client | None) -> Evaluation:
+    async def run(self, tasks: Sequence[TaskRecord], source: Client | None) -> Evaluation:
         experiment, campaign, compiled = self._experiment, self._campaign, self._compiled
-        planned = [*await self._stored_runs(source), *map(self._task, campaign.tasks)]
+        planned = [*await self._stored_runs(source), *map(self._task, tasks)]
         if campaign.trial:
             planned = _around(planned, campaign.trial)
-        calls_tools = experiment.mode == "full" or campaign.tasks or experiment.unprotected
+        calls_tools = experiment.mode == "full" or tasks or experiment.unprotected
         self._jobs.confirm(
             known_tools(compiled.pipeline) | self._recorded_tools if calls_tools else (),
             is_first=True,
@@ -607,6 +655,12 @@ class _Driver:
                 f"this evaluation has no trial with the id {campaign.trial!r}. Use the same "
                 "tasks, faults and seed as the evaluation that reported it."
             )
+        if planned and not self._jobs.incomplete and not campaign.trial:
+            await self._jobs.finish()
+        required = {part for result in assessed if result is not None for part in result.parts}
+        tested = {
+            part for trial in trials for part in parts_at(trial.category, trial.step, trial.call)
+        }
         return Evaluation(
             pipeline=compiled.pipeline.name,
             steps=tuple(map(compiled.plan.name, range(compiled.plan.size))),
@@ -616,6 +670,7 @@ class _Driver:
             clean_runs=tuple(clean_runs),
             trials=tuple(trials),
             incomplete=self._jobs.incomplete,
+            untested=tuple(sorted(required - tested)),
             warnings=(
                 *self._warnings(clean_runs, trials),
                 *self._gaps(
@@ -624,7 +679,7 @@ class _Driver:
             ),
         )
 
-    def _task(self, task: Task) -> CleanJob:
+    def _task(self, task: TaskRecord) -> CleanJob:
         # Use a separate run id, so that the idempotency keys differ from those of a real run of the
         # task.
         run_id = (
@@ -633,7 +688,7 @@ class _Driver:
                 :16
             ]
         )
-        return CleanJob(task.id, run_id, task_record(task, self._compiled.limits))
+        return CleanJob(task.id, run_id, task)
 
     async def _stored_runs(self, source: Client | None) -> list[CleanJob]:
         jobs, coordinator = [], self._jobs.coordinator
@@ -762,12 +817,13 @@ class _Driver:
             for fault in experiment.faults
             if any(experiment.injects(fault, kind) for kind in fault.sites)
         }
-        if (
-            trials
-            and not self._jobs.incomplete
-            and not self._campaign.trial
-            and (unused := wanted - {trial.fault for trial in trials})
-        ):
+        if not trials or self._jobs.incomplete or self._campaign.trial:
+            return
+        if arguments := {name for result in assessed for name in result.arguments} - {
+            f"{trial.call}({trial.argument})" for trial in trials
+        }:
+            yield f"No fault could change these arguments: {_listed(arguments)}."
+        if unused := wanted - {trial.fault for trial in trials}:
             yield f"These faults found nothing to change, and were not tested: {_listed(unused)}."
 
 

@@ -7,6 +7,7 @@ import errno
 import functools
 import inspect
 import json
+import os
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
@@ -24,6 +25,7 @@ from agentraft_ray._runtime.journal.recording import encode_view
 from agentraft_ray._runtime.journal.scopes import Scope
 from agentraft_ray._runtime.outputs import PastType
 from agentraft_ray._runtime.traces import traced_call
+from agentraft_ray._util.in_evaluation import reject_in_evaluation
 from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray._values.instances import json_value
 from agentraft_ray._values.output_type import OutputType
@@ -108,6 +110,7 @@ class TrialInterceptor:
         invalid_stub: Why a stub could not be used, or "". The run has then failed.
         replayed: The recorded cost of the work that was replaced.
         skipped_cost: The recorded cost of the step whose output is replaced.
+        pid: The process in which the run is in progress, or None once it has ended.
     """
 
     def __init__(
@@ -132,6 +135,7 @@ class TrialInterceptor:
         self.invalid_stub = ""
         self.replayed = FREE
         self.skipped_cost = FREE
+        self.pid: int | None = os.getpid()
         self._safety = safety
         self._stops_at_guard = stops_at_guard
         self._is_stopped = False
@@ -159,6 +163,9 @@ class TrialInterceptor:
         self, ctx: StepContext, scope: Scope, checked: Mapping[str, Any]
     ) -> ChangedArguments | None:
         """Return faulty arguments for a requested effect, or None to leave them unchanged."""
+        if self.pid != os.getpid():
+            # A forked pool or a background task keeps its context, and may later serve real runs.
+            reject_in_evaluation("stub an effect outside its trial")
         injection = self._due(ctx, scope)
         if injection is None or injection.disruption is not None:
             return None

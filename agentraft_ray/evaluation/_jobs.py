@@ -27,6 +27,8 @@ from agentraft_ray._protocol.records import (
 from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline
 from agentraft_ray._runtime.outputs import task_copy
 from agentraft_ray._runtime.sanitize import described
+from agentraft_ray._runtime.traces import traced_call
+from agentraft_ray._util.in_evaluation import evaluation_process
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray.errors import (
     InvalidConfig,
@@ -42,7 +44,7 @@ from agentraft_ray.evaluation._injection import Injection, Safety, TrialIntercep
 from agentraft_ray.evaluation._recording import Recording, Site
 from agentraft_ray.evaluation._sandbox import Answer, Sandbox, SandboxRun
 from agentraft_ray.evaluation._scoring import Judge, Scorer, Stability, objections
-from agentraft_ray.evaluation._trials import CleanRun, Mode, Trial, TrialRun
+from agentraft_ray.evaluation._trials import CleanRun, Mode, Trial, TrialRun, category_of, parts_at
 from agentraft_ray.pipeline import StepContext
 from agentraft_ray.taxonomy import FREE, Cost
 
@@ -52,6 +54,7 @@ MAX_JOB_BYTES = 64 * 1024 * 1024
 _MAX_SHARED_VALUE_BYTES = 256 * 1024
 # The longest time for which a job holds the event loop, which must also renew leases.
 _MAX_HOLD_S = 0.01
+_DRAWS_PER_ARGUMENT = 16
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -124,6 +127,8 @@ class JobResult(msgspec.Struct):
             value.
         values: The values at the sites of a clean run, for the faults of other tasks.
         uncovered: The parts of a clean run in which no fault can be injected.
+        parts: The parts of a clean run that need a trial; see `parts_at`.
+        arguments: The arguments that faults should change, as "effect(argument)".
         code: The digests of the application's modules when the job ran.
     """
 
@@ -137,6 +142,8 @@ class JobResult(msgspec.Struct):
     candidates: int = 0
     values: dict[str, bytes] = {}
     uncovered: set[str] = set()
+    parts: set[str] = set()
+    arguments: set[str] = set()
     code: Code = {}
 
 
@@ -151,6 +158,7 @@ class _Candidate(NamedTuple):
     site: Site
     fault: Fault
     seed: int
+    argument: str
 
 
 class JobStep:
@@ -176,7 +184,8 @@ class JobStep:
             _Work(self._experiment, self._sandbox, ctx),
         )
         try:
-            await (work.assess(job) if isinstance(job, CleanJob) else work.inject(job))
+            with evaluation_process():
+                await (work.assess(job) if isinstance(job, CleanJob) else work.inject(job))
         except _Undeclared:
             pass
         except Exception as error:
@@ -230,10 +239,15 @@ class _Work:
             if experiment.steps is None or plan.name(site.step) in experiment.steps
         ]
         return [
-            _Candidate(site, fault, experiment.seed + repeat)
+            _Candidate(site, fault, experiment.seed + repeat, argument)
             for site in sites
             for fault in experiment.faults
             if experiment.injects(fault, site.kind)
+            for argument in (
+                decode_output(recording.value(site))
+                if site.kind == "effect_arguments" and not fault.disruption
+                else [""]
+            )
             for repeat in range(1 if fault.disruption else experiment.repeats)
         ]
 
@@ -303,7 +317,10 @@ class _Work:
             unprotected=unprotected,
         )
         if not skipped:
-            result.recording, result.candidates = encoded, len(self._candidates(clean))
+            candidates = self._candidates(clean)
+            result.recording, result.candidates = encoded, len(candidates)
+            result.parts = set(self._parts(clean, candidates))
+            result.arguments = {f"{site.name}({name})" for site, _, _, name in candidates if name}
             result.stability = Stability(
                 all(control.output for _, control in controls),
                 all(control.effects for _, control in controls),
@@ -318,6 +335,19 @@ class _Work:
                 key: value for key, value in values.items() if len(value) <= _MAX_SHARED_VALUE_BYTES
             }
             result.uncovered = set(self._uncovered(clean))
+
+    def _parts(self, clean: Recording, candidates: list[_Candidate]) -> Iterator[str]:
+        for site, fault, _, _ in candidates:
+            category = category_of(site.kind, is_disruption=bool(fault.disruption))
+            yield from parts_at(category, self._compiled.plan.name(site.step), site.name)
+        names, faults = self._experiment.steps, self._experiment.faults
+        if any(fault.change and "effect_arguments" in fault.sites for fault in faults):
+            # Some effects have no site, such as those of child runs.
+            steps = {entry.position: entry.step for entry in clean.entries}
+            for position, record in clean.effects:
+                call = traced_call(record, 0, is_repeat=False)
+                if call.arguments and (names is None or steps[position] in names):
+                    yield from parts_at("actions", steps[position], call.name)
 
     def _uncovered(self, clean: Recording) -> Iterator[str]:
         names, plan = self._experiment.steps, self._compiled.plan
@@ -400,8 +430,9 @@ class _Work:
                 await asyncio.sleep(0)
                 yielded_at = time.monotonic()
             self.result.start = index
-            site, fault, seed = candidates[index]
-            trial_id = f"{job.task_id}/{site.label}/{fault.name}/{seed}"
+            site, fault, seed, argument = candidates[index]
+            label = f"{site.label}.{argument}" if argument else site.label
+            trial_id = f"{job.task_id}/{label}/{fault.name}/{seed}"
             injection = (
                 None
                 if job.only and job.only != trial_id
@@ -450,14 +481,14 @@ class _Work:
         self, clean: Recording, job: TrialJob, candidate: _Candidate, trial_id: str
     ) -> Injection | None:
         """Return the injection for a fault and site, or None if the fault does not apply there."""
-        site, fault, _ = candidate
+        site, fault, _, argument = candidate
         step = self._compiled.plan.name(site.step)
         if fault.disruption is not None:
             return Injection(site, step, fault.disruption)
         before, others, earlier = self._values_at(clean, job, site)
 
-        def change(value: Any) -> Any:
-            random = Random(trial_id)
+        def change(value: Any, draw: int = 0) -> Any:
+            random = Random(f"{trial_id}/{draw}" if draw else trial_id)
             return fault.apply(
                 value,
                 FaultContext(
@@ -469,6 +500,13 @@ class _Work:
                 ),
             )
 
+        if argument:
+            # A fault chooses its own argument, so repeat it until it chooses this one.
+            for draw in range(_DRAWS_PER_ARGUMENT * len(before)):
+                after = change(before, draw)
+                if _can_occur(site, before, after) and after[argument] != before[argument]:
+                    return Injection(site, step, None, before, after)
+            return None
         after = change(before)
         if after is NOT_APPLICABLE or not _can_occur(site, before, after):
             return None
@@ -516,7 +554,7 @@ class _Work:
         verified: TrialRun,
         unverified: TrialRun | None,
     ) -> Trial:
-        site, fault, seed = candidate
+        site, fault, seed, argument = candidate
         before, after = (
             ("", "") if fault.disruption else excerpts(injection.before, injection.after)
         )
@@ -527,7 +565,9 @@ class _Work:
             step=injection.step,
             site=site.kind,
             call=site.name,
+            argument=argument,
             fault=fault.name,
+            is_disruption=bool(fault.disruption),
             error_type=fault.error_type.value,
             seed=seed,
             before=before,

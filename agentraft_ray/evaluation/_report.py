@@ -11,7 +11,7 @@ from agentraft_ray._util.intervals import Estimate, percent
 from agentraft_ray._util.private_files import open_private
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.evaluation._report_html import render_html
-from agentraft_ray.evaluation._report_text import render_text, silent_word
+from agentraft_ray.evaluation._report_text import gaps_of, render_text, silent_word, skipped_tasks
 from agentraft_ray.evaluation._summary import compare, summarize
 from agentraft_ray.evaluation._trials import Evaluation
 
@@ -42,11 +42,9 @@ class EvaluationReport:
 
     @property
     def silent_rate(self) -> Estimate:
-        """The share of injected faults that went undetected, excluding inconclusive trials.
-
-        These trials have the outcome "silent", or "missed" in the mode "detect".
-        """
-        return self.summary.silent_rate
+        """The highest of the three rates in `summary.silent_rates`."""
+        rates = self.summary.silent_rates.values()
+        return max(rates, key=lambda rate: (rate.value is not None, rate.value, rate.high))
 
     @classmethod
     def load(cls, path: str | os.PathLike[str]) -> EvaluationReport:
@@ -74,9 +72,9 @@ class EvaluationReport:
     def violation(self, max_silent_rate: float) -> str | None:
         """Return why the rate of undetected faults fails `max_silent_rate`, or None if it passes.
 
-        The limit applies to the estimate, not to its upper bound. An evaluation also fails if it
-        ended early or if most of its trials are inconclusive, because it then shows nothing about
-        the faults that it left out.
+        The limit applies to each of `summary.places`, so easy faults cannot hide a blind spot.
+        Inconclusive trials and unusable tasks count as undetected. An evaluation also fails if it
+        ended early, or if a selected step, effect or category has no trial.
 
         Raises:
             InvalidConfig: The limit is not between 0 and 1.
@@ -86,22 +84,17 @@ class EvaluationReport:
                 f"max_silent_rate must be between 0 and 1, got {max_silent_rate}. Write 5 % as "
                 "0.05."
             )
-        rate, trials = self.silent_rate, len(self.evaluation.trials)
-        inconclusive = self.summary.verified.counts["inconclusive"]
-        if rate.value is not None and rate.value > max_silent_rate:
-            return (
-                f"The {silent_word(self.evaluation)} rate is {rate}, above the limit of "
-                f"{percent(max_silent_rate)} %."
-            )
-        if self.evaluation.incomplete:
-            return f"The evaluation is incomplete: {self.evaluation.incomplete}"
-        if not trials:
-            return "No fault was injected."
-        return (
-            f"{inconclusive:,} of {trials:,} trials are inconclusive."
-            if 2 * inconclusive > trials
-            else None
-        )
+        for place in self.summary.places:
+            if place.worst_case > max_silent_rate:
+                doubt = f", and {place.inconclusive:,} inconclusive" if place.inconclusive else ""
+                return (
+                    f"{place.name} in step {place.step}: {place.silent:,} of "
+                    f"{place.trials + place.inconclusive:,} faults "
+                    f"were {silent_word(self.evaluation)}{doubt}. The rate counts as "
+                    f"{percent(place.worst_case)} %, above the limit of "
+                    f"{percent(max_silent_rate)} %. {skipped_tasks(self.evaluation)}"
+                ).strip()
+        return next(gaps_of(self.evaluation), None)
 
     def check(self, *, max_silent_rate: float) -> None:
         """Assert that the rate of undetected faults is at most `max_silent_rate`.

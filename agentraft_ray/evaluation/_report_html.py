@@ -32,11 +32,13 @@ def render_html(
     )
     environment.filters.update(percent=percent, formatted=format)
     environment.globals.update(wording=wording)
+    tested = dict.fromkeys(cell.step for cell in summary.matrix)
     return environment.get_template("report.html").render(
         evaluation=evaluation,
         summary=summary,
         comparison=comparison,
-        faults=sorted({cell.fault for cell in summary.matrix}),
+        faults=list(dict.fromkeys(cell.fault for cell in summary.matrix)),
+        steps=[step for step in dict.fromkeys([*evaluation.steps, *tested]) if step in tested],
         cells={(cell.fault, cell.step): cell for cell in summary.matrix},
     )
 

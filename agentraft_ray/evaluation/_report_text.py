@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import re
 import textwrap
 from collections.abc import Iterator
+from difflib import SequenceMatcher
 
+from agentraft_ray._protocol.records import abbreviated
 from agentraft_ray._util.intervals import Estimate, percent
 from agentraft_ray._util.terminal import one_line, table_text
 from agentraft_ray.evaluation._suggestions import Suggestion
@@ -14,6 +17,7 @@ from agentraft_ray.evaluation._summary import (
     Comparison,
     EvaluationSummary,
     Outcomes,
+    Place,
 )
 from agentraft_ray.evaluation._trials import Evaluation, Trial
 from agentraft_ray.taxonomy import CostView
@@ -28,11 +32,11 @@ MEANINGS = {
     "silent": "a wrong output or effect shipped",
     "detected": "a verifier or guard objected",
     "missed": "no verifier or guard objected",
-    "inconclusive": "left out of all rates",
+    "inconclusive": "left out of the rates, and counted against a limit",
 }
 _WIDTH = 100
 _MAX_EXAMPLES = 3
-MAX_SUGGESTIONS = 3
+_MAX_SUGGESTIONS = 3
 _MAX_MATRIX_ROWS = 40
 
 
@@ -56,22 +60,66 @@ def scope(evaluation: Evaluation) -> str:
     )
 
 
-def warnings_of(evaluation: Evaluation) -> list[str]:
-    """Return the caveats that apply to the evaluation's results."""
-    found = (
-        [f"The evaluation is incomplete: {evaluation.incomplete}"] if evaluation.incomplete else []
-    )
-    if skipped := [run for run in evaluation.clean_runs if run.skipped]:
-        first = skipped[0]
-        found.append(
-            f"{len(skipped):,} of {len(evaluation.clean_runs):,} tasks got no faults, such as "
-            f"{first.task_id}: {first.skipped}"
+def gaps_of(evaluation: Evaluation) -> Iterator[str]:
+    """Yield the reasons for which an evaluation fails every limit."""
+    if evaluation.incomplete:
+        yield f"The evaluation is incomplete: {evaluation.incomplete}"
+    elif not evaluation.trials:
+        yield "No fault was injected."
+    elif all(trial.verified.outcome == "inconclusive" for trial in evaluation.trials):
+        yield "No trial was conclusive."
+    elif evaluation.untested:
+        yield (
+            f"No trial tested {abbreviated('; '.join(evaluation.untested), 1_000)}. Add faults "
+            "that apply, or select other steps with steps= (--step). Evaluate child pipelines "
+            "separately."
         )
-    return [*found, *evaluation.warnings]
 
 
-def outcome_table(unit: str, verified: Outcomes, unverified: Outcomes | None) -> Table:
-    """Return the counts and rates of all outcomes. `unit` names what is counted."""
+def skipped_tasks(evaluation: Evaluation) -> str:
+    """Describe the tasks whose clean run was unusable, or return ""."""
+    if not (skipped := [run for run in evaluation.clean_runs if run.skipped]):
+        return ""
+    return (
+        f"{len(skipped):,} of {len(evaluation.clean_runs):,} tasks got no faults, such as "
+        f"{skipped[0].task_id}: {skipped[0].skipped}"
+    )
+
+
+def alerts(evaluation: Evaluation, summary: EvaluationSummary) -> list[str]:
+    """Describe the wrong actions, and the parts that the rates do not cover."""
+    wrong = f"Faults that led to a wrong action: {summary.wrong_actions:,}."
+    found = [
+        wrong if summary.wrong_actions else "",
+        *gaps_of(evaluation),
+        skipped_tasks(evaluation),
+    ]
+    return [text for text in found if text]
+
+
+def category_table(evaluation: Evaluation, summary: EvaluationSummary) -> Table:
+    """Return the silent rate of each category, with and without verification."""
+    word = silent_word(evaluation)
+    rows = [["faults in", word, "rate", "inconclusive", "without verification"]]
+    for category, rate in summary.silent_rates.items():
+        if (outcomes := summary.verified.get(category)) is None:
+            rows.append([category, "", "not measured", "", ""])
+            continue
+        counts, bare = outcomes.counts, summary.unverified.get(category)
+        share = f"{counts[word]:,} of {sum(counts.values()):,}"
+        unverified = str(bare.rates[word]) if bare else ""
+        rows.append([category, share, str(rate), f"{counts['inconclusive']:,}", unverified])
+    return rows if summary.unverified else [row[:-1] for row in rows]
+
+
+def counts_text(group: Cell | Place) -> str:
+    """Return the number of undetected faults among all trials of a group."""
+    doubt = f", {group.inconclusive:,} inconclusive" if group.inconclusive else ""
+    return f"{group.silent:,} of {group.trials + group.inconclusive:,}{doubt}"
+
+
+def outcome_table(verified: Outcomes, unverified: Outcomes | None) -> Table:
+    """Return the counts and rates of the outcomes of the clean runs."""
     arms = [verified, *([unverified] if unverified else [])]
     names = [
         name
@@ -90,7 +138,9 @@ def outcome_table(unit: str, verified: Outcomes, unverified: Outcomes | None) ->
         for name in names
     ]
     return [
-        ["outcome", unit, "with verification", unit, "without verification"][: 1 + 2 * len(arms)],
+        ["outcome", "clean runs", "with verification", "clean runs", "without verification"][
+            : 1 + 2 * len(arms)
+        ],
         *rows,
     ]
 
@@ -139,20 +189,21 @@ def false_alarms(summary: EvaluationSummary) -> str:
     return f"{summary.false_alarm_rate} of clean runs had an objection{detail}."
 
 
-def weakest_step(evaluation: Evaluation, summary: EvaluationSummary) -> str:
-    """Return a sentence that names the step that is most likely to let faults go undetected."""
-    word = silent_word(evaluation)
-    for cell in summary.steps:
-        if cell.step == summary.weakest_step:
-            return (
-                f"The weakest step is {cell.step}: {cell.silent:,} of {cell.trials:,} faults were "
-                f"{word}, {cell.silent_rate}."
-            )
-    if not evaluation.trials:
-        return "No fault was injected."
-    return (
-        "No trial was conclusive." if summary.silent_rate.value is None else f"No fault was {word}."
-    )
+def top_suggestions(summary: EvaluationSummary) -> tuple[Suggestion, ...]:
+    """Return the suggestions for all unguarded arguments, and the most urgent of the others."""
+    guards = sum(place.category == "actions" and place.silent > 0 for place in summary.places)
+    return summary.suggestions[: guards + _MAX_SUGGESTIONS]
+
+
+def differences(text: str, other: str) -> list[tuple[str, bool]]:
+    """Return the parts of a text, and whether each part differs from another text.
+
+    >>> differences("Pay 120 EUR.", "Pay 130 EUR.")
+    [('Pay ', False), ('120', True), (' EUR.', False)]
+    """
+    words, others = (re.findall(r"\w+|\W", item) for item in (text, other))
+    parts = SequenceMatcher(None, words, others).get_opcodes()
+    return [("".join(words[start:end]), tag != "equal") for tag, start, end, _, _ in parts]
 
 
 def advice(suggestion: Suggestion) -> str:
@@ -181,9 +232,13 @@ def example_fields(trial: Trial) -> list[tuple[str, str]]:
 
 def comparison_lines(comparison: Comparison, word: str) -> list[str]:
     """Return sentences that compare two evaluations. `word` comes from `silent_word`."""
-    change = f"{_points(comparison.change)}, from {comparison.before} to {comparison.after}"
     lines = [
-        f"{comparison.verdict.capitalize()}: the {word} rate changed by {change}.",
+        f"Verdict: {comparison.verdict}.",
+        *(
+            f"{category.capitalize()}: the {word} rate changed by {_points(rate.change)}, from "
+            f"{rate.before} to {rate.after}."
+            for category, rate in comparison.rates.items()
+        ),
         (
             f"Of {comparison.pairs:,} paired faults, {comparison.fixed:,} are no longer {word} "
             f"and {comparison.regressed:,} became {word}."
@@ -231,28 +286,23 @@ def render_text(
     word = silent_word(evaluation)
     blocks = [
         _paragraph(f"Evaluation of {evaluation.pipeline}: {scope(evaluation)}"),
-        *(_paragraph(f"Warning: {warning}") for warning in warnings_of(evaluation)),
-        *(
-            [table_text(outcome_table("faults", summary.verified, summary.unverified))]
-            if evaluation.trials
-            else []
-        ),
+        table_text(category_table(evaluation, summary)),
+        *map(_paragraph, alerts(evaluation, summary)),
+        *_weak_places(summary, word),
         *_matrix(summary, word),
         *(
-            [table_text(outcome_table("clean runs", summary.natural, summary.natural_unprotected))]
+            [table_text(outcome_table(summary.natural, summary.natural_unprotected))]
             if summary.natural
             else []
         ),
         _paragraph(f"False alarms: {false_alarms(summary)}"),
         table_text(cost_table(summary)),
         *(_example(trial, word) for trial in summary.examples[:_MAX_EXAMPLES]),
-        "\n".join(
-            [_paragraph(weakest_step(evaluation, summary))]
-            + [
-                _paragraph(f"Add {suggestion.check}, which {advice(suggestion)}.", "  ")
-                for suggestion in summary.suggestions[:MAX_SUGGESTIONS]
-            ]
+        *(
+            _paragraph(f"In step {item.step}, add {item.check}, which {advice(item)}.")
+            for item in top_suggestions(summary)
         ),
+        *(_paragraph(f"Note: {warning}") for warning in evaluation.warnings),
     ]
     if comparison is not None:
         blocks.append(
@@ -271,13 +321,22 @@ def render_text(
     return "\n\n".join(blocks)
 
 
+def _weak_places(summary: EvaluationSummary, word: str) -> Iterator[str]:
+    rows = [
+        [place.step, place.name, counts_text(place)]
+        for place in summary.places
+        if place.category == "actions" or place.silent or place.inconclusive
+    ]
+    if rows:
+        yield table_text([["step", "place", word], *rows[:_MAX_MATRIX_ROWS]])
+    if hidden := rows[_MAX_MATRIX_ROWS:]:
+        yield f"{len(hidden):,} more places are in the HTML and JSON reports."
+
+
 def _matrix(summary: EvaluationSummary, word: str) -> Iterator[str]:
     worst = sorted(summary.matrix, key=lambda cell: -cell.silent)[:_MAX_MATRIX_ROWS]
     shown = [cell for cell in summary.matrix if cell in worst]
-    rows = [
-        [cell.step, cell.fault, f"{cell.silent:,} of {cell.trials:,}", catchers(cell)]
-        for cell in shown
-    ]
+    rows = [[cell.step, cell.fault, counts_text(cell), catchers(cell)] for cell in shown]
     if rows:
         yield table_text([["step", "fault", word, "caught by"], *rows])
     if hidden := len(summary.matrix) - len(shown):

@@ -12,7 +12,7 @@ import hashlib
 import heapq
 import itertools
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Literal, NamedTuple
 
@@ -25,6 +25,7 @@ __all__ = [
     "Stratum",
     "estimate",
     "in_order",
+    "is_replaced",
     "proportional",
 ]
 
@@ -73,7 +74,7 @@ class AuditEstimate:
         labels_to_halve: About how many more labels would halve the width of the interval, or None
             if the sample is too small for that.
         is_outdated: Whether rows of the batch have run since the sample was drawn. The estimate
-            does not cover their new outputs.
+            does not cover their new outputs, and no label counts if sampled outputs were replaced.
     """
 
     rate: Estimate
@@ -86,6 +87,8 @@ class AuditEstimate:
     is_outdated: bool = False
 
     def __str__(self) -> str:
+        if self.rate.value is None and self.is_outdated:
+            return "No estimate: rows have changed since the sample was drawn. Draw it again."
         if self.rate.value is None:
             return f"No estimate yet: {self.labels:,} of {self.outputs:,} outputs are labelled."
         interval = f"{percent(self.rate.low)} to {percent(self.rate.high)}"
@@ -112,10 +115,14 @@ class AuditEstimate:
 
 
 class Sampler:
-    """A builder of a random sample of outputs, stratified by error score, in constant memory."""
+    """A builder of a random sample of outputs, stratified by error score, in constant memory.
 
-    def __init__(self, seed: int) -> None:
-        self._seed = seed
+    The order of two outputs depends only on the seed and on the number of samples that were
+    discarded; see `is_replaced`.
+    """
+
+    def __init__(self, seed: int, discarded: int = 0) -> None:
+        self._seed = f"{seed}/{discarded}" if discarded else str(seed)
         self._counts: Counter[float] = Counter()
         self._pool: list[tuple[bytes, str, float]] = []
 
@@ -152,6 +159,15 @@ class Sampler:
             replace(stratum, run_ids=stratum.run_ids[: kept[index]])
             for index, stratum in enumerate(strata)
         )
+
+
+def is_replaced(strata: Sequence[Stratum], current: Container[str]) -> bool:
+    """Return True if a sampled run is no longer among the runs of the `current` outputs.
+
+    Labels influence which rows are repaired. In the same order, the next sample would start with
+    the outputs that were labelled right, so it needs an independent order.
+    """
+    return any(run_id not in current for stratum in strata for run_id in stratum.run_ids)
 
 
 def _boundaries(counts: Counter[float]) -> Iterator[tuple[float, int]]:
@@ -241,7 +257,8 @@ def estimate(strata: Sequence[Stratum], labels: Mapping[str, Judgment]) -> Audit
         labels=total.total(),
         wrong=total["wrong"],
         unsure=total["unsure"],
-        waiting=len(labels) - total.total(),
+        waiting=sum(run_id in labels for stratum in strata for run_id in stratum.run_ids)
+        - total.total(),
         labels_to_halve=None
         if rate.value is None
         else _labels_to_reach(strata, tallies, (rate.high - rate.low) / 2),

@@ -179,6 +179,7 @@ class Sandbox:
                     await asyncio.sleep(result.resume_at - time.time())
                 result = await coordinator.resume(run_id)
         finally:
+            interceptor.pid = None
             current_interceptor.reset(token)
         recording = await read_recording(coordinator.client.logs, run_id, is_simulated=True)
         return SandboxRun(

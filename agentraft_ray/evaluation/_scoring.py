@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Collection, Iterator
+from contextlib import suppress
 from typing import Any, NamedTuple
 
 from agentraft_ray._protocol.records import (
@@ -20,6 +21,7 @@ from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline
 from agentraft_ray._runtime.outputs import PastType, task_copy
 from agentraft_ray._runtime.traces import traced_call
 from agentraft_ray._util.blocking import in_thread, is_async
+from agentraft_ray._util.in_evaluation import REJECTED
 from agentraft_ray._util.tracebacks import brief
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray.errors import CallRejected, InvalidConfig
@@ -219,11 +221,13 @@ class Judge:
     async def trial(self, run: SandboxRun, stability: Stability) -> TrialRun:
         """Return the outcome of a run with an injected fault."""
         live = [entry for entry in run.recording.entries if entry.position >= run.cut]
-        caught = self._first_catch(run, live)
+        caught, found = self._first_catch(run, live), self._compare(run)
         try:
-            outcome, detail = await self._outcome(run, live, caught, stability)
+            outcome, detail = await self._outcome(run, found, live, caught, stability)
         except Exception as error:  # noqa: BLE001 - the boundary to the scorer, which may not expect a corrupted output
             outcome, detail = "inconclusive", f"The scorer raised {brief(error)}."
+        if outcome == "inconclusive" and (wrong := await self._wrong_action(run, found, stability)):
+            outcome, detail = "silent", wrong
         cost = run.result.cost.to_cost() + Cost(seconds=run.interceptor.replayed.seconds)
         return TrialRun(
             outcome=outcome,
@@ -232,12 +236,33 @@ class Judge:
             output=excerpt(run.result.output) if run.result.success else "",
             extra=cost.less(self._clean.state.cost).view(),
             spent=run.spent.view(),
+            has_wrong_action=outcome == "silent" and bool(found.unexpected),
         )
 
+    async def _wrong_action(self, run: SandboxRun, found: _Comparison, stability: Stability) -> str:
+        """Describe a wrong effect that no later doubt can excuse, or return ""."""
+        end, _ = self._read_after_stub(run, found)
+        is_proven = self._ships_changed_effect(run, found) or (
+            stability.effects
+            and not stability.stale_rules
+            and any(at < end and effect in found.unexpected for at, effect in run.recording.effects)
+        )
+        if not is_proven or not run.interceptor.has_had_effect:
+            return ""
+        with suppress(Exception):  # The scorer may not expect a corrupted effect.
+            if "effects" in self._parameters and await self.accepts(self._clean, found.effects):
+                return ""
+        return found.wrong_effect
+
     async def _outcome(
-        self, run: SandboxRun, live: list[RunRecord], caught: Catch | None, stability: Stability
+        self,
+        run: SandboxRun,
+        found: _Comparison,
+        live: list[RunRecord],
+        caught: Catch | None,
+        stability: Stability,
     ) -> tuple[TrialOutcome, str]:
-        result, found = run.result, self._compare(run)
+        result = run.result
         if not run.interceptor.has_had_effect:
             return (
                 "inconclusive",
@@ -254,7 +279,10 @@ class Judge:
             ),
         ):
             return "inconclusive", doubt
-        if read := self._read_after_stub(run, found):
+        for objection in objections(live):
+            if REJECTED in objection.catch.reason:  # In production, the step would have continued.
+                return "inconclusive", objection.catch.reason
+        if read := self._read_after_stub(run, found)[1]:
             return (
                 "inconclusive",
                 f"{read} {found.wrong_effect if found.unexpected else ''}".rstrip(),
@@ -362,10 +390,11 @@ class Judge:
             is_redacted=is_redacted,
         )
 
-    def _read_after_stub(self, run: SandboxRun, found: _Comparison) -> str:
-        """Describe the first real read that may depend on a stubbed side effect, or return "".
+    def _read_after_stub(self, run: SandboxRun, found: _Comparison) -> tuple[int, str]:
+        """Return the position and description of the first read that may depend on a stub.
 
         The side effect did not really happen, so the result of that call may be misleading.
+        Without such a read, return the length of the log and "".
         """
         stubbed = found.effects if self._clean.is_simulated else found.unexpected
         copied = (record for position, record in self._clean.effects if position < run.cut)
@@ -388,11 +417,11 @@ class Judge:
                 and not record.is_generated
                 and record.details.name not in self._independent
             ):
-                return (
+                return position, (
                     f"The tool {record.details.name} ran after the effect {write.public_name}, "
                     f"{NOT_HAPPENED}."
                 )
-        return ""
+        return len(run.recording.records), ""
 
     def _first_catch(self, run: SandboxRun, live: list[RunRecord]) -> Catch | None:
         injection = run.interceptor.injection

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
 from agentraft_ray.evaluation._trials import Trial
 
-__all__ = ["Suggestion", "suggestions_for"]
+__all__ = ["Suggestion", "suggestions_for", "urgency"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -19,12 +19,14 @@ class Suggestion:
     Add the check and evaluate again to learn how many of these faults it catches.
 
     Attributes:
+        step: The step.
         check: The verifier or guard to add.
         purpose: What the check should establish.
         faults: The names of the faults.
         silent: The number of trials in which these faults went undetected in the step.
     """
 
+    step: str
     check: str
     purpose: str
     faults: tuple[str, ...]
@@ -97,44 +99,46 @@ _BY_CLASS = {
 }
 
 
-def suggestions_for(silent: Sequence[Trial], present: Collection[str]) -> tuple[Suggestion, ...]:
-    """Suggest verifiers and guards for the faults that went undetected in one step.
+def urgency(silent: Sequence[Trial]) -> tuple[bool, bool, int]:
+    """Return the sort key of similar silent trials: wrong actions first, and then by number."""
+    acts = any(trial.is_wrong_action for trial in silent)
+    return silent[0].category != "actions", not acts, -len(silent)
+
+
+def suggestions_for(
+    silent: Sequence[Trial], present: Mapping[str, Collection[str]]
+) -> tuple[Suggestion, ...]:
+    """Suggest verifiers and guards for the faults that went undetected.
 
     Guards come first, because an effect cannot be undone.
 
     Args:
         silent: The trials whose fault nothing caught.
-        present: The names of the verifiers that are known to check the step. They are not suggested
-            again.
+        present: The names of the verifiers that are known to check each step. They are not
+            suggested again.
     """
     groups = defaultdict(list)
     for trial in silent:
-        groups[_remedy(trial, present)].append(trial)
-    ranked = sorted(
-        groups.items(),
-        key=lambda group: (
-            group[1][0].site != "effect_arguments",
-            -len(group[1]),
-            group[0].uses_model,
-        ),
-    )
+        groups[trial.step, _remedy(trial, present[trial.step])].append(trial)
+    ranked = sorted(groups.items(), key=lambda group: (urgency(group[1]), group[0][1].uses_model))
     return tuple(
         Suggestion(
+            step,
             remedy.check,
             remedy.purpose,
             tuple(sorted({trial.fault for trial in trials})),
             len(trials),
         )
-        for remedy, trials in ranked
+        for (step, remedy), trials in ranked
     )
 
 
 def _remedy(trial: Trial, present: Collection[str]) -> _Remedy:
-    if trial.site == "effect_arguments":
+    if trial.category == "actions":
         return _Remedy(
             "",
             f"@guard.before({trial.call})",
-            "should compare every argument with the task and a fresh read before the effect runs",
+            f"should compare {trial.argument or 'every argument'} with the task and a fresh read",
         )
     options = _BY_FAULT.get(trial.fault) or _BY_CLASS.get(trial.error_type, ())
     return next(

@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TypeVar
+from typing import TypeVar, get_args
 
 from agentraft_ray._util.intervals import Estimate, clustered_change, clustered_rate
 from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.evaluation._suggestions import Suggestion, suggestions_for
+from agentraft_ray.evaluation._suggestions import Suggestion, suggestions_for, urgency
 from agentraft_ray.evaluation._trials import (
+    Category,
     CleanRun,
     Evaluation,
     Mode,
@@ -21,12 +22,15 @@ from agentraft_ray.evaluation._trials import (
 from agentraft_ray.taxonomy import CostView
 
 __all__ = [
+    "CATEGORIES",
     "OUTCOMES",
     "Cell",
     "CellChange",
     "Comparison",
     "EvaluationSummary",
     "Outcomes",
+    "Place",
+    "RateChange",
     "compare",
     "is_silent",
     "summarize",
@@ -39,6 +43,7 @@ OUTCOMES: Mapping[Mode, tuple[TrialOutcome, ...]] = {
     "full": ("recovered", "stopped", "harmless", "silent"),
     "detect": ("detected", "missed"),
 }
+CATEGORIES: tuple[Category, ...] = get_args(Category)
 _NATURAL = ("right", "wrong", "stopped")
 _MAX_EXAMPLES = 10
 
@@ -58,11 +63,11 @@ class Outcomes:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Cell:
-    """The results of injecting one kind of fault, or all kinds, into one step.
+    """The results of injecting one kind of fault into one step.
 
     Attributes:
         step: The step.
-        fault: The name of the fault, or "" for all faults.
+        fault: The name of the fault.
         trials: The number of conclusive trials.
         inconclusive: The number of other trials.
         silent: The number of undetected faults (the outcome "silent", or "missed" in the mode
@@ -81,19 +86,44 @@ class Cell:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class Place:
+    """The results at one argument of an effect, or at one kind of site in a step.
+
+    Attributes:
+        category: The category of the faults.
+        step: The step.
+        name: A description such as "refund(amount)" or "step output".
+        trials: The number of conclusive trials.
+        inconclusive: The number of inconclusive trials.
+        silent: The number of undetected faults.
+        silent_rate: `silent` as a share of the conclusive trials.
+        worst_case: The rate that a limit applies to. Inconclusive trials count as silent, and so
+            does the share of the tasks whose clean run was unusable.
+    """
+
+    category: Category
+    step: str
+    name: str
+    trials: int
+    inconclusive: int
+    silent: int
+    silent_rate: Estimate
+    worst_case: float
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class EvaluationSummary:
     """The statistics of an evaluation. All intervals are clustered by task.
 
     Attributes:
-        silent_rate: The share of conclusive trials whose fault went undetected (the outcome
-            "silent", or "missed" in the mode "detect").
-        verified: The outcomes with the pipeline's verifiers and guards.
-        unverified: The outcomes without them, or None if those runs were skipped.
-        steps: The results of each step.
-        matrix: The results of each kind of fault in each step.
-        weakest_step: The step whose silent rate has the highest lower bound, or None if no fault
-            was silent.
-        suggestions: Checks for the weakest step, most urgent first.
+        silent_rates: For "actions", "outputs" and "infrastructure", the share of conclusive trials
+            whose fault went undetected (the outcome "silent", or "missed" in the mode "detect").
+        wrong_actions: The number of faults of any category that led to a changed or extra effect.
+        verified: The outcomes with verifiers and guards, for each category that has trials.
+        unverified: The outcomes without them, unless those runs were skipped.
+        places: The results at each place, by category and then worst first.
+        matrix: The results of each kind of fault in each step, by category.
+        suggestions: Checks for all steps, starting with those that prevent wrong actions.
         false_alarm_rate: The share of fault-free (clean) runs in which a verifier or guard
             objected.
         false_alarms: The number of those objections by verifier or guard rule.
@@ -105,15 +135,15 @@ class EvaluationSummary:
         verification_cost: The mean cost of verification in a clean run.
         recovery_cost: The mean extra cost of a recovered fault, or None if there was none.
         spent: The total cost of the work that the evaluation ran live.
-        examples: Silent trials, from as many different steps and faults as possible.
+        examples: Silent trials of different steps and faults, wrong actions first.
     """
 
-    silent_rate: Estimate
-    verified: Outcomes
-    unverified: Outcomes | None
-    steps: tuple[Cell, ...]
+    silent_rates: dict[Category, Estimate]
+    wrong_actions: int
+    verified: dict[Category, Outcomes]
+    unverified: dict[Category, Outcomes]
+    places: tuple[Place, ...]
     matrix: tuple[Cell, ...]
-    weakest_step: str | None
     suggestions: tuple[Suggestion, ...]
     false_alarm_rate: Estimate
     false_alarms: dict[str, int]
@@ -136,35 +166,44 @@ def summarize(evaluation: Evaluation) -> EvaluationSummary:
     order = {step: position for position, step in enumerate(evaluation.steps)}
     trials = sorted(
         evaluation.trials,
-        key=lambda trial: (order.get(trial.step, len(order)), trial.step, trial.fault, trial.id),
-    )
-    by_step = _grouped(trials, lambda trial: trial.step)
-    steps = tuple(_cell(step, "", found) for step, found in by_step.items())
-    weakest = max(
-        (cell for cell in steps if cell.silent),
-        key=lambda cell: (cell.silent_rate.low, cell.silent),
-        default=None,
-    )
-    weak = (
-        [trial for trial in by_step[weakest.step] if is_silent(trial.verified)] if weakest else []
+        key=lambda trial: (
+            CATEGORIES.index(trial.category),
+            order.get(trial.step, len(order)),
+            trial.step,
+            trial.fault,
+            trial.id,
+        ),
     )
     names, clean = OUTCOMES[evaluation.mode], evaluation.clean_runs
-    verified = _outcomes([(trial.task_id, trial.verified.outcome) for trial in trials], names)
-    bare = [(trial.task_id, trial.unverified) for trial in trials if trial.unverified is not None]
+    verified, unverified = {}, {}
+    for category, found in _grouped(trials, lambda trial: trial.category).items():
+        verified[category] = _outcomes(
+            [(one.task_id, one.verified.outcome) for one in found], names
+        )
+        if bare := [(one.task_id, one.unverified.outcome) for one in found if one.unverified]:
+            unverified[category] = _outcomes(bare, names)
+    silent = [trial for trial in trials if is_silent(trial.verified)]
+    catchers = {
+        step: _cell(step, "", found).caught_by
+        for step, found in _grouped(trials, lambda trial: trial.step).items()
+    }
     unprotected = [(run.task_id, run.unprotected) for run in clean if run.unprotected is not None]
     # Exclude the stored runs that could not be used.
     measured = [run for run in clean if run.verdicts or run.cost != CostView()]
     return EvaluationSummary(
-        silent_rate=verified.rates[names[-1]],
+        silent_rates={
+            name: verified[name].rates[names[-1]] if name in verified else clustered_rate(())
+            for name in CATEGORIES
+        },
+        wrong_actions=sum(trial.is_wrong_action for trial in silent),
         verified=verified,
-        unverified=_outcomes([(task, run.outcome) for task, run in bare], names) if bare else None,
-        steps=steps,
+        unverified=unverified,
+        places=_places(trials, clean),
         matrix=tuple(
             _cell(*key, found)
             for key, found in _grouped(trials, lambda trial: (trial.step, trial.fault)).items()
         ),
-        weakest_step=weakest.step if weakest else None,
-        suggestions=suggestions_for(weak, weakest.caught_by) if weakest else (),
+        suggestions=suggestions_for(silent, catchers),
         false_alarm_rate=clustered_rate(
             (run.task_id, bool(run.alarms)) for run in clean if run.verdicts or run.alarms
         ),
@@ -182,10 +221,10 @@ def summarize(evaluation: Evaluation) -> EvaluationSummary:
             [
                 *(run.spent for run in clean),
                 *(trial.verified.spent for trial in trials),
-                *(run.spent for _, run in bare),
+                *(trial.unverified.spent for trial in trials if trial.unverified),
             ]
         ),
-        examples=_examples(trials, weakest.step if weakest else ""),
+        examples=_examples(silent),
     )
 
 
@@ -233,6 +272,39 @@ def _cell(step: str, fault: str, trials: Sequence[Trial]) -> Cell:
     )
 
 
+def _place_name(trial: Trial) -> str:
+    if trial.category == "actions":
+        return f"{trial.call}({trial.argument})"
+    if trial.category == "infrastructure":
+        return (
+            "runtime"
+            if trial.site == "infrastructure"
+            else f"failure of {trial.call or 'the step'}"
+        )
+    return trial.site.replace("_", " ") + (trial.call and f" of {trial.call}")
+
+
+def _places(trials: Sequence[Trial], clean: Sequence[CleanRun]) -> tuple[Place, ...]:
+    tasks, places = len(clean) or 1, []
+    used = tasks - sum(bool(run.skipped) for run in clean)
+    groups = _grouped(trials, lambda trial: (trial.category, trial.step, _place_name(trial)))
+    for (category, step, name), found in groups.items():
+        cell, total = _cell(step, "", found), len(found) * tasks
+        places.append(
+            Place(
+                category=category,
+                step=step,
+                name=name,
+                trials=cell.trials,
+                inconclusive=cell.inconclusive,
+                silent=cell.silent,
+                silent_rate=cell.silent_rate,
+                worst_case=(total - (cell.trials - cell.silent) * used) / total,
+            )
+        )
+    return tuple(sorted(places, key=lambda at: (CATEGORIES.index(at.category), -at.worst_case)))
+
+
 def _total(costs: Sequence[CostView]) -> CostView:
     return sum(costs, CostView())
 
@@ -249,19 +321,12 @@ def _mean(costs: Sequence[CostView]) -> CostView | None:
     )
 
 
-def _examples(trials: Sequence[Trial], weakest: str) -> tuple[Trial, ...]:
+def _examples(silent: Sequence[Trial]) -> tuple[Trial, ...]:
     groups = _grouped(
-        (trial for trial in trials if is_silent(trial.verified)),
-        lambda trial: (trial.step, trial.fault),
+        sorted(silent, key=lambda trial: not trial.is_wrong_action),
+        lambda trial: (trial.step, trial.fault, trial.argument and _place_name(trial)),
     ).values()
-    ranked = sorted(
-        groups,
-        key=lambda group: (
-            group[0].site != "effect_arguments",
-            group[0].step != weakest,
-            -len(group),
-        ),
-    )
+    ranked = sorted(groups, key=urgency)
     return tuple(group[0] for group in ranked[:_MAX_EXAMPLES])
 
 
@@ -284,6 +349,21 @@ class CellChange:
     after: int
 
 
+@dataclass(frozen=True, slots=True)
+class RateChange:
+    """The change of one category's silent rate between two evaluations.
+
+    Attributes:
+        before: The share of the paired faults that went undetected in the baseline.
+        after: The same share in the current evaluation.
+        change: `after` minus `before`. A negative change is an improvement.
+    """
+
+    before: Estimate
+    after: Estimate
+    change: Estimate
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Comparison:
     """The difference between two evaluations, on the trials that are conclusive in both.
@@ -291,9 +371,7 @@ class Comparison:
     Attributes:
         pairs: The number of trials with the same task, place, fault and seed in both evaluations.
         unpaired: The number of trials of either evaluation that are left out.
-        before: The share of the pairs whose fault was undetected (silent) in the baseline.
-        after: The same share in the current evaluation.
-        change: `after` minus `before`. A negative change is an improvement.
+        rates: The change in each category that has pairs.
         fixed: The number of pairs that are no longer silent.
         regressed: The number of pairs that have become silent.
         cells: The steps and faults with a fixed or regressed pair, worst first.
@@ -303,9 +381,7 @@ class Comparison:
 
     pairs: int
     unpaired: int
-    before: Estimate
-    after: Estimate
-    change: Estimate
+    rates: dict[Category, RateChange]
     fixed: int
     regressed: int
     cells: tuple[CellChange, ...]
@@ -314,17 +390,17 @@ class Comparison:
 
     @property
     def verdict(self) -> str:
-        """The conclusion: "better", "worse" or "no significant change".
+        """The conclusion: "worse", "better", "mixed" or "no significant change".
 
-        A change is significant if its confidence interval excludes zero.
+        A change is significant if its confidence interval excludes zero. An improvement in one
+        category never outweighs an increase in another.
         """
-        return (
-            "better"
-            if self.change.high < 0
-            else "worse"
-            if self.change.low > 0
-            else "no significant change"
-        )
+        changes = [rate.change for rate in self.rates.values()]
+        if any(change.low > 0 for change in changes):
+            return "worse"
+        if not any(change.high < 0 for change in changes):
+            return "no significant change"
+        return "mixed" if any((change.value or 0) > 0 for change in changes) else "better"
 
 
 def compare(baseline: Evaluation, current: Evaluation) -> Comparison:
@@ -369,9 +445,15 @@ def compare(baseline: Evaluation, current: Evaluation) -> Comparison:
     return Comparison(
         pairs=len(paired),
         unpaired=len(baseline.trials) + len(current.trials) - 2 * len(paired),
-        before=clustered_rate((trial.task_id, earlier[trial.id]) for trial in paired),
-        after=clustered_rate((trial.task_id, is_silent(trial.verified)) for trial in paired),
-        change=clustered_change((trial.task_id, changes[trial.id]) for trial in paired),
+        rates={
+            category: RateChange(
+                clustered_rate((trial.task_id, earlier[trial.id]) for trial in found),
+                clustered_rate((trial.task_id, is_silent(trial.verified)) for trial in found),
+                clustered_change((trial.task_id, changes[trial.id]) for trial in found),
+            )
+            for category in CATEGORIES
+            if (found := [trial for trial in paired if trial.category == category])
+        },
         fixed=sum(change < 0 for change in changes.values()),
         regressed=sum(change > 0 for change in changes.values()),
         cells=tuple(

@@ -8,7 +8,18 @@ from typing import Literal
 from agentraft_ray.evaluation._faults import FaultSite
 from agentraft_ray.taxonomy import CostView
 
-__all__ = ["Catch", "CleanRun", "Evaluation", "Mode", "Trial", "TrialOutcome", "TrialRun"]
+__all__ = [
+    "Catch",
+    "Category",
+    "CleanRun",
+    "Evaluation",
+    "Mode",
+    "Trial",
+    "TrialOutcome",
+    "TrialRun",
+    "category_of",
+    "parts_at",
+]
 
 TrialOutcome = Literal[
     "recovered", "stopped", "harmless", "silent", "inconclusive", "detected", "missed"
@@ -16,6 +27,24 @@ TrialOutcome = Literal[
 """The outcome of a trial. The mode "full" yields the first five, and "detect" the last three."""
 
 Mode = Literal["full", "detect"]
+
+Category = Literal["actions", "outputs", "infrastructure"]
+"""The subject of a fault: an effect's arguments, another value, or a failing call or worker."""
+
+
+def category_of(site: FaultSite, *, is_disruption: bool) -> Category:
+    """Return the category of a fault at a site."""
+    if is_disruption or site == "infrastructure":
+        return "infrastructure"
+    return "actions" if site == "effect_arguments" else "outputs"
+
+
+def parts_at(category: Category, step: str, call: str) -> list[str]:
+    """Return the names of the parts of a pipeline that a trial tests."""
+    if category == "infrastructure":
+        return ["the infrastructure"]
+    own = f"the effect {call} in step {step}" if category == "actions" else "any output"
+    return [own, f"step {step}"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,6 +75,7 @@ class TrialRun:
         extra: The cost of this run minus that of the clean run. Replayed work counts at its
             recorded cost. If a price is unknown, `usd_at_least` compares only the known prices.
         spent: The cost of the work that ran live. It counts against the evaluation's budget.
+        has_wrong_action: Whether the fault was silent and caused a changed or extra effect.
     """
 
     outcome: TrialOutcome
@@ -54,6 +84,7 @@ class TrialRun:
     output: str = ""
     extra: CostView = CostView()
     spent: CostView = CostView()
+    has_wrong_action: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -67,7 +98,9 @@ class Trial:
         step: The step in which the fault was injected.
         site: The kind of place where the fault was injected.
         call: The name of the tool, effect or model call, or "" for a step's output.
+        argument: The name of the effect's changed argument, or "".
         fault: The name of the fault.
+        is_disruption: Whether the fault causes a failure instead of changing a value.
         error_type: The fault's class: a value of `ErrorType`.
         seed: The seed of the fault's random choices.
         before: An excerpt of the value around the change.
@@ -83,7 +116,9 @@ class Trial:
     step: str
     site: FaultSite
     call: str = ""
+    argument: str = ""
     fault: str
+    is_disruption: bool = False
     error_type: str = "NONE"
     seed: int = 0
     before: str = ""
@@ -91,6 +126,17 @@ class Trial:
     verified: TrialRun
     unverified: TrialRun | None = None
     reproduce: str = ""
+
+    @property
+    def category(self) -> Category:
+        """The rate in which the trial counts: "actions", "outputs" or "infrastructure"."""
+        return category_of(self.site, is_disruption=self.is_disruption)
+
+    @property
+    def is_wrong_action(self) -> bool:
+        """True if the verifiers and guards let a changed or extra effect through."""
+        is_missed = self.category == "actions" and self.verified.outcome == "missed"
+        return is_missed or self.verified.has_wrong_action
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -142,6 +188,7 @@ class Evaluation:
         clean_runs: One record for each task.
         trials: One record for each fault that changed a value.
         incomplete: Why the evaluation ended early, such as an exhausted budget, or "".
+        untested: The selected steps, effects and categories that have no trial.
         warnings: Caveats that apply to the results.
     """
 
@@ -154,3 +201,4 @@ class Evaluation:
     trials: tuple[Trial, ...] = ()
     incomplete: str = ""
     warnings: tuple[str, ...] = ()
+    untested: tuple[str, ...] = ()

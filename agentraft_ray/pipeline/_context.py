@@ -14,7 +14,7 @@ from typing import Any, Literal, Never, TypeVar, TypeVarTuple, Unpack, cast, ove
 
 from agentraft_ray._util.declarations import checked_declaration
 from agentraft_ray._util.identity import idempotency_key
-from agentraft_ray._util.in_evaluation import reject_real_effect
+from agentraft_ray._util.in_evaluation import reject_in_evaluation
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 from agentraft_ray.limits import Price
 from agentraft_ray.pipeline._operations import (
@@ -340,7 +340,7 @@ class StepContext(BaseContext):
                 "@guard.effect, and remove guard=."
             )
         if self.host is None:
-            reject_real_effect(name)
+            reject_in_evaluation(f"perform the effect {name!r}")
             keywords = {
                 **(kwargs or {}),
                 **({"idempotency_key": self.idempotency_key} if keyed else {}),

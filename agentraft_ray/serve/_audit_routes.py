@@ -69,7 +69,7 @@ async def read_audit(name: _Name, services: Serving, _: Reader, __: HeavySlot) -
 async def draw_audit_sample(audit: _WritableAudit, _: HeavySlot, again: bool = False) -> AuditView:
     """Draw a sample of the successful rows, unless a sample exists.
 
-    With `again`, the existing sample is replaced and its labels are kept.
+    With `again`, or after sampled rows were repaired, the sample is replaced. Labels are kept.
     """
     await audit.draw(again=again)
     return await _view(audit)

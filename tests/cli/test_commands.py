@@ -72,7 +72,7 @@ def test_new_project_runs_and_can_be_inspected(agentraft: Agentraft, project: Pa
         agentraft("run", "memo", "--goal", "rollbacks", "--id", "memo-1", "--quiet").out
         == outcome.out
     ), "the stored result is returned"
-    shown = agentraft("show", "memo-1", "--outputs")
+    shown = agentraft("show", "memo-1", "--outputs", "--log")
     for part in (
         "memo-1  succeeded  memo  3/3 steps",
         "rejected",
@@ -150,7 +150,7 @@ def test_import_path_uses_configured_verifier(
 def test_control_characters_are_escaped(agentraft: Agentraft) -> None:
     for outcome in (
         agentraft("run", "more:hostile", "--goal", "\x1b]0;title\x07", "--id", "hostile"),
-        agentraft("show", "hostile", "--outputs"),
+        agentraft("show", "hostile", "--outputs", "--log"),
         agentraft("ls"),
         agentraft("tail", "hostile"),
     ):

@@ -47,6 +47,8 @@ faults = [
     Fault("empty", lambda value, context: ""),
     Fault("mixed", lambda value, context: context.others[0]),
 ]
+empty = faults[0]
+columns = Pipeline([Step("list", lambda ctx: " ".join([ctx.task.goal, *ctx.task.inputs]))])
 """
 
 
@@ -55,7 +57,7 @@ def tasks(project: Path) -> str:
     (project / "evaluated.py").write_text(MODULE)
     (project / "refunds.txt").unlink(missing_ok=True)
     (project / "orders.jsonl").write_text(
-        "\n".join(json.dumps({"goal": "Refund", "inputs": {"order": order}}) for order in range(5))
+        "\n".join(json.dumps({"goal": "Refund", "order": order}) for order in range(5))
     )
     return "orders.jsonl"
 
@@ -112,7 +114,7 @@ def test_invalid_files_are_rejected_before_anything_runs(
 ) -> None:
     command = ("eval", "evaluated:pipeline", "--fault", "evaluated:faults", "--yes", "--tasks")
     Path("latin.jsonl").write_bytes(b'{"goal": "Gr\xfc\xdfe"}')
-    assert "UTF-8" in agentraft(*command, "latin.jsonl", code=2).err
+    assert "valid Unicode" in agentraft(*command, "latin.jsonl", code=2).err
     assert (
         "To resume" not in agentraft(*command, tasks, "--report", "/proc/report.json", code=2).err
     )
@@ -122,9 +124,7 @@ def test_invalid_files_are_rejected_before_anything_runs(
 def test_report_is_saved_even_if_comparison_fails(
     agentraft: Callable[..., CommandResult], tasks: str
 ) -> None:
-    Path(tasks).write_text(
-        '{"goal": "Refund", "inputs": {"order": 1}, "id": 0}', encoding="utf-8-sig"
-    )
+    Path(tasks).write_text('{"goal": "Refund", "order": 1, "id": 0}', encoding="utf-8-sig")
     command = (
         "eval",
         "evaluated:pipeline",
@@ -133,6 +133,7 @@ def test_report_is_saved_even_if_comparison_fails(
         "--fault",
         "refusal",
         "--detect",
+        "--id-column=id",
         "--yes",
         "--tasks",
         tasks,
@@ -198,7 +199,18 @@ def test_missing_report_extra_is_reported_before_any_run(
 
 
 def test_report_does_not_replace_the_tasks(agentraft: Callable[..., CommandResult]) -> None:
-    Path("tasks.json").write_text(text := '{"goal": "Refund", "inputs": {"order": 1}}')
+    Path("tasks.json").write_text(text := '{"goal": "Refund", "order": 1}')
     options = "--detect --yes --tasks tasks.json --report tasks.json".split()
     assert "would replace" in agentraft("eval", "evaluated:pipeline", *options, code=2).err
     assert Path("tasks.json").read_text() == text
+
+
+def test_tasks_are_read_like_the_rows_of_a_batch(
+    agentraft: Callable[..., CommandResult], tasks: str
+) -> None:
+    Path("orders.csv").write_text("order,label\nA-1,yes\n")
+    options = "--tasks orders.csv --goal Refund --id-column order --answer-column label"
+    command = f"eval evaluated:columns {options} --fault evaluated:empty --detect --yes --json"
+    [trial] = agentraft(*command.split()).document["evaluation"]["trials"]
+    assert (trial["task_id"], trial["before"]) == ("A-1", "Refund order")
+    assert "--id-column order" in trial["reproduce"]

@@ -71,7 +71,7 @@ def test_long_question_is_shown_in_full(agentraft: Command) -> None:
         + "[U+001B][2K[U+000D]\n        | hidden\n        | agentraft answer forged\n"
         in shown
     )
-    assert "\nagentraft answer forged" not in agentraft("show", "long-1").out
+    assert "\nagentraft answer forged" not in agentraft("show", "long-1", "--log").out
     agentraft("answer", "long-1", "x" * 100_000)
     assert agentraft("resume", "long-1").out == "100000\n"
 
@@ -108,7 +108,7 @@ def test_fresh_retry_repeats_calls_but_not_effects(agentraft: Command) -> None:
     agentraft("run", "journaled:fresh", "--goal", "g", "--id", "fresh-1", code=1)
     agentraft("retry", "fresh-1", code=1)
     assert agentraft("retry", "fresh-1", "--fresh").out == "1.0\n"
-    assert "without replaying calls" in agentraft("show", "fresh-1").out
+    assert "without replaying calls" in agentraft("show", "fresh-1", "--log").out
 
 
 @pytest.mark.slow
@@ -119,7 +119,7 @@ def test_show_and_audit_handle_cancelled_reused_and_skipped_calls(
     for answer, code in (("yes", 3), ("continue", 0)):
         agentraft("answer", "stages-1", answer)
         agentraft("resume", "stages-1", code=code)
-    log = agentraft("show", "stages-1").out
+    log = agentraft("show", "stages-1", "--log").out
     for text in (
         "was cancelled",
         "was reused",

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from agentraft_ray import Coordinator, Step, StepContext, VerificationResult, VerifyInput
+from agentraft_ray import Coordinator, Pipeline, Step, StepContext, VerificationResult, VerifyInput
 from agentraft_ray.errors import BatchNotFound, InvalidConfig
 from agentraft_ray.evaluation import BatchAudit
 from agentraft_ray.verifier import Calibration, CallableVerifier
@@ -116,3 +116,43 @@ async def test_audit_rejects_missing_batch_or_sample_and_invalid_labels(
     await coordinator.batch([], name="empty", goal="Answer").aio.run()
     with pytest.raises(InvalidConfig, match="has no successful rows"):
         await BatchAudit(coordinator.client, "empty").draw()
+
+
+@pytest.mark.parametrize("repair", ["fork", "retry", "input"])
+async def test_repair_leads_to_an_independent_sample(repair: str) -> None:
+    async def answer(ctx: StepContext) -> str:
+        return str(ctx.task.inputs["id"])
+
+    rows = [{"id": number} for number in range(40)]
+    async with coordinator_of(Step("reply", answer)) as coordinator:
+        await (batch := batch_of(coordinator, rows)).run()
+        audit = BatchAudit(coordinator.client, "tickets")
+        await audit.draw(seed=5)
+        for version in ("2", "3"):
+            wrong, *rest = await audit.unlabelled(40)
+            await audit.label(wrong.run_id, "wrong")
+            fixed = Pipeline(
+                [Step("reply", answer, version=version)], coordinator.compiled.pipeline.name
+            )
+            if repair == "fork":
+                await batch.fork("reply", ids=[wrong.output])
+            elif repair == "retry":
+                await batch.retry(status="succeeded", ids=[wrong.output], pipeline=fixed)
+            else:
+                rows[int(wrong.output)]["version"] = int(version)
+                await batch_of(coordinator, rows).run()
+            assert "No estimate: rows have changed" in str(await audit.estimate())
+            await BatchAudit(coordinator.client, "tickets").draw(seed=5)
+            assert [item for item in await audit.unlabelled(40) if item in rest] != rest
+            found = await audit.estimate()
+            assert (found.outputs, found.waiting, found.is_outdated) == (40, 0, False)
+
+
+async def test_output_stays_in_the_audit_if_its_repair_fails(coordinator: Coordinator) -> None:
+    broken = Pipeline(
+        [Step("read", lambda _: 1 / 0), Step("reply", reply)], coordinator.compiled.pipeline.name
+    )
+    assert (await batch_of(coordinator, tickets(20)).fork("read", pipeline=broken, ids=[7])).failed
+    audit = BatchAudit(coordinator.client, "tickets")
+    await audit.draw()
+    assert "reply 7" in [item.output for item in await audit.unlabelled(20)]

@@ -284,6 +284,73 @@ async def test_report_lists_the_places_and_faults_that_were_not_covered() -> Non
     assert faults.endswith(": negation.")
 
 
+# --- the limit ---
+
+
+@pytest.mark.parametrize("fault", [OUTPUT, ARGUMENTS])
+@pytest.mark.parametrize("scorer", [None, lambda effects: effects[0].arguments["amount"] == 10])
+async def test_wrong_effect_is_silent_whatever_follows(fault: Fault, scorer: Any) -> None:
+    async def act(ctx: StepContext) -> str:
+        await ctx.once("pay", lambda amount: None, ctx.outputs["ten"])
+        return str(await ctx.call(total))
+
+    [trial] = await trials_of([ten, act], [fault], scorer=scorer)
+    assert (trial.verified.outcome, trial.is_wrong_action) == ("silent", True)
+
+
+@pytest.mark.parametrize("mode", ["full", "detect"])
+async def test_each_argument_has_its_own_result(mode: Any) -> None:
+    guard = Guard()
+
+    @guard.effect
+    def refund(account: int, amount: int, note: None) -> str:
+        return "done"
+
+    guard.before(refund, lambda amount: amount == 120, name="is_total")
+    report = await evaluate(
+        Pipeline([Step("pay", lambda _: refund(4711, 120, None) or "done")]),
+        TASKS[:1],
+        faults=["wrong_argument"],
+        verifier=MockVerifier(),
+        mode=mode,
+    )
+    assert "refund(account)" in (report.violation(0.5) or "")
+    assert [(place.name, place.silent) for place in report.summary.places] == [
+        ("refund(account)", 1),
+        ("refund(amount)", 0),
+    ]
+    assert report.summary.wrong_actions == 1
+    assert "refund(note)" in report.evaluation.warnings[0]
+
+
+async def test_step_without_a_trial_fails_unless_it_is_deselected() -> None:
+    shop = Shop(has_rule=True, checks_reply=True)
+    assert "No trial tested step pay" in ((await shop.evaluate(faults=[OUTPUT])).violation(1) or "")
+    (await shop.evaluate(faults=[OUTPUT], steps=["find", "reply"])).check(max_silent_rate=0)
+    (await shop.evaluate(faults=[OUTPUT, ARGUMENTS])).check(max_silent_rate=0)
+    assert "any output" in (
+        (await shop.evaluate(faults=["changed_date", ARGUMENTS], steps=["pay"])).violation(1) or ""
+    )
+
+
+async def test_effect_of_a_child_run_counts_as_untested() -> None:
+    child = Pipeline(
+        [Step("send", lambda ctx: ctx.once("send", lambda amount: 0, 5) or 1)], "child"
+    )
+    parent = Pipeline([Step("act", lambda ctx: ctx.run(child, Task("Send")))])
+    report = await evaluate(parent, TASKS[:1], faults=[OUTPUT, ARGUMENTS], verifier=MockVerifier())
+    assert "the effect send in step act" in (report.violation(1) or "")
+
+
+async def test_finished_evaluation_runs_again() -> None:
+    allowed, store = {10}, InMemoryCheckpointStore()
+    check = CallableVerifier(lambda request: request.output in allowed)
+    for outcome in ("recovered", "silent", "recovered"):
+        [trial] = await trials_of([ten], [OUTPUT], verifier=check, name="nightly", store=store)
+        assert trial.verified.outcome == outcome
+        allowed ^= {11}
+
+
 # --- scorers, controls and humans ---
 
 
@@ -478,8 +545,9 @@ async def test_tool_first_called_after_a_fault_needs_confirmation() -> None:
 
 async def test_read_after_stubbed_write_is_inconclusive() -> None:
     async def act(ctx: StepContext) -> str:
-        receipt = await ctx.once("pay", lambda amount: {}, ctx.outputs["ten"])
+        await ctx.once("lock", lambda: None)
         await ctx.call(total)
+        receipt = await ctx.once("pay", lambda amount: {}, ctx.outputs["ten"])
         return receipt["id"]
 
     stubs = {"pay": lambda amount: {"id": f"r{amount}"}}
@@ -712,18 +780,21 @@ async def test_results_of_changed_code_are_not_reused(
         finally:
             sys.modules.pop("eval_helper", None)
 
-    assert (await evaluated(1)).warnings == ()
-    assert "earlier evaluation" in (await evaluated(1)).warnings[0]
+    assert (await evaluated(1, trial="t1/step/wrong_output/0")).warnings == ()  # unfinished
     with pytest.raises(InvalidConfig, match="results were stored: eval_helper"):
         await evaluated(22)
-    assert "eval_helper" in (await evaluated(22, ignore_code_changes=True)).warnings[-1]
+    reused, changed = (await evaluated(22, ignore_code_changes=True)).warnings
+    assert "earlier evaluation" in reused
+    assert "eval_helper" in changed
     assert (await evaluated(22, trial="t1/step/wrong_output/0")).trials[0].before == "1"
     assert (await evaluated(22, "eval_main:b")).trials[0].before == "22"
+    assert (await evaluated(333)).trials[0].before == "333"
 
 
 async def test_changed_function_of_a_notebook_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
     options = {
-        "faults": [],
+        "faults": [Fault("other", lambda *_: "other")],
+        "trial": "t1/step/other/0",  # This leaves the evaluation unfinished.
         "name": "nightly",
         "store": InMemoryCheckpointStore(),
         "verifier": MockVerifier(),
@@ -735,10 +806,11 @@ async def test_changed_function_of_a_notebook_is_noticed(monkeypatch: pytest.Mon
         await evaluate(Pipeline([notebook.step]), TASKS[:1], **options)
 
     await evaluated("PROMPT = 'a'\ndef step(ctx): return PROMPT")
-    await evaluated("other = 1\ndef step(ctx): return PROMPT")
+    del options["trial"]
     for cell in ("PROMPT = 'b'", "PROMPT = 'a'\ndef step(ctx): return PROMPT * 2"):
         with pytest.raises(InvalidConfig, match=r"results were stored: __main__\.step"):
             await evaluated(cell)
+    await evaluated("other = 1\ndef step(ctx): return PROMPT")
 
 
 async def test_interrupted_evaluation_resumes() -> None:
@@ -776,7 +848,7 @@ async def test_failed_job_raises_and_is_retried_on_resume() -> None:
         ({"steps": ["typo"]}, "names that are not steps of pipeline 'shop'"),
         ({"read_only": "lookup"}, "read_only must be a collection"),
         ({"scorer": lambda answer: True}, "the parameters of a scorer"),
-        ({"tasks": TASKS[:1] * 2}, "must be unique"),
+        ({"tasks": TASKS[:1] * 2}, "row 2 is not: An earlier row has the same id"),
         ({"tasks": []}, "requires tasks or stored runs"),
         ({"trial": "t1/find/typo/0"}, "this evaluation has no trial with the id"),
     ],

@@ -7,6 +7,7 @@ import re
 import sys
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -19,16 +20,15 @@ from tests.evaluation.records import evaluation, trial
 
 def test_summary_counts_trials_by_outcome() -> None:
     summary = EvaluationReport(evaluation()).summary
-    assert summary.verified.counts == {
+    assert summary.verified["outputs"].counts == {
         "recovered": 9,
         "stopped": 10,
         "harmless": 1,
         "silent": 11,
         "inconclusive": 9,
     }
-    assert summary.silent_rate.value == 11 / 31
-    assert summary.unverified is not None
-    assert summary.unverified.rates["silent"].value == 1
+    assert summary.silent_rates["outputs"].value == 11 / 31
+    assert summary.unverified["outputs"].rates["silent"].value == 1
     first = summary.matrix[0]
     assert (first.step, first.fault, first.silent, first.caught_by) == (
         "extract",
@@ -39,9 +39,10 @@ def test_summary_counts_trials_by_outcome() -> None:
     assert (summary.false_alarm_rate.value, summary.false_alarms) == (0.1, {"rules": 1})
     assert summary.recovery_cost == CostView(100, pytest.approx(0.01), 2)  # type: ignore[arg-type]
     assert summary.spent.tokens == 400
-    assert summary.weakest_step == "reply"
+    assert summary.places[1].step == "reply"
     assert [(suggestion.check, suggestion.silent) for suggestion in summary.suggestions] == [
-        ("CompletenessVerifier(...)", 10)
+        ("CompletenessVerifier(...)", 10),
+        ("FaithfulnessVerifier()", 1),
     ]
 
 
@@ -50,7 +51,7 @@ def test_suggestions_start_with_guards_and_skip_present_verifiers() -> None:
         trial(task, "pay", "changed_number", "silent" if task else "recovered") for task in range(5)
     ]
     argument = replace(
-        trial(0, "pay", "wrong_argument", "silent"), site="effect_arguments", call="refund"
+        trial(0, "other", "wrong_argument", "silent"), site="effect_arguments", call="refund"
     )
     summary = EvaluationReport(Evaluation(pipeline="p", trials=(*numbers, argument))).summary
     assert [suggestion.check for suggestion in summary.suggestions] == [
@@ -65,7 +66,7 @@ def test_text_report_shows_results_and_how_to_reproduce_a_trial() -> None:
         "35.5 %",
         "without verification",
         "step:grounding (9)",
-        "weakest step is reply",
+        "In step reply, add",
         "--trial 0/reply/dropped_item",
         "Mind",
     ):
@@ -77,7 +78,9 @@ def test_json_round_trip(tmp_path: Path) -> None:
     report = EvaluationReport(evaluation())
     report.save(tmp_path / "report.json")
     assert (
-        json.loads((tmp_path / "report.json").read_text())["summary"]["silent_rate"]["value"]
+        json.loads((tmp_path / "report.json").read_text())["summary"]["silent_rates"]["outputs"][
+            "value"
+        ]
         == 11 / 31
     )
     assert EvaluationReport.load(tmp_path / "report.json").summary == report.summary
@@ -135,14 +138,14 @@ def test_comparison_uses_only_conclusive_pairs() -> None:
         10,
         0,
     )
-    assert (comparison.change.value, comparison.verdict) == (-10 / 31, "better")
+    assert (comparison.rates["outputs"].change.value, comparison.verdict) == (-10 / 31, "better")
     assert [(cell.fault, cell.before, cell.after) for cell in comparison.cells] == [
         ("dropped_item", 10, 0)
     ]
-    assert "Worse: the silent rate changed by +32.3 points" in str(
+    assert "worse.\n  Outputs: the silent rate changed by +32.3 points" in str(
         EvaluationReport(evaluation(), evaluation("recovered"))
     )
-    assert "No significant change" in str(EvaluationReport(evaluation(), evaluation()))
+    assert "no significant change" in str(EvaluationReport(evaluation(), evaluation()))
 
 
 def test_comparison_states_dollars_only_if_they_changed() -> None:
@@ -174,7 +177,7 @@ def test_incomparable_reports_are_rejected(changes: dict[str, object]) -> None:
 
 def test_max_silent_rate_is_enforced() -> None:
     report = EvaluationReport(evaluation())
-    report.check(max_silent_rate=0.4)
+    report.check(max_silent_rate=0.5)
     with pytest.raises(AssertionError, match="above the limit of 30"):
         report.check(max_silent_rate=0.3)
     with pytest.raises(InvalidConfig, match="between 0 and 1"):
@@ -214,4 +217,48 @@ def test_detect_mode_reports_missed_faults() -> None:
     )
     report = EvaluationReport(Evaluation(pipeline="p", mode="detect", trials=trials))
     assert report.silent_rate.value == 0.25
-    assert "1 of 4 faults were missed" in str(report)
+    assert "1 of 4 faults were missed" in (report.violation(0) or "")
+
+
+@pytest.mark.parametrize(
+    "easy",
+    [
+        {"site": "infrastructure"},
+        {"site": "tool_result"},
+        {"site": "effect_arguments"},
+        {"step": "other"},
+    ],
+)
+def test_easy_faults_do_not_hide_a_blind_spot(easy: dict[str, Any]) -> None:
+    caught = [replace(trial(0, "reply", "easy", "recovered"), **easy)] * 99
+    trials = (trial(0, "reply", "changed_number", "silent"), *caught)
+    assert "1 of 1" in (
+        EvaluationReport(Evaluation(pipeline="p", trials=trials)).violation(0.05) or ""
+    )
+
+
+@pytest.mark.parametrize("is_dropped", [False, True])
+def test_unmeasured_share_counts_against_the_limit(is_dropped: bool) -> None:
+    trials = [
+        trial(n, "a", "negation", "recovered" if n else "inconclusive")
+        for n in range(is_dropped, 10)
+    ]
+    clean = [
+        CleanRun(task_id=f"t{n}", skipped="It failed." * (is_dropped and not n)) for n in range(10)
+    ]
+    report = EvaluationReport(
+        Evaluation(pipeline="p", trials=tuple(trials), clean_runs=tuple(clean))
+    )
+    assert ("It failed" if is_dropped else "1 inconclusive") in (report.violation(0.09) or "")
+    assert report.violation(0.1) is None
+
+
+def test_better_outputs_do_not_outweigh_a_new_wrong_action() -> None:
+    def records(output: Any, action: Any) -> Evaluation:
+        refund = replace(trial(0, "pay", "wrong_argument", action), site="effect_arguments")
+        return Evaluation(pipeline="p", trials=(*evaluation(output).trials, refund))
+
+    report = EvaluationReport(records("recovered", "silent"), records("silent", "recovered"))
+    assert "Verdict: mixed" in str(report)
+    assert re.search(r"actions +1 of 1.*\noutputs .*\ninfrastructure +not measured", str(report))
+    assert '<mark class="after">40</mark> EUR' in report.to_html()

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import os
 from pathlib import Path
 
 import pytest
+import ray
 
-from agentraft_ray import Pipeline, RulesVerifier, Step, StepContext, Task
+from agentraft_ray import Pipeline, RulesVerifier, Step, StepContext, Task, wrap
 from agentraft_ray._providers import limited_calls
+from agentraft_ray._util.in_evaluation import evaluation_process
 from agentraft_ray.cluster import Cluster
 from agentraft_ray.evaluation import Fault, evaluate
 from agentraft_ray.limits import RateLimit
@@ -75,3 +78,47 @@ def test_evaluated_step_cannot_submit_to_a_cluster(cluster: Cluster, tmp_path: P
         )
         assert not sent.exists()
         assert "must not submit a run to a cluster" in report.evaluation.clean_runs[0].skipped
+
+
+def test_ray_tasks_and_actors_of_an_evaluated_step_perform_no_effect(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    sent, errors = tmp_path / "sent", list[str]()
+
+    def send() -> str:
+        step = Step("send", lambda ctx: ctx.once("send", sent.touch) or "sent")
+        coordinator = wrap(Pipeline([step]), store="memory", verifier=RulesVerifier())
+        return f"{os.environ['REGION']} {coordinator.run_sync(Task('Send')).error}"
+
+    class Sender:
+        def send(self) -> str:
+            return send()
+
+    options = {"num_cpus": 0, "runtime_env": {"env_vars": {"REGION": "eu"}}}
+    task, actor = ray.remote(max_calls=1, **options)(send), ray.remote(Sender).options(**options)
+
+    def delegates(_: object) -> str:
+        sender = actor.remote()
+        errors.extend(ray.get([task.remote(), sender.send.remote()]))
+        return "done"
+
+    asyncio.run(
+        evaluate(Pipeline([delegates]), ["Send"], faults=[], controls=0, verifier=RulesVerifier())
+    )
+    assert [error.startswith("eu") and "must not perform" in error for error in errors] == [
+        True
+    ] * 2
+    assert not sent.exists()
+
+
+def test_worker_performs_real_effects_beside_a_trial(cluster: Cluster) -> None:
+    async def pay(ctx: StepContext) -> str:
+        job, mark = contextvars.Context(), evaluation_process()
+        job.run(mark.__enter__)
+        try:
+            return await ctx.once("pay", lambda: "paid")
+        finally:
+            job.run(mark.__exit__, None, None, None)
+
+    [result] = cluster.map(Pipeline([pay], "beside"), [Task("Pay")], verifier=RulesVerifier())
+    assert result.output == "paid"

@@ -63,7 +63,7 @@ from agentraft_ray._util.blocking import run_blocking
 from agentraft_ray._util.declarations import checked_declaration, declaration_on
 from agentraft_ray._util.identity import digest, digest_of_parts, idempotency_key
 from agentraft_ray._util.import_paths import module_name
-from agentraft_ray._util.in_evaluation import reject_real_effect
+from agentraft_ray._util.in_evaluation import reject_in_evaluation
 from agentraft_ray._util.running_step import has_event_loop, running_step
 from agentraft_ray._values.annotations import is_routine
 from agentraft_ray._values.codec import Codec, encode_output
@@ -391,7 +391,7 @@ class StepJournal:
             {} if effect.action is None else effect.action.arguments,
         )
         if interceptor is None:
-            reject_real_effect(spec.public_name)
+            reject_in_evaluation(f"perform the effect {spec.public_name!r}")
         elif (changed := interceptor.arguments(self._ctx, scope, checked)) is not None:
             spec, effect = _with_arguments(spec, effect, changed)
         self._effect_keys[scope] = effect.key
