@@ -961,7 +961,7 @@ def test_reasons_and_rejected_outputs_are_shown(agentraft: Agentraft, project: P
         "--keep-rejected",
         code=3,
     )
-    shown = agentraft("show", "letters-1", "--outputs")
+    shown = agentraft("show", "letters-1", "--outputs", "--log")
     for part in (
         "no interest was agreed",
         "leave it out",

@@ -26,7 +26,7 @@ async def output_of(step: Callable[[Any], Any]) -> str:
     outputs: list[str] = []
     await evaluate(
         Pipeline([Step("settle", step)]),
-        ["Settle"],
+        [Task("Settle")],
         faults=[],
         controls=0,
         scorer=lambda output: outputs.append(output) is None,
