@@ -41,6 +41,7 @@ from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray.batch._counters import NOTHING, RATE_ROWS, Amount, Counters, Increment
 from agentraft_ray.batch._results import ROW_STATUSES, PauseKind, RowStatus
 from agentraft_ray.checkpoint._tables import JOURNAL, VERSION, TableChange
+from agentraft_ray.client._batch_rows import BATCH_TABLE_PREFIX
 from agentraft_ray.errors import BatchNotFound, InvalidConfig
 from agentraft_ray.limits import Budget
 from agentraft_ray.taxonomy import FREE, Cost
@@ -81,7 +82,6 @@ _FORMAT = b"\x02"  # The first byte of a head. Releases without a journal cannot
 _NO_CHANGE = TableChange({}, {})
 _NAME = re.compile(r"[A-Za-z0-9_-]{1,64}")
 _REGISTRY = "batches"
-_PREFIX = "batch."  # The prefix of the name of a batch's table.
 
 
 class BatchSettings(msgspec.Struct, frozen=True):
@@ -558,7 +558,7 @@ class BatchTable:
             )
         self.name = name
         self._logs = logs
-        self._stored_as = _PREFIX + name
+        self._stored_as = BATCH_TABLE_PREFIX + name
         self._lock = asyncio.Lock()
         # The state after the last transaction, from which the next one can start without a read.
         self._view: _View | None = None
@@ -900,7 +900,7 @@ async def _register(logs: RunLogs, new: str | None) -> None:
         kept = [
             name
             for name in names
-            if name == new or (await logs.store.read_table(_PREFIX + name, []))[0]
+            if name == new or (await logs.store.read_table(BATCH_TABLE_PREFIX + name, []))[0]
         ]
         for name in set(names) - set(kept):
             await stored_account(logs, name).delete()

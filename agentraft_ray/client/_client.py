@@ -53,6 +53,7 @@ from agentraft_ray.checkpoint.base import (
 )
 from agentraft_ray.checkpoint.encryption import Cipher, NoCipher
 from agentraft_ray.client import _audit as auditing
+from agentraft_ray.client._batch_rows import with_rows
 from agentraft_ray.client._candidates import CandidateView, candidate_digest, candidate_views
 from agentraft_ray.client._cases import cases_of_run
 from agentraft_ray.client._change_feed import ChangeFeed
@@ -242,6 +243,7 @@ class Client:
             steps_from=steps_from,
             steps_count=steps_count,
         )
+        [view] = await with_rows(self.logs, [view])
         return replace(view, child_waits=await self._child_waits(fold.state))
 
     async def _child_waits(self, state: RunState) -> tuple[WaitView, ...]:

@@ -22,6 +22,7 @@ from agentraft_ray._protocol.state import REOPENED, RunState, fold
 from agentraft_ray._runtime.labels import RunLabel, decode_label, label_of
 from agentraft_ray._runtime.run_log import RunLogs
 from agentraft_ray.checkpoint.base import RunBrief, RunMeta, RunPart, RunPlace
+from agentraft_ray.client._batch_rows import with_rows
 from agentraft_ray.client._views import RunPage, RunSummary
 from agentraft_ray.errors import (
     AgentRaftError,
@@ -73,7 +74,7 @@ async def summaries_of(logs: RunLogs, runs: Sequence[tuple[str, RunMeta]]) -> li
                 for run, brief in pairs[start : start + _MAX_CONCURRENT_READS]
             )
         )
-    return found
+    return await with_rows(logs, found)
 
 
 async def _summary(logs: RunLogs, run_id: str, meta: RunMeta, brief: RunBrief) -> RunSummary:

@@ -101,6 +101,8 @@ class RunSummary:
         started_at: When the run was submitted, in seconds since the epoch.
         updated_at: The time of the last record, in seconds since the epoch.
         forked_from: The id of the original run, if this run is a fork.
+        batch: The name of the batch that has a row for this run or its parent, or None.
+        row_id: The id of that row.
     """
 
     run_id: str
@@ -116,6 +118,8 @@ class RunSummary:
     started_at: float = 0.0
     updated_at: float = 0.0
     forked_from: str | None = None
+    batch: str | None = None
+    row_id: str | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -156,6 +156,8 @@ class RunPage {
     const run = this.run;
     const isOver = ENDED.has(run.status);
     const facts = [
+      run.batch ? ["Batch", h("a", { href: `#/batch/${run.batch}`, id: "batch" }, run.batch)] : null,
+      run.batch ? ["Row", run.row_id] : null,
       ["Pipeline", run.pipeline],
       ["Steps", `${run.committed} of ${run.steps} committed`],
       ["Started", `${clock(run.started_at)}, ${ago(run.started_at)} ago`],

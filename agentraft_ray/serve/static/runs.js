@@ -303,7 +303,7 @@ class RunList {
 
 function head() {
   return h("div", { class: "run head", "aria-hidden": "true" },
-    h("span", { class: "id" }, "run"), h("span", { class: "state" }, "status"), h("span", { class: "pipe" }, "pipeline"),
+    h("span", { class: "id" }, "run or row"), h("span", { class: "state" }, "status"), h("span", { class: "pipe" }, "pipeline or batch"),
     h("span", { class: "steps" }, "steps"), h("span", { class: "what" }, "goal"), h("span", { class: "age" }, "age"));
 }
 
@@ -311,9 +311,9 @@ function rowOf(run, place) {
   const steps = `${run.committed ?? "?"}/${run.steps}`;
   const what = run.error ?? (run.waiting_for.length ? `waiting for ${run.waiting_for.map(reason).join("; ")}` : run.goal);
   const row = h("div", { class: "run", role: "listitem" },
-    h("a", { class: "id", href: `#/run/${run.run_id}`, "data-run": run.run_id, title: run.run_id }, run.run_id),
+    h("a", { class: "id", href: `#/run/${run.run_id}`, "data-run": run.run_id, title: run.run_id }, run.row_id ?? run.run_id),
     h("span", { class: "state" }, badge(run.status)),
-    h("span", { class: "pipe" }, run.pipeline),
+    h("span", { class: "pipe", title: run.pipeline }, run.batch ? h("a", { href: `#/batch/${run.batch}` }, run.batch) : run.pipeline),
     h("span", { class: "steps" }, h("progress", { max: run.steps || 1, value: run.committed ?? 0, "aria-hidden": "true" }), ` ${steps}`),
     h("span", { class: `what${run.error ? " is-bad" : ""}`, title: what }, what),
     h("span", { class: "age" }, ago(run.updated_at)));

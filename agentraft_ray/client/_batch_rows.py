@@ -1,0 +1,53 @@
+"""The link from a run to its batch row. `batch/_table.py` describes the fields."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from typing import TypeVar
+
+import msgspec
+
+from agentraft_ray._runtime.run_log import RunLogs
+from agentraft_ray._util.identity import is_batch_run
+from agentraft_ray.client._views import RunSummary
+from agentraft_ray.errors import ForeignKey, LogCorrupted
+
+T = TypeVar("T")
+S = TypeVar("S", bound=RunSummary)
+
+BATCH_TABLE_PREFIX = "batch."
+
+
+class _Row(msgspec.Struct):
+    id: str | None
+
+
+async def with_rows(logs: RunLogs, runs: Sequence[S]) -> list[S]:
+    """Return the runs with `batch` and `row_id`, using two reads for each batch."""
+    found = {run.run_id: run for run in runs}
+    batches = defaultdict[str, dict[str, str]](dict)
+    for run_id in filter(is_batch_run, found):
+        name, key, *_ = run_id.split(".")
+        batches[name][run_id] = f"k{key}"
+    for name, keys in batches.items():
+        with suppress(LogCorrupted, ForeignKey):  # An unreadable batch must not hide its runs.
+            positions = await _read(logs, name, keys, int)
+            fields = {run_id: f"r{position}" for run_id, position in positions.items()}
+            for run_id, row in (await _read(logs, name, fields, _Row)).items():
+                found[run_id] = replace(found[run_id], batch=name, row_id=row.id)
+    return [found[run.run_id] for run in runs]
+
+
+async def _read(logs: RunLogs, name: str, fields: Mapping[str, str], kind: type[T]) -> dict[str, T]:
+    table = BATCH_TABLE_PREFIX + name
+    _, values = await logs.store.read_table(table, list(fields.values()))
+    return {
+        run_id: msgspec.msgpack.decode(
+            logs.cipher.decrypt_blob(table, field.encode(), data), type=kind
+        )
+        for (run_id, field), data in zip(fields.items(), values, strict=True)
+        if data is not None
+    }
