@@ -56,6 +56,7 @@ from agentraft_ray.batch import (
 )
 from agentraft_ray.batch._display import leftovers, progress_text
 from agentraft_ray.batch._plan import RISKS, BatchPlan, Risk
+from agentraft_ray.batch._results import ROW_OUTCOMES, RowOutcome
 from agentraft_ray.errors import BatchNotFound, InvalidConfig
 from agentraft_ray.pipeline import Pipeline
 
@@ -126,6 +127,13 @@ def _filter_options(command: Command) -> Command:
     @click.option(
         "--id", "ids", multiple=True, help="Select the row with this id. May be repeated."
     )
+    @click.option(
+        "--outcome",
+        type=click.Choice(ROW_OUTCOMES),
+        metavar="OUTCOME",
+        help="Select the rows with this outcome, such as failed_after_effect.",
+    )
+    @click.option("--blocked", is_flag=True, help="Select the rows with a blocked action.")
     @click.option("--changed", is_flag=True, help="Select the rows whose input has changed.")
     @click.option("--stale", is_flag=True, help="Select the rows of other pipeline versions.")
     @functools.wraps(command)
@@ -134,6 +142,8 @@ def _filter_options(command: Command) -> Command:
         statuses: tuple[Any, ...],
         cause: str | None,
         ids: tuple[str, ...],
+        outcome: RowOutcome | None,
+        blocked: bool,
         changed: bool,
         stale: bool,
         **kwargs: Any,
@@ -144,6 +154,8 @@ def _filter_options(command: Command) -> Command:
                 status=statuses or None,
                 cause=cause,
                 ids=ids or None,
+                outcome=outcome,
+                blocked=blocked or None,
                 changed=changed or None,
                 stale=stale or None,
             ),

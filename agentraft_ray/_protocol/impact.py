@@ -26,9 +26,18 @@ from agentraft_ray._protocol.records import (
 )
 from agentraft_ray.taxonomy import FREE, Cost, FailureCause
 
-__all__ = ["AT_ONCE", "BY_HUMAN", "NO_REPLY", "UNKNOWN_REPLY", "FirstReply", "Impact"]
+__all__ = [
+    "AGREED",
+    "AT_ONCE",
+    "BY_HUMAN",
+    "NO_REPLY",
+    "RETRIED",
+    "UNKNOWN_REPLY",
+    "FirstReply",
+    "Impact",
+]
 
-AT_ONCE, BY_HUMAN = "at once", "human"
+AT_ONCE, AGREED, RETRIED, BY_HUMAN = "at once", "agreed", "retried", "human"
 
 
 class FirstReply(NamedTuple):
@@ -49,7 +58,7 @@ class Impact(msgspec.Struct, gc=False):
 
     Attributes:
         baseline: The output of the baseline, or None while the run still follows its path.
-        accepted: `AT_ONCE`, `BY_HUMAN`, or the latest repair, such as "extract: retry 1".
+        accepted: See `BatchRow.accepted`.
         extra: The cost of verdicts and of all replies but the first.
         replies: The first reply of each uncommitted step.
     """
@@ -119,6 +128,12 @@ class Impact(msgspec.Struct, gc=False):
             self.baseline = self.baseline or UNKNOWN_REPLY
         if not verdict.passed or (tally is not None and tally.picked_by is not None):
             self.accepted = BY_HUMAN
+        elif not is_replaced and not verdict.lineage:  # Verification has corrected nothing.
+            if self.accepted in (AT_ONCE, RETRIED):
+                if tally is not None and len(tally.agreeing) > 1:
+                    self.accepted = AGREED
+                elif verdict.attempt:
+                    self.accepted = RETRIED
         elif self.accepted != BY_HUMAN and (is_replaced or verdict.attempt):
             if verdict.lineage:
                 self.accepted = "rollback"

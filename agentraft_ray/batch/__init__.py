@@ -10,6 +10,7 @@ from agentraft_ray.batch._results import (
     BatchState,
     BatchStatus,
     PauseKind,
+    RowOutcome,
     RowStatus,
 )
 from agentraft_ray.batch._selection import RowFilter
@@ -28,6 +29,7 @@ __all__ = [
     "PauseKind",
     "Risk",
     "RowFilter",
+    "RowOutcome",
     "RowStatus",
     "list_batches",
 ]

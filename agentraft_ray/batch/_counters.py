@@ -10,7 +10,7 @@ import msgspec
 from msgspec.structs import replace
 
 from agentraft_ray.batch._concurrency import Bottleneck
-from agentraft_ray.batch._results import ROW_STATUSES, RowStatus
+from agentraft_ray.batch._results import ROW_OUTCOMES, ROW_STATUSES, RowOutcome, RowStatus
 from agentraft_ray.breaker._start_order import Mark, StartOrder
 from agentraft_ray.taxonomy import Cost, CostView
 
@@ -22,7 +22,7 @@ _Guarded = Literal["claims", "failures"]
 RATE_ROWS = 100  # The number of consecutive rows to which `max_failure_rate` applies.
 _NANO = 10**9
 _GUARDED = get_args(_Guarded)
-_SUMS = ("changed", "outdated", "ended", "sampled", *_GUARDED)
+_SUMS = ("changed", "outdated", "ended", "sampled", "blocked_actions", "blocked_rows", *_GUARDED)
 _RUNNING = ROW_STATUSES.index("running")
 
 
@@ -105,6 +105,7 @@ class Increment(msgspec.Struct, frozen=True, array_like=True, gc=False):
     turns: list[_Start | _End]
     sums: dict[str, int]
     counts: dict[RowStatus, int]
+    outcomes: dict[RowOutcome, int]
     versions: dict[str, int]
     spent: tuple[Amount, Amount] | None
     largest: Amount | None
@@ -136,6 +137,11 @@ class Counters(msgspec.Struct, kw_only=True, dict=True):
     counts: dict[RowStatus, int] = msgspec.field(
         default_factory=lambda: dict.fromkeys(ROW_STATUSES, 0)
     )
+    outcomes: dict[RowOutcome, int] = msgspec.field(
+        default_factory=lambda: dict.fromkeys(ROW_OUTCOMES, 0)
+    )
+    blocked_actions: int = 0
+    blocked_rows: int = 0
     changed: int = 0
     outdated: int = 0
     cost: Amount = NOTHING
@@ -162,6 +168,7 @@ class Counters(msgspec.Struct, kw_only=True, dict=True):
         return replace(
             self,
             counts=self.counts.copy(),
+            outcomes=self.outcomes.copy(),
             versions=self.versions.copy(),
             turns=self.turns.copy(),
             order=StartOrder(self.order.first, self.order.marks.copy()),
@@ -220,6 +227,7 @@ class Counters(msgspec.Struct, kw_only=True, dict=True):
             self.draft.turns,
             self._added(old, _SUMS),
             _difference(self.counts, old.counts),
+            _difference(self.outcomes, old.outcomes),
             _difference(self.versions, old.versions),
             None if is_free else (self.cost.since(old.cost), self.charged.since(old.charged)),
             None if self.largest == old.largest else self.largest,
@@ -234,6 +242,8 @@ class Counters(msgspec.Struct, kw_only=True, dict=True):
             setattr(self, name, getattr(self, name) + count)
         for status, count in increment.counts.items():
             self.counts[status] += count
+        for outcome, count in increment.outcomes.items():
+            self.outcomes[outcome] += count
         for version, count in increment.versions.items():
             self.count_version(version, count)
         for event in increment.turns:

@@ -7,9 +7,9 @@ from collections.abc import AsyncIterable, Iterator
 from dataclasses import asdict, astuple, dataclass
 from typing import Any
 
-from agentraft_ray._protocol.impact import AT_ONCE, BY_HUMAN
 from agentraft_ray._util.display import cost_text
 from agentraft_ray.batch._counters import NOTHING
+from agentraft_ray.batch._results import ROW_OUTCOMES, RowOutcome
 from agentraft_ray.batch._table import Entry
 from agentraft_ray.taxonomy import CostView
 
@@ -39,15 +39,9 @@ class BatchReport:
 
     Attributes:
         rows: The number of rows that the batch has read.
-        passed_at_once: The rows in which the first attempt of every step passed.
-        repaired: The rows that passed later, by their last repair, such as "extract: retry 1",
+        outcomes: The number of rows with each `RowOutcome`.
+        repaired: The corrected rows, by their last repair, such as "extract: retry 1",
             "sql: stage 2", "sql: vote" (the first voter was outvoted) or "rollback".
-        accepted_by_human: The rows in which a reviewer picked a candidate, or accepted an output
-            that had not passed.
-        unmeasured: The rows that succeeded under a version that did not record how.
-        waiting_for_review: The rows that wait for a human's decision.
-        failed: The rows that have failed.
-        unfinished: The rows that are pending, running, cancelled or waiting for a service.
         blocked_actions: The calls that a guard blocked or a human refused in the rows' latest runs.
         cost: The cost of all rows.
         extra_cost: The part of `cost` for verdicts on outputs, and for all replies of a step but
@@ -59,13 +53,8 @@ class BatchReport:
     """
 
     rows: int
-    passed_at_once: int
+    outcomes: dict[RowOutcome, int]
     repaired: dict[str, int]
-    accepted_by_human: int
-    unmeasured: int
-    waiting_for_review: int
-    failed: int
-    unfinished: int
     blocked_actions: int
     cost: CostView
     extra_cost: CostView
@@ -80,18 +69,13 @@ class BatchReport:
         return "\n".join(self._lines())
 
     def _lines(self) -> Iterator[str]:
-        counts = {
-            "passed at once": self.passed_at_once,
-            **{f"repaired ({repair})": number for repair, number in self.repaired.items()},
-            "accepted by a human": self.accepted_by_human,
-            "succeeded, unmeasured": self.unmeasured,
-            "waiting for review": self.waiting_for_review,
-            "failed": self.failed,
-            "unfinished": self.unfinished,
-        }
         yield "Verification:"
         width = len(f"{self.rows:,}")
-        yield from (f"  {number:>{width},} {name}" for name, number in counts.items() if number)
+        repairs = ", ".join(f"{number:,} by {name}" for name, number in self.repaired.items())
+        for outcome, number in self.outcomes.items():
+            if number:
+                detail = f" ({repairs})" if outcome == "corrected" else ""
+                yield f"  {number:>{width},} {outcome.replace('_', ' ')}{detail}"
         yield f"  Blocked actions: {self.blocked_actions:,}"
         yield f"  Extra cost: {cost_text(self.extra_cost)}"
         if self.without_verification is None or self.with_verification is None:
@@ -106,27 +90,22 @@ class BatchReport:
 
 async def report_of(entries: AsyncIterable[Entry]) -> BatchReport:
     """Return the report on some rows."""
-    accepted, others, before, after = (Counter[str]() for _ in range(4))
+    outcomes = dict.fromkeys(ROW_OUTCOMES, 0)
+    repaired, before, after = (Counter[str]() for _ in range(3))
     cost, extra, blocked = NOTHING, NOTHING, 0
     async for entry in entries:
-        if entry.status == "succeeded":
-            accepted[entry.accepted] += 1
-        else:
-            others["review" if entry.is_in_review else entry.status] += 1
+        outcomes[entry.outcome] += 1
+        if entry.outcome == "corrected":
+            repaired[entry.accepted] += 1
         cost, extra, blocked = cost + entry.cost, extra + entry.extra, blocked + entry.blocked
         if entry.is_gradable:
             first, last = entry.grades or ("unmeasured", "unmeasured")
             before[first] += 1
             after[last] += 1
     return BatchReport(
-        rows=accepted.total() + others.total(),
-        passed_at_once=accepted.pop(AT_ONCE, 0),
-        accepted_by_human=accepted.pop(BY_HUMAN, 0),
-        unmeasured=accepted.pop("", 0),
-        repaired=dict(sorted(accepted.items())),
-        waiting_for_review=others.pop("review", 0),
-        failed=others.pop("failed", 0),
-        unfinished=others.total(),
+        rows=sum(outcomes.values()),
+        outcomes=outcomes,
+        repaired=dict(sorted(repaired.items())),
         blocked_actions=blocked,
         cost=cost.cost().view(),
         extra_cost=extra.cost().view(),

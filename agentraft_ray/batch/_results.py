@@ -12,11 +12,13 @@ from agentraft_ray.taxonomy import CostView
 from agentraft_ray.trace import Action
 
 __all__ = [
+    "ROW_OUTCOMES",
     "ROW_STATUSES",
     "BatchRow",
     "BatchState",
     "BatchStatus",
     "PauseKind",
+    "RowOutcome",
     "RowStatus",
 ]
 
@@ -24,7 +26,24 @@ RowStatus = Literal["pending", "running", "waiting", "succeeded", "failed", "can
 BatchState = Literal["running", "paused", "interrupted", "waiting", "finished"]
 PauseKind = Literal["budget", "failure_rate", "canary", "blocked", "manual"]
 
+RowOutcome = Literal[
+    "passed_at_once",
+    "agreed_by_vote",
+    "passed_on_retry",
+    "corrected",
+    "accepted_by_human",
+    "unmeasured",
+    "waiting_for_review",
+    "failed",
+    "failed_after_effect",
+    "cancelled",
+    "cancelled_after_effect",
+    "unfinished",
+]
+"""The result of verification for a row's latest run. See docs/how-to/batches.md."""
+
 ROW_STATUSES: tuple[RowStatus, ...] = get_args(RowStatus)
+ROW_OUTCOMES: tuple[RowOutcome, ...] = get_args(RowOutcome)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -49,8 +68,9 @@ class BatchRow:
             belongs to the earlier content.
         outdated: Whether `output` belongs to an earlier input, or a retry or fork that should
             replace it has not succeeded.
-        accepted: How `output` was accepted: "at once", "human", or its last repair, such as
-            "extract: retry 1". None if the row has no output.
+        accepted: How `output` was accepted: "at once", "agreed" (by a vote), "retried" (with an
+            unchanged output), "human", or its last repair, such as "extract: retry 1".
+            None if the row has no output.
         pipeline_version: The version that produced `output`, or else that ran the row. If the row
             continued with other prompts, the versions are joined by "+".
         inputs: The inputs of that run, if they were requested and its log still exists.
@@ -108,6 +128,9 @@ class BatchStatus:
         succeeded: The number of rows that have succeeded.
         failed: The number of rows that have failed, including invalid rows.
         cancelled: The number of rows that were cancelled.
+        outcomes: The number of rows with each `RowOutcome`, among the rows that have been read.
+        blocked_actions: The calls that a guard blocked or a human refused in the rows' latest runs.
+        blocked_rows: The number of rows with such a call.
         input_changed: The number of rows whose content has changed since they ran.
         stale: The number of rows whose result or unfinished run has another pipeline version.
         outdated: The number of rows with `BatchRow.outdated`.
@@ -141,6 +164,9 @@ class BatchStatus:
     succeeded: int
     failed: int
     cancelled: int
+    outcomes: dict[RowOutcome, int]
+    blocked_actions: int
+    blocked_rows: int
     input_changed: int
     stale: int
     outdated: int

@@ -7,11 +7,21 @@ from dataclasses import dataclass
 from typing import TypedDict
 
 from agentraft_ray.batch._input import key_of, text_of_id
-from agentraft_ray.batch._results import ROW_STATUSES, BatchRow, RowStatus
+from agentraft_ray.batch._results import ROW_OUTCOMES, ROW_STATUSES, BatchRow, RowOutcome, RowStatus
 from agentraft_ray.batch._table import CHUNK_ROWS, BatchTable, Entry
 from agentraft_ray.errors import InvalidConfig
 
 __all__ = ["RowFilter", "Selection", "may_select_unread", "positions_of", "statuses_of"]
+
+# The statuses of outcomes without success, so that their selection reads no other rows.
+_STATUSES: dict[RowOutcome, tuple[RowStatus, ...]] = {
+    "waiting_for_review": ("waiting",),
+    "failed": ("failed",),
+    "failed_after_effect": ("failed",),
+    "cancelled": ("cancelled",),
+    "cancelled_after_effect": ("cancelled",),
+    "unfinished": ("pending", "running", "waiting"),
+}
 
 
 class RowFilter(TypedDict, total=False):
@@ -23,6 +33,8 @@ class RowFilter(TypedDict, total=False):
             unknown id; methods that read rows skip it.
         positions: Values of `BatchRow.position`.
         cause: A value of `BatchRow.cause`.
+        outcome: A key of `BatchStatus.outcomes`.
+        blocked: Whether the row has a blocked action.
         changed: A value of `BatchRow.input_changed`.
         stale: Whether the row's result or unfinished run has another version than the pipeline.
         where: A function that returns True for the rows to select.
@@ -32,6 +44,8 @@ class RowFilter(TypedDict, total=False):
     ids: Iterable[object] | None
     positions: Iterable[int] | None
     cause: str | None
+    outcome: RowOutcome | None
+    blocked: bool | None
     changed: bool | None
     stale: bool | None
     where: Callable[[BatchRow], bool] | None
@@ -55,6 +69,8 @@ class Selection:
             entry.status in self.statuses
             and (self.positions is None or entry.position in self.positions)
             and filters.get("cause") in (None, entry.cause)
+            and filters.get("outcome") in (None, entry.outcome)
+            and filters.get("blocked") in (None, entry.blocked > 0)
             and filters.get("changed") in (None, entry.input_changed)
             and filters.get("stale") in (None, entry.is_stale(self.version))
             and (where is None or bool(where(await self.row_of(entry))))
@@ -83,6 +99,12 @@ def statuses_of(filters: RowFilter, among: Collection[RowStatus]) -> list[RowSta
         raise InvalidConfig(
             f"status must be one or more of {', '.join(ROW_STATUSES)}, got {given!r}."
         )
+    if (outcome := filters.get("outcome")) is not None:
+        if outcome not in ROW_OUTCOMES:
+            raise InvalidConfig(
+                f"outcome must be one of {', '.join(ROW_OUTCOMES)}, got {outcome!r}."
+            )
+        among = [status for status in among if status in _STATUSES.get(outcome, ("succeeded",))]
     return [status for status in among if status in wanted]
 
 
@@ -93,7 +115,7 @@ def may_select_unread(filters: RowFilter, size: int) -> bool:
         bool(statuses_of(filters, ["pending"]))
         and filters.get("ids") is None
         and (positions is None or any(int(position) >= size for position in positions))
-        and not (filters.get("cause") or filters.get("changed") or filters.get("stale"))
+        and not any(map(filters.get, ("cause", "changed", "stale", "blocked")))
     )
 
 

@@ -33,13 +33,20 @@ from typing import Any, Literal, NamedTuple, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from agentraft_ray._protocol.impact import UNKNOWN_REPLY, FirstReply
+from agentraft_ray._protocol.impact import (
+    AGREED,
+    AT_ONCE,
+    BY_HUMAN,
+    RETRIED,
+    UNKNOWN_REPLY,
+    FirstReply,
+)
 from agentraft_ray._protocol.records import TaskRecord
 from agentraft_ray._runtime.metering.batch_account import stored_account
 from agentraft_ray._runtime.run_log import RunLogs
 from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray.batch._counters import NOTHING, RATE_ROWS, Amount, Counters, Increment
-from agentraft_ray.batch._results import ROW_STATUSES, PauseKind, RowStatus
+from agentraft_ray.batch._results import ROW_STATUSES, PauseKind, RowOutcome, RowStatus
 from agentraft_ray.checkpoint._tables import JOURNAL, VERSION, TableChange
 from agentraft_ray.client._batch_rows import BATCH_TABLE_PREFIX
 from agentraft_ray.errors import BatchNotFound, InvalidConfig
@@ -78,10 +85,17 @@ _JOURNAL_BYTES = 8_192  # A longer journal is merged into the head.
 _LENGTH_BYTES = 4
 _MAX_CACHED_ROWS = 8_192
 _RULES = "rules"
-_FORMAT = b"\x02"  # The first byte of a head. Releases without a journal cannot decode it.
+_FORMAT = b"\x03"  # The first byte of a head. It changes whenever counters are added.
 _NO_CHANGE = TableChange({}, {})
 _NAME = re.compile(r"[A-Za-z0-9_-]{1,64}")
 _REGISTRY = "batches"
+_ACCEPTED: dict[str, RowOutcome] = {
+    AT_ONCE: "passed_at_once",
+    AGREED: "agreed_by_vote",
+    RETRIED: "passed_on_retry",
+    BY_HUMAN: "accepted_by_human",
+    "": "unmeasured",
+}
 
 
 class BatchSettings(msgspec.Struct, frozen=True):
@@ -322,6 +336,19 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
         return self.status == "waiting" and self.needs_decision
 
     @property
+    def outcome(self) -> RowOutcome:
+        """The result of verification for the row's latest run."""
+        match self.status:
+            case "succeeded":
+                return _ACCEPTED.get(self.accepted, "corrected")
+            case "failed":
+                return "failed_after_effect" if self.has_effects else "failed"
+            case "cancelled":
+                return "cancelled_after_effect" if self.has_effects else "cancelled"
+            case _:
+                return "waiting_for_review" if self.is_in_review else "unfinished"
+
+    @property
     def is_gradable(self) -> bool:
         """True if the row has a known answer, and its run has ended or waits for a human."""
         has_outcome = self.status in ("succeeded", "failed") or self.is_in_review
@@ -394,6 +421,9 @@ class Head(Counters):
     def count(self, entry: Entry, increment: int) -> None:
         """Add a row to the counts of rows, or with -1 remove it."""
         self.counts[entry.status] += increment
+        self.outcomes[entry.outcome] += increment
+        self.blocked_actions += increment * entry.blocked
+        self.blocked_rows += increment * bool(entry.blocked)
         self.changed += increment * entry.input_changed
         self.outdated += increment * entry.is_outdated
         if version := entry.live_version:

@@ -17,7 +17,7 @@ from pydantic import BaseModel
 
 from agentraft_ray._protocol.records import abbreviated
 from agentraft_ray._values.codec import decode_output, output_as_json
-from agentraft_ray.batch import ROW_STATUSES, AsyncBatch, RowFilter, RowStatus
+from agentraft_ray.batch import ROW_STATUSES, AsyncBatch, RowFilter, RowOutcome, RowStatus
 from agentraft_ray.batch._outcomes import refresh
 from agentraft_ray.batch._table import BatchTable, Entry
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, StoreError
@@ -65,6 +65,8 @@ class RowView(BaseModel):
     position: int
     id: str | None
     status: RowStatus
+    outcome: RowOutcome
+    blocked_actions: int
     cause: str
     reason: str
     attempts: int
@@ -205,6 +207,8 @@ class BatchPages(AsyncBatch):
             position=entry.position,
             id=entry.id,
             status=entry.status,
+            outcome=entry.outcome,
+            blocked_actions=entry.blocked,
             cause=entry.cause,
             reason=entry.reason,
             attempts=entry.attempts,

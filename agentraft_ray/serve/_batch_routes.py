@@ -14,6 +14,7 @@ from pydantic import BaseModel, ConfigDict, Field
 from agentraft_ray.batch import (
     BatchStatus,
     RowFilter,
+    RowOutcome,
     RowStatus,
     list_batches,
 )
@@ -154,6 +155,8 @@ async def list_batch_rows(
     row_id: Annotated[
         str | None, Query(alias="id", max_length=2_000, description="The exact id of a row.")
     ] = None,
+    outcome: RowOutcome | None = None,
+    blocked: Annotated[bool | None, Query(description="Whether an action was blocked.")] = None,
     changed: Annotated[bool | None, Query(description="Whether the input has changed.")] = None,
     stale: Annotated[bool | None, Query(description="Whether the pipeline has changed.")] = None,
     sort: Annotated[
@@ -179,6 +182,8 @@ async def list_batch_rows(
         status=status or None,
         cause=cause,
         ids=None if row_id is None else [row_id],
+        outcome=outcome,
+        blocked=blocked,
         changed=changed,
         stale=stale,
     )

@@ -73,7 +73,7 @@ async def run(start: int, count: int) -> bool:
     print(f"List the rows:    {CLI} batch rows {name}")
     print(f"Review held rows: {CLI} monitor, or {CLI} pick RUN if the models disagree")
     print("Then run this again to apply your decisions. The code is in examples/addresses/job.py.")
-    return not report.unfinished and report.failed < report.rows
+    return not report.outcomes["unfinished"] and report.outcomes["failed"] < report.rows
 
 
 @click.command(help=__doc__)

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable
 
 import pytest
 
 pytest.importorskip("selenium")
 
-from agentraft_ray import Budget
+from agentraft_ray import ActionBlocked, Budget, Guard, NonRetryableError, Step, StepContext
+from agentraft_ray.verifier import CallableVerifier
+from tests.batch.shop import batch_of, coordinator_of
 from tests.browser.conftest import Page, Threaded
 from tests.serve.batches import add_invalid_rows, plain, reviewed, run_orders
 from tests.serve.served import READER, TOKENS
@@ -67,6 +70,52 @@ def test_batch_rows_are_sorted_filtered_and_reviewed(
     page.wait_for_text("5 cancelled")
     status = threaded.run(batch.status())
     assert (status.succeeded, status.pending, status.cancelled, status.failed) == (2, 3, 5, 1)
+
+
+def test_chart_filters_rows_and_runs_link_to_their_batch(
+    page: Page, serve: Callable[..., Threaded]
+) -> None:
+    guard, threaded = Guard(), serve(drives=False)
+
+    @guard.effect
+    async def refund(amount: int) -> None: ...
+
+    @guard.before(refund)
+    async def is_small(amount: int) -> bool:
+        return amount < 11
+
+    async def reply(ctx: StepContext) -> str:
+        amount = ctx.task.inputs["amount"]
+        with contextlib.suppress(ActionBlocked):
+            await refund(amount)
+        if amount == 3:
+            raise NonRetryableError("The customer has no address.")
+        is_bad = amount == 5 or (amount % 4 == 0 and not ctx.attempt)
+        return "bad" if is_bad else "We are sorry that your order arrived damaged. " * 4
+
+    store = threaded.server.services.client.store
+
+    async def run() -> None:
+        verifier = CallableVerifier(lambda request: request.output != "bad")
+        async with coordinator_of(Step("reply", reply), store=store, verifier=verifier) as shop:
+            await batch_of(shop, [{"id": f"T-{n}", "amount": n} for n in range(14)]).run()
+
+    threaded.run(run())
+    page.driver.get(threaded.server.address.link)
+    page.wait_for_text("T-5")
+    page.screenshot("runs-of-batch")
+    page.click(".run .pipe a")
+    page.wait_for_text("1 to 14 of 14")
+    page.screenshot("verification")
+    for key, rows in {"corrected": 4, "with_blocked_actions": 3, "failed_after_effect": 1}.items():
+        page.click(f".outcome[data-key={key}]")
+        page.wait_for_text(f"1 to {rows} of {rows}")
+    page.click("#expand-3")
+    page.until("return !document.querySelector('.is-compact')")
+    page.screenshot("verification-filtered")
+    page.click(".rows tbody a")
+    page.until("return document.querySelector('#batch')?.hash === '#/batch/tickets'")
+    page.wait_for_text("T-3")
 
 
 def test_read_only_user_sees_rows_but_no_actions(

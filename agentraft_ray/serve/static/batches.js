@@ -9,8 +9,22 @@ const PAGE_ROWS = 50;
 const MAX_SELECTED = 200; // the server's limit for one request
 const POLL_MS = 2000;
 const IDLE_FACTOR = 10; // Reload after ten times the duration of the last read.
-const COLLAPSED_CHARS = 160;
-const COLLAPSED_FIELDS = 4;
+const NO_FILTER = { status: null, cause: null, outcome: null, blocked: null };
+// The status whose color each outcome has, and its meaning.
+const OUTCOMES = {
+  passed_at_once: ["succeeded", "The first attempt of every step passed."],
+  agreed_by_vote: ["succeeded", "Several voters agreed with the first output."],
+  passed_on_retry: ["succeeded", "The first output passed, but needed a retry."],
+  corrected: ["running", "A rejected or outvoted output was replaced."],
+  accepted_by_human: ["cancelled", "A reviewer chose the output, or overruled a verifier."],
+  unmeasured: ["pending", "The row succeeded without a record of how."],
+  waiting_for_review: ["waiting", "The row needs a human's decision."],
+  failed: ["failed", "The row failed without any effect."],
+  failed_after_effect: ["failed", "An effect happened or may have, and was not undone."],
+  cancelled: ["pending", "The row was cancelled without any effect."],
+  cancelled_after_effect: ["failed", "An effect happened or may have, and was not undone."],
+  unfinished: ["pending", "The row is pending, running or waiting for a service."],
+};
 const SORTS = { position: "#", id: "id", status: "status", attempts: "attempts", cost: "cost", seconds: "time" };
 const ACTIONS = {
   retry: { label: "Retry", done: "Queued", statuses: ["failed", "cancelled", "waiting"], about: "Committed steps are kept, and no effect runs twice. An output or question that waits for a human is discarded." },
@@ -37,7 +51,7 @@ export async function batchPage(main, signal, name) {
 class BatchPage {
   constructor(main, signal, path, batch) {
     Object.assign(this, { signal, path, batch });
-    this.filter = { status: null, cause: null, id: "" };
+    this.filter = { ...NO_FILTER, id: "" };
     this.order = { sort: "position", descending: false };
     this.cursors = []; // The `after` cursor of each page except the first.
     this.page = { rows: [], next: null };
@@ -47,6 +61,7 @@ class BatchPage {
     this.expanded = new Set();
     this.isActing = false;
     this.head = h("section", { class: "card", "aria-label": "Progress" });
+    this.chart = h("section", { class: "card", id: "verification", "aria-label": "Verification" });
     this.causes = h("section", { class: "card", id: "causes", "aria-label": "Causes", hidden: true });
     this.chips = h("div", { class: "chips", role: "group", "aria-label": "Status" });
     this.sorter = h("select", { class: "sorter", "aria-label": "Order", onchange: () => this.sortBy(...this.sorter.value.split(" ")) },
@@ -55,7 +70,7 @@ class BatchPage {
     this.tools = h("div", { class: "row selection" });
     this.rows = h("div", { class: "scroll", id: "rows" });
     this.pager = h("div", { class: "row end" });
-    replace(main, h("p", { class: "crumb" }, h("a", { href: "#/batches" }, "← Batches")), this.head, this.causes,
+    replace(main, h("p", { class: "crumb" }, h("a", { href: "#/batches" }, "← Batches")), this.head, this.chart, this.causes,
       h("section", { class: "card", "aria-label": "Rows" }, h("div", { class: "filters" }, this.chips, this.sorter, this.search), this.tools, this.rows, this.pager));
     document.title = `${batch.name} · AgentRaft`;
     this.drawHead();
@@ -109,7 +124,7 @@ class BatchPage {
   }
 
   show(filter) {
-    Object.assign(this.filter, filter);
+    Object.assign(this.filter, "status" in filter ? NO_FILTER : {}, filter);
     this.cursors = [];
     this.clearSelection();
     this.drawHead();
@@ -132,8 +147,10 @@ class BatchPage {
 
   // The number of rows that match the filter, or null if it is unknown.
   get matching() {
-    const { status, cause, id } = this.filter;
+    const { status, cause, outcome, blocked, id } = this.filter;
     if (id) return null;
+    if (outcome) return this.batch.outcomes[outcome];
+    if (blocked) return this.batch.blocked_rows;
     if (cause !== null) return this.groups.causes.find((one) => one.status === status && one.cause === cause)?.rows ?? null;
     return status ? this.batch[status] : this.batch.total;
   }
@@ -156,6 +173,26 @@ class BatchPage {
       type: "button", class: `chip is-${status}`, "data-key": status, "aria-pressed": String(status === this.filter.status),
       onclick: () => this.show({ status: status === this.filter.status && this.filter.cause === null ? null : status, cause: null }),
     }, `${number(batch[status])} ${status}`))));
+    this.drawChart();
+  }
+
+  drawChart() {
+    const { outcomes, blocked_rows: blockedRows, blocked_actions: blockedActions } = this.batch;
+    const total = Math.max(1, Object.values(outcomes).reduce((sum, rows) => sum + rows, 0));
+    const bar = (key, value, name, rows, color, about) => {
+      const isShown = this.filter[key] === value;
+      const fill = h("span");
+      const percent = (100 * rows) / total;
+      fill.style.width = `${percent}%`;
+      return (rows > 0 || isShown) && h("button", {
+        type: "button", class: `outcome is-${color}`, "data-key": name, "aria-pressed": String(isShown),
+        onclick: () => this.show({ ...NO_FILTER, [key]: isShown ? null : value }),
+      }, h("span", {}, spaced(name)), h("strong", {}, number(rows)), h("span", { class: "meter" }, rows > 0 && fill),
+      h("span", { class: "dim share" }, `${rows && percent < 0.1 ? "<0.1" : rows < total && percent > 99.9 ? ">99.9" : number(percent, 1)} %`), h("span", { class: "dim about" }, about));
+    };
+    keepingFocus(this.chart, () => replace(this.chart, h("h2", {}, "What verification did"),
+      Object.entries(outcomes).map(([name, rows]) => bar("outcome", name, name, rows, ...OUTCOMES[name])).filter(Boolean),
+      bar("blocked", true, "with_blocked_actions", blockedRows, "waiting", `${count(blockedActions, "action")} did not run. These rows also count above.`)));
   }
 
   drawCauses() {
@@ -204,25 +241,19 @@ class BatchPage {
     const box = h("input", { type: "checkbox", id: `select-${row.position}`, "aria-label": `Select ${label}`, onchange: () => this.select([row], box.checked) });
     box.checked = this.isSelected(row);
     const result = [...Object.entries(row.output ?? {}), row.reason && [row.output ? "reason" : "", row.reason], ...row.effects.map((effect) => ["effect", effect])];
+    const isOpen = this.expanded.has(row.position);
+    const toggle = () => { if (!this.expanded.delete(row.position)) this.expanded.add(row.position); this.drawRows(); };
     const cell = (name, ...content) => h("td", { class: name }, content);
-    return h("tr", { "data-position": row.position, class: box.checked ? "is-selected" : null },
-      session.may("operate") && cell("pick", box), cell("position dim", number(row.position)),
+    return h("tr", { "data-position": row.position, class: `${box.checked ? "is-selected" : ""} ${isOpen ? "" : "is-compact"}` },
+      session.may("operate") && cell("pick", box), cell("position dim", h("button", {
+        type: "button", class: "plain", id: `expand-${row.position}`, "aria-label": `Details of ${label}`, "aria-expanded": String(isOpen), onclick: toggle,
+      }, `${number(row.position)} ${isOpen ? "▾" : "▸"}`)),
       h("th", { scope: "row", class: "id" }, row.run_id ? h("a", { href: runLink(row.run_id), "data-key": row.run_id }, label) : label),
-      cell("status", badge(row.status), row.input_changed && h("div", { class: "dim" }, "input changed"), row.outdated && h("div", { class: "dim" }, "outdated result")),
-      cell("given", this.fields(Object.entries(row.inputs ?? {}), `input-${row.position}`)), cell("result", this.fields(result.filter(Boolean), `output-${row.position}`)),
-      cell("attempts", number(row.attempts)), cell("cost", money(row.cost), h("div", { class: "dim" }, count(row.cost.tokens, "token"))),
+      cell("status", row.outcome === "unfinished" ? badge(row.status) : h("span", { class: `badge is-${OUTCOMES[row.outcome][0]}`, title: row.accepted }, spaced(row.outcome)),
+        row.blocked_actions > 0 && h("span", { class: "dim" }, ` ${number(row.blocked_actions)} blocked`), row.input_changed && h("div", { class: "dim" }, "input changed"), row.outdated && h("div", { class: "dim" }, "outdated result")),
+      cell("given", fields(Object.entries(row.inputs ?? {}))), cell("result", fields(result.filter(Boolean))),
+      cell("attempts", number(row.attempts)), cell("cost", money(row.cost), isOpen && h("div", { class: "dim" }, count(row.cost.tokens, "token"))),
       cell("seconds", row.attempts ? duration(row.cost.seconds) : ""));
-  }
-
-  fields(all, key) {
-    const isLong = all.length > COLLAPSED_FIELDS || all.some(([, text]) => text.length > COLLAPSED_CHARS);
-    const isOpen = !isLong || this.expanded.has(key);
-    const toggle = () => { if (!this.expanded.delete(key)) this.expanded.add(key); this.drawRows(); };
-    return [
-      (isOpen ? all : all.slice(0, COLLAPSED_FIELDS)).map(([name, text]) => h("div", {}, name && h("bdi", { class: "dim" }, `${name}: `),
-        h("bdi", {}, isOpen || text.length <= COLLAPSED_CHARS ? text : `${text.slice(0, COLLAPSED_CHARS)}…`))),
-      isLong && h("button", { type: "button", class: "plain expand", id: key, "aria-expanded": String(isOpen), onclick: toggle }, isOpen ? "Show less" : "Show more"),
-    ];
   }
 
   isSelected(row) {
@@ -314,6 +345,14 @@ function meter(batch) {
       part.style.width = `${(100 * batch[status]) / total}%`;
       return part;
     }));
+}
+
+function fields(all) {
+  return all.map(([name, text]) => h("div", {}, name && h("bdi", { class: "dim" }, `${name}: `), h("bdi", {}, text)));
+}
+
+function spaced(name) {
+  return name.replaceAll("_", " ");
 }
 
 function doneOf(batch) {
