@@ -14,6 +14,8 @@ from typing import Any
 
 import msgspec
 
+from agentraft_ray._notify.destinations import NotifySettings
+from agentraft_ray._notify.notifier import Notifier
 from agentraft_ray._protocol.messages import Announce, Call, CallAcknowledged, StepCalled
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._runtime.entities.messages import LeaseRequest
@@ -143,6 +145,7 @@ _IDLE_TICKS = 20  # A coordinator without runs checks its lease this many times 
 # Collect garbage rarely, because a coordinator holds many live objects and every collection visits
 # them all.
 _GC_THRESHOLD = 50_000
+_LAST_NOTIFICATION_S = 12.0  # Less than the time for which the controller awaits `shut_down`.
 
 
 class CoordinatorSettings(msgspec.Struct, frozen=True):
@@ -165,6 +168,7 @@ class CoordinatorSettings(msgspec.Struct, frozen=True):
     launched_with: dict[str, str] = {}  # See `ClusterSettings.as_text`.
     elastic: tuple[str, ...] = ()  # The roles whose pools can grow.
     controller_timeouts_s: tuple[float, float] | None = None  # See `watch_controller`.
+    notify: NotifySettings = NotifySettings()
 
 
 class CoordinatorActor(ControlledActor):
@@ -192,6 +196,7 @@ class CoordinatorActor(ControlledActor):
         self._leave = leave
         self._tasks: set[asyncio.Task[None]] = set()
         self._opening = asyncio.Lock()
+        self._notifying = contextlib.AsyncExitStack()
         self._is_open = self._is_evacuating = False
         self._group_options: dict[str, dict[str, Any]] = {}
         self.subscriptions = Subscriptions(
@@ -452,6 +457,7 @@ class CoordinatorActor(ControlledActor):
                     task.cancel()
             for pool in (self.verifier_pool, *self.pools.values()):
                 pool.close()
+            await self._notifying.aclose()
         return left
 
     # --- Startup ---
@@ -474,6 +480,9 @@ class CoordinatorActor(ControlledActor):
                 self._spawn(work)
             if is_restart:
                 self._spawn(self._recover_own())
+            if self.settings.index == 0 and self.settings.notify.urls.split():
+                notifier = Notifier(self.manager.logs, self.settings.notify)
+                await self._notifying.enter_async_context(notifier.running(_LAST_NOTIFICATION_S))
 
     async def _open(self) -> bool:
         """Open the store, acquire the lease, and return True if the shard had an earlier owner.

@@ -197,7 +197,8 @@ _log = logging.getLogger("agentraft_ray")
 _RETRY_DELAYS_S = (0.05, 0.1, 0.2, 0.4, 0.8, 1.0)
 _FETCH_TIMEOUT_S = 60.0
 _SECRET_NAME = re.compile(
-    r"(^|_)(API)?(KEY|TOKEN|SECRET|CREDENTIAL)S?(_|$)|PASSW|^AGENTRAFT_(STORE|CONFIG)$|^REDIS_URL$",
+    r"(^|_)(API)?(KEY|TOKEN|SECRET|CREDENTIAL)S?(_|$)|PASSW"
+    r"|^AGENTRAFT_(STORE|CONFIG|NOTIFY)$|^REDIS_URL$",
     re.IGNORECASE,
 )
 _SECRET_VALUE = re.compile(r"://[^/@\s]*:[^/@\s]+@")

@@ -119,6 +119,7 @@ class Cluster(ClusterClient):
             # Report a wrong import path to the caller, not in an actor's log.
             import_object(config.telemetry)
         store_of(config)  # Reject a wrong URL or key before the slow start of Ray.
+        config.notifications.checked()
         owns_ray = ray_session.start_or_join(config, address)
         cluster: Self | None = None
         try:

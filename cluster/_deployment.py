@@ -110,6 +110,7 @@ def spec_of(settings: ClusterSettings) -> DeploymentSpec:
         settings.as_text(),
         tuple(pool.role for pool in pools if pool.max_size > max(1, pool.min_size)),
         (settings.unresponsive_timeout_s, settings.startup_timeout_s),
+        settings.notifications,
     )
     return DeploymentSpec(
         shared,

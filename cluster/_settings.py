@@ -21,6 +21,7 @@ from pydantic_settings import (
     SettingsError,
 )
 
+from agentraft_ray._notify.destinations import INTERVAL_S, NotifySettings
 from agentraft_ray._util.locations import open_location
 from agentraft_ray.checkpoint.directories import default_directory
 from agentraft_ray.checkpoint.redis._url import redact
@@ -293,6 +294,15 @@ class ClusterSettings(LayeredSettings):
         gt=0,
         description="Seconds without a heartbeat before another coordinator takes over.",
     )
+    notify: SecretStr | None = Field(
+        None, description="Apprise URLs for notifications, as a list or separated by spaces."
+    )
+    notify_interval_s: int = Field(
+        INTERVAL_S, ge=1, description="Seconds for which further notifications are grouped."
+    )
+    monitor_url: str = Field(
+        "", description="The address of the monitor, for links in notifications."
+    )
     isolated_keys: tuple[str, ...] = Field(
         (),
         description=(
@@ -366,6 +376,20 @@ class ClusterSettings(LayeredSettings):
         ),
     )
 
+    @property
+    def notifications(self) -> NotifySettings:
+        """The settings of notifications, not yet checked."""
+        urls = self.notify.get_secret_value() if self.notify else ""
+        return NotifySettings(urls, self.monitor_url, self.notify_interval_s)
+
+    @field_validator("notify", mode="before")
+    @classmethod
+    def _join_urls(cls, value: object) -> object:
+        """Convert any value to text, because a validation error would quote the secret."""
+        if isinstance(value, list | tuple):
+            return " ".join(map(str, value))
+        return value if isinstance(value, SecretStr | None) else str(value)
+
     @field_validator("directory")
     @classmethod
     def _check_directory(cls, value: Path | None, info: ValidationInfo) -> Path | None:
@@ -397,7 +421,11 @@ class ClusterSettings(LayeredSettings):
         """Return the settings as strings for comparison between programs, including secrets."""
         key = self.encryption_key and self.encryption_key.get_secret_value()
         directory = Path(self.directory or default_directory()).resolve()
-        resolved = {"directory": directory, "encryption_key": key}
+        resolved = {
+            "directory": directory,
+            "encryption_key": key,
+            "notify": self.notifications.urls,
+        }
         return {name: str(value) for name, value in (dict(self) | resolved).items()}
 
     def differing(self, other: Mapping[str, str]) -> list[str]:
@@ -441,6 +469,9 @@ class ClusterOptions(TypedDict, total=False):
     idempotency_ttl_s: int
     store_wait_s: float
     lease_ttl_s: float
+    notify: SecretStr | str | Sequence[str] | None
+    notify_interval_s: int
+    monitor_url: str
     isolated_keys: Sequence[str]
     startup_timeout_s: float
     unresponsive_timeout_s: float

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Mapping
 from functools import partial
 from typing import Any
@@ -31,7 +32,7 @@ MAX_POOL_SIZE = 256
 _WRAP = "agentraft_ray.cluster._child_runs:wrap_on"
 _JOIN = "agentraft_ray.cluster._cluster:joined_driver"
 _ISOLATED_GRACE_S = 2.0
-_STORE, _KEY = "AGENTRAFT_STORE", "AGENTRAFT_ENCRYPTION_KEY"
+_STORE, _KEY, _NOTIFY = "AGENTRAFT_STORE", "AGENTRAFT_ENCRYPTION_KEY", "AGENTRAFT_NOTIFY"
 
 
 class DeploymentSpec(msgspec.Struct, frozen=True):
@@ -65,7 +66,11 @@ class DeploymentSpec(msgspec.Struct, frozen=True):
         """The values that Ray must not store, by the name of their environment variable."""
         store = self.shared.store
         has_password = store.kind == "server" and redact(store.location) != store.location
-        found = {_STORE: store.location if has_password else "", _KEY: self.shared.encryption_key}
+        found = {
+            _STORE: store.location if has_password else "",
+            _KEY: self.shared.encryption_key,
+            _NOTIFY: self.shared.notify.urls,
+        }
         return {name: value for name, value in found.items() if value}
 
     def with_secrets(self, values: Mapping[str, str]) -> DeploymentSpec:
@@ -76,6 +81,7 @@ class DeploymentSpec(msgspec.Struct, frozen=True):
             shared,
             store=replace(shared.store, location=values.get(_STORE, shared.store.location)),
             encryption_key=values.get(_KEY, shared.encryption_key),
+            notify=dataclasses.replace(shared.notify, urls=values.get(_NOTIFY, shared.notify.urls)),
             launched_with=shared.launched_with | texts,
         )
         return replace(self, shared=shared, node_secrets=tuple(values))

@@ -517,6 +517,7 @@ class _Job:
             cipher_of(deployment),
             owns_store=True,
             lease_ttl_s=deployment.lease_ttl_s,
+            notify=None if self._is_dry else deployment.notifications.checked(),
         )
         if found.path and not self._is_dry:
             coordinator.connection.block_on(

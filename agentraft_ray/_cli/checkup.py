@@ -57,7 +57,7 @@ async def checkup(settings: ClusterSettings) -> list[Check]:
     """Run all checks. Problems are returned as results and never raised."""
     found = [_versions(), *_disk(settings)]
     found += await _store(settings)
-    found += [*_credentials(), _gpus(), _ray(), _extras()]
+    found += [*_credentials(), _gpus(), _ray(), _extras(), *_notifications(settings)]
     return found
 
 
@@ -344,6 +344,14 @@ def _ray() -> Check:
         found=f"{_version('ray')}, "
         + (f"RAY_ADDRESS={address}" if address else f"{cpus} CPUs here"),
     )
+
+
+def _notifications(settings: ClusterSettings) -> Iterator[Check]:
+    try:
+        if settings.notifications.checked():
+            yield Check(what="notify", state="ok", found="the URLs are valid; nothing was sent")
+    except AgentRaftError as error:
+        yield Check(what="notify", state="missing", found="unusable settings", fix=str(error))
 
 
 def _extras() -> Check:

@@ -60,6 +60,7 @@ class LocalDriver:
         self._cipher = cipher_of(deployment)
         self._lease_ttl_s = deployment.lease_ttl_s
         self._settings = settings
+        self._notify = deployment.notifications.checked()
         self._hook = hook
         self._coordinators: dict[bytes, Coordinator] = {}
         self._named: Coordinator | None = None
@@ -155,7 +156,12 @@ class LocalDriver:
         known = self._coordinators.get(found.fingerprint)
         if known is None:
             known = self._coordinators[found.fingerprint] = coordinator_of(
-                found.compiled, self._store, self._cipher, self._hook, lease_ttl_s=self._lease_ttl_s
+                found.compiled,
+                self._store,
+                self._cipher,
+                self._hook,
+                lease_ttl_s=self._lease_ttl_s,
+                notify=self._notify,
             )
         return known
 

@@ -32,6 +32,7 @@ EXTRAS: dict[str, tuple[str, ...]] = {
     "openai": ("openai",),
     "encryption": ("cryptography",),
     "kubernetes": ("aiohttp", "cryptography", "kr8s", "yaml"),
+    "notify": ("apprise",),
     "prices": ("genai_prices",),
     "report": ("jinja2",),
     "schema": ("jsonschema", "referencing"),

@@ -15,6 +15,7 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, TypeVar
 
+from agentraft_ray._notify.destinations import NotifySettings
 from agentraft_ray._protocol.messages import Announce
 from agentraft_ray._protocol.plan import Plan
 from agentraft_ray._protocol.records import TaskRecord, needs_human
@@ -69,6 +70,7 @@ class _Host:
         self._keeper: asyncio.Task[None] | None = None
         self._has_no_background = asyncio.Event()
         self.callers = 0
+        self.stop_notifying: Callable[[], None] = lambda: None
         self.has_no_callers = asyncio.Event()
 
     def keep(self, run_id: str, caller: _BackgroundCaller) -> asyncio.Task[None]:
@@ -115,6 +117,7 @@ class _Host:
             )
         await self.manager.owner.release()
         await self.hosted.children.close()
+        self.stop_notifying()
 
 
 class _Caller:
@@ -391,6 +394,7 @@ class LocalConnection:
         mirror: A custom checkpoint store to keep up to date.
         owns_store: Whether `close` closes the store.
         recorder: Writes the pipeline's definition when the store is first opened.
+        notify: The checked settings of notifications, or None.
     """
 
     map_dataset = None
@@ -405,6 +409,7 @@ class LocalConnection:
         mirror: Mirror | None = None,
         owns_store: bool = False,
         recorder: DefinitionRecorder | None = None,
+        notify: NotifySettings | None = None,
     ) -> None:
         self._compiled = compiled
         self._client = client
@@ -412,6 +417,7 @@ class LocalConnection:
         self._mirror = mirror
         self._owns_store = owns_store
         self._recorder = recorder
+        self._notify = notify
         self.notices = Notices()
         self._known = AcknowledgedLogs()
         self._loops: dict[asyncio.AbstractEventLoop, _LoopState] = {}
@@ -599,7 +605,12 @@ class LocalConnection:
             collects_commits=True,
             on_notice=self.notices.send,
         )
-        return _Host(manager, self._make_pipeline())
+        host = _Host(manager, self._make_pipeline())
+        if self._notify is not None:
+            from agentraft_ray._notify.background import notify_for  # noqa: PLC0415 - slow import
+
+            host.stop_notifying = notify_for(host, logs, self._notify)
+        return host
 
     async def _find_pipeline(self, admitted: Plan) -> LocalPipeline:
         raise changed_pipeline(admitted, self._compiled.plan)

@@ -7,11 +7,12 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Protocol, TypedDict
 
+from agentraft_ray._notify.destinations import NotifySettings, settings_for
 from agentraft_ray._providers.connections import guard_process
 from agentraft_ray._providers.prices import checked_prices
 from agentraft_ray._runtime.child_runs import ChildRuns
@@ -149,13 +150,14 @@ def wrap(
     encryption_key: bytes | str | None = None,
     redact: Redact | str | None = None,
     limits: Limits | None = None,
+    notify: str | Sequence[str] | None = None,
     cluster: ClusterPort | None = None,
 ) -> Coordinator:
     """Return a coordinator that runs a pipeline and verifies every output before it is committed.
 
-    `store`, `durability`, `archive`, `encryption_key` and `cluster` select the deployment. The
-    other settings are the pipeline's policy, which has the same effect in one process and on a
-    cluster.
+    `store`, `durability`, `archive`, `encryption_key`, `notify` and `cluster` select the
+    deployment. The other settings are the pipeline's policy, which has the same effect in one
+    process and on a cluster.
 
     Args:
         pipeline: A `Pipeline`, or its import path ``"package.module:attribute"``.
@@ -212,6 +214,8 @@ def wrap(
             arguments. If the function raises, all arguments of that call are masked.
         limits: See `Limits`. For a store that `wrap` opens, `AGENTRAFT_RETENTION_S` and
             `AGENTRAFT_ARCHIVE_RETENTION_S` replace the defaults of these fields.
+        notify: Apprise URLs to notify when runs wait and when batches pause or end. Defaults to
+            `AGENTRAFT_NOTIFY`. Requires the extra `notify`.
         cluster: An `agentraft_ray.cluster.Cluster` to run on instead of this process. A cluster has
             its own store and key.
 
@@ -268,6 +272,7 @@ def wrap(
             durability=durability,
             archive=archive,
             encryption_key=encryption_key,
+            notify=notify,
             breaker=given.breaker,
         )
         _reject_deployment_limits(limits)
@@ -288,6 +293,7 @@ def wrap(
         if isinstance(store, RunStore)
         else _with_retention(limits)
     )
+    notifications = settings_for(notify)
     run_store, mirror = _open_store(store, durability, limits, archive)
     owns_store = not isinstance(store, RunStore)
 
@@ -310,6 +316,7 @@ def wrap(
             lease_ttl_s=limits.lease_ttl_s,
             recorder=recorder,
             rewrap=rewrap,
+            notify=notifications,
         )
 
     def rewrap(other: Pipeline | str) -> Coordinator:
@@ -333,6 +340,7 @@ def coordinator_of(
     lease_ttl_s: float = Limits.lease_ttl_s,
     recorder: DefinitionRecorder | None = None,
     rewrap: Rewrap | None = None,
+    notify: NotifySettings | None = None,
 ) -> Coordinator:
     """Return an in-process coordinator for a compiled pipeline.
 
@@ -344,7 +352,13 @@ def coordinator_of(
     client = Client(store, cipher, lease_ttl_s=lease_ttl_s)
     make_pipeline = pipeline_factory(compiled, client, on_event)
     connection = LocalConnection(
-        compiled, client, make_pipeline, mirror=mirror, owns_store=owns_store, recorder=recorder
+        compiled,
+        client,
+        make_pipeline,
+        mirror=mirror,
+        owns_store=owns_store,
+        recorder=recorder,
+        notify=notify,
     )
     return Coordinator(compiled, client, connection, on_event, rewrap)
 
@@ -416,8 +430,8 @@ def _reject_cluster_settings(**given: object) -> None:
     if wrong:
         raise InvalidConfig(
             f"{', '.join(wrong)} must be left unset with cluster=, because a cluster has its own "
-            "store, key and breakers. Configure the store and key in Cluster.launch(...), and "
-            "breakers with failure_threshold= and cooldown_seconds=."
+            "store, key and breakers. Configure the store, key and notify in Cluster.launch(...), "
+            "and breakers with failure_threshold= and cooldown_seconds=."
         )
 
 

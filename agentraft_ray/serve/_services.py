@@ -8,10 +8,11 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from dataclasses import dataclass, field
 from typing import Literal, Protocol
 
+from agentraft_ray._notify.notifier import Notifier
 from agentraft_ray._protocol.plan import Plan, PlanSpec
 from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline
 from agentraft_ray._runtime.executor import LocalExecutor, LocalPipeline
@@ -85,6 +86,7 @@ def local_services(settings: ServeSettings, store: ClusterSettings) -> Opening:
     The pipelines are imported immediately. If there are none, the server executes no runs. Raises
     InvalidConfig, InvalidPipeline or VerifierUnavailable.
     """
+    notify = store.notifications.checked()
     references = {
         name: load_reference(entry.path, entry.verifier, entry.run_settings())
         for name, entry in settings.pipelines.items()
@@ -102,7 +104,8 @@ def local_services(settings: ServeSettings, store: ClusterSettings) -> Opening:
         )
         try:
             await host.open()
-            yield Services(client, host, settings)
+            async with Notifier(client.logs, notify).running() if notify else nullcontext():
+                yield Services(client, host, settings)
         finally:
             await host.close()
             await client.close()

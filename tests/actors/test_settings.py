@@ -296,6 +296,7 @@ RAY_OPTIONS = here("test_ray_options_are_passed_to_ray_init")
 
 SETTINGS: dict[str, dict[str, Runs | Reaches | ShownBy]] = {
     "wrap": {
+        "notify": ShownBy("notify/test_notifier.py", "test_thousand_rows_across_a_crash"),
         "verifier": Runs(
             attempts_of_a_rejected_step, {"verifier": CallableVerifier(lambda _: True)}, 1, 3
         ),
@@ -549,6 +550,9 @@ SETTINGS: dict[str, dict[str, Runs | Reaches | ShownBy]] = {
         "idempotency_ttl_s": Reaches(7, store_limit("idempotency_ttl_s")),
         "store_wait_s": Reaches(7.0, store_limit("store_wait_s")),
         "lease_ttl_s": Reaches(7.0, lambda deployed: deployed.shared.limits.lease_ttl_s),
+        "notify": Reaches("json://host", lambda deployed: deployed.shared.notify.urls),
+        "notify_interval_s": Reaches(7, lambda deployed: deployed.shared.notify.interval_s),
+        "monitor_url": Reaches("http://host", lambda deployed: deployed.shared.notify.monitor_url),
         "isolated_keys": Reaches(("TOKEN",), isolated_keys),
         "startup_timeout_s": Reaches(
             700.0, lambda deployed: deployed.supervision.startup_timeout_s

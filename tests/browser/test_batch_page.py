@@ -9,7 +9,8 @@ import pytest
 
 pytest.importorskip("selenium")
 
-from agentraft_ray import ActionBlocked, Budget, Guard, NonRetryableError, Step, StepContext
+from agentraft_ray import Budget, Guard, NonRetryableError, Step, StepContext
+from agentraft_ray.errors import ActionBlocked
 from agentraft_ray.verifier import CallableVerifier
 from tests.batch.shop import batch_of, coordinator_of
 from tests.browser.conftest import Page, Threaded

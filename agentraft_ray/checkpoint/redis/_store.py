@@ -306,6 +306,7 @@ class RedisCheckpointStore(LoggedCheckpointStore):
             url, parse_durability(durability), max_connections, timeout_s, options, server
         )
         directory = server.directory if isinstance(server, EmbeddedServer) else None
+        self.directory = directory
         self.archive = archive_settings(archive, directory, self.limits)
         self._calls = calls = ServerCalls(
             address, self.keys, limits_for_writes(self.archive, self.limits)

@@ -1,0 +1,1 @@
+"""Notifications about waiting runs and ended batches. See decision 0096."""

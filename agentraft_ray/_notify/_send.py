@@ -1,0 +1,19 @@
+"""A program that checks an Apprise URL or sends one message. See `destinations.call_apprise`."""
+
+import json
+import sys
+
+
+def main() -> int:
+    """Handle the request on standard input, and return the exit code."""
+    import apprise  # noqa: PLC0415 - optional dependency
+
+    url, body = json.load(sys.stdin)
+    sender = apprise.Apprise()
+    if not sender.add(url) or len(sender) != 1:
+        return 1
+    return 0 if not body or sender.notify(body, "AgentRaft", body_format="text") else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,170 @@
+"""The waits and batch states of a store, and the message about their changes.
+
+Messages use only counts, fixed words, and the names of batches and pipelines.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import NamedTuple
+
+import msgspec
+
+from agentraft_ray._protocol.state import RunState
+from agentraft_ray._util.identity import CHILD_RUN_ID, digest, is_batch_run
+from agentraft_ray.batch import ROW_STATUSES, AsyncBatch
+from agentraft_ray.batch._table import BatchTable, batch_names
+from agentraft_ray.checkpoint.base import RunMeta
+from agentraft_ray.client import Client
+from agentraft_ray.errors import (
+    BatchNotFound,
+    InvalidConfig,
+    LogCorrupted,
+    RunExpired,
+    RunNotFound,
+    StoreUnavailable,
+)
+
+_CHUNK_RUNS = 500
+_MAX_LINES = 20
+_REVIEW, _REPAIR = "review", "a service or an operator"
+_STATES = {"paused": "is paused", "waiting": "has only waiting rows left", "finished": "has ended"}
+
+
+class SeenRun(NamedTuple):
+    """A waiting run at one length of its log.
+
+    `wait` identifies the wait across owners. `need` is "" if nobody has to act. `root` is the same
+    for a run and its children, which count as one.
+    """
+
+    records: int
+    wait: bytes
+    need: str
+    group: str
+    root: bytes
+
+
+class SeenBatch(NamedTuple):
+    """A batch that has stopped. `stop` changes when it stops again."""
+
+    stop: bytes
+    text: str
+    updated_at: float
+
+
+class Snapshot(msgspec.Struct):
+    """The waiting runs by a digest of their id, and the stopped batches by name."""
+
+    runs: dict[bytes, SeenRun] = {}
+    batches: dict[str, SeenBatch] = {}
+
+    def after(self, old: Snapshot) -> Snapshot:
+        """Return the snapshot that a destination has once it has received `message(old)`."""
+        # A run may return to a reported wait, for example under a new owner.
+        kept = {
+            key: old.runs[key] for key, run in self.runs.items() if not run.need and key in old.runs
+        }
+        return Snapshot(self.runs | kept, self.batches)
+
+    def message(self, old: Snapshot, since: float, monitor_url: str) -> str:
+        """Describe the changes from `old`, or return "". Omit batches older than `since`."""
+        lines = [
+            batch.text
+            for name, batch in self.batches.items()
+            if batch.updated_at >= since
+            and (name not in old.batches or old.batches[name].stop != batch.stop)
+        ]
+        changed = {
+            run.root
+            for key, run in self.runs.items()
+            if run.need and (key not in old.runs or old.runs[key].wait != run.wait)
+        }
+        # Runs are listed newest first, so a parent replaces its children.
+        roots = {run.root: (run.group, run.need) for run in self.runs.values() if run.need}
+        totals = Counter(roots.values())
+        lines += [
+            f"{group}: {totals[group, need]:,} waiting for {need} ({new:,} new)."
+            for (group, need), new in sorted(Counter(roots[root] for root in changed).items())
+        ]
+        if len(lines) > _MAX_LINES:
+            lines[_MAX_LINES:] = [f"{len(lines) - _MAX_LINES:,} more changes."]
+        if not lines:
+            return ""
+        if any(need == _REVIEW for _, need in totals):
+            page, command = "review", "review"
+        else:
+            page, command = ("", "ls") if changed else ("batches", "batch list")
+        link = f"{monitor_url.rstrip('/')}/#/{page}" if monitor_url else f"Run: agentraft {command}"
+        return "\n".join([*lines, link])
+
+
+async def take_snapshot(client: Client, known: Mapping[bytes, SeenRun]) -> Snapshot:
+    """Read the store. The log of a known run is read only if it has grown."""
+    found, before, active = Snapshot(), None, set[str]()
+    while places := await client.store.list_runs("unfinished", _CHUNK_RUNS, before):
+        before, run_ids = places[-1], [place.run_id for place in places]
+        for run_id, meta in zip(run_ids, await client.store.metas(run_ids), strict=True):
+            if isinstance(meta, StoreUnavailable):
+                raise meta
+            if not isinstance(meta, RunMeta) or meta.status == "finished":
+                continue
+            active.add(_batch_of(run_id))
+            seen = known.get(key := _mark(run_id))
+            if meta.status != "parked":
+                seen = seen and seen._replace(need="", wait=b"")
+            elif seen is None or seen.records != meta.index:
+                with suppress(RunNotFound, RunExpired, LogCorrupted):
+                    seen = _seen_run(await client.logs.fold(run_id))
+            if seen is not None:
+                found.runs[key] = seen
+        await asyncio.sleep(0)
+    for name in reversed(await batch_names(client.logs)):
+        with suppress(BatchNotFound, InvalidConfig, LogCorrupted):
+            if batch := await _seen_batch(client, name, has_runs=name in active):
+                found.batches[name] = batch
+    return found
+
+
+def _seen_run(state: RunState) -> SeenRun:
+    kinds = {wait.kind for wait in state.parked or ()}
+    need, wait = "", b""
+    if kinds & {"approval", "answer"}:
+        questions = sorted(key for asked in state.questions.values() for key in asked)
+        need, wait = (
+            _REVIEW,
+            _mark(state.committed, state.attempts_ended, sorted(state.proposed), questions),
+        )
+    elif faults := kinds & {"outage", "verifier", "poisoned", "rewound"}:
+        need, wait = _REPAIR, _mark(state.committed, sorted(faults))
+    batch, child = _batch_of(state.run_id), CHILD_RUN_ID.fullmatch(state.run_id)
+    group = f"Batch {batch}" if batch else f"Pipeline {state.plan.spec.name}"
+    return SeenRun(state.index, wait, need, group, _mark(child[1] if child else state.run_id))
+
+
+async def _seen_batch(client: Client, name: str, *, has_runs: bool) -> SeenBatch | None:
+    batch, head = AsyncBatch(client, name), await BatchTable(client.logs, name).head()
+    # The last rows may have been decided and finished without a driver.
+    status = await batch.status(refresh=head.counts["waiting"] > 0 and not has_runs)
+    if status.state not in _STATES or not head.size:
+        return None
+    text = f"Batch {name} {_STATES[status.state]}"
+    text += f" ({status.pause_kind}): " if status.pause_kind else ": "
+    text += (
+        ", ".join(f"{n:,} {kind}" for kind in ROW_STATUSES if (n := getattr(status, kind))) + "."
+    )
+    if after_effect := status.outcomes["failed_after_effect"]:
+        text += f" {after_effect:,} failed after an effect."
+    detail = {"paused": head.started, "finished": (head.claims, text)}.get(status.state)
+    return SeenBatch(_mark(head.uid, status.state, detail), text, status.updated_at)
+
+
+def _batch_of(run_id: str) -> str:
+    return run_id.partition(".")[0] if is_batch_run(run_id) else ""
+
+
+def _mark(*parts: object) -> bytes:
+    return digest(msgspec.msgpack.encode(parts))[:8]
