@@ -1,4 +1,4 @@
-"""A program that checks an Apprise URL or sends one message. See `destinations.call_apprise`."""
+"""A program that sends one message through Apprise, or only checks the URL of an empty one."""
 
 import json
 import sys
@@ -8,7 +8,7 @@ def main() -> int:
     """Handle the request on standard input, and return the exit code."""
     import apprise  # noqa: PLC0415 - optional dependency
 
-    url, body = json.load(sys.stdin)
+    url, body = json.loads(input())
     sender = apprise.Apprise()
     if not sender.add(url) or len(sender) != 1:
         return 1

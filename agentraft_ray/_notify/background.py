@@ -14,7 +14,7 @@ from contextlib import nullcontext
 from agentraft_ray._notify.destinations import NotifySettings
 from agentraft_ray._notify.notifier import Notifier
 from agentraft_ray._runtime.run_log import RunLogs
-from agentraft_ray._util.blocking import default_executor
+from agentraft_ray._util.event_loop import EventLoopThread
 from agentraft_ray.checkpoint.embedded import EmbeddedServer
 from agentraft_ray.checkpoint.redis import RedisCheckpointStore
 from agentraft_ray.errors import AgentRaftError
@@ -54,18 +54,20 @@ class _NotifierThread(threading.Thread):
         self.used_at = time.monotonic()
         self._key, self._store = key, logs.store
         self._notifier = Notifier(logs, settings)
+        # Unlike `asyncio.run`, this loop still works after the main thread has ended.
+        self._loop = EventLoopThread("agentraft-notify-loop")
 
     def run(self) -> None:
         directory = self._store.directory if isinstance(self._store, RedisCheckpointStore) else None
         try:
             with nullcontext() if directory is None else EmbeddedServer(directory):
-                asyncio.run(self._serve())
+                self._loop.run(self._serve())
         except AgentRaftError as error:
             _log.warning("Could not check for notifications: %s", error)
+        finally:
+            self._loop.stop()
 
     async def _serve(self) -> None:
-        # The standard executor rejects work once the main thread has ended.
-        asyncio.get_running_loop().set_default_executor(default_executor())
         async with self._notifier.running():
             while not self._retire():  # noqa: ASYNC110 - the end of a program has no event
                 await asyncio.sleep(_TICK_S)

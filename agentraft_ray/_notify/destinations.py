@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 import functools
 import json
 import os
 import re
 import subprocess
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -17,6 +19,7 @@ from agentraft_ray.errors import InvalidConfig
 
 INTERVAL_S = 300
 _TIMEOUT_S = 30.0
+_POLL_S = 0.05
 
 
 @dataclass(frozen=True)
@@ -60,27 +63,40 @@ def settings_for(urls: str | Sequence[str] | None) -> NotifySettings | None:
 @functools.lru_cache
 def _check_urls(urls: str) -> None:
     for number, url in enumerate(urls.split(), 1):
-        if not call_apprise(url):
+        with _apprise(url, "") as process, suppress(subprocess.TimeoutExpired):
+            process.wait(_TIMEOUT_S)
+        if process.returncode:
             raise InvalidConfig(
-                f"notify must have Apprise URLs separated by spaces, but URL {number} is invalid. "
-                "For a webhook, use jsons://host/path. For details: `apprise -vv --dry-run URL`."
+                f"notify must have Apprise URLs separated by spaces, but Apprise could not load URL "
+                f"{number}. For a webhook, use jsons://host/path."
             )
 
 
-def call_apprise(url: str, body: str = "") -> bool:
-    """Send a message, or only check the URL if `body` is empty. Return True on success.
+async def deliver(url: str, body: str) -> bool:
+    """Send a message, and return True on success."""
+    with suppress(OSError, TimeoutError), _apprise(url, body) as process:
+        async with asyncio.timeout(_TIMEOUT_S):
+            # Poll, because early Python 3.12 releases cannot start a thread during exit.
+            while process.poll() is None:  # noqa: ASYNC110
+                await asyncio.sleep(_POLL_S)
+        return process.returncode == 0
+    return False
 
-    Apprise runs in a child process, because it and its HTTP libraries log URLs with their secrets.
-    """
-    try:
-        subprocess.run(  # noqa: S603 - our own program
-            [sys.executable, "-P", Path(__file__).with_name("_send.py")],
-            input=json.dumps([url, body]).encode(),
-            capture_output=True,
-            timeout=_TIMEOUT_S,
-            check=True,
-            start_new_session=True,  # Ctrl-C must not interrupt a delivery.
-        )
-    except (OSError, subprocess.SubprocessError):
-        return False
-    return True
+
+@contextmanager
+def _apprise(url: str, body: str) -> Iterator[subprocess.Popen[bytes]]:
+    """Run Apprise in a child process, because it and its HTTP libraries log secret URLs."""
+    with subprocess.Popen(  # noqa: S603 - our own program
+        [sys.executable, "-P", Path(__file__).with_name("_send.py")],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.DEVNULL,
+        start_new_session=True,  # Ctrl-C must not interrupt a delivery.
+    ) as process:
+        try:
+            assert process.stdin is not None
+            with process.stdin as request:
+                request.write(json.dumps([url, body]).encode() + b"\n")
+            yield process
+        finally:
+            process.kill()

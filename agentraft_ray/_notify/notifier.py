@@ -12,12 +12,11 @@ from contextlib import asynccontextmanager, suppress
 import msgspec
 from msgspec.structs import replace
 
-from agentraft_ray._notify.destinations import NotifySettings, call_apprise
+from agentraft_ray._notify.destinations import NotifySettings, deliver
 from agentraft_ray._notify.snapshot import Snapshot, take_snapshot
 from agentraft_ray._runtime.lease import Owner
 from agentraft_ray._runtime.run_log import RunLogs
 from agentraft_ray._runtime.stored_value import StoredValue
-from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray.client import Client
 
 _log = logging.getLogger("agentraft_ray")
@@ -119,7 +118,7 @@ class Notifier:
         async with Owner(store, self._client.lease_ttl_s, "notify-") as owner:
             if not await stored.write(replace(cursor, sender=owner.id)):
                 return False
-            if await runtime_threads.run(call_apprise, url, body):
+            if await deliver(url, body):
                 return await stored.write(
                     _Cursor(
                         cursor.since,

@@ -22,8 +22,11 @@ from agentraft_ray import Coordinator, Step, StepContext, Task
 from agentraft_ray._notify.destinations import NotifySettings
 from agentraft_ray._notify.notifier import Notifier
 from agentraft_ray._notify.snapshot import Snapshot, take_snapshot
+from agentraft_ray.cluster import ClusterSettings
 from agentraft_ray.errors import InvalidConfig, MissingExtra
-from tests.batch.shop import Shop, batch_of, coordinator_of, tickets
+from agentraft_ray.serve._services import local_services
+from agentraft_ray.serve.settings import ServeSettings
+from tests.batch.shop import Shop, batch_of, coordinator_of, tickets, until
 
 PROGRAM = """
 import os, sys
@@ -121,6 +124,16 @@ async def test_each_destination_gets_one_message(
     assert "TOKEN" not in caplog.text
 
 
+@pytest.mark.smoke
+async def test_server_reports_earlier_waits(webhook: Webhook, tmp_path: Path) -> None:
+    settings = ClusterSettings(directory=tmp_path, notify=[webhook.url])
+    async with coordinator_of(*Shop().steps(needs_approval=True), store=tmp_path) as shop:
+        await shop.run(Task("Answer"))
+        async with local_services(ServeSettings(), settings)():
+            await until(lambda: webhook.received)
+    assert len(webhook.received) == 1
+
+
 async def test_only_a_new_wait_is_reported() -> None:
     step = Step("reply", lambda ctx: f"Reply {ctx.attempt}", needs_approval=True)
     async with coordinator_of(step) as shop:
@@ -170,7 +183,7 @@ async def test_pause_and_end_are_reported_once() -> None:
 
 @pytest.mark.slow
 def test_unusable_settings_are_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
-    with pytest.raises(InvalidConfig, match="URL 1 is invalid") as caught:
+    with pytest.raises(InvalidConfig, match="could not load URL 1") as caught:
         coordinator_of(*Shop().steps(), notify="slack://SECRET")
     assert "SECRET" not in str(caught.value)
     with pytest.raises(InvalidConfig, match="monitor_url"):
