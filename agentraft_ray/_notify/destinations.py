@@ -67,7 +67,7 @@ def _check_urls(urls: str) -> None:
             process.wait(_TIMEOUT_S)
         if process.returncode:
             raise InvalidConfig(
-                f"notify must have Apprise URLs separated by spaces, but Apprise could not load URL "
+                f"notify must have Apprise URLs separated by spaces, but could not load URL "
                 f"{number}. For a webhook, use jsons://host/path."
             )
 

@@ -934,6 +934,7 @@ def test_typed_options_match_the_settings() -> None:
     assert set(ClusterOptions.__annotations__) == names_of(ClusterSettings)
     assert set(StepOptions.__annotations__) == names_of(Step)
     assert set(PolicyOptions.__annotations__) == names_of(wrap) - {
+        "notify",
         "store",
         "durability",
         "archive",

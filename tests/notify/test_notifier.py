@@ -85,8 +85,8 @@ class Changes:
 def test_thousand_rows_across_a_crash(webhook: Webhook, tmp_path: Path) -> None:
     env = os.environ | {"AGENTRAFT_HOME": str(tmp_path), "AGENTRAFT_MONITOR_URL": "https://monitor"}
 
-    def run(rows: int) -> str:
-        command = [sys.executable, "-c", PROGRAM, webhook.url, str(rows)]
+    def run(rows: int, notify: str = webhook.url) -> str:
+        command = [sys.executable, "-c", PROGRAM, notify, str(rows)]
         subprocess.run(command, env=env, check=True, timeout=240)
         return "\n".join(text for _, text in webhook.received)
 
