@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from agentraft_ray._protocol.records import Wait, waits_only_for_humans
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._util.identity import CHILD_RUN_ID, digest, is_batch_run
 from agentraft_ray.batch import ROW_STATUSES, AsyncBatch
@@ -132,7 +133,8 @@ async def take_snapshot(client: Client, known: Mapping[bytes, SeenRun]) -> Snaps
 def _seen_run(state: RunState) -> SeenRun:
     kinds = {wait.kind for wait in state.parked or ()}
     need, wait = "", b""
-    if kinds & {"approval", "answer"}:
+    # The holder of an entity is reported instead of the runs that wait for it.
+    if any(waits_only_for_humans([Wait(kind)]) for kind in kinds - {"entity"}):
         questions = sorted(key for asked in state.questions.values() for key in asked)
         need, wait = (
             _REVIEW,

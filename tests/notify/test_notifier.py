@@ -26,6 +26,7 @@ from agentraft_ray.cluster import ClusterSettings
 from agentraft_ray.errors import InvalidConfig, MissingExtra
 from agentraft_ray.serve._services import local_services
 from agentraft_ray.serve.settings import ServeSettings
+from agentraft_ray.verifier import CallableVerifier
 from tests.batch.shop import Shop, batch_of, coordinator_of, tickets, until
 
 PROGRAM = """
@@ -146,6 +147,13 @@ async def test_only_a_new_wait_is_reported() -> None:
         await shop.client.deny("run", "reply")
         await shop.resume("run")
         assert "1 new" in await changes.next()
+
+
+async def test_rejected_output_is_reported() -> None:
+    verifier = CallableVerifier(lambda _: False)
+    async with coordinator_of(Step("reply", lambda _: "bad"), verifier=verifier) as shop:
+        await shop.run(Task("Answer"))
+        assert "1 waiting for review" in await Changes(shop).next()
 
 
 async def test_child_counts_with_its_parent() -> None:
