@@ -109,6 +109,7 @@ CHANCES: dict[str, Callable[[int, Faults], float]] = {
 # These seeds are tried first. A seed that is out of date only costs time;
 # `python -m tests.simulator --bug NAME` lists new ones.
 CAUGHT_BY = {
+    "blame_is_believed": 17,
     "effect_repeated_by_the_next_owner": 19,
     "samples_lost_with_their_owner": 10,
     "verifier_overruled_implicitly": 185,
@@ -138,7 +139,7 @@ CAUGHT_BY = {
     "rollback_lists_too_little": 1402,
     "rollback_keeps_a_dependent": 1402,
     "effects_undone_by_a_rejection": 1351,
-    "late_result_dropped": 2779,
+    "late_result_dropped": 455,
     "owner_by_epoch_only": 1753,
     "late_owner_dispatches": 2223,
     "disagreement_is_approved": 196,
