@@ -31,7 +31,7 @@ CAUGHT_BY = {
     "verdict_outlives_a_wait": 295,
     "rewind_splits_a_turn": 43,
     "approved_call_is_no_effect": 64,
-    "overtaken_outcome_keeps_its_position": 554,
+    "overtaken_outcome_keeps_its_position": 948,
     "skipped_effect_unnoticed": 66,
     "keyed_effect_changes_its_key": 122,
     "effect_cancelled_with_its_caller": 172,
