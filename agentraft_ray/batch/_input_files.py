@@ -29,9 +29,10 @@ _HIDDEN = re.compile(r"(^|/)(\.|_(?![^/]*=[^/]*/))")  # "_day=1/" is a partition
 
 
 class InputFile(NamedTuple):
-    """A file's name relative to the input, and a function that opens it."""
+    """A file's name relative to the input, its path, and a function that opens it."""
 
     name: str
+    path: str
     open: Callable[[], IO[bytes]]
 
 
@@ -104,14 +105,15 @@ def list_files(url: str) -> tuple[list[InputFile], tuple[str, ...]]:
                 with contextlib.suppress(OSError):  # Access may be limited to the input.
                     _reject_tables(system.below(f"{parent}/{marker}"))
     if system.is_file:
-        return [InputFile(Path(root).name, partial(system.open, root))], ()
+        return [InputFile(Path(root).name, root, partial(system.open, root))], ()
     visible = [name for name in names if not _HIDDEN.search(name)]
     if not visible:
         raise InvalidConfig(
             "The input of a batch must be a file or a non-empty directory, but no files were "
             f"found at {remote_url(url) or url!r}."
         )
-    files = [InputFile(name, partial(system.open, f"{root}/{name}")) for name in visible]
+    paths = {name: f"{root}/{name}" for name in visible}
+    files = [InputFile(name, path, partial(system.open, path)) for name, path in paths.items()]
     return files, tuple(filter(_HIDDEN.search, names))
 
 

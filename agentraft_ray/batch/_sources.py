@@ -11,9 +11,9 @@ import datetime as dt
 import decimal
 import gzip
 import io
-import itertools
 import json
 import logging
+import math
 import os
 import sys
 import urllib.parse
@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import IO, Any, NamedTuple
 
 from agentraft_ray._util.extras import importing_extra
-from agentraft_ray.batch._input_files import InputFile, list_files
+from agentraft_ray.batch._input_files import InputFile, list_files, remote_url
 from agentraft_ray.batch._table import CHUNK_ROWS
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 
@@ -37,6 +37,7 @@ _FLOAT_DIGITS = 17  # A program that prints a float needs no more digits.
 _SPARK_LEGACY_KEYS = (b"org.apache.spark.legacyDateTime", b"org.apache.spark.legacyINT96")
 _FIRST_PORTABLE_YEAR = 1900
 _MAX_CSV_FIELD_CHARS = 64 * 1024 * 1024
+_MAX_COUNTED_BYTES = 16 * 1024 * 1024  # Counting the rows of more text would delay the first row.
 _FORMATS = {
     ".parquet": "parquet",
     ".pq": "parquet",
@@ -140,12 +141,20 @@ def _open_files(url: str) -> Source:
         raise InvalidConfig(f"Input files must end in {', '.join(_FORMATS)}, got {unknown[0]!r}.")
     if hidden := list(filter(_format, skipped)):
         _log.warning("Skipping input files whose name or folder starts with . or _: %.500s", hidden)
+    # Examine every TSV file before the first row runs.
+    quoting = {file: _uses_quoting(file) for file in files}
+
+    def records() -> Iterator[Any]:
+        for file, is_quoted in quoting.items():
+            yield from _file_records(file, is_quoted=is_quoted)
+
     total = None
     if all(_format(file.name) == "parquet" for file in files):
         total = sum(map(_count_parquet, files))
-    # Examine every TSV file before the first row runs.
-    parts = [_file_records(file, is_quoted=_uses_quoting(file)) for file in files]
-    return Source(total, itertools.chain.from_iterable(parts), skipped)
+    elif not remote_url(url) and sum(map(_text_bytes, files)) <= _MAX_COUNTED_BYTES:
+        with contextlib.suppress(InvalidConfig):  # The rows before the damage still run.
+            total = sum(1 for _ in records())
+    return Source(total, records(), skipped)
 
 
 @contextlib.contextmanager
@@ -159,6 +168,13 @@ def _reporting_damage(file: InputFile) -> Iterator[None]:
         raise InvalidConfig(
             f"The input {file.name} is unavailable, incomplete or invalid: {error}"
         ) from error
+
+
+def _text_bytes(file: InputFile) -> float:
+    """Return the size of a local file, or infinity if it is compressed or not a regular file."""
+    path = Path(file.path)
+    is_text = _FORMATS.get(path.suffix.lower()) in ("csv", "tsv", "jsonl")
+    return path.stat().st_size if is_text and path.is_file() else math.inf
 
 
 def _count_parquet(file: InputFile) -> int:

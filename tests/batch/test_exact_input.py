@@ -131,3 +131,12 @@ def test_folder_of_a_table_is_rejected_with_any_suffix(tmp_path: Path) -> None:
         (tmp_path / name).touch()
     with pytest.raises(InvalidConfig, match="read_delta"):
         open_source(tmp_path / "day=1")
+
+
+@pytest.mark.parametrize(
+    ("name", "text"), [("a.csv", 'id,text\n1,"two\nlines"\n\n2\n'), ("a.jsonl", "{}\n\nbroken\n")]
+)
+def test_text_file_has_a_total(tmp_path: Path, name: str, text: str) -> None:
+    (tmp_path / name).write_text(text)
+    source = open_source(tmp_path)
+    assert source.total == len(list(source.records)) == 2

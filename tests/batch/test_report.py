@@ -160,3 +160,16 @@ async def test_rejected_reply_is_not_stored_without_an_answer_column() -> None:
         [row] = await batch.rows()
         assert not await coordinator.client.logs.blob(str(row.run_id), digest(encode_output("bad")))
         assert "Wrong results: unmeasured" in str(await batch.report())
+
+
+@pytest.mark.parametrize("end", ["failed", "cancelled"])
+async def test_corrected_input_still_counts_the_earlier_effect(end: str) -> None:
+    first = Step("look_up", lambda ctx: 1 / ctx.task.inputs["parts"], needs_approval=True)
+    async with coordinator_of(first, Shop().steps()[1], max_retries=0) as coordinator:
+        await (batch := batch_of(coordinator, tickets(1, parts=1))).run()
+        await batch.approve()
+        await batch.run()
+        await (batch := batch_of(coordinator, tickets(1, parts=0 if end == "failed" else 2))).run()
+        await batch.retry(ids=[0])
+        await batch.cancel()
+        assert await checked_counts(batch) == {f"{end}_after_effect": 1}
