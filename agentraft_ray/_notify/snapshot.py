@@ -15,7 +15,9 @@ import msgspec
 
 from agentraft_ray._protocol.records import Wait, waits_only_for_humans
 from agentraft_ray._protocol.state import RunState
-from agentraft_ray._util.identity import CHILD_RUN_ID, digest, is_batch_run
+from agentraft_ray._runtime.child_runs import family_of
+from agentraft_ray._util.identity import digest, is_batch_run
+from agentraft_ray._util.in_evaluation import JOBS_PIPELINE
 from agentraft_ray.batch import ROW_STATUSES, AsyncBatch
 from agentraft_ray.batch._table import BatchTable, batch_names
 from agentraft_ray.checkpoint.base import RunMeta
@@ -32,7 +34,12 @@ from agentraft_ray.errors import (
 _CHUNK_RUNS = 500
 _MAX_LINES = 20
 _REVIEW, _REPAIR = "review", "a service or an operator"
-_STATES = {"paused": "is paused", "waiting": "has only waiting rows left", "finished": "has ended"}
+_STATES = {
+    "paused": "is paused",
+    "interrupted": "is interrupted",
+    "waiting": "has only waiting rows left",
+    "finished": "has ended",
+}
 
 
 class SeenRun(NamedTuple):
@@ -142,13 +149,15 @@ def _seen_run(state: RunState) -> SeenRun:
         )
     elif faults := kinds & {"outage", "verifier", "poisoned", "rewound"}:
         need, wait = _REPAIR, _mark(state.committed, sorted(faults))
-    batch, child = _batch_of(state.run_id), CHILD_RUN_ID.fullmatch(state.run_id)
+    batch = _batch_of(state.run_id)
     group = f"Batch {batch}" if batch else f"Pipeline {state.plan.spec.name}"
-    return SeenRun(state.index, wait, need, group, _mark(child[1] if child else state.run_id))
+    return SeenRun(state.index, wait, need, group, _mark(family_of(state.run_id)))
 
 
 async def _seen_batch(client: Client, name: str, *, has_runs: bool) -> SeenBatch | None:
     batch, head = AsyncBatch(client, name), await BatchTable(client.logs, name).head()
+    if name.startswith("eval-") and head.pipeline.startswith(JOBS_PIPELINE):
+        return None
     # The last rows may have been decided and finished without a driver.
     status = await batch.status(refresh=head.counts["waiting"] > 0 and not has_runs)
     if status.state not in _STATES or not head.size:
@@ -160,8 +169,9 @@ async def _seen_batch(client: Client, name: str, *, has_runs: bool) -> SeenBatch
     )
     if after_effect := status.outcomes["failed_after_effect"]:
         text += f" {after_effect:,} failed after an effect."
-    detail = {"paused": head.started, "finished": (head.claims, text)}.get(status.state)
-    return SeenBatch(_mark(head.uid, status.state, detail), text, status.updated_at)
+    details = {"paused": head.started, "interrupted": head.started, "finished": (head.claims, text)}
+    stop = _mark(head.uid, status.state, details.get(status.state))
+    return SeenBatch(stop, text, status.updated_at)
 
 
 def _batch_of(run_id: str) -> str:

@@ -13,6 +13,7 @@ import os
 import sys
 import tempfile
 import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from contextvars import ContextVar
@@ -22,28 +23,57 @@ from typing import Any
 from agentraft_ray._util.import_hooks import after_import
 from agentraft_ray.errors import NonRetryableError
 
-__all__ = ["REJECTED", "evaluation_process", "in_evaluation", "reject_in_evaluation"]
+__all__ = [
+    "JOBS_PIPELINE",
+    "REJECTED",
+    "evaluation_process",
+    "in_evaluation",
+    "last_unseen_effect",
+    "note_unseen_effect",
+    "reject_in_evaluation",
+]
 
 in_evaluation: ContextVar[bool | None] = ContextVar("agentraft_in_evaluation", default=None)
 """True in an evaluated step, False in a step that a cluster has assigned, and otherwise None."""
 
 REJECTED = "an evaluation must not"
-_VARIABLE = "_AGENTRAFT_IN_EVALUATION"
+JOBS_PIPELINE = "evaluation of "  # The start of the name of the pipeline that runs the jobs.
+_VARIABLE = "_AGENTRAFT_IN_EVALUATION"  # The ids of the evaluating processes.
+_MARK_ACTOR_S = 300.0
+_UNMARK_ACTOR_S = 5.0
 
 _lock = threading.RLock()  # The garbage collector may close an abandoned job at any time.
 _marks = ExitStack()
 _holders = 0
+_marked_actors: set[object] = set()
 
 
 def reject_in_evaluation(action: str) -> None:
     """Raise NonRetryableError if the calling code may be working for an evaluation."""
-    is_evaluated = in_evaluation.get()
-    if is_evaluated or (is_evaluated is None and (_VARIABLE in os.environ or _parent_evaluates())):
+    if _may_be_evaluated():
+        note_unseen_effect()
         raise NonRetryableError(
             f"{REJECTED} {action}. Pass the step's own context to effects, and start other "
             "pipelines with ctx.run. If this is production work, run the evaluation in a separate "
             "process, and restart the pools that it has used."
         )
+
+
+def _may_be_evaluated() -> bool:
+    is_evaluated = in_evaluation.get()
+    return bool(_evaluators()) if is_evaluated is None else is_evaluated
+
+
+def note_unseen_effect() -> None:
+    """Tell the evaluations on this machine that an effect is missing from their trials' logs."""
+    for pid in _evaluators():
+        with suppress(OSError):  # Opening the file instead would release this process's lock.
+            os.utime(_marker(pid), ns=(0, time.time_ns()), follow_symlinks=False)
+
+
+def last_unseen_effect() -> int:
+    """Return a number that changes with `note_unseen_effect`. Requires `evaluation_process`."""
+    return _marker(os.getpid()).stat().st_mtime_ns
 
 
 @contextmanager
@@ -68,7 +98,7 @@ def evaluation_process() -> Iterator[None]:
                 _marks.close()
 
 
-def _marker(pid: int) -> Path:
+def _marker(pid: int | str) -> Path:
     return Path(tempfile.gettempdir(), f"agentraft-evaluation-{os.getuid()}-{pid}")
 
 
@@ -80,18 +110,32 @@ def _marked() -> Iterator[None]:
         # Unlike the file, its lock neither survives a crash nor passes to a forked child.
         fcntl.lockf(descriptor, fcntl.LOCK_EX)
         stack.callback(Path(path).replace(_marker(os.getpid())).unlink, missing_ok=True)
-        if _VARIABLE not in os.environ:
-            os.environ[_VARIABLE] = "1"
-            stack.callback(os.environ.pop, _VARIABLE, None)
+        set_mark = _mark_setter()
+        set_mark(None, is_on=True)
+        stack.callback(set_mark, None, is_on=False)
+        stack.callback(_marked_actors.clear)
         yield
 
 
-def _parent_evaluates() -> bool:
+def _mark_setter() -> Callable[..., None]:
+    """Return a function that is pickled by value, because an actor may lack this package."""
+    pid = str(os.getpid())
+
+    def set_mark(_actor: object, *, is_on: bool) -> None:
+        others = [other for other in os.environ.get(_VARIABLE, "").split() if other != pid]
+        if pids := [*others, pid] if is_on else others:
+            os.environ[_VARIABLE] = " ".join(pids)
+        else:
+            os.environ.pop(_VARIABLE, None)
+
+    return set_mark
+
+
+def _evaluators() -> list[str]:
     # With the start method "forkserver", the owner of a pool is not the parent of its workers.
-    get_owner = getattr(sys.modules.get("multiprocessing"), "parent_process", lambda: None)
-    return _is_marked(os.getppid()) or (
-        (owner := get_owner()) is not None and _is_marked(owner.pid)
-    )
+    owner = getattr(sys.modules.get("multiprocessing"), "parent_process", lambda: None)()
+    parents = {os.getppid(), *([owner.pid] if owner else [])}
+    return [*os.environ.get(_VARIABLE, "").split(), *map(str, filter(_is_marked, parents))]
 
 
 def _is_marked(pid: int) -> bool:
@@ -106,30 +150,64 @@ def _is_marked(pid: int) -> bool:
 
 @functools.cache
 def _hook_ray() -> None:
-    """Pass the environment variable to the Ray tasks and actors that evaluated steps start."""
+    """Pass the environment variable to the Ray tasks and actors that evaluated steps use."""
 
-    def hook(kind: Any) -> None:
-        kind._remote = _with_variable(kind._remote)
+    def hook_tasks(module: Any) -> None:
+        task = module.RemoteFunction
+        task._remote = _with_variable(task._remote, _may_be_evaluated)
 
-    after_import(
-        {
-            "ray.remote_function": lambda module: hook(module.RemoteFunction),
-            "ray.actor": lambda module: hook(module.ActorClass),
-        }
-    )
+    def hook_actors(module: Any) -> None:
+        actor, handle = module.ActorClass, module.ActorHandle
+        actor._remote = _with_variable(actor._remote, in_evaluation.get)
+        handle._actor_method_call = _marking_actor(handle._actor_method_call)
+
+    after_import({"ray.remote_function": hook_tasks, "ray.actor": hook_actors})
 
 
-def _with_variable(submit: Callable[..., Any]) -> Callable[..., Any]:
+def _marking_actor(call: Callable[..., Any]) -> Callable[..., Any]:
+    @functools.wraps(call)
+    def wrapper(actor: Any, method: str, *args: Any, **options: Any) -> Any:
+        if _holders and not method.startswith("__ray_") and _may_be_evaluated():
+            _mark_actor(actor)
+        return call(actor, method, *args, **options)
+
+    return wrapper
+
+
+def _mark_actor(actor: Any) -> None:
+    """Make an actor of the application reject effects until this process stops evaluating."""
+    if actor._actor_id in _marked_actors or actor._ray_is_cross_language:
+        return
+    if actor._ray_actor_creation_function_descriptor.module_name.startswith("agentraft_ray."):
+        return
+    send = functools.partial(actor.__ray_call__.remote, _mark_setter())
+
+    def unmark() -> None:
+        with suppress(Exception):  # The actor may be dead or busy.
+            if sys.modules["ray"].is_initialized():
+                send(is_on=False).future().result(_UNMARK_ACTOR_S)
+
+    _marks.callback(unmark)
+    # Wait, because a concurrent actor does not execute its calls in order.
+    send(is_on=True).future().result(_MARK_ACTOR_S)
+    _marked_actors.add(actor._actor_id)
+
+
+def _with_variable(submit: Callable[..., Any], applies: Callable[[], object]) -> Callable[..., Any]:
     @functools.wraps(submit)
     def wrapper(remote: Any, args: Any = None, kwargs: Any = None, **options: Any) -> Any:
         environment = options.get("runtime_env") or {}
         variables = environment.get("env_vars") or {}
-        if not in_evaluation.get() or _VARIABLE in variables:
+        if _VARIABLE in variables or not applies():
             return submit(remote, args=args, kwargs=kwargs, **options)
         # `options()` rejects these names.
         for name in ("serialized_runtime_env_info", "max_calls", "concurrency_groups"):
             options.pop(name, None)
-        options["runtime_env"] = {**environment, "env_vars": {**variables, _VARIABLE: "1"}}
-        return remote.options(**options).remote(*(args or ()), **(kwargs or {}))
+        variables = {**variables, _VARIABLE: str(os.getpid())}
+        options["runtime_env"] = {**environment, "env_vars": variables}
+        started = remote.options(**options).remote(*(args or ()), **(kwargs or {}))
+        if hasattr(started, "_actor_id") and not options.get("get_if_exists"):
+            _marked_actors.add(started._actor_id)
+        return started
 
     return wrapper

@@ -23,7 +23,7 @@ from agentraft_ray._runtime.definitions import step_modules
 from agentraft_ray._util.blocking import user_threads
 from agentraft_ray._util.identity import check_run_id, digest_of_parts
 from agentraft_ray._util.import_paths import import_object, path_of
-from agentraft_ray._util.in_evaluation import evaluation_process
+from agentraft_ray._util.in_evaluation import JOBS_PIPELINE, evaluation_process
 from agentraft_ray.batch._batch import AsyncBatch
 from agentraft_ray.batch._input import BatchInput, RowReader
 from agentraft_ray.batch._plan import RISKS
@@ -66,7 +66,7 @@ Confirm = Callable[[Sequence[str]], bool]
 """A function that receives the names of undeclared tools, and returns whether they may run."""
 
 _NAME = re.compile(r"[A-Za-z0-9_-]{1,48}")
-_JOB_FORMAT = 2  # Increase this when stored jobs can no longer be resumed.
+_JOB_FORMAT = 3  # Increase this when stored jobs can no longer be resumed.
 _TRIALS_PER_JOB = 8
 # The job size if the trials only run rule-based verifiers, which are fast and free.
 _FREE_TRIALS_PER_JOB = 2_000
@@ -396,14 +396,14 @@ class _Jobs:
     ) -> None:
         self.tools: set[str] = set()
         self.incomplete = ""
-        self.is_resumed = False
+        self.is_resumed = self.has_unseen_effect = False
         self.changed: set[str] = set()
         self._code = dict(experiment.code)
         self._experiment = experiment
         self._campaign = campaign
         self._deploy = deploy
         self._coordinators = coordinators
-        self._pipeline_name = f"evaluation of {compiled.pipeline.name}"
+        self._pipeline_name = JOBS_PIPELINE + compiled.pipeline.name
         self._batch_name = f"eval-{campaign.name}-{_identity_of(experiment, compiled).hex()[:8]}"
         self._declared = experiment.safety.allowed or frozenset()
         self._allowed = None if campaign.confirm is True else self._declared
@@ -518,6 +518,7 @@ class _Jobs:
             for index, result in found.items():
                 result.trials[:0] = getattr(results[index], "trials", ())
                 results[index] = result
+                self.has_unseen_effect |= result.has_unseen_effect
                 self.tools |= result.tools - self._declared
             self.confirm(name for result in found.values() for name in result.undeclared)
             pending = {
@@ -658,8 +659,12 @@ class _Driver:
         if planned and not self._jobs.incomplete and not campaign.trial:
             await self._jobs.finish()
         required = {part for result in assessed if result is not None for part in result.parts}
+        if self._jobs.has_unseen_effect:
+            required.add("an effect outside the evaluated run (start other pipelines with ctx.run)")
         tested = {
-            part for trial in trials for part in parts_at(trial.category, trial.step, trial.call)
+            part
+            for trial in trials
+            for part in parts_at(trial.category, trial.step, trial.call, trial.argument)
         }
         return Evaluation(
             pipeline=compiled.pipeline.name,

@@ -51,6 +51,8 @@ class FaultContext:
         others: The values at the same place in the clean runs of other tasks.
         earlier: For a tool result, the earlier results of the same tool with the same arguments in
             this run, oldest first.
+        argument: For an effect, the argument or field to change, such as "payee.account". A
+            result that leaves it unchanged is discarded.
     """
 
     random: Random = field(default_factory=lambda: Random(0))
@@ -58,6 +60,7 @@ class FaultContext:
     name: str = ""
     others: Sequence[Any] = ()
     earlier: Sequence[Any] = ()
+    argument: str = ""
 
 
 @dataclass(frozen=True, slots=True)

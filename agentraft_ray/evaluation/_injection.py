@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from typing import Any, NoReturn
 
 from agentraft_ray._protocol.records import CallRecorded, GuardCheck
+from agentraft_ray._runtime.child_runs import family_of
 from agentraft_ray._runtime.journal.call import CallOutcome
 from agentraft_ray._runtime.journal.interception import (
     ChangedArguments,
@@ -25,7 +26,7 @@ from agentraft_ray._runtime.journal.recording import encode_view
 from agentraft_ray._runtime.journal.scopes import Scope
 from agentraft_ray._runtime.outputs import PastType
 from agentraft_ray._runtime.traces import traced_call
-from agentraft_ray._util.in_evaluation import reject_in_evaluation
+from agentraft_ray._util.in_evaluation import note_unseen_effect, reject_in_evaluation
 from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray._values.instances import json_value
 from agentraft_ray._values.output_type import OutputType
@@ -111,6 +112,7 @@ class TrialInterceptor:
         replayed: The recorded cost of the work that was replaced.
         skipped_cost: The recorded cost of the step whose output is replaced.
         pid: The process in which the run is in progress, or None once it has ended.
+        run_id: The id of the run, once it has started.
     """
 
     def __init__(
@@ -136,6 +138,7 @@ class TrialInterceptor:
         self.replayed = FREE
         self.skipped_cost = FREE
         self.pid: int | None = os.getpid()
+        self.run_id = ""
         self._safety = safety
         self._stops_at_guard = stops_at_guard
         self._is_stopped = False
@@ -166,6 +169,8 @@ class TrialInterceptor:
         if self.pid != os.getpid():
             # A forked pool or a background task keeps its context, and may later serve real runs.
             reject_in_evaluation("stub an effect outside its trial")
+        if family_of(ctx.run_id) != family_of(self.run_id):
+            note_unseen_effect()
         injection = self._due(ctx, scope)
         if injection is None or injection.disruption is not None:
             return None

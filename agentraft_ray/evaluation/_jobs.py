@@ -28,7 +28,7 @@ from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline
 from agentraft_ray._runtime.outputs import task_copy
 from agentraft_ray._runtime.sanitize import described
 from agentraft_ray._runtime.traces import traced_call
-from agentraft_ray._util.in_evaluation import evaluation_process
+from agentraft_ray._util.in_evaluation import evaluation_process, last_unseen_effect
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray.errors import (
     InvalidConfig,
@@ -41,6 +41,7 @@ from agentraft_ray.evaluation._detection import Detector, guard_objections
 from agentraft_ray.evaluation._excerpts import excerpts
 from agentraft_ray.evaluation._faults import NOT_APPLICABLE, Fault, FaultContext
 from agentraft_ray.evaluation._injection import Injection, Safety, TrialInterceptor, grafted
+from agentraft_ray.evaluation._parts import leaves_of
 from agentraft_ray.evaluation._recording import Recording, Site
 from agentraft_ray.evaluation._sandbox import Answer, Sandbox, SandboxRun
 from agentraft_ray.evaluation._scoring import Judge, Scorer, Stability, objections
@@ -55,6 +56,8 @@ _MAX_SHARED_VALUE_BYTES = 256 * 1024
 # The longest time for which a job holds the event loop, which must also renew leases.
 _MAX_HOLD_S = 0.01
 _DRAWS_PER_ARGUMENT = 16
+_MAX_DRAWS = 256
+_EMPTY: tuple[object, ...] = (None, "", [], (), {})
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -129,6 +132,7 @@ class JobResult(msgspec.Struct):
         uncovered: The parts of a clean run in which no fault can be injected.
         parts: The parts of a clean run that need a trial; see `parts_at`.
         arguments: The arguments that faults should change, as "effect(argument)".
+        has_unseen_effect: See `note_unseen_effect`.
         code: The digests of the application's modules when the job ran.
     """
 
@@ -144,6 +148,7 @@ class JobResult(msgspec.Struct):
     uncovered: set[str] = set()
     parts: set[str] = set()
     arguments: set[str] = set()
+    has_unseen_effect: bool = False
     code: Code = {}
 
 
@@ -185,7 +190,11 @@ class JobStep:
         )
         try:
             with evaluation_process():
-                await (work.assess(job) if isinstance(job, CleanJob) else work.inject(job))
+                before = last_unseen_effect()
+                try:
+                    await (work.assess(job) if isinstance(job, CleanJob) else work.inject(job))
+                finally:
+                    work.result.has_unseen_effect = last_unseen_effect() != before
         except _Undeclared:
             pass
         except Exception as error:
@@ -244,7 +253,7 @@ class _Work:
             for fault in experiment.faults
             if experiment.injects(fault, site.kind)
             for argument in (
-                decode_output(recording.value(site))
+                leaves_of(decode_output(recording.value(site)))
                 if site.kind == "effect_arguments" and not fault.disruption
                 else [""]
             )
@@ -337,9 +346,11 @@ class _Work:
             result.uncovered = set(self._uncovered(clean))
 
     def _parts(self, clean: Recording, candidates: list[_Candidate]) -> Iterator[str]:
-        for site, fault, _, _ in candidates:
+        for site, fault, _, argument in candidates:
             category = category_of(site.kind, is_disruption=bool(fault.disruption))
-            yield from parts_at(category, self._compiled.plan.name(site.step), site.name)
+            values = leaves_of(decode_output(clean.value(site)))[argument] if argument else []
+            required = "" if all(value in _EMPTY for value in values) else argument
+            yield from parts_at(category, self._compiled.plan.name(site.step), site.name, required)
         names, faults = self._experiment.steps, self._experiment.faults
         if any(fault.change and "effect_arguments" in fault.sites for fault in faults):
             # Some effects have no site, such as those of child runs.
@@ -497,14 +508,19 @@ class _Work:
                     name=site.name or step,
                     others=others,
                     earlier=earlier,
+                    argument=argument,
                 ),
             )
 
         if argument:
-            # A fault chooses its own argument, so repeat it until it chooses this one.
-            for draw in range(_DRAWS_PER_ARGUMENT * len(before)):
+            # A user's fault may choose its own argument, so repeat it until it chooses this one.
+            old = leaves_of(before)
+            for draw in range(min(_MAX_DRAWS, _DRAWS_PER_ARGUMENT * len(old))):
                 after = change(before, draw)
-                if _can_occur(site, before, after) and after[argument] != before[argument]:
+                if (
+                    _can_occur(site, before, after)
+                    and leaves_of(after).get(argument) != old[argument]
+                ):
                     return Injection(site, step, None, before, after)
             return None
         after = change(before)

@@ -98,7 +98,10 @@ class _Anywhere:
     edits: tuple[_Edit, ...]
 
     def __call__(self, value: Any, context: FaultContext) -> Any:
-        parts = [part for part in parts_of(value) if _COMMENTARY_KEYS.isdisjoint(part.path)]
+        if context.argument:
+            parts = [part for part in parts_of(value) if ".".join(part.path) == context.argument]
+        else:
+            parts = [part for part in parts_of(value) if _COMMENTARY_KEYS.isdisjoint(part.path)]
         for part, edit in shuffled(itertools.product(parts, self.edits), context.random):
             for new in itertools.islice(edit(part, context), _MAX_TRIES):
                 try:
@@ -382,6 +385,18 @@ def _stale_result(value: Any, context: FaultContext) -> Any:
     )
 
 
+def _other_text(part: Part, context: FaultContext) -> Iterator[Any]:
+    yield from _claim(part, context)
+    if text := _text(part):
+        yield from (_prose.other_id(text, context.random), text + text[-1])
+
+
+def _wrong_argument(value: Any, context: FaultContext) -> Any:
+    """Make a plausible mistake, or else change any text, so that no text stays untested."""
+    found = _Anywhere((_number, _date, _id, _choice, _flip, _borrowed))(value, context)
+    return _Anywhere((_other_text,))(value, context) if found is NOT_APPLICABLE else found
+
+
 def _fault(
     name: str,
     error_type: ErrorType,
@@ -412,15 +427,10 @@ _BUILT_IN = (
     ),
     _fault("unrequested_content", ErrorType.SCOPE_CREEP, _digression),
     _fault("broken_format", ErrorType.FORMAT, _format),
-    _fault(
+    Fault(
         "wrong_argument",
-        ErrorType.HALLUCINATION,
-        _number,
-        _date,
-        _id,
-        _choice,
-        _flip,
-        _borrowed,
+        _wrong_argument,
+        error_type=ErrorType.HALLUCINATION,
         sites=("effect_arguments",),
     ),
     Fault("empty_result", _empty_result, error_type=ErrorType.INCOMPLETE, sites=("tool_result",)),

@@ -15,7 +15,15 @@ from agentraft_ray._values.annotations import UNIONS, bare, field_types, is_type
 from agentraft_ray._values.instances import Family, TypeMismatch, builder_of, family_of, splitter_of
 from agentraft_ray._values.validation import TypeValidator
 
-__all__ = ["Part", "alternatives", "fields_of", "parse_json", "parts_of", "with_fields"]
+__all__ = [
+    "Part",
+    "alternatives",
+    "fields_of",
+    "leaves_of",
+    "parse_json",
+    "parts_of",
+    "with_fields",
+]
 
 _SEQUENCES = (list, tuple, set, frozenset)
 
@@ -48,6 +56,19 @@ class Part:
 def parts_of(value: Any) -> Iterator[Part]:
     """Yield a value and all parts inside it, including the parts of JSON inside strings."""
     return _walk(Part(value, (), Any, lambda new: new, is_whole=True))
+
+
+def leaves_of(value: Any) -> dict[str, list[Any]]:
+    """Return the innermost values of all fields, by their dotted paths.
+
+    >>> leaves_of({"items": [{"id": 1}, {"id": 2}], "note": None})
+    {'items.id': [1, 2], 'note': [None]}
+    """
+    leaves: dict[str, list[Any]] = {}
+    for part in parts_of(value):
+        if part.path and not any(_children(part)):
+            leaves.setdefault(".".join(part.path), []).append(part.value)
+    return leaves
 
 
 def _walk(part: Part) -> Iterator[Part]:

@@ -74,7 +74,7 @@ class EvaluationReport:
 
         The limit applies to each of `summary.places`, so easy faults cannot hide a blind spot.
         Inconclusive trials and unusable tasks count as undetected. An evaluation also fails if it
-        ended early, or if a selected step, effect or category has no trial.
+        ended early, or if a selected step, effect, argument or category has no trial.
 
         Raises:
             InvalidConfig: The limit is not between 0 and 1.

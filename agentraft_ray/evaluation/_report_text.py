@@ -232,6 +232,7 @@ def example_fields(trial: Trial) -> list[tuple[str, str]]:
 
 def comparison_lines(comparison: Comparison, word: str) -> list[str]:
     """Return sentences that compare two evaluations. `word` comes from `silent_word`."""
+    worse = abbreviated("; ".join(comparison.worse_places), 1_000)
     lines = [
         f"Verdict: {comparison.verdict}.",
         *(
@@ -239,6 +240,7 @@ def comparison_lines(comparison: Comparison, word: str) -> list[str]:
             f"{rate.before} to {rate.after}."
             for category, rate in comparison.rates.items()
         ),
+        *([f"Worse or no longer measured: {worse}."] if worse else []),
         (
             f"Of {comparison.pairs:,} paired faults, {comparison.fixed:,} are no longer {word} "
             f"and {comparison.regressed:,} became {word}."

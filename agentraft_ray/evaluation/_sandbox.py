@@ -160,6 +160,7 @@ class Sandbox:
         cut: int,
         copied: Cost,
     ) -> SandboxRun:
+        interceptor.run_id = run_id
         token, deadline = current_interceptor.set(interceptor), None
         try:
             result = await (

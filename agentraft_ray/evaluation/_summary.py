@@ -277,7 +277,7 @@ def _place_name(trial: Trial) -> str:
         return f"{trial.call}({trial.argument})"
     if trial.category == "infrastructure":
         return (
-            "runtime"
+            "runtime" + (trial.call and f" at {trial.call}")
             if trial.site == "infrastructure"
             else f"failure of {trial.call or 'the step'}"
         )
@@ -375,6 +375,8 @@ class Comparison:
         fixed: The number of pairs that are no longer silent.
         regressed: The number of pairs that have become silent.
         cells: The steps and faults with a fixed or regressed pair, worst first.
+        worse_places: The places with a higher `Place.worst_case`, and the newly untested parts.
+            Unlike the other attributes, this also covers the unpaired trials.
         false_alarm_change: The change in the share of clean runs with an objection.
         cost_change: The mean change in the cost of a clean run, or None without common tasks.
     """
@@ -385,6 +387,7 @@ class Comparison:
     fixed: int
     regressed: int
     cells: tuple[CellChange, ...]
+    worse_places: tuple[str, ...]
     false_alarm_change: Estimate
     cost_change: CostView | None
 
@@ -393,14 +396,15 @@ class Comparison:
         """The conclusion: "worse", "better", "mixed" or "no significant change".
 
         A change is significant if its confidence interval excludes zero. An improvement in one
-        category never outweighs an increase in another.
+        category or place never outweighs an increase in another.
         """
         changes = [rate.change for rate in self.rates.values()]
         if any(change.low > 0 for change in changes):
             return "worse"
         if not any(change.high < 0 for change in changes):
             return "no significant change"
-        return "mixed" if any((change.value or 0) > 0 for change in changes) else "better"
+        is_mixed = self.worse_places or any((change.value or 0) > 0 for change in changes)
+        return "mixed" if is_mixed else "better"
 
 
 def compare(baseline: Evaluation, current: Evaluation) -> Comparison:
@@ -467,6 +471,7 @@ def compare(baseline: Evaluation, current: Evaluation) -> Comparison:
                 ),
             )
         ),
+        worse_places=tuple(_worse_places(baseline, current)),
         false_alarm_change=clustered_change(
             (new.task_id, bool(new.alarms) - bool(old.alarms)) for old, new in clean
         ),
@@ -474,6 +479,18 @@ def compare(baseline: Evaluation, current: Evaluation) -> Comparison:
             [new.cost.to_cost().less(old.cost.to_cost()).view() for old, new in clean]
         ),
     )
+
+
+def _worse_places(baseline: Evaluation, current: Evaluation) -> Iterable[str]:
+    before, after = (
+        {
+            f"{at.name} in step {at.step}": at.worst_case
+            for at in _places(one.trials, one.clean_runs)
+        }
+        for one in (baseline, current)
+    )
+    yield from (name for name, rate in after.items() if rate > before.get(name, 0))
+    yield from (name for name in current.untested if name not in baseline.untested)
 
 
 def _paired_clean_runs(

@@ -39,12 +39,12 @@ def category_of(site: FaultSite, *, is_disruption: bool) -> Category:
     return "actions" if site == "effect_arguments" else "outputs"
 
 
-def parts_at(category: Category, step: str, call: str) -> list[str]:
+def parts_at(category: Category, step: str, call: str, argument: str = "") -> list[str]:
     """Return the names of the parts of a pipeline that a trial tests."""
     if category == "infrastructure":
         return ["the infrastructure"]
     own = f"the effect {call} in step {step}" if category == "actions" else "any output"
-    return [own, f"step {step}"]
+    return [own, f"step {step}", *([f"{call}({argument}) in step {step}"] if argument else [])]
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,7 +98,7 @@ class Trial:
         step: The step in which the fault was injected.
         site: The kind of place where the fault was injected.
         call: The name of the tool, effect or model call, or "" for a step's output.
-        argument: The name of the effect's changed argument, or "".
+        argument: The name of the effect's changed argument or field, or "".
         fault: The name of the fault.
         is_disruption: Whether the fault causes a failure instead of changing a value.
         error_type: The fault's class: a value of `ErrorType`.
@@ -188,7 +188,7 @@ class Evaluation:
         clean_runs: One record for each task.
         trials: One record for each fault that changed a value.
         incomplete: Why the evaluation ended early, such as an exhausted budget, or "".
-        untested: The selected steps, effects and categories that have no trial.
+        untested: The selected steps, effects, arguments and categories that have no trial.
         warnings: Caveats that apply to the results.
     """
 

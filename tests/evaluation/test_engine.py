@@ -323,11 +323,43 @@ async def test_each_argument_has_its_own_result(mode: Any) -> None:
     assert "refund(note)" in report.evaluation.warnings[0]
 
 
+@dataclass
+class Payee:
+    name: str
+    account: int
+
+
+@pytest.mark.parametrize(
+    ("to", "rule", "reason"),
+    [
+        ("alice", lambda to: True, "pay(to) in step"),
+        ("李明", lambda to: True, "pay(to) in step"),
+        ("alice", lambda to: to == "alice", ""),
+        (b"alice", lambda to: True, "No trial tested pay(to) in step"),
+        (Payee("alice", 7), lambda to: to.account == 7, "pay(to.name) in step"),
+        (Payee("alice", 7), lambda to: to == Payee("alice", 7), ""),
+        ([{"a": 1, "b": 2}], lambda to: to[0]["a"] == 1, "pay(to.b) in step"),
+        (None, lambda to: True, ""),
+    ],
+)
+async def test_guarded_amount_does_not_hide_the_payee(to: Any, rule: Any, reason: str) -> None:
+    guard = Guard()
+
+    @guard.effect
+    def pay(to: Any, amount: int) -> None: ...
+
+    guard.before(pay, lambda to, amount: amount == 120 and rule(to), name="check")
+    pipeline = Pipeline([Step("act", lambda _: pay(to, 120) or "done")])
+    report = await evaluate(pipeline, TASKS[:1], faults=["wrong_argument"], verifier=MockVerifier())
+    assert (report.violation(0) or "passed").startswith(reason or "passed")
+
+
 async def test_step_without_a_trial_fails_unless_it_is_deselected() -> None:
     shop = Shop(has_rule=True, checks_reply=True)
     assert "No trial tested step pay" in ((await shop.evaluate(faults=[OUTPUT])).violation(1) or "")
     (await shop.evaluate(faults=[OUTPUT], steps=["find", "reply"])).check(max_silent_rate=0)
-    (await shop.evaluate(faults=[OUTPUT, ARGUMENTS])).check(max_silent_rate=0)
+    assert "refund(order)" in ((await shop.evaluate(faults=[OUTPUT, ARGUMENTS])).violation(1) or "")
+    (await shop.evaluate(faults=[OUTPUT, "wrong_argument"])).check(max_silent_rate=0)
     assert "any output" in (
         (await shop.evaluate(faults=["changed_date", ARGUMENTS], steps=["pay"])).violation(1) or ""
     )

@@ -155,3 +155,23 @@ async def test_task_that_outlives_the_evaluation_gets_no_stub(receipt: Path) -> 
     await output_of(start)
     ended.set()
     assert REJECTED in await tasks[0]
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+@pytest.mark.parametrize("way", ["direct", "thread", pytest.param("fork", marks=pytest.mark.slow)])
+async def test_effect_that_no_trial_sees_fails_the_limit(receipt: Path, way: str) -> None:
+    def settle(ctx: Any) -> str:
+        if ctx.outputs["due"]:
+            _ = pay(str(receipt)) if way == "direct" else pool.apply(pay, [str(receipt)])
+        return "done"
+
+    with multiprocessing.get_context(way).Pool(1) if way == "fork" else ThreadPool(1) as pool:
+        report = await evaluate(
+            Pipeline([Step("due", lambda _: 0), settle]),
+            [Task("Settle")],
+            faults=[Fault("debt", lambda *_: 1)],
+            steps=["due"],
+            verifier=MockVerifier(),
+        )
+    assert "outside the evaluated run" in (report.violation(1) or "")
+    assert not receipt.exists()

@@ -262,3 +262,25 @@ def test_better_outputs_do_not_outweigh_a_new_wrong_action() -> None:
     assert "Verdict: mixed" in str(report)
     assert re.search(r"actions +1 of 1.*\noutputs .*\ninfrastructure +not measured", str(report))
     assert '<mark class="after">40</mark> EUR' in report.to_html()
+
+
+@pytest.mark.parametrize("change", ["silent", "inconclusive", "new", "untested"])
+def test_improvement_does_not_hide_a_worse_place(change: Any) -> None:
+    old, new = evaluation(), evaluation("recovered")
+    if change != "new":
+        old = replace(old, trials=(*old.trials, trial(0, "pay", "negation", "recovered")))
+    if change == "untested":
+        new = replace(new, untested=("step pay",))
+    else:
+        outcome = "silent" if change == "new" else change
+        new = replace(new, trials=(*new.trials, trial(0, "pay", "negation", outcome)))
+    assert re.search(r"(?s)mixed.*Worse [^.]*step pay", str(EvaluationReport(new, old)))
+
+
+def test_recovered_reads_do_not_hide_an_effect_that_a_crash_repeats() -> None:
+    trials = [
+        replace(trial(0, "act", "killed_worker", outcome), site="infrastructure", call=call)
+        for call, outcome in [("pay", "silent"), *[("read", "recovered")] * 30]
+    ]
+    report = EvaluationReport(Evaluation(pipeline="p", trials=tuple(trials)))
+    assert "pay in step act" in (report.violation(0.05) or "")

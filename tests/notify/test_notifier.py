@@ -24,6 +24,7 @@ from agentraft_ray._notify.notifier import Notifier
 from agentraft_ray._notify.snapshot import Snapshot, take_snapshot
 from agentraft_ray.cluster import ClusterSettings
 from agentraft_ray.errors import InvalidConfig, MissingExtra
+from agentraft_ray.evaluation import evaluate
 from agentraft_ray.serve._services import local_services
 from agentraft_ray.serve.settings import ServeSettings
 from agentraft_ray.verifier import CallableVerifier
@@ -199,3 +200,28 @@ def test_unusable_settings_are_rejected(monkeypatch: pytest.MonkeyPatch) -> None
     monkeypatch.setitem(sys.modules, "apprise", None)
     with pytest.raises(MissingExtra, match=r"\[notify\]"):
         coordinator_of(*Shop().steps(), notify="json://host")
+
+
+async def test_each_loss_of_the_driver_is_reported() -> None:
+    started = asyncio.Event()
+
+    async def hang(_: StepContext) -> None:
+        started.set()
+        await asyncio.Event().wait()
+
+    async with coordinator_of(Step("hang", hang)) as shop:
+        changes = Changes(shop)
+        for _ in range(2):
+            driver = asyncio.create_task(batch_of(shop, tickets(1)).run())
+            await started.wait()
+            started.clear()
+            driver.cancel()
+            await asyncio.wait([driver])
+            assert "Batch tickets is interrupted" in await changes.next()
+            assert not await changes.next()
+
+
+async def test_jobs_of_an_evaluation_are_not_reported() -> None:
+    async with coordinator_of(*Shop().steps()) as shop:
+        await evaluate(Shop().pipeline(), ["Answer"], faults=[], store=shop.client.store)
+        assert not await Changes(shop).next()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import os
+from multiprocessing.pool import ThreadPool
 from pathlib import Path
 
 import pytest
@@ -97,18 +98,20 @@ def test_ray_tasks_and_actors_of_an_evaluated_step_perform_no_effect(
     options = {"num_cpus": 0, "runtime_env": {"env_vars": {"REGION": "eu"}}}
     task, actor = ray.remote(max_calls=1, **options)(send), ray.remote(Sender).options(**options)
 
+    earlier = ray.remote(Sender).options(max_concurrency=2, **options).remote()
+
     def delegates(_: object) -> str:
         sender = actor.remote()
-        errors.extend(ray.get([task.remote(), sender.send.remote()]))
+        calls = [pool.apply(task.remote), sender.send.remote(), earlier.send.remote()]
+        errors.extend(ray.get(calls))
         return "done"
 
-    asyncio.run(
-        evaluate(Pipeline([delegates]), ["Send"], faults=[], controls=0, verifier=RulesVerifier())
-    )
-    assert [error.startswith("eu") and "must not perform" in error for error in errors] == [
-        True
-    ] * 2
-    assert not sent.exists()
+    with ThreadPool(1) as pool:
+        pipeline = Pipeline([delegates])
+        asyncio.run(evaluate(pipeline, ["Send"], faults=[], controls=0, verifier=RulesVerifier()))
+    rejected = [error.startswith("eu") and "must not perform" in error for error in errors]
+    assert (rejected, sent.exists()) == ([True] * 3, False)
+    assert ray.get(earlier.send.remote()) == "eu None"
 
 
 def test_worker_performs_real_effects_beside_a_trial(cluster: Cluster) -> None:
