@@ -27,7 +27,7 @@ from agentraft_ray.serve._routes import (
     deliver,
     key_id,
 )
-from agentraft_ray.serve._schemas import Done, problems
+from agentraft_ray.serve._schemas import Done, Refusal, problems
 
 __all__ = ["review_router"]
 
@@ -80,6 +80,12 @@ class WaitDecision(BaseModel, extra="forbid"):
     value: str = Field("", max_length=MAX_ANSWER_CHARS)
     note: str = Field("", max_length=2_000)
     overrule: bool = Field(False, description="Whether to approve an output that has not passed.")
+    reviewer: str = Field(
+        "",
+        pattern=r"^[\w.@+-]*$",
+        max_length=64,
+        description="An unverified name for a shared token. The log records `REVIEWER (TOKEN)`.",
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,10 +128,17 @@ async def claim_next_wait(
 
 @review_router.get("/{run_id}/{wait_id}", response_model=ReviewItem)
 async def get_wait(
-    run_id: RunPath, wait_id: _WaitPath, services: Serving, principal: Reader, _: HeavySlot
+    run_id: RunPath,
+    wait_id: _WaitPath,
+    services: Serving,
+    principal: Reader,
+    _: HeavySlot,
+    full: Annotated[bool, Query(description="Whether to return long values in full.")] = False,
 ) -> ReviewItem:
     """Return a wait with its inputs, output, candidates and effects."""
-    item = await services.client.reviews.item(run_id, wait_id, max_chars=_TEXT_CHARS)
+    item = await services.client.reviews.item(
+        run_id, wait_id, max_chars=None if full else _TEXT_CHARS
+    )
     check_pipeline_access(principal, item.pipeline)
     return _as_json(item)
 
@@ -155,7 +168,13 @@ async def decide_wait(
     The run's owner verifies a pick or an edit. If that fails, the step waits again, under a new id.
     """
     command_id = key_id(principal, idempotency_key, posted.kind, wait_id)
-    return await deliver(services, principal, Decision(run_id, wait_id, **dict(posted)), command_id)
+    if posted.reviewer:
+        if not services.approvers.is_default:  # One person could otherwise count as several.
+            detail = "reviewer must be empty under an approvers rule. Use a personal token."
+            raise Refusal(403, "not-allowed", detail)
+        principal = replace(principal, name=f"{posted.reviewer} ({principal.name})")
+    decision = Decision(run_id, wait_id, **posted.model_dump(exclude={"reviewer"}))
+    return await deliver(services, principal, decision, command_id)
 
 
 def _as_json(item: ReviewItem) -> ReviewItem:

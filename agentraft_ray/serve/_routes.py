@@ -44,7 +44,6 @@ from agentraft_ray.serve._schemas import (
     Done,
     Forked,
     Forking,
-    Label,
     PipelineView,
     Refusal,
     Retrying,
@@ -56,7 +55,7 @@ from agentraft_ray.serve._schemas import (
     problems,
 )
 from agentraft_ray.serve._services import BreakerView, Services
-from agentraft_ray.serve._verifiers import CasePage, MeasuredScore, doubtful, label, measured_scores
+from agentraft_ray.serve._verifiers import MeasuredScore, measured_scores
 from agentraft_ray.verifier.calibration import Calibration
 
 __all__ = [
@@ -514,19 +513,6 @@ async def answer_question(
     return done.model_copy(update={"run_id": run_id})
 
 
-@run_router.post("/{run_id}/label", response_model=Label, responses=problems(404, 409, 410))
-async def label_output(
-    run_id: RunPath, posted: Label, services: Serving, principal: Decider
-) -> Label:
-    """Label an output in the server's cases file, for training and measuring verifiers.
-
-    The run is not changed. A new label replaces an earlier one.
-    """
-    async with services.heavy.one(principal.name):
-        await label(services.settings.cases, run_id, posted)
-    return posted
-
-
 @run_router.post(
     "/{run_id}/cancel", status_code=202, response_model=Done, responses=problems(404, 410)
 )
@@ -603,24 +589,6 @@ async def list_verifiers(
     return measured_scores(scores, measured, is_complete=is_complete)
 
 
-@store_router.get("/cases", response_model=CasePage, responses=problems())
-async def list_doubtful_cases(
-    services: Serving,
-    _: Reader,
-    __: HeavySlot,
-    start: Annotated[
-        int, Query(ge=0, le=10_000_000_000, description="The `next` value of the previous page.")
-    ] = 0,
-    limit: Annotated[int, Query(ge=1, le=100)] = 20,
-) -> CasePage:
-    """List the unlabelled outputs that a human should check.
-
-    An output is listed if a verifier was unsure, two verifiers disagreed, or a human overruled the
-    verdict. The outputs come from the server's cases file, which `agentraft verifier logs` writes.
-    """
-    return await doubtful(services.settings.cases, start, limit)
-
-
 @store_router.get("/breakers", response_model=list[BreakerView], responses=problems())
 async def list_breakers(services: Serving, _: Reader) -> list[BreakerView]:
     """List the circuit breakers of this server's runs, open breakers first."""
@@ -628,9 +596,14 @@ async def list_breakers(services: Serving, _: Reader) -> list[BreakerView]:
 
 
 @store_router.get("/me", response_model=Whoami, responses=problems())
-async def who_am_i(principal: Reader) -> Whoami:
+async def who_am_i(services: Serving, principal: Reader) -> Whoami:
     """Return the name and scopes of the calling client."""
-    return Whoami(name=principal.name, scopes=sorted(principal.scopes), version=__version__)
+    return Whoami(
+        name=principal.name,
+        scopes=sorted(principal.scopes),
+        version=__version__,
+        accepts_reviewer=services.approvers.is_default,
+    )
 
 
 def _pipeline(name: str, spec: PlanSpec) -> PipelineView:

@@ -16,7 +16,6 @@ from agentraft_ray.client import NodeView
 from agentraft_ray.errors import (
     AgentRaftError,
     BatchNotFound,
-    ErrorType,
     FingerprintMismatch,
     InvalidConfig,
     LogCorrupted,
@@ -39,7 +38,6 @@ __all__ = [
     "Done",
     "Forked",
     "Forking",
-    "Label",
     "PipelineView",
     "Problem",
     "Refusal",
@@ -199,16 +197,6 @@ class AnswerRequest(_Body):
     question: str = Field("", description="The id or text of the question, if the run has several.")
 
 
-class Label(_Body):
-    """A reviewer's label for an output: NONE if it is correct, and otherwise the error type."""
-
-    step: StepName
-    attempt: int = Field(
-        ge=0, le=10_000_000_000, description="The number of the attempt that produced the output."
-    )
-    label: ErrorType
-
-
 class Forking(_Body):
     """A request to create a run that reuses the results before `step`."""
 
@@ -283,3 +271,4 @@ class Whoami(BaseModel):
     name: str
     scopes: list[str]
     version: str
+    accepts_reviewer: bool = Field(description="Whether a decision may name its `reviewer`.")

@@ -115,12 +115,6 @@ class ServeSettings(LayeredSettings):
     calibrations: tuple[Path, ...] = Field(
         (), description="Calibration files. The monitor shows the recall of their verifiers."
     )
-    cases: Path | None = Field(
-        None,
-        description=(
-            "A file from `agentraft verifier logs` whose outputs reviewers label in the monitor."
-        ),
-    )
     max_connections: int = Field(
         2_000,
         ge=1,

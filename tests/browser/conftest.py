@@ -20,6 +20,7 @@ T = TypeVar("T")
 
 SHOTS = Path(__file__).resolve().parents[2] / "build" / "screenshots"
 WAIT_S = 60.0
+READY = ".stage[aria-busy=false]"
 _SIZES = {"wide": {"width": 1280, "height": 860}, "narrow": {"width": 390, "height": 844}}
 
 
@@ -53,6 +54,11 @@ class Page:
             "Boolean(found)",
             selector,
         )
+
+    def review(self, button: str) -> None:
+        """Open the wait of the displayed run in the inbox, and click one of its buttons."""
+        self.click(".wait .review")
+        self.click(f"{READY} {button}")
 
     def wait_for_text(self, text: str) -> None:
         """Wait until the page contains a text."""

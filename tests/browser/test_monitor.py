@@ -4,16 +4,12 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
-from pathlib import Path
 
 import pytest
 
 pytest.importorskip("selenium")
 
-from agentraft_ray import ErrorType
-from agentraft_ray.verifier import LabelledCase, read_cases
-from agentraft_ray.verifier.calibration._cases import write_cases
-from tests.browser.conftest import SHOTS, Page, Threaded
+from tests.browser.conftest import READY, SHOTS, Page, Threaded
 from tests.browser.measuring import busy_server, measure_responsiveness, wait_for_runs
 from tests.serve.served import BOSS, READER, TOKENS, gate
 
@@ -57,7 +53,7 @@ def test_monitor_shows_live_runs_and_accepts_decisions(
     page.wait_for_text("published 0")
     page.until("return document.querySelector('.node.is-waiting')?.dataset.step === 'publish'")
     page.screenshot("run-waiting")
-    page.click(".wait .approve")
+    page.review(".approve")
     page.until(
         "return document.querySelector('.badge.is-succeeded') && !document.querySelector('.wait')"
     )
@@ -117,17 +113,18 @@ def test_question_is_answered_in_monitor(page: Page, serve: Callable[..., Thread
     page.wait_for_text("Book it for 900 EUR?")
     page.wait_for_text(", since ")
     page.wait_for_text("asked a human: Book it")
-    assert page.js(
-        "return [...document.querySelectorAll('.wait .answer')].map((one) => one.innerText)"
+    page.click(".wait .review")
+    assert page.until(
+        "return [...document.querySelectorAll('.answer')].map((one) => one.firstChild.data)"
     ) == ["book", "wait"]
     page.screenshot("run-asking")
-    page.click(".wait .answer")
+    page.click(f"{READY} .answer")
     page.until(
         "return document.querySelector('.badge.is-succeeded') && !document.querySelector('.wait')"
     )
 
 
-def test_question_of_child_is_answered_on_parent_page(
+def test_question_of_child_is_answered_from_parent_page(
     page: Page, serve: Callable[..., Threaded]
 ) -> None:
     threaded = serve(pipelines={"trips": "tests.serve.served:trips"})
@@ -135,7 +132,7 @@ def test_question_of_child_is_answered_on_parent_page(
     page.driver.get(threaded.server.address.link)
     page.click("a[data-run='trip']")
     page.wait_for_text("In child run trip.1.")
-    page.click(".wait .answer")
+    page.review(".answer")
     page.until(
         "return document.querySelector('.badge.is-succeeded') && !document.querySelector('.wait')"
     )
@@ -163,64 +160,23 @@ def test_structured_answer_is_entered_in_form(page: Page, serve: Callable[..., T
     page.driver.get(threaded.server.address.link)
     page.click("a[data-run='parcel']")
     page.wait_for_text("Where to?")
+    page.click(".wait .review")
+    page.click(f"{READY} .item")
     fill = (
-        "for (const [name, value] of Object.entries(arguments[0])) document.querySelector(`.wait "
+        "for (const [name, value] of Object.entries(arguments[0])) document.querySelector(`.item "
         "[aria-label=${name}]`).value = value"
     )
     page.js(fill, {"street": "Main street 5", "copies": "", "express": "true"})
-    page.click(".wait .answer")
+    page.click(f"{READY} .answer")
     page.wait_for_text("copies: Field required")
+    page.click(".wait .review")
+    page.click(f"{READY} .item")
     page.screenshot("run-asking-for-parts")
     page.js(fill, {"street": "Main street 5", "copies": "3", "express": "true"})
-    page.click(".wait .answer")
+    page.click(f"{READY} .answer")
     page.until(
         "return document.querySelector('.badge.is-succeeded') && !document.querySelector('.wait')"
     )
-
-
-def test_doubtful_outputs_are_labelled_in_monitor(
-    page: Page, serve: Callable[..., Threaded], tmp_path: Path
-) -> None:
-    file = tmp_path / "cases.jsonl"
-    doubt = {
-        "step": "letter",
-        "origin": "log:committed",
-        "doubt": "rules said pass, and was 55% sure",
-    }
-    text = "We pay <img src=x onerror=alert(1)> 3% less."
-    write_cases(
-        file,
-        [
-            LabelledCase.of(text, goal="Tell what we pay", run=f"invoice-{number}", **doubt)
-            for number in range(22)
-        ],
-    )
-    server = serve(tokens=TOKENS, token=BOSS, cases=file).server
-    page.driver.get(f"{server.url}/#token={BOSS}")
-    page.click("nav a[data-page=review]")
-    page.wait_for_text("22 outputs to review")
-    page.wait_for_text(text)
-    labels = page.js(
-        "return [...document.querySelector('.case').querySelectorAll('[data-label]')].map((one) "
-        "=> one.dataset.label)"
-    )
-    assert labels == [kind.value for kind in ErrorType]
-    page.screenshot("review")
-    page.click(".case [data-label=HALLUCINATION]")
-    page.wait_for_text("21 outputs to review")
-    page.click(".case [data-label=NONE]")
-    page.wait_for_text("20 outputs to review")
-    page.click(".more")
-    page.until(
-        "return document.querySelectorAll('.case').length === 20 && "
-        "document.querySelector('.more').hidden"
-    )
-    assert [(str(case.expected), case.origin) for case in read_cases(file)[:3]] == [
-        ("HALLUCINATION", "person"), ("NONE", "person"), ("NONE", "log:committed")
-    ]  # fmt: skip
-    page.js("sessionStorage.setItem('agentraft-token', arguments[0]); location.reload()", READER)
-    page.wait_for_text("20 outputs to review")
-    assert page.js("return document.querySelectorAll('[data-label]').length") == 0
 
 
 def test_output_is_shown_in_full_and_escaped_for_approval(
@@ -230,17 +186,17 @@ def test_output_is_shown_in_full_and_escaped_for_approval(
     threaded.run(threaded.server.submit("odd", run_id="odd-1", goal="Pay \u202e19"))
     page.driver.get(threaded.server.address.link)
     page.click("a[data-run='odd-1']")
+    page.click(".wait .review")
     page.wait_for_text('"total": "\\u202e19"')
     page.wait_for_text("Pay [U+202E]19")
-    page.wait_for_text("Only the first 65,536 characters are shown")
-    # A double click counts only once.
-    page.js("const more = document.querySelector('.wait .more'); more.click(); more.click()")
-    page.until("return !document.querySelector('.wait .more')")
+    assert page.js("return document.querySelector('.approve').disabled")
+    page.click(f"{READY} .more")
+    page.until("return !document.querySelector('.more')")
     assert (
-        page.js("return document.querySelector('.wait .output').textContent.split('a line').length")
+        page.js("return document.querySelector('.proposed').textContent.split('a line').length")
         == 8_001
     )
-    page.click(".wait .approve")
+    page.click(f"{READY} .approve")
     page.until("return document.querySelector('.badge.is-succeeded')")
 
 
@@ -293,8 +249,8 @@ def test_monitor_requires_token_and_respects_scopes(
     page.wait_for_text("publish is waiting for your approval")
     assert page.js("return document.querySelectorAll('#cancel, #fork, .approve').length") == 0
     page.js("sessionStorage.setItem('agentraft-token', arguments[0]); location.reload()", BOSS)
-    page.click(".wait .deny")
-    page.until("return document.querySelector('.wait .output')?.textContent === 'published 1'")
+    page.review(".deny")
+    page.wait_for_text("published 1")
 
 
 def test_run_can_be_submitted_with_keyboard_only(

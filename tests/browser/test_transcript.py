@@ -68,5 +68,5 @@ def test_transcript_follows_running_attempt(page: Page, serve: Callable[..., Thr
     assert page.js(CONTAINS, ".call", "the end"), "an update keeps expanded values"
     page.click(".call a.child")
     page.until(CONTAINS, ".call[data-status=shadow]", "Would have been blocked by within_total")
-    page.click(".wait .answer")
+    page.review(".answer")
     page.until(CONTAINS, "[data-label=Answer]", "yes")

@@ -58,3 +58,5 @@ async def test_edit_cannot_bypass_the_approvers_rule() -> None:
         await server.client.post(first, json={"kind": "edit", "value": "Bern"})
         second = await waiting(server, "r", other_than=first)
         assert (await server.client.post(second, json={"kind": "approve"})).json()["missing"] == 1
+        alias = await server.client.post(second, json={"kind": "approve", "reviewer": "bob"})
+        assert alias.status_code == 403

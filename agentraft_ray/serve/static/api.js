@@ -70,12 +70,13 @@ function keepLargeInteger(_, value, context) {
   return /^-?\d{16,}$/.test(context?.source ?? "") && !Number.isSafeInteger(value) ? JSON.rawJSON(context.source) : value;
 }
 
-export async function post(path, body) {
+export async function post(path, body, { keepalive = false } = {}) {
   const key = crypto.getRandomValues(new Uint32Array(4)).join("-"); // Lets the server recognize a retried request.
   for (let attempt = 0; ; attempt += 1) {
     try {
       const answer = await fetch(path, {
         method: "POST",
+        keepalive,
         headers: headers({ "Content-Type": "application/json", "Idempotency-Key": key }),
         body: body === undefined ? undefined : JSON.stringify(body),
       });
@@ -95,8 +96,9 @@ export function pathOf(runId) {
 
 export function pause(ms, signal) {
   return new Promise((resolve) => {
-    const timer = setTimeout(resolve, ms);
-    signal?.addEventListener("abort", () => { clearTimeout(timer); resolve(); });
+    const end = () => { clearTimeout(timer); signal?.removeEventListener("abort", end); resolve(); };
+    const timer = setTimeout(end, ms);
+    signal?.addEventListener("abort", end);
   });
 }
 

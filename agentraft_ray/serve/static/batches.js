@@ -2,7 +2,7 @@
 
 import { get, pause, post, session } from "./api.js";
 import { keepReading, table } from "./boards.js";
-import { ago, ask, badge, count, duration, field, h, keepingFocus, money, number, replace, runLink, toast } from "./dom.js";
+import { ago, ask, badge, count, duration, field, h, keepingFocus, money, number, replace, reviewLink, runLink, toast } from "./dom.js";
 
 const STATUSES = ["succeeded", "failed", "cancelled", "waiting", "running", "pending"];
 const PAGE_ROWS = 50;
@@ -148,6 +148,7 @@ class BatchPage {
     ];
     const isIdle = batch.state === "paused" || batch.state === "interrupted";
     keepingFocus(this.head, () => replace(this.head, h("div", { class: "row" }, h("h1", {}, batch.name), badge(batch.state),
+      batch.waiting > 0 && h("a", { href: reviewLink({ batch: batch.name }), id: "review" }, "Review the waiting rows"),
       batch.succeeded > 0 && h("a", { href: `#/audit/${batch.name}`, id: "audit" }, "Audit the outputs")), meter(batch),
       h("dl", { class: "overview" }, facts.filter(([, value]) => value).map(([name, value]) => h("div", {}, h("dt", {}, name), h("dd", {}, value)))),
       isIdle && h("p", { class: "notice", role: "status" }, batch.reason || "Rows remain, and no process is running this batch.", h("br"),

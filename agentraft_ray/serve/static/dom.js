@@ -42,6 +42,11 @@ export function runLink(runId, step = "", attempt = null) {
   return `#/run/${runId}${step ? `/${encodeURIComponent(step)}` : ""}${attempt === null ? "" : `/${attempt}`}`;
 }
 
+export function reviewLink(query) {
+  const given = new URLSearchParams(Object.entries(query).filter(([, value]) => value));
+  return given.size ? `#/review?${given}` : "#/review";
+}
+
 export function duration(seconds) {
   if (seconds < 1) return seconds < 0.001 ? "<1 ms" : `${number(seconds * 1000)} ms`;
   return seconds < 120 ? `${number(seconds, 1)} s` : seconds < 7200 ? `${number(seconds / 60, 1)} min` : `${number(seconds / 3600, 1)} h`;
@@ -94,6 +99,12 @@ export function keepingFocus(parent, draw) {
   if (now === null || now.isConnected) return;
   const next = id ? document.getElementById(id) : [...parent.querySelectorAll("[data-key]")].find((one) => one.dataset.key === key);
   next?.focus({ preventScroll: true });
+}
+
+// Show a text in an element, or hide the element if the text is empty.
+export function notice(element, text) {
+  element.textContent = written(text);
+  element.hidden = !text;
 }
 
 export function toast(text, kind = "note") {

@@ -7,7 +7,7 @@ import { batchesPage, batchPage } from "./batches.js";
 import { breakersPage, verifiersPage } from "./boards.js";
 import { ask, field, h, replace, toast } from "./dom.js";
 import * as changes from "./changes.js";
-import { reviewPage } from "./review.js";
+import { keepBadgeCurrent, REVIEW_KEYS, reviewPage } from "./review.js";
 import { runPage } from "./run.js";
 import { runsPage } from "./runs.js";
 
@@ -19,13 +19,15 @@ async function show() {
   shown?.abort();
   shown = new AbortController();
   const { signal } = shown;
-  const [, page = "", id = "", step = "", attempt] = location.hash.split("/");
+  const [route, query] = location.hash.split("?");
+  const [, page = "", id = "", step = "", attempt] = route.split("/");
   for (const anchor of document.querySelectorAll("nav a")) {
     const isHere = anchor.dataset.page === ({ "": "runs", run: "runs", batch: "batches", audit: "batches" }[page] ?? page);
     if (isHere) anchor.setAttribute("aria-current", "page");
     else anchor.removeAttribute("aria-current");
   }
   document.title = "AgentRaft";
+  if (page !== "review") keepBadgeCurrent(signal);
   try {
     if (page === "run") await runPage(main, signal, decodeURIComponent(id), decodeURIComponent(step), attempt);
     else if (page === "batches") await batchesPage(main, signal);
@@ -33,7 +35,7 @@ async function show() {
     else if (page === "audit") await auditPage(main, signal, decodeURIComponent(id));
     else if (page === "verifiers") await verifiersPage(main, signal);
     else if (page === "breakers") await breakersPage(main, signal);
-    else if (page === "review") await reviewPage(main, signal);
+    else if (page === "review") await reviewPage(main, signal, Object.fromEntries(new URLSearchParams(query)));
     else await runsPage(main, signal);
   } catch (error) {
     if (signal.aborted) return;
@@ -87,7 +89,8 @@ document.getElementById("theme").addEventListener("click", () => {
 const KEYS = [["/", "search"], ["j k ↑ ↓", "move in the list"], ["Enter", "open"], ["g", "all runs"], ["t", "batches"], ["v", "verifiers"], ["b", "breakers"], ["r", "review"], ["?", "this"]];
 
 function showKeys() {
-  ask("Keyboard shortcuts", [h("dl", { class: "facts" }, KEYS.map(([key, what]) => [h("dt", {}, h("kbd", {}, key)), h("dd", {}, what)]))], { yes: "Close", no: "" });
+  const keys = location.hash.startsWith("#/review") ? [...REVIEW_KEYS, ...KEYS.filter(([key]) => "/gtvb?".includes(key))] : KEYS;
+  ask("Keyboard shortcuts", [h("dl", { class: "facts" }, keys.map(([key, what]) => [h("dt", {}, h("kbd", {}, key)), h("dd", {}, what)]))], { yes: "Close", no: "" });
 }
 
 document.getElementById("keys").addEventListener("click", showKeys);

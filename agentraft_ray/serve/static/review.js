@@ -1,68 +1,326 @@
-// The review page, on which humans label outputs with doubtful verdicts. A labelled output is
-// removed from the page.
+// The review inbox: the queue, claims and keys. Only the reviewer's own action replaces the item on the screen.
 
-import { get, pathOf, post, session } from "./api.js";
-import { count, h, replace, toast } from "./dom.js";
+import { get, pathOf, pause, post, session } from "./api.js";
+import { ago, ask, count, field, h, keepingFocus, notice, number, replace, reviewLink, runLink, toast } from "./dom.js";
+import { drafts, submitted } from "./drafts.js";
+import { causeBadge, CAUSES, ItemCard, keyButton, titleOf } from "./review-item.js";
 
-const WRONG = ["GOAL_DRIFT", "CONTRADICTION", "HALLUCINATION", "INCOMPLETE", "SCOPE_CREEP", "FORMAT"];
+const POLL_MS = 4000;
+const SETTLE_MS = 300; // A new item accepts input after it has been visible for this long without any.
+const IDLE_MS = 15 * 60_000; // An unattended tab stops claiming.
+const CHECKS_PER_POLL = 3;
+const SKIPPED_SHOWN = 8;
+const NAME = "agentraft-reviewer";
+const TAB = crypto.getRandomValues(new Uint32Array(2)).join("-");
+const ARROWS = { ArrowRight: "s", ArrowLeft: "p" };
+const DONE = { approve: "approved", deny: "denied", pick: "pick submitted", edit: "edit submitted", answer: "answered", release: "released" };
 
-const inWords = (label) => (label === "NONE" ? "right" : label.toLowerCase().replace("_", " "));
+export const REVIEW_KEYS = [["a", "approve"], ["d", "deny"], ["1 to 9", "pick a candidate or an answer"], ["e", "edit the output, or type an answer"], ["Ctrl+Enter", "submit the edit or answer"],
+  ["n", "add a note"], ["Esc", "leave the field, and keep its text"], ["o", "overrule the verifier, with a reason"], ["r", "release an entity"], ["s →", "skip"], ["p ←", "return to the last skipped item"]];
 
-export async function reviewPage(main, signal) {
-  const list = h("div", { class: "waits" });
-  const left = h("p", { class: "dim", role: "status" });
-  const more = h("button", { type: "button", class: "more", hidden: true }, "Show more");
-  let next = 0;
-  let total = 0;
+const waitPath = (wait) => `/v1/review/~${encodeURIComponent(wait.run_id)}/${encodeURIComponent(wait.id)}`;
+const isGone = (error) => error.kind === "urn:agentraft:wait-ended" || error.status === 404 || error.status === 410;
+const totalOf = (counts) => Object.values(counts).reduce((sum, one) => sum + one, 0);
+const list = (query) => get(`/v1/review?${new URLSearchParams(Object.entries(query).filter(([, value]) => value))}`);
+const signature = () => (session.me.accepts_reviewer && localStorage.getItem(NAME)) || "";
 
-  const drawLeft = () => replace(left, total ? `${count(total, "output")} to review` : "No outputs need review.");
-  const read = async () => {
-    more.disabled = true;
-    try {
-      const page = await get(`/v1/cases?start=${next}`, signal);
-      if (!page.has_file) {
-        replace(left, "This server has no cases file. Create one with ", h("code", {}, "agentraft verifier logs --out cases.jsonl"),
-          ", and set its path as ", h("code", {}, "cases"), " under ", h("code", {}, "[serve]"), ".");
-        return;
-      }
-      ({ next, total } = page);
-      list.append(...page.cases.map((one) => caseBox(one, () => { total -= 1; drawLeft(); })));
-      more.hidden = next === null;
-      drawLeft();
-    } finally {
-      more.disabled = false;
-    }
-  };
-  more.addEventListener("click", () => read().catch((error) => signal.aborted || toast(error.message, "bad")));
-  replace(main, h("section", { class: "card", "aria-label": "Review" }, h("h1", {}, "Review"),
-    h("p", { class: "dim" }, "Outputs for which a verifier was unsure, two verifiers disagreed, or a human overruled the verdict. ",
-      "Your labels are used to train verifiers. They do not change the runs."), left), list, more);
-  await read();
+// Claims and decisions are sent in order, so that a late renewal or release cannot undo a later request.
+let lastRequest = Promise.resolve();
+function send(path, body, options) {
+  const response = lastRequest.then(() => post(path, body, options));
+  lastRequest = response.catch(() => {});
+  return response;
 }
 
-function caseBox(one, labelled) {
-  const say = async (label) => {
-    buttons.disabled = true;
+async function updateBadge() {
+  const page = await list({ limit: 1 });
+  const total = totalOf(page.counts);
+  replace(document.getElementById("waiting"), total > 0 && number(total));
+  return page;
+}
+
+export async function keepBadgeCurrent(signal) {
+  while (!signal.aborted) {
+    if (!document.hidden) await updateBadge().catch(() => {}); // The bar shows the state of the connection.
+    await pause(POLL_MS, signal);
+  }
+}
+
+export async function reviewPage(main, signal, { run, wait, from, cause, batch, pipeline }) {
+  const inbox = new Inbox(main, signal, { cause, batch, pipeline }, from);
+  await inbox.work(() => (wait ? inbox.open({ run_id: run, id: wait }) : inbox.next()));
+  for (await pause(POLL_MS, signal); !signal.aborted; await pause(POLL_MS, signal)) {
+    if (!document.hidden) await inbox.poll();
+  }
+}
+
+class Inbox {
+  // With `fromRun`, the reviewer returns to that run after one item.
+  constructor(main, signal, filter, fromRun) {
+    Object.assign(this, { main, signal, filter, fromRun, card: null, skipped: [], decided: 0, usedAt: performance.now() });
+    this.chips = h("div", { class: "chips", role: "group", "aria-label": "Cause" });
+    this.author = h("span", { class: "dim meta" });
+    this.status = h("span", { class: "dim meta grow", role: "status" });
+    this.problem = h("p", { class: "notice", role: "alert", hidden: true });
+    this.nextStep = h("p", { class: "notice", hidden: true });
+    this.reminders = h("div", { class: "reminders" });
+    this.queue = h("aside", { class: "card queue", "aria-label": "Queue" });
+    this.stage = h("div", { class: "stage" });
+    const search = (name) => h("input", { type: "search", id: name === "batch" ? "search" : null, placeholder: name, "aria-label": `Name of a ${name}`, value: filter[name], onchange: (event) => this.select({ [name]: event.target.value.trim() }) });
+    replace(main, h("div", { class: "filters inbox-filters" }, h("h1", {}, "Review"), this.chips, search("batch"), search("pipeline")),
+      h("div", { class: "row" }, fromRun && h("a", { href: runLink(fromRun) }, `← ${fromRun}`), this.status, this.author),
+      this.problem, this.nextStep, this.reminders, h("div", { class: "inbox" }, this.stage, this.queue));
+    document.title = "Review · AgentRaft";
+    this.drawAuthor();
+    this.stage.addEventListener("click", (event) => { if (event.target.closest("button") && !this.accepts(event)) event.stopPropagation(); }, { capture: true });
+    document.addEventListener("keydown", (event) => this.press(event), { capture: true, signal });
+    for (const name of ["keydown", "pointermove", "pointerdown"]) window.addEventListener(name, () => { this.usedAt = performance.now(); }, { capture: true, signal });
+    window.addEventListener("pagehide", () => this.release(), { signal });
+    signal.addEventListener("abort", () => this.release());
+  }
+
+  select(change) {
+    location.hash = reviewLink({ ...this.filter, ...change });
+  }
+
+  // --- input ---
+
+  press(event) {
+    if (!event.repeat) this.heldKey = null;
+    else if (event.key === this.heldKey) event.preventDefault(); // Do not type it into the field that it opened.
+    if (event.altKey || event.isComposing || document.querySelector("dialog")) return;
+    const key = event.ctrlKey || event.metaKey ? `Ctrl+${event.key}` : ARROWS[event.key] ?? event.key;
+    if (key === "Escape") return this.card?.leaveField();
+    if (key !== "Ctrl+Enter" && event.target.closest("input, textarea, select")) return;
+    const button = [...this.main.querySelectorAll("[data-press]")].find((one) => one.dataset.press === key);
+    if (!this.isReady) this.accepts(event);
+    if (!button && key !== "n" && key !== "r") return;
+    event.preventDefault();
+    event.stopPropagation();
+    this.heldKey = event.key;
+    if (key === "n") this.card?.note.focus();
+    else if (this.accepts(event)) button?.click();
+  }
+
+  get isReady() {
+    return this.stage.ariaBusy === "false";
+  }
+
+  // Early input restarts the delay, so a key that is held or hammered decides only one item.
+  accepts(event) {
+    if (!this.isReady && !this.isWorking) this.settle();
+    return this.isReady && !event.repeat && event.detail < 2 && event.timeStamp >= this.readyAt;
+  }
+
+  async settle() {
+    const turn = this.settling = Symbol();
+    await new Promise(requestAnimationFrame); // A hidden tab draws no frames.
+    await pause(SETTLE_MS);
+    if (turn !== this.settling || this.isWorking) return;
+    this.readyAt = performance.now();
+    this.stage.ariaBusy = "false";
+  }
+
+  // Run one action of the reviewer. If it fails, the item and its fields stay as they are.
+  async work(action) {
+    if (this.isWorking || this.signal.aborted) return;
+    const focused = document.activeElement;
+    this.isWorking = this.stage.inert = true;
+    this.stage.ariaBusy = "true";
     try {
-      await post(`${pathOf(one.run_id)}/label`, { step: one.step, attempt: one.attempt, label });
-      const following = box.nextElementSibling ?? box.previousElementSibling;
-      box.remove();
-      following?.querySelector("button")?.focus({ preventScroll: true }); // Supports keyboard navigation.
-      labelled();
-      toast(`${one.step}: ${inWords(label)}`);
+      await action();
     } catch (error) {
-      buttons.disabled = false;
-      toast(error.message, "bad");
+      if (this.card) this.card.warn(error.message);
+      else replace(this.stage, h("div", { class: "card empty" }, h("p", { role: "alert" }, error.message), keyButton("s", "Continue", () => this.work(() => this.advance()))));
     }
-  };
-  const button = (label, kind) => h("button", { type: "button", class: kind, "data-label": label, onclick: () => say(label) }, inWords(label));
-  const buttons = h("fieldset", { class: "row labels" }, h("legend", {}, "This output is"), button("NONE", "main"), WRONG.map((label) => button(label, "danger")));
-  const box = h("section", { class: "card case", "aria-label": `${one.step} of ${one.run_id}` },
-    h("h2", {}, h("a", { href: `#/run/${encodeURIComponent(one.run_id)}` }, one.run_id), ` ${one.step} `, h("small", { class: "dim" }, `#${one.attempt}`)),
-    h("p", {}, one.doubt, h("span", { class: "dim" }, `. Its current label is ${inWords(one.label)}.`)),
-    h("details", { open: true }, h("summary", {}, "Step input"), h("pre", { class: "output" }, one.given)),
-    h("pre", { class: "output" }, one.output),
-    one.is_cut ? h("p", { class: "dim" }, "Only the beginning is shown. Open the run to see the full text.") : null,
-    session.may("operate") ? buttons : null);
-  return box;
+    this.isWorking = this.stage.inert = false;
+    if (this.signal.aborted) return this.release();
+    if (!document.activeElement.matches("input[type=search]")) (this.stage.contains(focused) ? focused : this.card?.element)?.focus({ preventScroll: true });
+    this.settle();
+    this.refresh();
+  }
+
+  // --- items and claims ---
+
+  async fetchNext() {
+    let after = this.skipped.at(-1);
+    if (session.may("operate")) return (await send("/v1/review/claim", { ...this.filter, cause: [this.filter.cause].filter(Boolean), after, session: TAB })).item;
+    while (after !== null) {
+      const { entries, next } = await list({ ...this.filter, after, limit: 1 });
+      if (entries.length) return get(waitPath(entries[0].wait));
+      after = next;
+    }
+    return null;
+  }
+
+  async next() {
+    this.card = null;
+    this.show(await this.fetchNext());
+  }
+
+  async advance() {
+    if (this.signal.aborted) return;
+    if (this.fromRun) location.hash = runLink(this.fromRun);
+    else await this.next();
+  }
+
+  async open(wait, query = "") {
+    const item = await get(waitPath(wait) + query);
+    if (wait.id !== this.card?.wait.id) this.release();
+    this.show(item);
+    await this.renew();
+  }
+
+  showInFull() {
+    this.work(() => this.open(this.card.wait, "?full=true"));
+  }
+
+  show(item) {
+    this.card = item && new ItemCard(item, this);
+    this.isHeld = Boolean(item) && session.may("operate");
+    if (this.signal.aborted) return;
+    if (!this.fromRun) history.replaceState(null, "", reviewLink(this.filter));
+    replace(this.stage, this.card?.element ?? h("div", { class: "card empty", id: "cleared" }));
+    if (item) this.main.scrollTo(0, 0);
+  }
+
+  async renew() {
+    const { card } = this;
+    if (card.hasEnded || !session.may("operate")) return;
+    try {
+      const { is_held: isHeld } = await send(`${waitPath(card.wait)}/claim`, { session: TAB });
+      if (card !== this.card || isHeld === this.isHeld) return;
+      this.isHeld = isHeld;
+      card.warn(isHeld ? "" : "Another reviewer has this item open. The first decision applies.");
+    } catch (error) {
+      if (isGone(error)) card.end(error.message); // Otherwise, the next poll tries again.
+    }
+  }
+
+  release() {
+    if (this.isHeld && this.card && !this.card.hasEnded) send(`${waitPath(this.card.wait)}/claim`, { session: TAB, release: true }, { keepalive: true });
+    this.isHeld = false;
+  }
+
+  setAside() {
+    this.release();
+    if (!this.card.hasEnded) this.skipped.push(this.card.item.cursor);
+  }
+
+  skip() {
+    this.work(() => { this.setAside(); return this.advance(); });
+  }
+
+  // Forget all but the first `kept` skipped items, so that they are offered again.
+  rewind(kept) {
+    this.work(() => { this.release(); this.skipped.splice(kept); return this.next(); });
+  }
+
+  decide(body) {
+    const { card } = this;
+    const { wait } = card;
+    const [title, { kind }] = [titleOf(card.item), body];
+    this.work(async () => {
+      let done;
+      try {
+        done = await send(waitPath(wait), { ...body, reviewer: signature() });
+      } catch (error) {
+        if (!isGone(error)) throw error;
+        return card.end(error.message);
+      }
+      drafts.put(wait.id, null);
+      for (const [id, one] of submitted) if (one.returned === wait.id) submitted.put(id, null);
+      if (kind === "edit" || kind === "pick") submitted.put(wait.id, { title, kind, run_id: wait.run_id, step: wait.step, checkedAt: 0 });
+      const result = `${title}: ${body.overrule ? "verifier overruled" : DONE[kind]}.${done.missing ? ` It needs ${count(done.missing, "more reviewer")}.` : ""}`;
+      this.decided += 1;
+      replace(this.status, h("span", {}, `${number(this.decided)} decided. `), h("a", { href: runLink(wait.run_id) }, result));
+      notice(this.nextStep, done.next_step);
+      if (this.fromRun) toast(`${result} ${done.next_step}`);
+      card.hasEnded = !done.missing;
+      this.setAside();
+      await this.advance();
+    });
+  }
+
+  // --- the queue ---
+
+  async poll() {
+    await this.refresh();
+    if (this.isWorking || this.signal.aborted || performance.now() - this.usedAt > IDLE_MS) return;
+    if (this.card) await this.renew();
+    else if (this.total && this.stage.querySelector("#cleared") && !document.querySelector("dialog")) await this.work(() => this.next());
+  }
+
+  async refresh() {
+    this.isStale = true;
+    if (this.isRefreshing) return;
+    this.isRefreshing = true;
+    while (this.isStale && !this.signal.aborted) {
+      this.isStale = false;
+      try {
+        const { batch, pipeline } = this.filter;
+        const [page, all, selected] = await Promise.all([list({ ...this.filter, after: this.skipped.at(-SKIPPED_SHOWN), limit: 15 }), updateBadge(), (batch || pipeline) && list({ batch, pipeline, limit: 1 })]);
+        keepingFocus(this.main, () => this.drawQueue(page, (selected || all).counts));
+        await this.checkSubmitted();
+        notice(this.problem, "");
+      } catch (error) {
+        notice(this.problem, `The queue could not be updated: ${error.message}`);
+      }
+      keepingFocus(this.reminders, () => this.drawReminders());
+    }
+    this.isRefreshing = false;
+  }
+
+  // A run verifies an edit or a pick later, and another reviewer may receive the item if it returns.
+  async checkSubmitted() {
+    for (const [id, one] of [...submitted].sort(([, a], [, b]) => a.checkedAt - b.checkedAt).slice(0, CHECKS_PER_POLL)) {
+      const run = await get(pathOf(one.run_id)).catch((error) => { if (!isGone(error)) throw error; });
+      const wait = run?.waits.find(({ step, about }) => step === one.step && about === "output");
+      const isOpen = wait || (["running", "waiting"].includes(run?.status) && run.steps_shown.find(({ name }) => name === one.step)?.status !== "committed");
+      const returned = wait && wait.id !== id ? wait.id : null;
+      const why = wait?.invalid_edit ? "is invalid" : wait?.cause === "approval" ? "needs approval" : "has not passed verification";
+      if (submitted.has(id)) submitted.put(id, isOpen && (!one.returned || one.returned === returned) && { ...one, returned, why, checkedAt: Date.now() });
+    }
+  }
+
+  drawQueue({ entries, counts, next }, byCause) {
+    this.total = totalOf(counts);
+    const chip = (cause, label, size) => h("button", { type: "button", class: `chip is-${cause}`, "data-key": label, "aria-pressed": String(cause === (this.filter.cause ?? "")), onclick: () => this.select({ cause }) }, `${label} ${number(size)}`);
+    replace(this.chips, chip("", "all", totalOf(byCause)), Object.entries(CAUSES).map(([cause, label]) => chip(cause, label, byCause[cause] ?? 0)));
+    this.queue.hidden = !entries.length;
+    replace(this.queue, h("div", { class: "row" }, h("h2", { class: "grow" }, "Queue ", h("span", { class: "dim" }, number(this.total))), this.skipped.length > 0 && keyButton("p", "Previous", () => this.rewind(-1), { class: "plain" })),
+      entries.map((entry) => h("button", { type: "button", class: "queued", "data-key": entry.wait.id, "aria-current": String(entry.wait.id === this.card?.wait.id), onclick: () => this.work(() => this.open(entry.wait)) },
+        h("strong", {}, titleOf(entry)), causeBadge(entry.wait.cause), h("span", { class: "dim" }, `${entry.wait.step}: ${(entry.finding || entry.wait.question || entry.goal).slice(0, 100)}`), h("span", { class: "dim" }, ago(entry.started_at)))),
+      next && h("p", { class: "dim meta" }, "More items follow."));
+    const cleared = this.stage.querySelector("#cleared");
+    if (!cleared) return;
+    replace(cleared, h("h2", {}, this.total ? "No further items for you" : Object.values(this.filter).some(Boolean) ? "No items match these filters" : "Nothing needs review"),
+      h("p", {}, this.total ? "The remaining items were skipped, or are with other reviewers." : "New items appear here automatically."),
+      this.total > 0 && this.skipped.length > 0 && keyButton("s", "Start from the top", () => this.rewind(0), { id: "restart" }));
+  }
+
+  drawReminders() {
+    const button = (key, label, onclick) => h("button", { type: "button", class: "plain", "data-key": `${label} ${key}`, onclick }, label);
+    const open = ({ run_id }, id) => button(id, "Open", () => this.work(() => this.open({ run_id, id })));
+    const read = async (id, { title, edit, answer, note }) => {
+      if (await ask(`Draft for ${title}`, h("pre", { class: "output", tabindex: 0, autofocus: true }, [edit, ...answer, note].filter(Boolean).join("\n\n")), { yes: "Discard", no: "Keep", danger: true })) drafts.put(id, null);
+      this.drawReminders();
+    };
+    replace(this.reminders,
+      [...submitted.values()].filter((one) => one.returned).map((one) => h("p", { class: "notice row returned" }, `Your ${one.kind} for ${one.title} ${one.why}.`, one.returned !== this.card?.wait.id && open(one, one.returned))),
+      [...drafts].filter(([id]) => id !== this.card?.wait.id).map(([id, one]) => h("p", { class: "notice row draft" }, `You have an unsent draft for ${one.title}.`, button(id, "Show the text", () => read(id, one)), open(one, id))));
+  }
+
+  drawAuthor() {
+    if (!session.may("operate")) return;
+    const { name, accepts_reviewer: acceptsName } = session.me;
+    const rename = async () => {
+      const values = await ask("Your name", [h("p", {}, "If several people share this token, add your name to your decisions. The server does not verify it."),
+        field("Name or email address, without spaces", h("input", { type: "text", name: "name", pattern: "[\\p{L}\\p{N}_.@+\\-]*", maxlength: 64, value: signature() }))], { yes: "Save" });
+      if (values) localStorage.setItem(NAME, values.name);
+      this.drawAuthor();
+    };
+    replace(this.author, "Decisions are recorded as ", h("strong", {}, signature() ? `${signature()} (${name})` : name), ". ",
+      acceptsName && h("button", { type: "button", class: "plain", id: "reviewer", onclick: rename }, signature() ? "Change" : "Add your name"));
+  }
 }

@@ -1,9 +1,9 @@
 // The page of one run: its status, input, output, actions, transcript, steps and log. Its events keep the page up to date.
 
 import { follow, get, pathOf, pause, post, session } from "./api.js";
-import { ago, ask, badge, clock, count, duration, field, h, keepingFocus, money, number, reason, replace, runLink, toast } from "./dom.js";
-import { formOf } from "./form.js";
+import { ago, ask, badge, clock, count, duration, field, h, keepingFocus, money, number, reason, replace, reviewLink, runLink, toast } from "./dom.js";
 import { graphOf } from "./graph.js";
+import { causeBadge, headline } from "./review-item.js";
 import { TranscriptCard } from "./transcript.js";
 import { outputBox, remarksOf, valueBox, verdictName } from "./values.js";
 
@@ -22,7 +22,6 @@ const NO_OUTPUT = {
 };
 
 // Questions are shown in full further down the page.
-const sendDecision = (wait, body) => post(`/v1/review/~${wait.run_id}/${wait.id}`, body);
 const abbreviated = (text) => (text.startsWith("answer:") && text.length > REASON_CHARS ? `${text.slice(0, REASON_CHARS)} […]` : text);
 
 function waitingFor({ waiting_for: reasons, waits_since: since }) {
@@ -56,7 +55,6 @@ class RunPage {
     this.shownFrom = 0; // The log position of the first record shown.
     this.nextPosition = null; // The log position after the last record shown.
     this.keepsEarlier = false;
-    this.answered = new Set(); // The ids of decided waits, until the log has the decision.
     replace(main,
       h("p", { class: "crumb" }, h("a", { href: "#/" }, "← Runs")),
       this.head, this.waits, h("div", { class: "columns" }, this.input, this.output), this.actions, transcript.element,
@@ -222,70 +220,11 @@ class RunPage {
   }
 
   drawWaits() {
-    const open = [...this.run.waits, ...this.run.child_waits].filter((wait) => !this.answered.has(wait.id));
-    const key = open.map((wait) => wait.id).join();
-    if (key === this.waitsKey) return; // Do not replace a field while the user is typing.
-    this.waitsKey = key;
-    replace(this.waits, open.map((wait) => this.waitBox(wait)));
-  }
-
-  questionBox(wait) {
-    const answer = async (said, button) => {
-      button.disabled = true;
-      try {
-        const { missing } = await sendDecision(wait, wait.about === "entity" ? { kind: "release" } : { kind: "answer", value: said });
-        this.answered.add(wait.id);
-        toast(missing ? `Answer recorded. It needs ${count(missing, "more reviewer")}.` : "Answer recorded.");
-        this.drawWaits();
-        this.readNew();
-      } catch (error) {
-        button.disabled = false;
-        toast(error.message, "bad");
-      }
-    };
-    const form = formOf(wait.form ?? { type: "string" });
-    const options = wait.about === "entity" ? ["Release"] : wait.options;
-    const buttons = options.length
-      ? options.map((option) => h("button", { type: "button", class: "answer", onclick: (event) => answer(option, event.currentTarget) }, option))
-      : [...form.inputs, h("button", { type: "button", class: "main answer", onclick: (event) => answer(form.answer(), event.currentTarget) }, "Answer")];
-    return h("div", { class: "card wait", "data-step": wait.step },
-      h("h2", {}, `${wait.step} asks`), this.childLink(wait), h("p", { class: "goal question" }, wait.question),
-      session.may("operate") ? h("div", { class: "row" }, buttons) : null);
-  }
-
-  childLink(wait) {
-    return wait.run_id === this.runId ? null : h("p", { class: "dim" }, "In child run ", h("a", { class: "child", href: `#/run/${wait.run_id}` }, wait.run_id));
-  }
-
-  waitBox(wait) {
-    if (wait.about === "question" || wait.about === "entity") return this.questionBox(wait);
-    if (wait.run_id !== this.runId) return h("div", { class: "card wait" }, h("h2", {}, `${wait.step} is waiting for your approval`), this.childLink(wait));
-    const output = this.outputBox({ position: wait.about === "output" ? wait.position : 0 });
-    const note = h("input", { type: "text", placeholder: "Optional note. If you deny, the next attempt receives it as a hint.", maxlength: 2000, "aria-label": "Note" });
-    const decide = async (kind, button) => {
-      if (kind === "approve" && !output.dataset.digest) return toast("Wait until the output has loaded.", "bad");
-      button.disabled = true;
-      try {
-        const { missing } = await sendDecision(wait, { kind, note: note.value, overrule: wait.cause === "rejected" });
-        this.answered.add(wait.id);
-        toast(missing ? `${wait.step}: approval recorded. It needs ${count(missing, "more reviewer")}.` : `${wait.step}: ${kind === "approve" ? "approved" : "denied"}`);
-        this.drawWaits();
-        this.readNew();
-      } catch (error) {
-        button.disabled = false;
-        toast(error.message, "bad");
-      }
-    };
-    const verdict = wait.verdict ? `${wait.verdict.verifier}: ${wait.verdict.kind}, confidence ${number(wait.verdict.confidence, 2)}` : "";
-    return h("div", { class: "card wait", "data-step": wait.step },
-      h("h2", {}, wait.about === "output" ? `${wait.step} is waiting for your approval` : `${wait.step} needs your approval to run`),
-      verdict ? h("p", { class: "dim" }, verdict) : null,
-      remarksOf(wait.verdict),
-      wait.about === "output" ? null : h("p", { class: "dim" }, "The step has not run yet. These are the task's inputs:"),
-      output,
-      session.may("operate") ? h("div", { class: "row" }, note,
-        !wait.decisions.includes("approve") ? null : h("button", { type: "button", class: "main approve", onclick: (event) => decide("approve", event.currentTarget) }, wait.cause === "rejected" ? "Overrule and approve" : "Approve"),
-        h("button", { type: "button", class: "danger deny", onclick: (event) => decide("deny", event.currentTarget) }, "Deny")) : null);
+    replace(this.waits, [...this.run.waits, ...this.run.child_waits].map((wait) => h("div", { class: "card wait", "data-step": wait.step },
+      h("div", { class: "row" }, h("h2", {}, headline(wait)), causeBadge(wait.cause), h("span", { class: "grow" }),
+        h("a", { class: "review", "data-key": wait.id, href: reviewLink({ run: wait.run_id, wait: wait.id, from: this.runId }) }, "Review")),
+      wait.run_id !== this.runId && h("p", { class: "dim" }, "In child run ", h("a", { class: "child", href: runLink(wait.run_id) }, wait.run_id)),
+      wait.question && h("p", { class: "goal question" }, wait.question), remarksOf(wait.verdict))));
   }
 
   drawGraph() {

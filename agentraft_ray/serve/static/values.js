@@ -37,7 +37,7 @@ export function outputBox(path, wanted, signal) {
       const found = await get(`${path}/output?${new URLSearchParams({ ...wanted, start })}`, signal);
       if (start && found.digest !== box.dataset.digest) throw new Error("The output has changed. Reload this page.");
       if (!start) text.textContent = "";
-      text.append(...highlighted(found));
+      text.append(...highlighted(found.text, found.highlights));
       box.dataset.digest = found.digest;
       replace(about, `${found.is_text ? "Text" : "Data"}, ${bytes(found.size_bytes)}`,
         found.next !== null && h("button", { type: "button", class: "more", onclick: (event) => { event.currentTarget.disabled = true; read(found.next); } }, `Only the first ${number(found.next)} characters are shown. Show more`));
@@ -51,7 +51,7 @@ export function outputBox(path, wanted, signal) {
 }
 
 // The server has already escaped the invisible characters of an output. Its ranges count code points.
-function highlighted({ text, highlights }) {
+export function highlighted(text, highlights) {
   if (!highlights.length) return [text];
   const chars = [...text];
   const part = (from, to) => chars.slice(from, to).join("");

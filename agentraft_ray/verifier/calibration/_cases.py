@@ -28,7 +28,6 @@ from agentraft_ray.verifier.base import VerifyInput
 __all__ = [
     "PERSON",
     "LabelledCase",
-    "cases_in",
     "is_in_doubt",
     "label_named",
     "read_cases",
