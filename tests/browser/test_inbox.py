@@ -133,10 +133,25 @@ def test_repeated_keys_decide_one_item(page: Page, serve: Callable[..., Threaded
     third = shown(page, second["id"])
     assert threaded.run(client.reviews.claim_next("bob")).wait.id == second["id"]
     assert threaded.run(client.reviews.claim_next("eve")) is None
-    page.driver.refresh()  # Releases the claim, which the new page takes under another session.
+    page.driver.refresh()
     assert shown(page) == third
     page.click(f".queued[data-key='{second['id']}']")
     page.wait_for_text("Another reviewer has this item open")
+    assert threaded.run(client.reviews.claim_next("eve")).wait.id == third["id"]
+
+
+def test_item_passes_to_the_second_approver(page: Page, serve: Callable[..., Threaded]) -> None:
+    threaded = serve(pipelines=PIPELINES, approvers=2)
+    client = threaded.server.services.client
+    threaded.run(run_tickets(client, ["approval"]))
+    open_inbox(page, threaded)
+    page.click(".item a[href='#/batch/november']")
+    page.click("#review")
+    press(page, "a")
+    page.wait_for_text("It needs 1 more reviewer")
+    page.wait_for_text("No further items for you")
+    assert page.js("return [search.value, window.reviewer]") == ["november", None]
+    assert threaded.run(client.reviews.claim_next("bob")).row_id == "100"
 
 
 def test_typed_text_survives_errors(page: Page, serve: Callable[..., Threaded]) -> None:
@@ -187,13 +202,14 @@ def test_overruling_and_releasing_need_confirmation(
     shown(page, first["id"])
     page.js("sessionStorage.setItem('agentraft-token', arguments[0])", BOSS)
     page.driver.refresh()
-    press(page, "a", Keys.ENTER, "o", Keys.ENTER)
+    press(page, "a", Keys.ENTER, "1", "O", Keys.ENTER)
     assert shown(page) == first
     page.screenshot("inbox-overrule")
     press(page, "Agreed" + Keys.ENTER)
     threaded.run(server.status("rejected", "succeeded"))
     press(page, "s", "r", Keys.ENTER)
     threaded.run(server.status("blocked", "succeeded"))
+    page.wait_for_text("Start from the top")
     press(page, "p")
     page.wait_for_text("pickup asks")
     page.click(".chip.is-question")

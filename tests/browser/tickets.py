@@ -35,7 +35,7 @@ async def pickup(ctx: StepContext) -> str:
 
 async def reply(ctx: StepContext) -> Reply:
     kind = ctx.task.inputs["kind"]
-    amount = {"small": 20, "medium": 25, "large": 45}[ctx.voter] if kind == "disagreement" else 20
+    amount = {"small": 20, "large": 45}[ctx.voter] if kind == "disagreement" else 20
     amount *= 10 if kind == "approval" else 1
     extra = " and add a voucher" if kind == "rejected" else ""
     return Reply(amount, f"We are sorry about the lamp. We refund {amount} EUR{extra}.")
@@ -54,7 +54,7 @@ pipeline = Pipeline(
         Step(
             "reply",
             reply,
-            vote=Vote(voters=["small", "medium", "large"]),
+            vote=Vote(voters=["small", "large"]),
             needs_approval=lambda output: output.amount > 100,
         ),
     ],

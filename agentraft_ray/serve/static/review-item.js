@@ -30,7 +30,7 @@ export class ItemCard {
     const { wait } = item;
     Object.assign(this, { item, wait, inbox, hasEnded: false });
     const draft = drafts.get(wait.id) ?? {};
-    this.note = h("input", { type: "text", name: "note", maxlength: 2000, value: draft.note, "aria-label": "Note", placeholder: this.allows("deny") && wait.about === "output" ? "Note (n). After a denial, the retry receives it as a hint." : "Note (n)" });
+    this.note = h("input", { type: "text", name: "note", maxlength: 2000, value: draft.note, "aria-label": "Note", placeholder: this.allows("deny") && wait.about === "output" ? "Note, or a hint for the retry (n)" : "Note (n)" });
     this.editor = h("textarea", { rows: 8, "aria-label": "Edited output", spellcheck: String(Boolean(item.output?.is_text)) });
     this.editor.value = draft.edit ?? "";
     this.editPane = part(item.output?.is_text ? "Your edit" : "Your edit, as JSON", this.editor);
@@ -46,7 +46,7 @@ export class ItemCard {
       h("div", { class: "row" }, h("h2", {}, titleOf(item)), causeBadge(wait.cause), h("span", { class: "grow" }),
         h("span", { class: "dim meta" }, `${item.pipeline}, started ${ago(item.started_at)} ago`),
         item.batch && h("a", { href: `#/batch/${item.batch}` }, `Batch ${item.batch}`), h("a", { href: runLink(wait.run_id) }, "Run")),
-      this.finding(), this.values(), this.candidates, this.effects(), answer,
+      this.finding(), wait.cause === "disagreement" ? [this.candidates, this.values()] : [this.values(), this.candidates], this.effects(), answer,
       h("footer", {}, this.editPane, this.alert, session.may("operate") ? this.note : h("p", { class: "dim" }, "This token is read-only. Decisions need the scope ", h("code", {}, "operate"), "."), this.buttons));
     this.drawControls();
   }
@@ -60,7 +60,7 @@ export class ItemCard {
     return [
       invalid && h("div", { class: "finding is-rejected" }, h("strong", {}, `The edit by ${invalid.by || "a reviewer"} is invalid`), h("p", { class: "question" }, invalid.problem), valueBox(invalid.text)),
       h("div", { class: `finding is-${cause}` }, h("strong", {}, headline(this.wait)),
-        verdict && h("span", { class: "dim meta" }, ` · ${verdict.verifier}: ${verdictName(verdict)}, confidence ${number(verdict.confidence, 2)}`),
+        verdict && cause !== "disagreement" && h("span", { class: "dim meta" }, `${verdict.verifier}: ${verdictName(verdict)}, confidence ${number(verdict.confidence, 2)}`),
         question && h("p", { class: "question" }, question), remarksOf(verdict)),
     ];
   }
@@ -72,7 +72,7 @@ export class ItemCard {
       isCut && h("p", { class: "notice row" }, "Long values are truncated, and cannot be accepted until they are shown in full.", keyButton("f", "Show in full", () => this.inbox.showInFull(), { class: "more" })),
       h("div", { class: "panes" },
         h("div", {}, part("Input", valueBox(goal), inputs.text !== "{}" && shownBox(inputs, "context")), Object.entries(earlier).map(([step, shown]) => part(`Output of ${step}`, shownBox(shown, "context")))),
-        output && this.wait.cause !== "disagreement" && h("div", {}, part(original ? `Output, as edited by ${this.wait.edited_by || "a reviewer"}` : "Output", shownBox(output, "proposed")),
+        output && this.wait.cause !== "disagreement" && h("div", { class: "subject" }, part(original ? `Output, as edited by ${this.wait.edited_by || "a reviewer"}` : "Output", shownBox(output, "proposed")),
           original && part("Original output", shownBox(original, "compared")))),
     ];
   }
@@ -90,7 +90,8 @@ export class ItemCard {
     const offers = (kind) => this.allows(kind) && !isEditing;
     const disabled = (wait.about === "running" ? [item.inputs, ...Object.values(item.earlier)] : [item.output]).some((shown) => shown?.is_truncated);
     const start = wait.invalid_edit?.text ?? (wait.cause === "disagreement" ? item.candidates[0]?.shown : item.output)?.edit_text ?? null;
-    replace(this.candidates, item.candidates.map(({ id, voters, shown, finding, is_usable: isUsable }, index) => h("section", { class: "pane candidate" },
+    const hasChoice = wait.cause === "disagreement" || item.candidates.some(({ shown }) => shown.text !== (item.original ?? item.output).text);
+    replace(this.candidates, hasChoice && item.candidates.map(({ id, voters, shown, finding, is_usable: isUsable }, index) => h("section", { class: "pane candidate" },
       h("h3", {}, `Candidate ${index + 1}, from ${voters.join(", ")}`), shownBox(shown, "compared"),
       (finding || !isUsable) && h("p", { class: "is-bad" }, finding || "The vote could not use this output."),
       offers("pick") && h("div", { class: "row" }, keyButton(digit(index), "Pick", () => this.decide("pick", id), { disabled: shown.is_truncated }),
@@ -105,7 +106,7 @@ export class ItemCard {
       isEditing && this.allows("edit") && [keyButton("Ctrl+Enter", "Submit the edit", () => this.decide("edit", this.editor.value), { class: "main" }),
         keyButton("e", "Type", () => this.editor.focus()), keyButton("x", "Discard…", () => this.discard())],
       keyButton("s", this.hasEnded || !session.may("operate") ? "Next" : "Skip", () => this.inbox.skip()), h("span", { class: "grow" }),
-      offers("approve") && wait.cause === "rejected" && keyButton("o", "Overrule…", () => this.overrule(), { class: "quiet dim", disabled }));
+      offers("approve") && wait.cause === "rejected" && keyButton("O", "Overrule…", () => this.overrule(), { class: "quiet dim", disabled }));
   }
 
   decide(kind, value = "", overrule = false) {

@@ -1,7 +1,7 @@
 // The review inbox: the queue, claims and keys. Only the reviewer's own action replaces the item on the screen.
 
 import { get, pathOf, pause, post, session } from "./api.js";
-import { ago, ask, count, field, h, keepingFocus, notice, number, replace, reviewLink, runLink, toast } from "./dom.js";
+import { ask, count, field, h, keepingFocus, notice, number, replace, reviewLink, runLink, toast } from "./dom.js";
 import { drafts, submitted } from "./drafts.js";
 import { causeBadge, CAUSES, ItemCard, keyButton, titleOf } from "./review-item.js";
 
@@ -11,12 +11,16 @@ const IDLE_MS = 15 * 60_000; // An unattended tab stops claiming.
 const CHECKS_PER_POLL = 3;
 const SKIPPED_SHOWN = 8;
 const NAME = "agentraft-reviewer";
-const TAB = crypto.getRandomValues(new Uint32Array(2)).join("-");
 const ARROWS = { ArrowRight: "s", ArrowLeft: "p" };
 const DONE = { approve: "approved", deny: "denied", pick: "pick submitted", edit: "edit submitted", answer: "answered", release: "released" };
 
 export const REVIEW_KEYS = [["a", "approve"], ["d", "deny"], ["1 to 9", "pick a candidate or an answer"], ["e", "edit the output, or type an answer"], ["Ctrl+Enter", "submit the edit or answer"],
-  ["n", "add a note"], ["Esc", "leave the field, and keep its text"], ["o", "overrule the verifier, with a reason"], ["r", "release an entity"], ["s →", "skip"], ["p ←", "return to the last skipped item"]];
+  ["n", "add a note"], ["Esc", "leave the field, and keep its text"], ["Shift+O", "overrule the verifier, with a reason"], ["r", "release an entity"], ["s →", "skip"], ["p ←", "return to the last skipped item"]];
+
+// The holder of this tab's claims. It is stored only during a reload, so a duplicated tab gets its own.
+const TAB = sessionStorage.getItem("agentraft-tab") ?? crypto.getRandomValues(new Uint32Array(2)).join("-");
+sessionStorage.removeItem("agentraft-tab");
+window.addEventListener("pagehide", () => sessionStorage.setItem("agentraft-tab", TAB));
 
 const waitPath = (wait) => `/v1/review/~${encodeURIComponent(wait.run_id)}/${encodeURIComponent(wait.id)}`;
 const isGone = (error) => error.kind === "urn:agentraft:wait-ended" || error.status === 404 || error.status === 410;
@@ -247,8 +251,10 @@ class Inbox {
   async poll() {
     await this.refresh();
     if (this.isWorking || this.signal.aborted || performance.now() - this.usedAt > IDLE_MS) return;
-    if (this.card) await this.renew();
-    else if (this.total && this.stage.querySelector("#cleared") && !document.querySelector("dialog")) await this.work(() => this.next());
+    if (this.card) return this.renew();
+    const cleared = this.stage.querySelector("#cleared");
+    const item = cleared && this.total && await this.fetchNext().catch((error) => notice(this.problem, error.message));
+    if (item && cleared.isConnected) await this.work(() => this.show(item));
   }
 
   async refresh() {
@@ -290,7 +296,7 @@ class Inbox {
     this.queue.hidden = !entries.length;
     replace(this.queue, h("div", { class: "row" }, h("h2", { class: "grow" }, "Queue ", h("span", { class: "dim" }, number(this.total))), this.skipped.length > 0 && keyButton("p", "Previous", () => this.rewind(-1), { class: "plain" })),
       entries.map((entry) => h("button", { type: "button", class: "queued", "data-key": entry.wait.id, "aria-current": String(entry.wait.id === this.card?.wait.id), onclick: () => this.work(() => this.open(entry.wait)) },
-        h("strong", {}, titleOf(entry)), causeBadge(entry.wait.cause), h("span", { class: "dim" }, `${entry.wait.step}: ${(entry.finding || entry.wait.question || entry.goal).slice(0, 100)}`), h("span", { class: "dim" }, ago(entry.started_at)))),
+        h("strong", {}, titleOf(entry)), causeBadge(entry.wait.cause), h("span", { class: "dim" }, `${entry.wait.step}: ${(entry.finding || entry.wait.question || entry.goal).slice(0, 100)}`))),
       next && h("p", { class: "dim meta" }, "More items follow."));
     const cleared = this.stage.querySelector("#cleared");
     if (!cleared) return;
