@@ -83,7 +83,7 @@ def test_monitor_shows_live_runs_and_accepts_decisions(
 
     threaded.run(server.submit("letters", run_id="letters-1"))
     page.driver.get(f"{server.url}/#/run/letters-1")
-    page.wait_for_text("pay is waiting for your approval")
+    page.wait_for_text("pay has not passed verification")
     for why in (
         "over 10,000 a person decides",
         "compare it with the order",
