@@ -23,6 +23,7 @@ from agentraft_ray._cli.options import (
     RunOptions,
     by_option,
     client_of,
+    input_options,
     json_option,
     overrule_option,
     pair,
@@ -57,6 +58,7 @@ from agentraft_ray.batch import (
 )
 from agentraft_ray.batch._display import leftovers, progress_text
 from agentraft_ray.batch._plan import RISKS, BatchPlan, Risk
+from agentraft_ray.batch._results import ROW_OUTCOMES, RowOutcome
 from agentraft_ray.errors import BatchNotFound, InvalidConfig
 from agentraft_ray.pipeline import Pipeline
 
@@ -127,6 +129,13 @@ def _filter_options(command: Command) -> Command:
     @click.option(
         "--id", "ids", multiple=True, help="Select the row with this id. May be repeated."
     )
+    @click.option(
+        "--outcome",
+        type=click.Choice(ROW_OUTCOMES),
+        metavar="OUTCOME",
+        help="Select the rows with this outcome, such as failed_after_effect.",
+    )
+    @click.option("--blocked", is_flag=True, help="Select the rows with a blocked action.")
     @click.option("--changed", is_flag=True, help="Select the rows whose input has changed.")
     @click.option("--stale", is_flag=True, help="Select the rows of other pipeline versions.")
     @functools.wraps(command)
@@ -135,6 +144,8 @@ def _filter_options(command: Command) -> Command:
         statuses: tuple[Any, ...],
         cause: str | None,
         ids: tuple[str, ...],
+        outcome: RowOutcome | None,
+        blocked: bool,
         changed: bool,
         stale: bool,
         **kwargs: Any,
@@ -145,6 +156,8 @@ def _filter_options(command: Command) -> Command:
                 status=statuses or None,
                 cause=cause,
                 ids=ids or None,
+                outcome=outcome,
+                blocked=blocked or None,
                 changed=changed or None,
                 stale=stale or None,
             ),
@@ -228,9 +241,7 @@ def _execution_options(command: Command) -> Command:
 @click.argument("pipeline", required=False)
 @click.argument("rows", metavar="[INPUT]", required=False)
 @click.option("--name", help="The name under which the batch is stored. Optional with --prompt.")
-@click.option("--id-column", help="The column that identifies a row (default: the whole row).")
-@click.option("--answer-column", help="A column of known answers, which the pipeline never sees.")
-@click.option("--goal", help='The goal of every row (default: the column "goal").')
+@input_options
 @click.option("--detach", is_flag=True, help="Exit once a named deployment has the whole input.")
 @_execution_options
 def run(
@@ -506,6 +517,7 @@ class _Job:
             cipher_of(deployment),
             owns_store=True,
             lease_ttl_s=deployment.lease_ttl_s,
+            notify=None if self._is_dry else deployment.notifications.checked(),
         )
         if found.path and not self._is_dry:
             coordinator.connection.block_on(

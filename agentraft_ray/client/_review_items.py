@@ -19,9 +19,9 @@ from agentraft_ray._runtime.run_log import RunLogs
 from agentraft_ray._runtime.wait_index import batch_of, cursor_of
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._values.codec import decode_output
+from agentraft_ray.client._batch_rows import row_ids
 from agentraft_ray.client._outputs import display_text, highlights, payload_data
 from agentraft_ray.client._views import MAX_SHOWN_ACTIONS, WaitView, shown_action, wait_view
-from agentraft_ray.errors import RunExpired, RunNotFound
 from agentraft_ray.trace import Action, BlockedAction
 
 _WORD = re.compile(r"\w+\s*|\W\s*")
@@ -120,26 +120,20 @@ class ReviewItem(ReviewEntry):
 
 async def review_entry(logs: RunLogs, state: RunState, wait: OpenWait) -> ReviewEntry:
     """Return the entry of a wait."""
-    view, batch, task = wait_view(state, wait), batch_of(state.run_id), state.task
+    view = wait_view(state, wait)
     findings = [f"invalid edit: {view.invalid_edit.problem}"] if view.invalid_edit else []
     if (verdict := view.verdict) is not None and verdict.kind != "pass":
         findings.append(f"{verdict.verifier}: {verdict.reasoning or verdict.hint or verdict.kind}")
-    entry = ReviewEntry(
+    return ReviewEntry(
         wait=view,
         pipeline=state.plan.spec.name,
-        goal=abbreviated(task.goal),
-        batch=batch or None,
-        row_id=None,
+        goal=abbreviated(state.task.goal),
+        batch=batch_of(state.run_id) or None,
+        row_id=(await row_ids(logs, [state.run_id])).get(state.run_id),
         started_at=state.admitted_at,
         finding="; ".join(findings),
         cursor=cursor_of(state.run_id, wait.entry(state)),
     )
-    try:
-        while batch and task.parent:
-            task = (await logs.first_record(task.parent)).task
-    except (RunNotFound, RunExpired):
-        return entry
-    return replace(entry, row_id=task.id or None) if batch else entry
 
 
 async def review_item(
