@@ -68,5 +68,7 @@ def test_transcript_follows_running_attempt(page: Page, serve: Callable[..., Thr
     assert page.js(CONTAINS, ".call", "the end"), "an update keeps expanded values"
     page.click(".call a.child")
     page.until(CONTAINS, ".call[data-status=shadow]", "Would have been blocked by within_total")
+    layout = "const box = document.querySelector('.outcome'); return box && getComputedStyle(box)"
+    assert page.until(f"{layout}.display") == "block", "the batch chart's rules do not apply"
     page.review(".answer")
     page.until(CONTAINS, "[data-label=Answer]", "yes")
