@@ -644,9 +644,13 @@ async def test_missing_or_invalid_token_is_rejected() -> None:
 
 async def test_app_under_path_prefix_requires_token() -> None:
     app = create_app(ServeSettings(tokens=SecretStr(TOKENS)), nullcontext)
-    async with httpx.AsyncClient(
-        transport=httpx.ASGITransport(app, root_path="/x"), base_url="http://agents.example"
-    ) as client:
+    async with (
+        served(drives=False) as server,
+        httpx.AsyncClient(
+            transport=httpx.ASGITransport(app, root_path="/x"), base_url="http://agents.example"
+        ) as client,
+    ):
+        app.state.services = server.services
         for path in ("/x/v1/me", "/v1/me"):
             refused(await client.get(path), 401, "no-token")
             assert (await client.get(path, headers={"Authorization": f"Bearer {READER}"})).json()[

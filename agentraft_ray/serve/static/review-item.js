@@ -17,7 +17,7 @@ export function headline({ step, about, cause }) {
 
 // The inbox finds the button of a pressed key by `data-press`, so a key does only what a visible button does.
 export function keyButton(key, label, onclick, attributes) {
-  return h("button", { type: "button", "data-press": key, onclick, ...attributes }, label, key && h("kbd", {}, key));
+  return h("button", { type: "button", "data-press": key, onclick, ...attributes }, label, key && h("kbd", {}, key.replace(/^[A-Z]$/, "Shift+$&")));
 }
 
 const digit = (index) => (index < 9 ? String(index + 1) : null);

@@ -226,6 +226,7 @@ class RunPage {
       h("div", { class: "row" }, h("h2", {}, headline(wait)), causeBadge(wait.cause), h("span", { class: "grow" }),
         h("a", { class: "review", "data-key": wait.id, href: reviewLink({ run: wait.run_id, wait: wait.id, from: this.runId }) }, "Review")),
       wait.run_id !== this.runId && h("p", { class: "dim" }, "In child run ", h("a", { class: "child", href: runLink(wait.run_id) }, wait.run_id)),
+      wait.invalid_edit && h("p", { class: "is-bad" }, `The last edit is invalid: ${wait.invalid_edit.problem}`),
       wait.question && h("p", { class: "goal question" }, wait.question), remarksOf(wait.verdict))));
   }
 
