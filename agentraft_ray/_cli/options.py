@@ -31,6 +31,7 @@ __all__ = [
     "client_of",
     "input_options",
     "json_option",
+    "overrule_option",
     "pair",
     "run_options",
     "store_options",
@@ -98,6 +99,11 @@ def json_option(command: Command) -> Command:
         return command(*args, printer=Printer(as_json), **kwargs)
 
     return with_printer
+
+
+overrule_option = click.option(
+    "--overrule", is_flag=True, help="Approve even an output that has not passed verification."
+)
 
 
 def by_option(command: Command) -> Command:

@@ -11,6 +11,7 @@ from typing import TypeVar
 import msgspec
 
 from agentraft_ray._runtime.run_log import RunLogs
+from agentraft_ray._runtime.wait_index import batch_of
 from agentraft_ray._util.identity import is_batch_run
 from agentraft_ray.client._views import RunSummary
 from agentraft_ray.errors import ForeignKey, LogCorrupted
@@ -26,10 +27,21 @@ class _Row(msgspec.Struct):
 
 
 async def with_rows(logs: RunLogs, runs: Sequence[S]) -> list[S]:
-    """Return the runs with `batch` and `row_id`, using two reads for each batch."""
-    found = {run.run_id: run for run in runs}
+    """Return the runs with `batch` and `row_id`."""
+    rows = await row_ids(logs, [run.run_id for run in runs])
+    return [
+        replace(run, batch=batch_of(run.run_id), row_id=rows[run.run_id])
+        if run.run_id in rows
+        else run
+        for run in runs
+    ]
+
+
+async def row_ids(logs: RunLogs, run_ids: Sequence[str]) -> dict[str, str | None]:
+    """Return the row id of each run that has a row, using two reads for each batch."""
+    found = {}
     batches = defaultdict[str, dict[str, str]](dict)
-    for run_id in filter(is_batch_run, found):
+    for run_id in filter(is_batch_run, run_ids):
         name, key, *_ = run_id.split(".")
         batches[name][run_id] = f"k{key}"
     for name, keys in batches.items():
@@ -37,8 +49,8 @@ async def with_rows(logs: RunLogs, runs: Sequence[S]) -> list[S]:
             positions = await _read(logs, name, keys, int)
             fields = {run_id: f"r{position}" for run_id, position in positions.items()}
             for run_id, row in (await _read(logs, name, fields, _Row)).items():
-                found[run_id] = replace(found[run_id], batch=name, row_id=row.id)
-    return [found[run.run_id] for run in runs]
+                found[run_id] = row.id
+    return found
 
 
 async def _read(logs: RunLogs, name: str, fields: Mapping[str, str], kind: type[T]) -> dict[str, T]:

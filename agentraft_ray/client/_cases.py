@@ -1,7 +1,8 @@
 """Extraction of labelled cases from the log of a run.
 
-A case is an output that was committed, rejected, rolled back, approved or denied. A log holds a
-rejected output only if the run used ``wrap(..., keep_rejected=True)``.
+A case is an output that was committed, rejected, rolled back, approved, denied or edited. Bulk
+decisions give no labels. A log holds a rejected output only if the run used
+``wrap(..., keep_rejected=True)``.
 """
 
 from __future__ import annotations
@@ -35,7 +36,12 @@ from agentraft_ray.verifier.base import VerifyInput
 from agentraft_ray.verifier.calibration._cases import LabelledCase, with_attributes
 from agentraft_ray.verifier.tiered import BORDERLINE_BELOW
 
-__all__ = ["cases_of_run"]
+__all__ = ["UNCHECKED", "cases_of_run"]
+
+UNCHECKED = "log:unchecked"
+"""The origin of an output that shipped because a bulk decision overruled its verifier."""
+
+_ACCEPTED = ("log:approved", "log:corrected")
 
 
 async def cases_of_run(logs: RunLogs, run_id: str) -> list[LabelledCase]:
@@ -73,9 +79,17 @@ class _Reader:
         self._verdicts: dict[tuple[int, bytes], Certificate] = {}
         self._doubts: dict[tuple[int, bytes], str] = {}
         self._traces: dict[int, Trace] = {}  # The trace of each step's latest output.
+        self._decisions: dict[int, CommandTaken] = {}  # The latest one of each open attempt.
+        self._corrected: dict[int, tuple[int, bytes]] = {}  # The output that an edit has replaced.
 
     def note_trace(self, state: RunState, record: Record) -> None:
         """Remember the calls that led to the output in `record`. `state` precedes the record."""
+        if isinstance(record, CommandTaken) and record.applied and record.kind == "edit":
+            if record.step not in state.edits:
+                shown = state.proposed[record.step].output
+                self._corrected[record.step] = self._key(record.step, shown.digest)
+        elif isinstance(record, StepCommitted) and record.certificate.step not in state.edits:
+            self._corrected.pop(record.certificate.step, None)
         if isinstance(record, OutputProposed | StepCommitted | AttemptRejected):
             about = record if isinstance(record, OutputProposed) else record.certificate
             if isinstance(record, OutputProposed) or about.step not in state.proposed:
@@ -102,6 +116,8 @@ class _Reader:
                 await self._keep(
                     certificate.step, certificate.attempt, Payload(certificate.output, 0, None)
                 )
+            if (decision := self._decisions.pop(certificate.step, None)) and decision.is_bulk:
+                return
             self._note_verdict(key, certificate)
             if certificate.kind != "reject":
                 return
@@ -131,6 +147,10 @@ class _Reader:
 
     def _command(self, record: CommandTaken) -> None:
         key = self._key(record.step, record.output)
+        if record.kind != "answer":
+            self._decisions[record.step] = record
+        if record.is_bulk:
+            return
         if record.kind == "approve":
             if (verdict := self._verdicts.get(key)) and not verdict.passed:
                 self._doubts[key] = (
@@ -150,8 +170,24 @@ class _Reader:
         )
         self._positions[position] = key
         self._note_verdict(key, record.certificate)
-        if self._origin(key) != "log:approved":
-            self._labels[key] = (ErrorType.NONE, "log:committed")
+        decision = self._decisions.pop(step, None)
+        if decision and not decision.is_bulk and decision.output == record.output.digest:
+            if (corrected := self._corrected.pop(step, None)) is not None:
+                found = self._verdicts[corrected]
+                error = (
+                    ErrorType(found.error_type) if found.kind == "reject" else ErrorType.GOAL_DRIFT
+                )
+                self._labels[corrected] = (error, "log:denied")
+            is_corrected = corrected is not None or decision.kind == "pick"
+            self._labels[key] = (
+                ErrorType.NONE,
+                "log:corrected" if is_corrected else "log:approved",
+            )
+        elif self._origin(key) not in _ACCEPTED:
+            self._labels[key] = (
+                ErrorType.NONE,
+                "log:committed" if record.certificate.passed else UNCHECKED,
+            )
 
     def _roll_back(self, record: RolledBack) -> None:
         for step, position in record.removed:
@@ -159,7 +195,7 @@ class _Reader:
             self._outputs.pop(step, None)
             if key is not None and step == record.suspect:
                 self._note_verdict(key, record.certificate)
-            if key is not None and self._origin(key) == "log:approved":
+            if key is not None and self._origin(key) in _ACCEPTED:
                 continue
             if key is not None and step == record.suspect:
                 self._labels[key] = (ErrorType(record.certificate.error_type), "log:rolled-back")

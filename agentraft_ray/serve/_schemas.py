@@ -16,7 +16,6 @@ from agentraft_ray.client import NodeView
 from agentraft_ray.errors import (
     AgentRaftError,
     BatchNotFound,
-    ErrorType,
     FingerprintMismatch,
     InvalidConfig,
     LogCorrupted,
@@ -29,23 +28,24 @@ from agentraft_ray.errors import (
     StoreError,
     StoreFull,
     StoreUnavailable,
+    WaitEnded,
 )
 
 __all__ = [
     "PROBLEM_JSON",
     "Accepted",
     "AnswerRequest",
-    "Decision",
     "Done",
     "Forked",
     "Forking",
-    "Label",
     "PipelineView",
     "Problem",
     "Refusal",
     "Retrying",
     "RunId",
+    "StepDecision",
     "Submission",
+    "WaitId",
     "Whoami",
     "encoded",
     "problem_of",
@@ -58,6 +58,7 @@ _KINDS: tuple[tuple[type[AgentRaftError], int, str], ...] = (
     (RunNotFound, 404, "run-not-found"),
     (BatchNotFound, 404, "batch-not-found"),
     (RunExpired, 410, "run-expired"),
+    (WaitEnded, 409, "wait-ended"),
     (RunIdConflict, 409, "run-id-conflict"),
     (FingerprintMismatch, 409, "pipeline-changed"),
     (LogRewound, 409, "log-rewound"),
@@ -152,6 +153,7 @@ RunId = Annotated[
         examples=["memo-17"],
     ),
 ]
+WaitId = Annotated[str, Field(pattern=r"^[0-9a-f]{32}$", description="The `id` of a wait.")]
 StepName = Annotated[
     str,
     Field(
@@ -175,13 +177,12 @@ class Submission(_Body):
     run_id: RunId | None = None
 
 
-class Decision(_Body):
-    """An approval or denial of a step. With `digest`, it applies only to that output."""
+class StepDecision(_Body):
+    """An approval or denial of a step. `digest` is the id of the wait that was reviewed."""
 
     step: StepName
-    digest: str | None = Field(
-        None, pattern=r"^[0-9a-f]{64}$", description="The digest of the output that was reviewed."
-    )
+    digest: WaitId | None = None
+    overrule: bool = Field(False, description="Whether to approve an output that has not passed.")
     note: str = Field(
         "",
         max_length=_MAX_NOTE_CHARS,
@@ -194,16 +195,6 @@ class AnswerRequest(_Body):
 
     answer: str = Field(max_length=MAX_ANSWER_CHARS)
     question: str = Field("", description="The id or text of the question, if the run has several.")
-
-
-class Label(_Body):
-    """A reviewer's label for an output: NONE if it is correct, and otherwise the error type."""
-
-    step: StepName
-    attempt: int = Field(
-        ge=0, le=10_000_000_000, description="The number of the attempt that produced the output."
-    )
-    label: ErrorType
 
 
 class Forking(_Body):
@@ -252,15 +243,17 @@ class Forked(BaseModel):
 
 
 class Done(BaseModel):
-    """The response to an accepted approval, denial, answer or cancellation.
+    """The response to an accepted decision or cancellation.
 
     `is_ended` is true if the run has already ended. Otherwise its coordinator applies the decision.
     `missing` is the number of further reviewers who must agree before it takes effect.
+    `next_step` describes how to continue the run if no process has taken the decision yet.
     """
 
     run_id: str
     is_ended: bool = False
     missing: int = 0
+    next_step: str = ""
 
 
 class PipelineView(BaseModel):
@@ -278,3 +271,4 @@ class Whoami(BaseModel):
     name: str
     scopes: list[str]
     version: str
+    accepts_reviewer: bool = Field(description="Whether a decision may name its `reviewer`.")

@@ -183,11 +183,11 @@ async def test_model_refusal_waits_for_a_reviewer(server: ModelServer) -> None:
         waiting = await coordinator.run(Task("t", id="run"))
         assert waiting.waiting_for == (
             (
-                "approval:draft (the verifier abstained: the model gave no verdict (refused): I'd "
+                "rejected:draft (the verifier abstained: the model gave no verdict (refused): I'd "
                 "rather not.)"
             ),
         )
-        await coordinator.approve("run", "draft", by="ann")
+        await coordinator.approve("run", "draft", by="ann", overrule=True)
         assert (await coordinator.resume("run")).success
 
 

@@ -1,9 +1,9 @@
 // The page of one run: its status, input, output, actions, transcript, steps and log. Its events keep the page up to date.
 
 import { follow, get, pathOf, pause, post, session } from "./api.js";
-import { ago, ask, badge, clock, count, duration, field, h, keepingFocus, money, number, reason, replace, runLink, toast } from "./dom.js";
-import { formOf } from "./form.js";
+import { ago, ask, badge, clock, count, duration, field, h, keepingFocus, money, number, reason, replace, reviewLink, runLink, toast } from "./dom.js";
 import { graphOf } from "./graph.js";
+import { causeBadge, headline } from "./review-item.js";
 import { TranscriptCard } from "./transcript.js";
 import { outputBox, remarksOf, valueBox, verdictName } from "./values.js";
 
@@ -23,7 +23,6 @@ const NO_OUTPUT = {
 
 // Questions are shown in full further down the page.
 const abbreviated = (text) => (text.startsWith("answer:") && text.length > REASON_CHARS ? `${text.slice(0, REASON_CHARS)} […]` : text);
-const keyOf = (wait) => `${wait.run_id} ${wait.step}${wait.about === "question" ? wait.digest : ""}`;
 
 function waitingFor({ waiting_for: reasons, waits_since: since }) {
   const more = reasons.length > MAX_REASONS ? ` and ${number(reasons.length - MAX_REASONS)} more` : "";
@@ -56,7 +55,6 @@ class RunPage {
     this.shownFrom = 0; // The log position of the first record shown.
     this.nextPosition = null; // The log position after the last record shown.
     this.keepsEarlier = false;
-    this.answered = new Map(); // keyOf(wait) -> the reviewed digest, until the log has the decision.
     replace(main,
       h("p", { class: "crumb" }, h("a", { href: "#/" }, "← Runs")),
       this.head, this.waits, h("div", { class: "columns" }, this.input, this.output), this.actions, transcript.element,
@@ -224,70 +222,12 @@ class RunPage {
   }
 
   drawWaits() {
-    const open = [...this.run.waits, ...this.run.child_waits].filter((wait) => this.answered.get(keyOf(wait)) !== (wait.digest || "running"));
-    const key = open.map((wait) => keyOf(wait) + wait.digest).join();
-    if (key === this.waitsKey) return; // Do not replace a field while the user is typing.
-    this.waitsKey = key;
-    replace(this.waits, open.map((wait) => this.waitBox(wait)));
-  }
-
-  questionBox(wait) {
-    const answer = async (said, button) => {
-      button.disabled = true;
-      try {
-        const { missing } = await post(`${pathOf(wait.run_id)}/answer`, { answer: said, question: wait.digest });
-        this.answered.set(keyOf(wait), wait.digest);
-        toast(missing ? `Answer recorded. It needs ${count(missing, "more reviewer")}.` : "Answer recorded.");
-        this.drawWaits();
-        this.readNew();
-      } catch (error) {
-        button.disabled = false;
-        toast(error.message, "bad");
-      }
-    };
-    const form = formOf(wait.form ?? { type: "string" });
-    const buttons = wait.options.length
-      ? wait.options.map((option) => h("button", { type: "button", class: "answer", onclick: (event) => answer(option, event.currentTarget) }, option))
-      : [...form.inputs, h("button", { type: "button", class: "main answer", onclick: (event) => answer(form.answer(), event.currentTarget) }, "Answer")];
-    return h("div", { class: "card wait", "data-step": wait.step },
-      h("h2", {}, `${wait.step} asks`), this.childLink(wait), h("p", { class: "goal question" }, wait.question),
-      session.may("operate") ? h("div", { class: "row" }, buttons) : null);
-  }
-
-  childLink(wait) {
-    return wait.run_id === this.runId ? null : h("p", { class: "dim" }, "In child run ", h("a", { class: "child", href: `#/run/${wait.run_id}` }, wait.run_id));
-  }
-
-  waitBox(wait) {
-    if (wait.about === "question") return this.questionBox(wait);
-    if (wait.run_id !== this.runId) return h("div", { class: "card wait" }, h("h2", {}, `${wait.step} is waiting for your approval`), this.childLink(wait));
-    const output = this.outputBox(wait.about === "output" ? { step: wait.step } : { position: 0 });
-    const note = h("input", { type: "text", placeholder: "Optional note. If you deny, the next attempt receives it as a hint.", maxlength: 2000, "aria-label": "Note" });
-    const decide = async (kind, button) => {
-      const digest = output.dataset.digest ?? (kind === "deny" ? wait.digest : null); // approve exactly what was shown
-      if (digest === null) return toast("Wait until the output has loaded.", "bad");
-      button.disabled = true;
-      try {
-        const { missing } = await post(`${this.path}/${kind}`, { step: wait.step, note: note.value, ...(wait.digest ? { digest } : {}) });
-        this.answered.set(keyOf(wait), wait.digest || "running");
-        toast(missing ? `${wait.step}: approval recorded. It needs ${count(missing, "more reviewer")}.` : `${wait.step}: ${kind === "approve" ? "approved" : "denied"}`);
-        this.drawWaits();
-        this.readNew();
-      } catch (error) {
-        button.disabled = false;
-        toast(error.message, "bad");
-      }
-    };
-    const verdict = wait.verdict ? `${wait.verdict.verifier}: ${wait.verdict.kind}, confidence ${number(wait.verdict.confidence, 2)}` : "";
-    return h("div", { class: "card wait", "data-step": wait.step },
-      h("h2", {}, wait.about === "output" ? `${wait.step} is waiting for your approval` : `${wait.step} needs your approval to run`),
-      verdict ? h("p", { class: "dim" }, verdict) : null,
-      remarksOf(wait.verdict),
-      wait.about === "output" ? null : h("p", { class: "dim" }, "The step has not run yet. These are the task's inputs:"),
-      output,
-      session.may("operate") ? h("div", { class: "row" }, note,
-        h("button", { type: "button", class: "main approve", onclick: (event) => decide("approve", event.currentTarget) }, "Approve"),
-        h("button", { type: "button", class: "danger deny", onclick: (event) => decide("deny", event.currentTarget) }, "Deny")) : null);
+    replace(this.waits, [...this.run.waits, ...this.run.child_waits].map((wait) => h("div", { class: "card wait", "data-step": wait.step },
+      h("div", { class: "row" }, h("h2", {}, headline(wait)), causeBadge(wait.cause), h("span", { class: "grow" }),
+        h("a", { class: "review", "data-key": wait.id, href: reviewLink({ run: wait.run_id, wait: wait.id, from: this.runId }) }, "Review")),
+      wait.run_id !== this.runId && h("p", { class: "dim" }, "In child run ", h("a", { class: "child", href: runLink(wait.run_id) }, wait.run_id)),
+      wait.invalid_edit && h("p", { class: "is-bad" }, `The last edit is invalid: ${wait.invalid_edit.problem}`),
+      wait.question && h("p", { class: "goal question" }, wait.question), remarksOf(wait.verdict))));
   }
 
   drawGraph() {
