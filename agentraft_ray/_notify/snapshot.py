@@ -9,14 +9,15 @@ import asyncio
 from collections import Counter
 from collections.abc import Mapping
 from contextlib import suppress
-from typing import NamedTuple
+from typing import NamedTuple, get_args
 
 import msgspec
 
-from agentraft_ray._protocol.records import Wait, waits_only_for_humans
+from agentraft_ray._protocol.records import WaitCause
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._runtime.child_runs import family_of
-from agentraft_ray._util.identity import digest, is_batch_run
+from agentraft_ray._runtime.wait_index import batch_of, list_names, location_of
+from agentraft_ray._util.identity import digest
 from agentraft_ray._util.in_evaluation import JOBS_PIPELINE
 from agentraft_ray.batch import ROW_STATUSES, AsyncBatch
 from agentraft_ray.batch._table import BatchTable, batch_names
@@ -34,6 +35,7 @@ from agentraft_ray.errors import (
 _CHUNK_RUNS = 500
 _MAX_LINES = 20
 _REVIEW, _REPAIR = "review", "a service or an operator"
+_FAULTS = {"outage", "verifier", "poisoned", "rewound"}
 _STATES = {
     "paused": "is paused",
     "interrupted": "is interrupted",
@@ -45,12 +47,12 @@ _STATES = {
 class SeenRun(NamedTuple):
     """A waiting run at one length of its log.
 
-    `wait` identifies the wait across owners. `need` is "" if nobody has to act. `root` is the same
-    for a run and its children, which count as one.
+    `waits` identifies its waits across owners. `need` is "" if nobody has to act. `root` is the
+    same for a run and its children, which count as one.
     """
 
     records: int
-    wait: bytes
+    waits: tuple[bytes, ...]
     need: str
     group: str
     root: bytes
@@ -89,7 +91,7 @@ class Snapshot(msgspec.Struct):
         changed = {
             run.root
             for key, run in self.runs.items()
-            if run.need and (key not in old.runs or old.runs[key].wait != run.wait)
+            if run.need and (key not in old.runs or {*run.waits} - {*old.runs[key].waits})
         }
         # Runs are listed newest first, so a parent replaces its children.
         roots = {run.root: (run.group, run.need) for run in self.runs.values() if run.need}
@@ -111,8 +113,9 @@ class Snapshot(msgspec.Struct):
 
 
 async def take_snapshot(client: Client, known: Mapping[bytes, SeenRun]) -> Snapshot:
-    """Read the store. The log of a known run is read only if it has grown."""
+    """Read the store. A log is read only if the index of waits and `known` do not suffice."""
     found, before, active = Snapshot(), None, set[str]()
+    reviews = await _review_waits(client)
     while places := await client.store.list_runs("unfinished", _CHUNK_RUNS, before):
         before, run_ids = places[-1], [place.run_id for place in places]
         for run_id, meta in zip(run_ids, await client.store.metas(run_ids), strict=True):
@@ -120,13 +123,16 @@ async def take_snapshot(client: Client, known: Mapping[bytes, SeenRun]) -> Snaps
                 raise meta
             if not isinstance(meta, RunMeta) or meta.status == "finished":
                 continue
-            active.add(_batch_of(run_id))
+            active.add(batch_of(run_id))
             seen = known.get(key := _mark(run_id))
-            if meta.status != "parked":
-                seen = seen and seen._replace(need="", wait=b"")
-            elif seen is None or seen.records != meta.index:
-                with suppress(RunNotFound, RunExpired, LogCorrupted):
-                    seen = _seen_run(await client.logs.fold(run_id))
+            with suppress(RunNotFound, RunExpired, LogCorrupted):
+                if waits := reviews.get(run_id):
+                    group = seen.group if seen else await _group_of(client, run_id)
+                    seen = SeenRun(0, waits, _REVIEW, group, _mark(family_of(run_id)))
+                elif meta.status != "parked":
+                    seen = seen and seen._replace(need="", waits=())
+                elif seen is None or seen.records != meta.index:
+                    seen = await _parked_run(client, await client.logs.fold(run_id))
             if seen is not None:
                 found.runs[key] = seen
         await asyncio.sleep(0)
@@ -137,21 +143,35 @@ async def take_snapshot(client: Client, known: Mapping[bytes, SeenRun]) -> Snaps
     return found
 
 
-def _seen_run(state: RunState) -> SeenRun:
-    kinds = {wait.kind for wait in state.parked or ()}
-    need, wait = "", b""
-    # The holder of an entity is reported instead of the runs that wait for it.
-    if any(waits_only_for_humans([Wait(kind)]) for kind in kinds - {"entity"}):
-        questions = sorted(key for asked in state.questions.values() for key in asked)
-        need, wait = (
-            _REVIEW,
-            _mark(state.committed, state.attempts_ended, sorted(state.proposed), questions),
-        )
-    elif faults := kinds & {"outage", "verifier", "poisoned", "rewound"}:
-        need, wait = _REPAIR, _mark(state.committed, sorted(faults))
-    batch = _batch_of(state.run_id)
-    group = f"Batch {batch}" if batch else f"Pipeline {state.plan.spec.name}"
-    return SeenRun(state.index, wait, need, group, _mark(family_of(state.run_id)))
+async def _review_waits(client: Client) -> dict[str, tuple[bytes, ...]]:
+    """Return the digests of the review inbox's entries, by run id."""
+    waits: dict[str, tuple[bytes, ...]] = {}
+    for cause in get_args(WaitCause):
+        for name in list_names(client.logs.cipher, cause):
+            cursor = ""
+            while entries := (await client.store.list_waits(name, cursor, _CHUNK_RUNS))[0]:
+                for entry in entries:
+                    run_id, _ = location_of(cursor := entry.removeprefix(name))
+                    waits[run_id] = (*waits.get(run_id, ()), _mark(cursor))
+                await asyncio.sleep(0)
+    return waits
+
+
+async def _group_of(client: Client, run_id: str, state: RunState | None = None) -> str:
+    if batch := batch_of(run_id):
+        return f"Batch {batch}"
+    return f"Pipeline {(state or await client.logs.fold(run_id)).plan.spec.name}"
+
+
+async def _parked_run(client: Client, state: RunState) -> SeenRun:
+    faults = {wait.kind for wait in state.parked or ()} & _FAULTS
+    return SeenRun(
+        state.index,
+        (_mark(state.committed, sorted(faults)),),
+        _REPAIR if faults else "",
+        await _group_of(client, state.run_id, state),
+        _mark(family_of(state.run_id)),
+    )
 
 
 async def _seen_batch(client: Client, name: str, *, has_runs: bool) -> SeenBatch | None:
@@ -172,10 +192,6 @@ async def _seen_batch(client: Client, name: str, *, has_runs: bool) -> SeenBatch
     details = {"paused": head.started, "interrupted": head.started, "finished": (head.claims, text)}
     stop = _mark(head.uid, status.state, details.get(status.state))
     return SeenBatch(stop, text, status.updated_at)
-
-
-def _batch_of(run_id: str) -> str:
-    return run_id.partition(".")[0] if is_batch_run(run_id) else ""
 
 
 def _mark(*parts: object) -> bytes:

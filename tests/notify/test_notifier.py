@@ -22,6 +22,7 @@ from agentraft_ray import Coordinator, Step, StepContext, Task
 from agentraft_ray._notify.destinations import NotifySettings
 from agentraft_ray._notify.notifier import Notifier
 from agentraft_ray._notify.snapshot import Snapshot, take_snapshot
+from agentraft_ray._runtime.run_log import RunLogs
 from agentraft_ray.cluster import ClusterSettings
 from agentraft_ray.errors import InvalidConfig, MissingExtra
 from agentraft_ray.evaluation import evaluate
@@ -225,3 +226,22 @@ async def test_jobs_of_an_evaluation_are_not_reported() -> None:
     async with coordinator_of(*Shop().steps()) as shop:
         await evaluate(Shop().pipeline(), ["Answer"], faults=[], store=shop.client.store)
         assert not await Changes(shop).next()
+
+
+async def test_waiting_rows_are_found_without_logs(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with coordinator_of(*Shop().steps(needs_approval=True)) as shop:
+        await batch_of(shop, tickets(3)).run()
+        with monkeypatch.context() as patch:
+            patch.delattr(RunLogs, "fold")
+            assert "3 waiting for review (3 new)" in await Changes(shop).next()
+
+
+async def test_deciding_one_of_two_waits_is_no_news() -> None:
+    steps = [Step(name, lambda _: "Done.", needs_approval=True, after=[]) for name in "ab"]
+    async with coordinator_of(*steps, Step("end", lambda _: "Done.", after=["a", "b"])) as shop:
+        changes = Changes(shop)
+        await shop.run(Task("Answer", id="run"))
+        assert "1 new" in await changes.next()
+        await shop.approve("run", "b")
+        await shop.resume("run")
+        assert not await changes.next()
