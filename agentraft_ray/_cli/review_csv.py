@@ -5,7 +5,8 @@ from __future__ import annotations
 import csv
 import re
 import uuid
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from itertools import chain
 from pathlib import Path
 from typing import cast
 
@@ -32,6 +33,7 @@ _COLUMNS = (
 # Apostrophes before a formula are escaped too, so that the escape can be undone exactly.
 _NEEDS_ESCAPE = re.compile(f"'*(?:{FORMULA.pattern})")
 _MAX_FIELD_CHARS = 2**31 - 1
+_MAX_CELL_UNITS = 32_000  # An Excel cell holds 32,767 UTF-16 code units.
 _MAX_PROBLEMS = 20
 
 
@@ -78,22 +80,21 @@ async def export_items(client: Client, wanted: ReviewFilter, path: Path) -> int:
                 cells = _cells(await client.reviews.item(entry.wait.run_id, entry.wait.id))
             except WaitEnded:
                 continue
-            writer.writerow(
-                {name: "'" * bool(_NEEDS_ESCAPE.match(text)) + text for name, text in cells.items()}
-            )
+            writer.writerow({name: _escaped(_fitted(text)) for name, text in cells.items()})
             count += 1
     return count
 
 
 def _cells(item: ReviewItem) -> dict[str, str]:
     wait, output = item.wait, item.output
-    return {
+    draft = wait.invalid_edit.text if wait.invalid_edit else _edit_text(item)
+    cells = {
         "id": item_id(wait),
         "cause": wait.cause,
         "batch": item.batch or "",
         "row_id": item.row_id or "",
         "pipeline": item.pipeline,
-        "step": wait.step,
+        "step": wait.step + " before it runs" * (wait.about == "running"),
         "goal": clean(item.goal),
         "inputs": item.inputs.text,
         "earlier": "\n".join(f"{step}: {shown.text}" for step, shown in item.earlier.items()),
@@ -102,9 +103,30 @@ def _cells(item: ReviewItem) -> dict[str, str]:
         "finding": clean(item.finding),
         "candidates": "\n".join(f"#{one.id}: {one.shown.text}" for one in item.candidates),
         "output": output.text if output else "",
-        "choices": ", ".join(choices(wait)),
-        "value": output.edit_text or "" if output else "",
+        "value": draft,
     }
+    subject = (
+        ("inputs", "earlier")
+        if wait.about == "running"
+        else ("question", "candidates", "output", "value")
+    )
+    is_complete = all(_fitted(cells[name]) == cells[name] for name in subject)
+    return cells | {
+        "choices": ", ".join(one for one in choices(wait) if is_complete or one == "deny")
+    }
+
+
+def _edit_text(item: ReviewItem) -> str:
+    return item.output.edit_text or "" if item.output else ""
+
+
+def _fitted(text: str) -> str:
+    """Return a text that fits a cell, with a notice if its end is missing."""
+    units = text.encode("utf-16-le")
+    if len(units) <= 2 * _MAX_CELL_UNITS:
+        return text
+    start = units[: 2 * _MAX_CELL_UNITS].decode("utf-16-le", "ignore")
+    return f"[truncated; see `agentraft review ITEM`] {start}"
 
 
 async def import_decisions(client: Client, path: Path, by: str) -> ImportReport:
@@ -112,7 +134,7 @@ async def import_decisions(client: Client, path: Path, by: str) -> ImportReport:
     report, problems, seen = ImportReport(), list[str](), set[str]()
     valid: list[tuple[str, Decision, str]] = []
     for number, row in _decided_rows(path):
-        name = row["id"]
+        name = _unescaped(row["id"])
         mark = digest_of_parts(*(row[key].encode() for key in ("id", "decision", "value"))).hex()[
             :24
         ]
@@ -145,24 +167,34 @@ async def import_decisions(client: Client, path: Path, by: str) -> ImportReport:
 async def _checked(client: Client, row: dict[str, str], by: str, mark: str) -> Decision | None:
     """Return a row's valid decision, or None if a command whose id starts with `mark` made it."""
     choice = row["decision"].strip().lower()
-    values = {"edit": row["value"], "answer": row["value"], "pick": row["value"].strip("# ")}
-    decision = decision_of(
-        row["id"], choice, values.get(choice, ""), row.get("by") or by, row.get("note", "")
-    )
+    name, author, note = (_unescaped(row.get(column, "")) for column in ("id", "by", "note"))
+    decision = decision_of(name, choice, "", author or by, note)
     run = await RunDecisions.read(client.logs, decision.run_id)
     if any(first.id.startswith(mark) for first in run.about(decision.wait_id)[:1]):
         return None
+    item = await client.reviews.item(decision.run_id, decision.wait_id)
+    cells = _cells(item)
+    if choice in choices(item.wait) and choice not in cells["choices"].split(", "):
+        raise InvalidConfig(f"the item is too long for a spreadsheet. Use: agentraft review {name}")
+    texts = {
+        column: _unescaped(row.get(column, ""), cells[column]) for column in ("output", "value")
+    }
+    value = texts["value"] if "\r" in cells["value"] else texts["value"].replace("\r\n", "\n")
+    values = {"edit": value, "answer": value, "pick": value.strip("# ")}
+    decision = replace(decision, value=values.get(choice, ""))
     await run.command(decision)
-    cells = _cells(await client.reviews.item(decision.run_id, decision.wait_id))
     changed = [
-        name
-        for name in ("output", "value")
-        if row.get(name) and row[name].splitlines() != cells[name].splitlines()
+        column
+        for column, original in (("output", cells["output"]), ("value", _edit_text(item)))
+        if texts[column] and texts[column].splitlines() != original.splitlines()
     ]
-    if decision.kind == "approve" and changed:
+    ignored = [
+        column for column in changed if choice not in values or texts[column] != texts["value"]
+    ]
+    if ignored and choice != "deny":
         raise InvalidConfig(
-            f"an approval would ignore the changed {changed[0]!r} cell. Clear that cell, or put "
-            "the new output in 'value' and decide 'edit'."
+            f"{choice} would ignore the changed {ignored[0]!r} cell. Clear that cell. To change "
+            "the output, put the new output in 'value' and decide 'edit'."
         )
     if choice in ("edit", "answer") and "value" not in changed:
         raise InvalidConfig(
@@ -175,21 +207,28 @@ def _decided_rows(path: Path) -> list[tuple[int, dict[str, str]]]:
     csv.field_size_limit(_MAX_FIELD_CHARS)
     try:
         with path.open(encoding="utf-8-sig", newline="") as file:
-            reader = csv.reader(file, strict=True)
+            first = file.readline()
+            delimiter = max(",;\t", key=first.count)  # Spreadsheets use the locale's delimiter.
+            reader = csv.reader(chain([first], file), delimiter=delimiter, strict=True)
             header = next(reader, [])
-            if not {"id", "decision", "value"} <= set(header):
-                raise ValueError("the columns id, decision and value are required")  # noqa: TRY301
+            if any(header.count(name) != 1 for name in ("id", "decision", "value")):
+                raise ValueError("the columns id, decision and value must occur once")  # noqa: TRY301
             rows = (
-                (number, dict(zip(header, map(_unescaped, cells), strict=True)))
+                (number, dict(zip(header, cells, strict=True)))
                 for number, cells in enumerate(reader, 2)
                 if cells
             )
             return [(number, row) for number, row in rows if row["decision"].strip()]
     except (csv.Error, ValueError) as error:
         raise InvalidConfig(
-            f"{path} must be comma-separated UTF-8 with rows of equal length: {error}"
+            f"{path} must be CSV in UTF-8 with rows of equal length: {error}"
         ) from None
 
 
-def _unescaped(text: str) -> str:
-    return text.removeprefix("'") if _NEEDS_ESCAPE.match(text) else text
+def _escaped(text: str) -> str:
+    return "'" * bool(_NEEDS_ESCAPE.match(text)) + text
+
+
+def _unescaped(text: str, exported: str = "") -> str:
+    """Remove a cell's escape, even if an edit of the `exported` text no longer needs the escape."""
+    return text.removeprefix("'") if any(map(_NEEDS_ESCAPE.match, (text, exported))) else text

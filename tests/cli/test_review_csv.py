@@ -1,0 +1,100 @@
+"""Tests of review files that a spreadsheet has changed."""
+
+from __future__ import annotations
+
+import csv
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from agentraft_ray import Pipeline, Step, Task, wrap
+from agentraft_ray._cli.review_csv import export_items, import_decisions
+from agentraft_ray.client import ReviewFilter
+from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.verifier import CallableVerifier
+
+
+class Sheet:
+    def __init__(self, folder: Path, step: Step | str) -> None:
+        steps = [
+            step if isinstance(step, Step) else Step("reply", lambda _: step, needs_approval=True)
+        ]
+        verifier = CallableVerifier(lambda _: True)
+        self.coordinator = wrap(Pipeline(steps), verifier=verifier, store="memory")
+        self.path = folder / "items.csv"
+
+    async def row(self) -> dict[str, str]:
+        await self.coordinator.run(Task("t", id="r"))
+        self.path.unlink(missing_ok=True)
+        await export_items(self.coordinator.client, ReviewFilter(), self.path)
+        with self.path.open(encoding="utf-8-sig", newline="") as file:
+            return next(csv.DictReader(file))
+
+    async def decide(self, decision: str, delimiter: str = ",", **cells: str) -> Any:
+        row = await self.row() | cells | {"decision": decision}
+        with self.path.open("w", encoding="utf-8", newline="") as file:
+            csv.writer(file, delimiter=delimiter).writerows([row, row.values()])
+        await import_decisions(self.coordinator.client, self.path, "ann")
+        return (await self.coordinator.resume("r")).output
+
+
+@pytest.mark.parametrize(
+    ("output", "cell", "expected"),
+    [
+        ("-20 EUR", "'20 EUR", "20 EUR"),
+        ("-20 EUR", "-21 EUR", "-21 EUR"),
+        ("It is", "'Tis", "'Tis"),
+        ("a\nb", "a\r\nc", "a\nc"),
+    ],
+)
+async def test_edit_has_no_traces_of_the_file(
+    tmp_path: Path, output: str, cell: str, expected: str
+) -> None:
+    assert await Sheet(tmp_path, output).decide("edit", value=cell) == expected
+
+
+async def test_reformatted_value_does_not_replace_an_edit_in_the_wrong_cell(tmp_path: Path) -> None:
+    with pytest.raises(InvalidConfig, match="'output' cell"):
+        await Sheet(tmp_path, "00123").decide("edit", output="A-124", value="123")
+
+
+async def test_output_that_exceeds_a_cell_can_only_be_denied(tmp_path: Path) -> None:
+    sheet = Sheet(tmp_path, "\U0001f600" * 17_000)
+    row = await sheet.row()
+    assert max(len(text.encode("utf-16-le")) // 2 for text in row.values()) <= 32_767
+    assert row["choices"] == "deny"
+    for choice, value in (("approve", ""), ("edit", "Hello")):
+        with pytest.raises(InvalidConfig, match="too long"):
+            await sheet.decide(choice, output="", value=value)
+    await sheet.decide("deny")
+
+
+@pytest.mark.parametrize("delimiter", ";\t")
+async def test_regional_delimiters(tmp_path: Path, delimiter: str) -> None:
+    assert await Sheet(tmp_path, "a, b; c").decide("approve", delimiter) == "a, b; c"
+
+
+async def test_repeated_column_is_invalid(tmp_path: Path) -> None:
+    sheet = Sheet(tmp_path, "Hello")
+    row = await sheet.row()
+    sheet.path.write_text(f"id,decision,value,decision\n{row['id']},deny,,approve")
+    with pytest.raises(InvalidConfig, match="decision"):
+        await import_decisions(sheet.coordinator.client, sheet.path, "ann")
+
+
+def count(_: object) -> int:
+    return 1
+
+
+async def test_invalid_edit_returns_with_its_text(tmp_path: Path) -> None:
+    sheet = Sheet(tmp_path, Step("count", count, needs_approval=True))
+    await sheet.decide("edit", value="2.5")
+    assert (await sheet.row())["value"] == "2.5"
+    with pytest.raises(InvalidConfig, match="'value' cell"):
+        await sheet.decide("approve")
+
+
+async def test_row_says_that_approval_starts_the_step(tmp_path: Path) -> None:
+    row = await Sheet(tmp_path, Step("pay", count, approve_before=True)).row()
+    assert row["step"] == "pay before it runs"
