@@ -5,7 +5,12 @@ A string is edited as it is, and any other output as JSON.
 
 from __future__ import annotations
 
+import contextlib
 import json
+from collections import Counter
+from collections.abc import Iterator
+from decimal import Decimal
+from typing import Any
 
 import msgspec
 from msgspec.structs import replace
@@ -31,25 +36,54 @@ def edit_text(output: bytes) -> str:
 
 def parse_edit(output: bytes, text: str) -> object:
     """Return an edit of an encoded output as plain data, or raise `msgspec.DecodeError`."""
-    return text if isinstance(decode_output(output), str) else msgspec.json.decode(text)
+    return text if isinstance(decode_output(output), str) else _exact_json(text)
+
+
+def _exact_json(text: str) -> object:
+    def check_keys(pairs: list[tuple[str, object]]) -> None:
+        for key, count in Counter(key for key, _ in pairs).items():
+            if count > 1:
+                raise msgspec.DecodeError(f"the key {key!r:.100} is repeated")
+
+    def check_number(digits: str) -> None:
+        with contextlib.suppress(ArithmeticError):
+            if Decimal(digits) == Decimal(repr(float(digits))):
+                return
+        raise msgspec.DecodeError(f"{digits:.100} would be rounded. Put a decimal in quotes.")
+
+    value = msgspec.json.decode(text)  # msgspec is stricter, but has no hook for keys.
+    json.loads(text, object_pairs_hook=check_keys, parse_float=check_number)
+    return value
+
+
+def _parse_as(declared: OutputType, output: bytes, text: str) -> object:
+    """Parse an edit. A string may become null, a list or an object if the step declares that."""
+    if isinstance(decode_output(output), str) and declared.annotation not in (Any, object):
+        with contextlib.suppress(msgspec.DecodeError, RecursionError, OutputMismatch):
+            if isinstance(value := msgspec.json.decode(text), dict | list | None):
+                declared.validate(value, "the edit")
+                output = declared.encode(value)
+    return parse_edit(output, text)
 
 
 def typed_edit(command: CommandReceived, declared: OutputType, max_bytes: int) -> CommandReceived:
     """Return an edit with its new output in the step's type, or with the problem that it has."""
-
-    def encoded(text: str) -> bytes:
-        return declared.encode(declared.validate(parse_edit(command.data, text), "the edit"))
-
     try:
-        data = encoded(command.value)
+        written = _parse_as(declared, command.data, command.value)
+        data = declared.encode(declared.validate(written, "the edit"))
+        old, new = (json_value(decode_output(one)) for one in (command.data, data))
         if len(data) > max_bytes:
             problem = f"the edit must be at most {max_bytes:,} bytes, got {len(data):,}"
-        elif _types(decode_raw(command.data)) - _types(
-            decode_raw(encoded(edit_text(command.data)))
-        ):
+        elif not _survives_editing(command.data, declared):
             problem = (
-                "the output has types that an edit would lose, because the step does not declare "
-                "them. Deny the output, or annotate the step's return type."
+                "an edit would lose or change other parts of the output, because the step's return "
+                "type does not rebuild the output from JSON. Deny the output, or declare a type "
+                "that does."
+            )
+        elif ignored := [path.lstrip(".") for path in _ignored(written, old, new)]:
+            problem = (
+                f"the step's return type ignores {', '.join(ignored)}. Use the field names of the "
+                "output, and leave computed fields unchanged."
             )
         else:
             return replace(command, data=data)
@@ -60,11 +94,42 @@ def typed_edit(command: CommandReceived, declared: OutputType, max_bytes: int) -
     return replace(command, problem=abbreviated(plain_text(problem), _MAX_PROBLEM_CHARS))
 
 
+def _survives_editing(output: bytes, declared: OutputType) -> bool:
+    """Return True if an edit without changes reproduces an encoded output."""
+    try:
+        written = _parse_as(declared, output, edit_text(output))
+        again = declared.encode(declared.validate(written, "the output"))
+    except OutputMismatch:
+        return False
+    return again == output or (
+        decode_output(again) == decode_output(output)
+        and _types(decode_raw(output)) <= _types(decode_raw(again))
+    )
+
+
+def _ignored(written: object, old: object, new: object, path: str = "") -> Iterator[str]:
+    """Yield the paths of the written fields that the new output lacks, or has not changed."""
+    if isinstance(written, dict) and isinstance(new, dict):
+        before = old if isinstance(old, dict) else {}
+        for key, item in written.items():
+            if key not in new or (key in before and item != before[key] == new[key]):
+                yield f"{path}.{key}"
+            else:
+                yield from _ignored(item, before.get(key), new[key], f"{path}.{key}")
+    elif isinstance(written, list) and isinstance(new, list):
+        earlier = dict(enumerate(old)) if isinstance(old, list) and len(old) == len(new) else {}
+        for index, (item, result) in enumerate(zip(written, new, strict=False)):
+            yield from _ignored(item, earlier.get(index), result, f"{path}[{index}]")
+
+
 def _types(raw: object, path: str = "") -> set[str]:
     """Return the path and type of each part of a value that JSON cannot represent."""
     match raw:
-        case Kept(kind="instance", content=[name, fields, *_]):
-            return {f"{path} {name}"} | _types(fields, path)
+        case Kept(kind="instance", content=[name, fields, *rest]):
+            private = rest[3:] if any(rest[3:]) else ""  # A pydantic model's private attributes.
+            return {f"{path} {name} {private}"} | _types(fields, path)
+        case Kept(kind="moment"):  # JSON has the offset of a time zone, but not its name.
+            return {f"{path} {raw.content}"}
         case Kept():
             return {f"{path} {raw.kind}"} | _types(raw.content, path)
         case dict():

@@ -24,6 +24,7 @@ BATCH_TABLE_PREFIX = "batch."
 
 class _Row(msgspec.Struct):
     id: str | None
+    generation: int = 0
 
 
 async def with_rows(logs: RunLogs, runs: Sequence[S]) -> list[S]:
@@ -39,7 +40,18 @@ async def with_rows(logs: RunLogs, runs: Sequence[S]) -> list[S]:
 
 async def row_ids(logs: RunLogs, run_ids: Sequence[str]) -> dict[str, str | None]:
     """Return the row id of each run that has a row, using two reads for each batch."""
-    found = {}
+    return {run_id: row.id for run_id, row in (await _rows(logs, run_ids)).items()}
+
+
+async def is_replaced(logs: RunLogs, run_id: str) -> bool:
+    """Return True if a run is a generation of a batch row that has a later generation."""
+    generation = ".".join(run_id.split(".")[2:]) or "0"
+    row = (await _rows(logs, [run_id])).get(run_id)
+    return row is not None and generation.isdecimal() and int(generation) < row.generation
+
+
+async def _rows(logs: RunLogs, run_ids: Sequence[str]) -> dict[str, _Row]:
+    found: dict[str, _Row] = {}
     batches = defaultdict[str, dict[str, str]](dict)
     for run_id in filter(is_batch_run, run_ids):
         name, key, *_ = run_id.split(".")
@@ -48,8 +60,7 @@ async def row_ids(logs: RunLogs, run_ids: Sequence[str]) -> dict[str, str | None
         with suppress(LogCorrupted, ForeignKey):  # An unreadable batch must not hide its runs.
             positions = await _read(logs, name, keys, int)
             fields = {run_id: f"r{position}" for run_id, position in positions.items()}
-            for run_id, row in (await _read(logs, name, fields, _Row)).items():
-                found[run_id] = row.id
+            found |= await _read(logs, name, fields, _Row)
     return found
 
 

@@ -81,6 +81,7 @@ class _Reader:
         self._traces: dict[int, Trace] = {}  # The trace of each step's latest output.
         self._decisions: dict[int, CommandTaken] = {}  # The latest one of each open attempt.
         self._corrected: dict[int, tuple[int, bytes]] = {}  # The output that an edit has replaced.
+        self._denied_in_bulk: set[tuple[int, bytes]] = set()
 
     def note_trace(self, state: RunState, record: Record) -> None:
         """Remember the calls that led to the output in `record`. `state` precedes the record."""
@@ -117,6 +118,9 @@ class _Reader:
                     certificate.step, certificate.attempt, Payload(certificate.output, 0, None)
                 )
             if (decision := self._decisions.pop(certificate.step, None)) and decision.is_bulk:
+                self._denied_in_bulk.add(key)
+                return
+            if decision is None and key in self._denied_in_bulk:  # The denial is only repeated.
                 return
             self._note_verdict(key, certificate)
             if certificate.kind != "reject":

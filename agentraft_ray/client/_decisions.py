@@ -27,6 +27,7 @@ from agentraft_ray._runtime.run_log import RunLogs
 from agentraft_ray._runtime.sanitize import plain_text
 from agentraft_ray._runtime.wait_index import index_entries
 from agentraft_ray._util.identity import check_run_id, digest_of_parts
+from agentraft_ray.client._batch_rows import is_replaced
 from agentraft_ray.client._outputs import payload_data
 from agentraft_ray.client._subscriptions import ENDORSE, FoldCache, RunFold, require_run
 from agentraft_ray.errors import AgentRaftError, StoreError, WaitEnded
@@ -66,9 +67,11 @@ class Decision:
 class RunDecisions:
     """A run's log, together with the commands that its owner has not taken yet."""
 
-    def __init__(self, logs: RunLogs, fold: RunFold, pending: Sequence[CommandReceived]) -> None:
+    def __init__(
+        self, logs: RunLogs, fold: RunFold, pending: Sequence[CommandReceived], *, replaced: bool
+    ) -> None:
         self.state = fold.state
-        self._logs, self._fold = logs, fold
+        self._logs, self._fold, self._is_replaced = logs, fold, replaced
         # A retry discards the commands of a finished run.
         self._pending = pending if fold.state.finished is None else ()
 
@@ -81,10 +84,17 @@ class RunDecisions:
         if not fold.state.index:
             await require_run(logs, run_id)
             raise AgentRaftError(f"run {run_id}: its log is missing from the store", run_id=run_id)
-        return cls(logs, fold, [command_event(run_id, item, logs.cipher) for item in commands])
+        pending = [command_event(run_id, item, logs.cipher) for item in commands]
+        # A batch cancels the run that it replaces, but cannot cancel a failed run.
+        has_failed = fold.state.finished is not None and bool(open_waits(fold.state))
+        return cls(logs, fold, pending, replaced=has_failed and await is_replaced(logs, run_id))
 
     def has(self, command_id: str) -> bool:
-        """Return True if the run has received a command."""
+        """Return True if the run has received a command. Raise WaitEnded if it came too late."""
+        named = self._fold.unapplied | {item.id: item.wait for item in self._pending}
+        wait_id = named.get(command_id)
+        if wait_id and [item.id for item in self.about(wait_id)[:1]] != [command_id]:
+            raise self.ended(wait_id)
         return command_id in self.state.commands or any(
             item.id == command_id for item in self._pending
         )
@@ -97,17 +107,29 @@ class RunDecisions:
 
     def undecided(self) -> list[OpenWait]:
         """Return the open waits that no pending command ends."""
-        kinds = {item.kind for item in self._pending if item.id not in self.state.commands}
+        if self._obsolete_reason():
+            return []
         return [
             wait
             for wait in open_waits(self.state)
-            if not self.about(wait.id) and not (wait.about == "entity" and "wake" in kinds)
+            if not self.about(wait.id) and not (wait.about == "entity" and self._is_pending("wake"))
         ]
+
+    def _is_pending(self, kind: str) -> bool:
+        return any(
+            item.kind == kind and item.id not in self.state.commands for item in self._pending
+        )
+
+    def _obsolete_reason(self) -> str:
+        """Return the reason why no decision can take effect although the log has waits, or ""."""
+        if self._is_replaced:
+            return "its row has a newer run"
+        return "the run is being cancelled" if self._is_pending("cancel") else ""
 
     def wait(self, wait_id: str) -> OpenWait:
         """Return a wait that can be decided, or raise WaitEnded."""
         wait = find_wait(self.state, wait_id)
-        if wait is None or self.about(wait_id):
+        if wait is None or self.about(wait_id) or self._obsolete_reason():
             raise self.ended(wait_id)
         return wait
 
@@ -115,6 +137,8 @@ class RunDecisions:
         """Return the error for a decision that comes too late."""
         run_id, earlier = self.state.run_id, self.about(wait_id)
         how = f" ({earlier[0].kind} by {earlier[0].by or 'a reviewer'})" if earlier else ""
+        if reason := self._obsolete_reason():
+            how += f", and {reason}"
         return WaitEnded(
             f"run {run_id}: the wait {wait_id:.64} has ended{how}. Review the run again.",
             run_id=run_id,

@@ -72,6 +72,8 @@ class RunFold:
         self.commits: dict[int, CurrentCommit] = {}
         # The endorsements and the applied decisions, by the id that they name.
         self.decisions: dict[str, list[CommandTaken]] = {}
+        # The wait that each decision without effect has named, by the id of its command.
+        self.unapplied: dict[str, str] = {}
         # The latest attempt that recorded a call, for each step that has not committed.
         self.calling: dict[int, int] = {}
         self.updated_at = 0.0
@@ -127,12 +129,11 @@ class RunFold:
         elif type(record) is RolledBack:
             for step, _ in record.removed:
                 self.commits.pop(step, None)
-        elif (
-            type(record) is CommandTaken
-            and record.wait
-            and (record.applied or record.kind == ENDORSE)
-        ):
-            self.decisions.setdefault(record.wait, []).append(record)
+        elif type(record) is CommandTaken and record.wait:
+            if record.applied or record.kind == ENDORSE:
+                self.decisions.setdefault(record.wait, []).append(record)
+            else:
+                self.unapplied[record.id] = record.wait
         return record
 
 

@@ -167,7 +167,7 @@ async def decide_wait(
 
     The run's owner verifies a pick or an edit. If that fails, the step waits again, under a new id.
     """
-    command_id = key_id(principal, idempotency_key, posted.kind, wait_id)
+    command_id = key_id(principal, idempotency_key, posted.kind, wait_id, ascii(posted.value))
     if posted.reviewer:
         if not services.approvers.is_default:  # One person could otherwise count as several.
             detail = "reviewer must be empty under an approvers rule. Use a personal token."

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import json
-from dataclasses import dataclass
-from datetime import date
+from dataclasses import dataclass, field
+from datetime import date, datetime
 from decimal import Decimal
 from enum import Enum
 from typing import Any
+from zoneinfo import ZoneInfo
 
 import pytest
 from pydantic import BaseModel
@@ -142,6 +143,77 @@ def test_edit_that_would_lose_undeclared_types_is_invalid(value: object) -> None
     assert "would lose" in edited.problem
 
 
+@dataclass
+class Scaled:
+    cents: int
+
+    def __post_init__(self) -> None:
+        self.cents *= 100
+
+
+@dataclass
+class Taxed:
+    net: int
+    gross: int = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.gross = 2 * self.net
+
+
+class Sourced(BaseModel):
+    _source: str = ""
+
+    def of(self, source: str) -> Sourced:
+        self._source = source
+        return self
+
+
+def converted(annotation: object, value: object, text: str = "") -> Any:
+    declared = OutputType.of_annotation(annotation)
+    data = declared.encode(value)
+    command = CommandReceived("c", "edit", value=text or edit_text(data), data=data)
+    edited = typed_edit(command, declared, 999)
+    return edited.problem or declared.decode(edited.data)
+
+
+@pytest.mark.parametrize(
+    "value", [Scaled(1), Sourced().of("scan"), datetime(2026, 1, 2, tzinfo=ZoneInfo("Europe/Oslo"))]
+)
+def test_edit_never_changes_untouched_parts(value: object) -> None:
+    assert "would lose" in str(converted(type(value), value))
+
+
+@pytest.mark.parametrize(
+    ("value", "text", "problem"),
+    [
+        (Order(due=DAY), '[{"due": "2026-01-02", "totl": "9"}]', "ignores [0].totl"),
+        (Taxed(1), '[{"net": 1, "gross": 3}]', "ignores [0].gross"),
+        (Taxed(1), '[{"net": 2, "net": 3}]', "'net' is repeated"),
+        (Decimal(1), "[12345678901234567.89]", "would be rounded"),
+    ],
+)
+def test_no_part_of_an_edit_is_dropped(value: object, text: str, problem: str) -> None:
+    assert problem in str(converted(list[type(value)], [value], text))
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value", "text", "expected"),
+    [
+        (str | None, "Oslo", "null", None),
+        (str | Refund, "No", '{"amount": 1, "text": ""}', Refund(1, "")),
+        (str | None, "Oslo", "[1]", "[1]"),
+        (Any, "Oslo", "null", "null"),
+        (Taxed, Taxed(1), '{"net": 2, "gross": 2}', Taxed(2)),
+        (set[str], {"b", "x"}, '["z", "b"]', {"b", "z"}),
+        (Sourced, Sourced(), "{}", Sourced()),
+    ],
+)
+def test_edit_follows_the_declared_type(
+    annotation: object, value: object, text: str, expected: object
+) -> None:
+    assert converted(annotation, value, text) == expected
+
+
 @pytest.mark.parametrize("text", ["Pay 15 EUR", "Pay 12 EUR"])
 async def test_disagreement_marks_differences_and_can_be_edited(text: str) -> None:
     coordinator = shop(
@@ -235,6 +307,51 @@ async def test_bulk_decisions_count_truly_and_give_no_labels(in_child: bool) -> 
     assert not any(
         case.expected is ErrorType.NONE and "voucher" in str(case.request.output) for case in cases
     )
+
+
+async def test_repeat_of_an_output_that_was_denied_in_bulk_gives_no_label() -> None:
+    coordinator = shop()
+    batch = coordinator.batch([{"text": "a"}], name="b", goal="Reply").aio
+    await batch.run()
+    await batch.deny()
+    await batch.run()
+    assert await coordinator.client.labelled_cases(trust_verifiers=True) == []
+
+
+@pytest.mark.parametrize("is_taken", [False, True])
+async def test_repeat_of_a_decision_that_came_second_fails_again(is_taken: bool) -> None:
+    coordinator = shop(APPROVED, Step("pay", refund, approve_before=True))
+    await coordinator.run(Task("t", id="r"))
+    client, wait = coordinator.client, (await only_item(coordinator)).wait
+    for kind in ("approve", "deny"):
+        await push(client.logs, "r", stored_command(CommandReceived(kind, kind, wait.id)))
+    if is_taken:
+        await coordinator.resume("r")
+    assert await client.decide(Decision("r", wait.id, "approve"), command_id="approve") == 0
+    with pytest.raises(WaitEnded):
+        await client.decide(Decision("r", wait.id, "deny"), command_id="deny")
+
+
+async def test_changed_row_ends_the_wait_of_its_failed_run() -> None:
+    coordinator, waits = shop(on_undecided="fail"), []
+    for text in ("voucher", "voucher 2", "voucher 3"):
+        rows = [{"id": "1", "text": text}]
+        await coordinator.batch(rows, name="b", id_column="id", goal="Reply").aio.run()
+        waits.append((await only_item(coordinator)).wait)
+    with pytest.raises(WaitEnded):
+        await coordinator.decide(Decision(waits[0].run_id, waits[0].id, "approve", overrule=True))
+
+
+async def test_child_of_a_failed_run_cannot_be_decided() -> None:
+    async def parent(ctx: StepContext) -> None:
+        await ctx.run(Pipeline([APPROVED]), Task("child", {"text": "voucher"}))
+
+    coordinator = shop(Step("parent", parent), on_undecided="fail")
+    await coordinator.run(Task("t", id="r"))
+    assert (await coordinator.client.reviews.page()).entries == ()
+    [child] = (await coordinator.client.logs.fold("r")).children
+    with pytest.raises(WaitEnded, match="cancel"):
+        await coordinator.client.approve(child, "refund", overrule=True)
 
 
 async def test_audit_shows_an_output_that_was_overruled_in_bulk() -> None:

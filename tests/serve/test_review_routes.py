@@ -60,3 +60,13 @@ async def test_edit_cannot_bypass_the_approvers_rule() -> None:
         assert (await server.client.post(second, json={"kind": "approve"})).json()["missing"] == 1
         alias = await server.client.post(second, json={"kind": "approve", "reviewer": "bob"})
         assert alias.status_code == 403
+
+
+async def test_reused_idempotency_key_does_not_confirm_another_edit() -> None:
+    async with served(pipelines=PIPELINES) as server:
+        path = await waiting(server, await server.submit("votes", run_id="r"))
+        for value, status in (("Bern", 202), ("Bern", 202), ("Riga", 409)):
+            response = await server.client.post(
+                path, json={"kind": "edit", "value": value}, headers={"Idempotency-Key": "k"}
+            )
+            assert response.status_code == status
