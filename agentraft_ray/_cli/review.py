@@ -23,6 +23,7 @@ from agentraft_ray._cli.transcript import highlighted
 from agentraft_ray._protocol.records import WaitCause, abbreviated
 from agentraft_ray._util.blocking import user_threads
 from agentraft_ray._util.periodic import repeat
+from agentraft_ray.batch._table import BatchTable
 from agentraft_ray.client import Client, ReviewFilter, ReviewItem, ShownValue
 from agentraft_ray.client._review_inbox import CAUSES, CLAIM_S, MAX_PAGE_ENTRIES
 from agentraft_ray.cluster._settings import ClusterSettings
@@ -95,9 +96,13 @@ def review(
         raise click.UsageError("Filters do not apply to ITEM or --import.")
     if choice in ("edit", "pick", "answer") and not value:
         raise click.UsageError(f"{choice} requires a VALUE.")
+    if note and not choice:
+        raise click.UsageError("--note requires ITEM and DECISION.")
 
     async def run() -> None:
         async with client_of(deployment) as client:
+            if batch:  # A misspelled name must not look like an empty inbox.
+                await BatchTable(client.logs, batch).head()
             decided: list[str] = []
             if item and choice:
                 await client.decide(decision_of(item, choice, value, by, note))

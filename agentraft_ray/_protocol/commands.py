@@ -131,7 +131,7 @@ def _take(run: Run, command: CommandReceived, applied: bool, wait: OpenWait | No
             command.is_bulk,
             command.needs_approval,
             command.problem,
-            command.value if command.problem else "",
+            command.value if command.problem else command.note * (command.kind == "answer"),
         )
     )
 

@@ -664,7 +664,8 @@ class CommandTaken(_Record, frozen=True, tag="command.1"):
 
     `applied` is True if the command had an effect. For an answer, `output` is the id of the
     question and `note` is the answer. For a pick or an edit, `output` is the new output's digest.
-    `draft` is the text of an edit with a `problem`. See `CommandReceived` for the other fields.
+    `draft` is the text of an edit with a `problem`, or the comment on an answer. See
+    `CommandReceived` for the other fields.
     """
 
     id: str

@@ -812,7 +812,8 @@ def _command(_: Plan, record: CommandTaken) -> dict[str, Any]:
         return {"detail": "a child run received a command"}
     author = f" by {record.by}" if record.by else ""
     note = f": {record.note}" if record.note else ""
-    note += " (in bulk)" * record.is_bulk + (f" ({record.problem})" if record.problem else "")
+    remark = record.draft if record.kind == "answer" else record.problem
+    note += " (in bulk)" * record.is_bulk + (f" ({remark})" if remark else "")
     return {"detail": record.kind + author + note + ("" if record.applied else " (no effect)")}
 
 

@@ -110,3 +110,11 @@ def test_single_keys_decide_in_a_terminal(agentraft: Agentraft, project: Path, n
     assert len(found) == 2
     assert ("Better", "reply: ann") in found
     assert "Denied 2" in agentraft("batch", "deny", name, "--all").out
+
+
+def test_misspelled_batch_is_not_reported_as_reviewed(agentraft: Agentraft, name: str) -> None:
+    assert f"{name}x" in agentraft("review", "--batch", f"{name}x", code=None).err
+
+
+def test_note_without_a_decision_is_rejected(agentraft: Agentraft) -> None:
+    assert "--note" in agentraft("review", "--import", "items.csv", "--note", "Hi", code=2).err

@@ -438,3 +438,15 @@ async def test_index_claims_and_edits_are_encrypted() -> None:
     index = list(store.table.waits)
     await client.decide(Decision("r", item.wait.id, "edit", '"secret"', by="secret"))
     assert "secret" not in repr((index, store._tables, store.table.runs))
+
+
+async def test_note_on_an_answer_is_logged() -> None:
+    async def ask(ctx: StepContext) -> str:
+        return await ctx.ask("Who?")
+
+    coordinator = shop(Step("ask", ask))
+    await coordinator.run(Task("t", id="r"))
+    wait = (await only_item(coordinator)).wait
+    await coordinator.decide(Decision("r", wait.id, "answer", "Bob", note="I called him"))
+    assert (await coordinator.resume("r")).output == "Bob"
+    assert "Bob (I called him)" in str(await coordinator.client.history("r"))
