@@ -94,10 +94,7 @@ def review(
         raise click.UsageError("Pass only one of ITEM, --list, --export and --import.")
     if (item or source) and wanted != ReviewFilter():
         raise click.UsageError("Filters do not apply to ITEM or --import.")
-    if choice in ("edit", "pick", "answer") and not value:
-        raise click.UsageError(f"{choice} requires a VALUE.")
-    if note and not choice:
-        raise click.UsageError("--note requires ITEM and DECISION.")
+    _check_decision(choice, value, note)
 
     async def run() -> None:
         async with client_of(deployment) as client:
@@ -129,6 +126,13 @@ def review(
 
     with file_errors():
         asyncio.run(run())
+
+
+def _check_decision(choice: str | None, value: str, note: str) -> None:
+    if choice in ("edit", "pick", "answer") and not value:
+        raise click.UsageError(f"{choice} requires a VALUE.")
+    if note and not choice:
+        raise click.UsageError("--note requires ITEM and DECISION.")
 
 
 def _report(printer: Printer, document: object, text: str) -> None:

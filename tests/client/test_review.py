@@ -449,4 +449,4 @@ async def test_note_on_an_answer_is_logged() -> None:
     wait = (await only_item(coordinator)).wait
     await coordinator.decide(Decision("r", wait.id, "answer", "Bob", note="I called him"))
     assert (await coordinator.resume("r")).output == "Bob"
-    assert "Bob (I called him)" in str(await coordinator.client.history("r"))
+    assert "Bob (I called him)" in str(await coordinator.client.timeline("r"))
