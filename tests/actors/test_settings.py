@@ -592,10 +592,6 @@ SETTINGS: dict[str, dict[str, Runs | Reaches | ShownBy]] = {
         "proxy_header": PROXY,
         "approvers": ShownBy(HTTP, "test_approvers_rule_can_require_two_reviewers"),
         "calibrations": ShownBy(HTTP, "test_verifier_list_includes_calibrated_recall"),
-        "cases": ShownBy(
-            "serve/test_cases.py",
-            "test_cases_are_paginated_and_posted_labels_are_visible_in_cli",
-        ),
         "max_connections": here("test_max_connections_evicts_the_oldest_idle_connection"),
         "client_timeout_s": ShownBy(
             "serve/test_connections.py", "test_client_with_incomplete_request_is_disconnected"
