@@ -1,12 +1,14 @@
 """The entries of the store's index of waits, from which the review inbox reads its pages.
 
-An entry is the name of a list followed by a cursor. Each cause has one list of all waits, one for
-each pipeline and one for each batch. With an encryption key, the names are keyed digests.
+An entry is the name of a list followed by a cursor. Each cause has one list of all waits, and one
+for each pipeline, each batch, and each pipeline in a batch. With an encryption key, the names are
+keyed digests.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
+from itertools import product
 
 from agentraft_ray._protocol.messages import WaitEntry
 from agentraft_ray._util.identity import digest_of_parts, is_batch_run
@@ -42,6 +44,6 @@ def index_entries(
     return tuple(
         name + cursor_of(run_id, entry)
         for entry in entries
-        for scope in sorted({("", ""), (entry.pipeline, ""), ("", batch_of(run_id))})
+        for scope in sorted({*product(("", entry.pipeline), ("", batch_of(run_id)))})
         for name in list_names(cipher, entry.cause, *scope)[: None if all_keys else 1]
     )

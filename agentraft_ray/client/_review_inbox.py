@@ -57,7 +57,7 @@ class ReviewPage:
     Attributes:
         entries: The waits that nobody has decided.
         counts: The size of the index for each selected cause. It is an upper bound, because a wait
-            that has expired counts until a page reaches it, and a batch counts with all pipelines.
+            that has expired counts until a page reaches it.
         next: The cursor for the next page, or None if this is the last page.
     """
 
@@ -97,7 +97,7 @@ class ReviewInbox:
         lists = {
             name: cause
             for cause in wanted.causes or CAUSES
-            for pipeline in (not wanted.batch and wanted.pipelines) or [""]
+            for pipeline in wanted.pipelines or [""]
             for name in list_names(cipher, cause, pipeline, wanted.batch)
         }
         pages = await asyncio.gather(

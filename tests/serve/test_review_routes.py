@@ -6,6 +6,7 @@ from typing import Any
 
 from agentraft_ray import Pipeline, Step, Vote
 from agentraft_ray.serve._auth import new_token
+from tests.serve.batches import reviewed, run_orders
 from tests.serve.served import HERE, Served, served
 
 votes = Pipeline(
@@ -60,3 +61,16 @@ async def test_edit_cannot_bypass_the_approvers_rule() -> None:
         assert (await server.client.post(second, json={"kind": "approve"})).json()["missing"] == 1
         alias = await server.client.post(second, json={"kind": "approve", "reviewer": "bob"})
         assert alias.status_code == 403
+
+
+async def test_batch_filter_reveals_nothing_about_other_pipelines() -> None:
+    token, line = new_token("bob")
+    async with served(drives=False, tokens=f"{line} votes", token=token) as server:
+        await run_orders(server.services.client, reviewed, 4)
+        await run_orders(server.services.client, votes, 3, "own")
+        other, absent, own = [
+            (await server.client.get(f"/v1/review?limit=1&batch={name}")).json()
+            for name in ("orders", "absent", "own")
+        ]
+    assert other == absent
+    assert (len(own["entries"]), own["counts"]["disagreement"]) == (1, 2)
