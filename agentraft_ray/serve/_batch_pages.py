@@ -14,6 +14,7 @@ from collections.abc import Callable, Collection
 from functools import partial
 from typing import Any, Literal
 
+import msgspec
 from pydantic import BaseModel
 
 from agentraft_ray._protocol.records import OutputProposed, abbreviated
@@ -21,7 +22,7 @@ from agentraft_ray._values.codec import decode_output, output_as_json
 from agentraft_ray.batch import ROW_STATUSES, AsyncBatch, RowFilter, RowOutcome, RowStatus
 from agentraft_ray.batch._bulk import bulk_waits
 from agentraft_ray.batch._outcomes import refresh
-from agentraft_ray.batch._table import BatchTable, Entry
+from agentraft_ray.batch._table import BatchTable, Entry, Transaction
 from agentraft_ray.client._outputs import payload_data
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, StoreError
 from agentraft_ray.taxonomy import CostView
@@ -111,6 +112,18 @@ class CausePage(BaseModel):
 
 class BatchPages(AsyncBatch):
     """A batch with the paginated queries that the HTTP API needs."""
+
+    async def first_waits(self, request_id: str, wait_ids: set[str]) -> set[str]:
+        """Store the ids of the waits that a request decides, or return those of its first try."""
+        table, field = BatchTable(self._client.logs, self.name), f"decided.{request_id}"
+
+        async def store(transaction: Transaction) -> set[str]:
+            if (stored := (await table.read([field]))[1].get(field)) is not None:
+                return msgspec.msgpack.decode(stored, type=set[str])
+            transaction.writes[field] = msgspec.msgpack.encode(wait_ids)
+            return wait_ids
+
+        return await table.transact(store)
 
     async def cause_page(self) -> CausePage:
         """Group the waiting, failed and cancelled rows."""

@@ -297,7 +297,9 @@ async def _decide_rows(
     selection: RowDecision,
     key: str | None,
 ) -> RowsChanged:
-    async def decide_row(entry: Entry, run_id: str | None) -> str | None:
+    found: dict[int, list[WaitView]] = {}
+
+    async def collect(entry: Entry, run_id: str | None) -> str | None:
         if run_id is None:
             return "The row has not run."
         waits = await bulk_waits(services.client, run_id, entry.cause if selection.cause else None)
@@ -308,10 +310,12 @@ async def _decide_rows(
         ]
         if not waits:
             return "The row's wait differs from the one that was displayed."
-        reasons = [await decide_wait(wait) for wait in waits]
-        return None if None in reasons else reasons[0]
+        found[entry.position] = waits
+        return None
 
     async def decide_wait(wait: WaitView) -> str | None:
+        if wait.id not in covered:
+            return "The wait began after the first request with this idempotency key."
         decision = Decision(
             wait.run_id,
             wait.id,
@@ -320,7 +324,7 @@ async def _decide_rows(
             overrule=selection.overrule,
             is_bulk=True,
         )
-        command_id = key_id(principal, key, kind, wait.run_id, wait.step)
+        command_id = key_id(principal, key, kind, wait.id)
         try:
             missing = (await deliver(services, principal, decision, command_id)).missing
         except StoreError:
@@ -329,7 +333,18 @@ async def _decide_rows(
             return str(error)
         return f"Your approval was recorded, and {missing} more must approve." if missing else None
 
-    return await _for_each(services, principal, batch, selection, ("waiting", "failed"), decide_row)
+    result = await _for_each(services, principal, batch, selection, ("waiting", "failed"), collect)
+    covered = {wait.id for waits in found.values() for wait in waits}
+    if request_id := key_id(principal, key, kind, selection.model_dump_json()):
+        covered = await batch.first_waits(request_id, covered)
+    async with services.heavy.one(principal.name):
+        for position, waits in found.items():
+            reasons = [reason for wait in waits if (reason := await decide_wait(wait))]
+            if len(reasons) == len(waits):
+                result.rows -= 1
+                result.skipped.append(SkippedRow(position=position, reason=reasons[0]))
+    result.skipped.sort(key=lambda row: row.position)
+    return result
 
 
 async def _for_each(

@@ -189,3 +189,27 @@ async def test_batch_actions_respect_token_permissions() -> None:
         assert "got 'big'" in skipped["reason"]  # The child run has its own pipeline.
         assert (await get(server, refresh=True))["waiting"] == 1
         assert (await post(server, "approve", BOSS, status=["waiting"]))["rows"] == 1
+
+
+@pytest.mark.parametrize("action", ["approve", "deny"])
+@pytest.mark.parametrize("later_rows", [0, 1])
+async def test_repeated_bulk_decision_leaves_later_waits(action: str, later_rows: int) -> None:
+    steps = [Step(name, lambda ctx: f"Try {ctx.attempt}", needs_approval=True) for name in "ab"]
+    async with (
+        served(drives=False) as server,
+        coordinator_of(*steps, store=server.services.client.store) as shop,
+    ):
+
+        async def send(key: str) -> Any:
+            response = await server.client.post(
+                f"{PATH}/{action}", json={"status": ["waiting"]}, headers={"Idempotency-Key": key}
+            )
+            return response.json()["rows"]
+
+        await batch_of(shop, tickets(1), name="orders").run()
+        assert await send("first") == 1
+        await batch_of(shop, tickets(1 + later_rows), name="orders").run()
+        waiting = await shop.client.reviews.page()
+        repeated = await send("first")
+        assert await shop.client.reviews.page() == waiting
+        assert (repeated, await send("second")) == (0, 1 + later_rows)
