@@ -2,7 +2,7 @@
 
 A step can pass work to any thread or process through a queue, where no context follows it. So a
 process that runs trials rejects all real effects, and so do its children. New children inherit an
-environment variable, and existing children find a file that their parent has locked.
+environment variable, and other descendants find a file that their ancestor has locked.
 """
 
 from __future__ import annotations
@@ -99,13 +99,19 @@ def evaluation_process() -> Iterator[None]:
 
 
 def _marker(pid: int | str) -> Path:
-    return Path(tempfile.gettempdir(), f"agentraft-evaluation-{os.getuid()}-{pid}")
+    return Path(_marker_folder(), f"agentraft-evaluation-{os.getuid()}-{pid}")
+
+
+@functools.cache
+def _marker_folder() -> str:
+    # Prefer a fixed folder, because a child may have another TMPDIR.
+    return "/tmp" if os.access("/tmp", os.W_OK) else tempfile.gettempdir()  # noqa: S108
 
 
 @contextmanager
 def _marked() -> Iterator[None]:
     with ExitStack() as stack:
-        descriptor, path = tempfile.mkstemp()
+        descriptor, path = tempfile.mkstemp(dir=_marker_folder())
         stack.callback(os.close, descriptor)
         # Unlike the file, its lock neither survives a crash nor passes to a forked child.
         fcntl.lockf(descriptor, fcntl.LOCK_EX)
@@ -134,8 +140,20 @@ def _mark_setter() -> Callable[..., None]:
 def _evaluators() -> list[str]:
     # With the start method "forkserver", the owner of a pool is not the parent of its workers.
     owner = getattr(sys.modules.get("multiprocessing"), "parent_process", lambda: None)()
-    parents = {os.getppid(), *([owner.pid] if owner else [])}
+    parents = {*_with_ancestors(os.getppid()), *([owner.pid] if owner else [])}
     return [*os.environ.get(_VARIABLE, "").split(), *map(str, filter(_is_marked, parents))]
+
+
+@functools.cache
+def _with_ancestors(pid: int) -> tuple[int, ...]:
+    """Return a process and, on Linux, its ancestors."""
+    try:
+        name, _, fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")
+    except OSError:
+        return (pid,)
+    # Ray's workers also serve production, so `_hook_ray` marks them individually.
+    parent = 0 if name.endswith(b"(raylet") else int(fields.split()[1])
+    return (pid, *(_with_ancestors(parent) if parent else ()))
 
 
 def _is_marked(pid: int) -> bool:
