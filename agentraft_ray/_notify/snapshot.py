@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import AsyncIterator, Iterable, Mapping
 from contextlib import suppress
 from typing import NamedTuple, get_args
 
@@ -36,6 +36,7 @@ _CHUNK_RUNS = 500
 _MAX_LINES = 20
 _REVIEW, _REPAIR = "review", "a service or an operator"
 _FAULTS = {"outage", "verifier", "poisoned", "rewound"}
+_SETTLED = ("succeeded", "cancelled")  # With on_undecided="fail", a failed run may need a review.
 _STATES = {
     "paused": "is paused",
     "interrupted": "is interrupted",
@@ -114,16 +115,16 @@ class Snapshot(msgspec.Struct):
 
 async def take_snapshot(client: Client, known: Mapping[bytes, SeenRun]) -> Snapshot:
     """Read the store. A log is read only if the index of waits and `known` do not suffice."""
-    found, before, active = Snapshot(), None, set[str]()
+    found, active = Snapshot(), set[str]()
     reviews = await _review_waits(client)
-    while places := await client.store.list_runs("unfinished", _CHUNK_RUNS, before):
-        before, run_ids = places[-1], [place.run_id for place in places]
+    async for run_ids in _unfinished_runs_and(client, reviews):
         for run_id, meta in zip(run_ids, await client.store.metas(run_ids), strict=True):
             if isinstance(meta, StoreUnavailable):
                 raise meta
-            if not isinstance(meta, RunMeta) or meta.status == "finished":
+            if not isinstance(meta, RunMeta) or meta.expired or meta.outcome in _SETTLED:
                 continue
-            active.add(batch_of(run_id))
+            if meta.status != "finished":
+                active.add(batch_of(run_id))
             seen = known.get(key := _mark(run_id))
             with suppress(RunNotFound, RunExpired, LogCorrupted):
                 if waits := reviews.get(run_id):
@@ -141,6 +142,18 @@ async def take_snapshot(client: Client, known: Mapping[bytes, SeenRun]) -> Snaps
             if batch := await _seen_batch(client, name, has_runs=name in active):
                 found.batches[name] = batch
     return found
+
+
+async def _unfinished_runs_and(client: Client, others: Iterable[str]) -> AsyncIterator[list[str]]:
+    """Yield chunks of the ids of unfinished runs, and then of the remaining `others`."""
+    before, remaining = None, set(others)
+    while places := await client.store.list_runs("unfinished", _CHUNK_RUNS, before):
+        before, run_ids = places[-1], [place.run_id for place in places]
+        remaining.difference_update(run_ids)
+        yield run_ids
+    run_ids = sorted(remaining, reverse=True)
+    for start in range(0, len(run_ids), _CHUNK_RUNS):
+        yield run_ids[start : start + _CHUNK_RUNS]
 
 
 async def _review_waits(client: Client) -> dict[str, tuple[bytes, ...]]:
@@ -189,8 +202,8 @@ async def _seen_batch(client: Client, name: str, *, has_runs: bool) -> SeenBatch
     )
     if after_effect := status.outcomes["failed_after_effect"]:
         text += f" {after_effect:,} failed after an effect."
-    details = {"paused": head.started, "interrupted": head.started, "finished": (head.claims, text)}
-    stop = _mark(head.uid, status.state, details.get(status.state))
+    details = {"waiting": (head.size, status.failed), "finished": (head.claims, text)}
+    stop = _mark(head.uid, status.state, details.get(status.state, head.started))
     return SeenBatch(stop, text, status.updated_at)
 
 

@@ -23,6 +23,7 @@ from agentraft_ray._notify.destinations import NotifySettings
 from agentraft_ray._notify.notifier import Notifier
 from agentraft_ray._notify.snapshot import Snapshot, take_snapshot
 from agentraft_ray._runtime.run_log import RunLogs
+from agentraft_ray.client import Decision
 from agentraft_ray.cluster import ClusterSettings
 from agentraft_ray.errors import InvalidConfig, MissingExtra
 from agentraft_ray.evaluation import evaluate
@@ -244,4 +245,36 @@ async def test_deciding_one_of_two_waits_is_no_news() -> None:
         assert "1 new" in await changes.next()
         await shop.approve("run", "b")
         await shop.resume("run")
+        assert not await changes.next()
+
+
+@pytest.mark.parametrize("on_undecided", ["ask", "fail"])
+@pytest.mark.parametrize("edit", ['"many"', "99"], ids=["invalid", "rejected"])
+async def test_item_that_returns_after_a_bad_edit_is_reported(edit: str, on_undecided: str) -> None:
+    async def count(_: StepContext) -> int:
+        return 50
+
+    verifier = CallableVerifier(lambda request: request.output < 10)
+    step = Step("count", count)
+    async with coordinator_of(step, verifier=verifier, on_undecided=on_undecided) as shop:
+        changes = Changes(shop)
+        await shop.run(Task("Count", id="run"))
+        for _ in range(3):
+            assert "1 waiting for review (1 new)" in await changes.next()
+            assert not await changes.next()
+            [entry] = (await shop.client.reviews.page()).entries
+            await shop.client.decide(Decision("run", entry.wait.id, "edit", edit))
+            await shop.resume("run")
+
+
+async def test_old_waiting_row_does_not_hide_the_end_of_later_work() -> None:
+    steps = Shop()
+    steps.failing = {"1"}
+    async with coordinator_of(*steps.steps(needs_approval=True)) as shop:
+        changes = Changes(shop)
+        await batch_of(shop, tickets(1)).run()
+        await changes.next()
+        await batch_of(shop, tickets(2)).run()
+        assert "1 failed after an effect" in await changes.next()
+        await batch_of(shop, tickets(2)).run()
         assert not await changes.next()
