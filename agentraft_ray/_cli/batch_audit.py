@@ -222,16 +222,10 @@ def _ask(printer: Printer, item: AuditItem) -> Judgment | None:
 
 
 def _save_cases(printer: Printer, path: Path, cases: Sequence[LabelledCase]) -> None:
-    from agentraft_ray.verifier.calibration._cases import read_cases, write_cases  # noqa: PLC0415
+    from agentraft_ray.verifier.calibration._cases import read_cases, with_labels_of, write_cases  # noqa: PLC0415
 
-    places = {case.output_key for case in cases}
     try:
-        others = (
-            [case for case in read_cases(path) if case.output_key not in places]
-            if path.exists()
-            else []
-        )
-        write_cases(path, [*others, *cases])
+        write_cases(path, with_labels_of(read_cases(path) if path.exists() else [], cases))
     except OSError as error:
         raise click.FileError(str(path), error.strerror) from None
     printer.note(

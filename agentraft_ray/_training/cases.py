@@ -15,12 +15,13 @@ from agentraft_ray.errors import ErrorType, InvalidConfig
 from agentraft_ray.verifier._prompt import compact, request_text
 from agentraft_ray.verifier.base import GIVEN
 from agentraft_ray.verifier.calibration._cases import (
-    PERSON,
+    MANUAL,
     LabelledCase,
     is_in_doubt,
     label_named,
     read_cases,
     save_label,
+    save_reviewed,
 )
 from agentraft_ray.verifier.calibration._measurement import verifier_at, verify_cases
 
@@ -112,7 +113,9 @@ def review(file: Path, *, is_all: bool) -> None:
     Each label is saved immediately.
     """
     cases = read_cases(file)
-    doubtful = [case for case in cases if is_in_doubt(case) or (is_all and case.origin != PERSON)]
+    doubtful = [
+        case for case in cases if is_in_doubt(case) or (is_all and case.origin not in MANUAL)
+    ]
     print(f"{len(doubtful)} of {len(cases)} cases need a review")
     keys = ", ".join(
         f"{key} {str(kind).lower().replace('_', ' ')}"
@@ -140,8 +143,7 @@ def review(file: Path, *, is_all: bool) -> None:
         if answer == "q":
             return
         if answer:
-            run, step, attempt = case.output_key
-            save_label(file, run, step, _ANSWERS[answer], attempt)
+            save_reviewed(file, case, _ANSWERS[answer])
 
 
 def _readable(text: str) -> str:

@@ -26,7 +26,7 @@ from agentraft_ray._util.extras import require_extra
 from agentraft_ray._util.intervals import Proportion
 from agentraft_ray.errors import ErrorType, InvalidConfig, VerifierUnavailable
 from agentraft_ray.taxonomy import VerdictKind
-from agentraft_ray.verifier.calibration._cases import LabelledCase, write_cases
+from agentraft_ray.verifier.calibration._cases import AUDIT, LabelledCase, write_cases
 from agentraft_ray.verifier.calibration._conformal import score_of
 from agentraft_ray.verifier.calibration._measurement import auroc, verify_cases
 from agentraft_ray.verifier.faithfulness import FaithfulnessVerifier
@@ -144,11 +144,11 @@ def _usable(outputs: Sequence[LabelledOutput], trust_verifiers: bool) -> list[La
             f"Skipped {skipped} outputs that only a verifier has labelled. --trust-verifiers "
             "includes them."
         )
-    # A reviewer's denial has no error type, so it is kept too.
+    # Denials and the labels of an audit have no error type, so they are kept too.
     relevant = [
         output
         for output in trusted
-        if output.case.expected in _RELEVANT_LABELS or output.case.origin == "log:denied"
+        if output.case.expected in _RELEVANT_LABELS or output.case.origin in ("log:denied", AUDIT)
     ]
     if skipped := len(trusted) - len(relevant):
         print(f"Skipped {skipped} outputs whose error is neither HALLUCINATION nor CONTRADICTION.")

@@ -36,7 +36,7 @@ from agentraft_ray.verifier.base import VerifyInput
 from agentraft_ray.verifier.calibration._cases import LabelledCase, with_attributes
 from agentraft_ray.verifier.tiered import BORDERLINE_BELOW
 
-__all__ = ["UNCHECKED", "cases_of_run"]
+__all__ = ["UNCHECKED", "cases_of_run", "cases_of_runs"]
 
 UNCHECKED = "log:unchecked"
 """The origin of an output that shipped because a bulk decision overruled its verifier."""
@@ -46,10 +46,35 @@ _ACCEPTED = ("log:approved", "log:corrected")
 
 async def cases_of_run(logs: RunLogs, run_id: str) -> list[LabelledCase]:
     """Return the labelled cases of one run. Raises RunNotFound or LogCorrupted."""
+    return [*(await _read(logs, run_id)).cases().values()]
+
+
+async def cases_of_runs(logs: RunLogs, run_ids: Iterable[str]) -> list[LabelledCase]:
+    """Return the labelled cases of several runs.
+
+    A case that a fork has copied is omitted if an older one of these runs in its family has it.
+    """
+    readers = {run_id: await _read(logs, run_id) for run_id in run_ids}
+    families: dict[str, str] = {}
+    seen: set[tuple[str, str, bytes]] = set()
+    found: dict[str, list[LabelledCase]] = {run_id: [] for run_id in readers}
+    for run_id, reader in sorted(readers.items(), key=lambda item: item[1].admitted.at):
+        origin, _ = reader.admitted.forked_from or (run_id, 0)
+        root = origin if origin in families else reader.admitted.keys_of or origin
+        family = families[run_id] = families[origin] = families.get(root, root)
+        for key, case in reader.cases().items():
+            identity = (family, case.request.step.name, key[1])
+            if identity not in seen or reader.copied.get(key) != (case.expected, case.origin):
+                found[run_id].append(case)
+            seen.add(identity)
+    return [case for cases in found.values() for case in cases]
+
+
+async def _read(logs: RunLogs, run_id: str) -> _Reader:
     reader = _Reader(logs, run_id)
     async for state, record in logs.replay(run_id, reader.note_trace):
         await reader.take(record, state.index - 1)
-    return reader.cases()
+    return reader
 
 
 class _Candidate(NamedTuple):
@@ -68,10 +93,12 @@ class _Reader:
     A later label for an output replaces an earlier one, so a human's label replaces a verifier's.
     """
 
+    admitted: RunAdmitted  # Every log starts with this record.
+
     def __init__(self, logs: RunLogs, run_id: str) -> None:
         self._logs = logs
         self._run_id = run_id
-        self._admitted: RunAdmitted | None = None
+        self.copied: dict[tuple[int, bytes], tuple[ErrorType, str]] = {}  # The origin's labels.
         self._outputs: dict[int, tuple[Any, bytes]] = {}
         self._candidates: dict[tuple[int, bytes], _Candidate] = {}
         self._labels: dict[tuple[int, bytes], tuple[ErrorType, str]] = {}
@@ -102,8 +129,10 @@ class _Reader:
     async def take(self, record: Any, position: int) -> None:
         """Process one record."""
         if isinstance(record, RunAdmitted):
-            self._admitted = record
-        elif isinstance(record, OutputProposed):
+            self.admitted = record
+        elif self.admitted.forked_from and position == self.admitted.forked_from[1]:
+            self.copied = dict(self._labels)
+        if isinstance(record, OutputProposed):
             await self._keep(record.step, record.attempt, record.output)
             if record.certificate is not None:
                 self._note_verdict(self._key(record.step, record.output.digest), record.certificate)
@@ -188,6 +217,7 @@ class _Reader:
                 ErrorType.NONE,
                 "log:committed" if record.certificate.passed else UNCHECKED,
             )
+        self._labels[key] = self._labels.pop(key)  # The committed output is its step's last case.
 
     def _roll_back(self, record: RolledBack) -> None:
         for step, position in record.removed:
@@ -217,8 +247,7 @@ class _Reader:
         if data is None:
             return None
         output = with_attributes(decode_output(data))
-        assert self._admitted is not None  # Every log starts with this record.
-        plan, stored = plan_of(self._admitted.plan), self._admitted.task
+        plan, stored = plan_of(self.admitted.plan), self.admitted.task
         spec = plan.step(step)
         before = [
             (plan.name(history_step), *self._outputs[history_step])
@@ -252,21 +281,20 @@ class _Reader:
         )
         return output
 
-    def cases(self) -> list[LabelledCase]:
+    def cases(self) -> dict[tuple[int, bytes], LabelledCase]:
         """Return the cases whose output and label are both known."""
-        assert self._admitted is not None  # Every log starts with this record.
-        return [
-            LabelledCase(
+        return {
+            key: LabelledCase(
                 candidate.request,
                 label,
                 candidate.group,
-                self._admitted.plan.name,
+                self.admitted.plan.name,
                 origin,
                 self._doubts.get(key, ""),
             )
             for key, (label, origin) in self._labels.items()
             if (candidate := self._candidates.get(key)) is not None
-        ]
+        }
 
 
 def _history_steps(plan: Plan, step: int) -> Iterable[int]:

@@ -45,7 +45,7 @@ from agentraft_ray.checkpoint.base import (
 from agentraft_ray.checkpoint.encryption import Cipher, NoCipher
 from agentraft_ray.client import _audit as auditing
 from agentraft_ray.client._batch_rows import with_rows
-from agentraft_ray.client._cases import UNCHECKED, cases_of_run
+from agentraft_ray.client._cases import UNCHECKED, cases_of_runs
 from agentraft_ray.client._change_feed import ChangeFeed
 from agentraft_ray.client._decisions import Decision, RunDecisions, send_decision
 from agentraft_ray.client._outputs import output_at, output_now, rejected_outputs
@@ -398,6 +398,8 @@ class Client:
     ) -> list[LabelledCase]:
         """Return the outputs that humans decided singly, as cases for `Calibration.measure`.
 
+        A case that forks have copied is returned once.
+
         Args:
             run_ids: The runs to read. By default, all finished runs.
             trust_verifiers: Also return outputs that only a verifier passed or rejected. These
@@ -406,8 +408,7 @@ class Client:
         run_ids = await self.store.finished_runs() if run_ids is None else run_ids
         cases = [
             case
-            for run_id in run_ids
-            for case in await cases_of_run(self.logs, check_run_id(run_id))
+            for case in await cases_of_runs(self.logs, map(check_run_id, run_ids))
             if case.origin != UNCHECKED
         ]
         return [case for case in cases if trust_verifiers or case.is_reviewed]

@@ -30,7 +30,7 @@ from agentraft_ray.evaluation._sampling import (
 from agentraft_ray.taxonomy import ErrorType
 from agentraft_ray.verifier._prompt import compact, request_text
 from agentraft_ray.verifier.base import VerifyInput
-from agentraft_ray.verifier.calibration._cases import PERSON, LabelledCase
+from agentraft_ray.verifier.calibration._cases import AUDIT, LabelledCase
 
 __all__ = ["AuditItem", "BatchAudit", "check_label", "given_text"]
 
@@ -234,7 +234,7 @@ class BatchAudit:
                 # A reviewer does not name the class of an error, so use the class that denied
                 # outputs get.
                 expected = ErrorType.NONE if labels[run_id] == "right" else ErrorType.GOAL_DRIFT
-                cases.append(replace(case, expected=expected, origin=PERSON))
+                cases.append(replace(case, expected=expected, origin=AUDIT))
         return cases
 
     async def _case(self, run_id: str) -> LabelledCase | None:

@@ -26,13 +26,15 @@ from agentraft_ray.trace import TracedCall
 from agentraft_ray.verifier.base import VerifyInput
 
 __all__ = [
-    "PERSON",
+    "AUDIT",
+    "MANUAL",
     "LabelledCase",
     "is_in_doubt",
     "label_named",
     "read_cases",
     "save_cases",
     "save_label",
+    "save_reviewed",
     "with_attributes",
     "with_labels_of",
     "write_cases",
@@ -53,8 +55,8 @@ class LabelledCase:
             example in thresholds and intervals. "" puts the case in its own group.
         pipeline: The name of the step's pipeline.
         origin: The source of the label:
-            ``person`` for a reviewer, or a value such as ``log:committed`` or ``log:rejected`` for
-            a run's log.
+            ``person`` or ``audit`` for a reviewer, or a value such as ``log:committed`` or
+            ``log:rejected`` for a run's log.
         doubt: The reason why a reviewer should check the label, if any.
     """
 
@@ -296,13 +298,21 @@ def _never_run(_: StepContext) -> None:
     raise AssertionError("The step of a labelled case is a placeholder and must not be run.")
 
 
-PERSON = "person"
-"""The origin of a label set by a reviewer. It takes precedence over a label from a log."""
+PERSON, AUDIT = "person", "audit"
+MANUAL = (PERSON, AUDIT)
+"""The origins of labels set by reviewers. They take precedence over labels from a log."""
+
+
+def _identity(case: LabelledCase) -> tuple[object, ...]:
+    """Return a key that also distinguishes an edit from its original, which shares its attempt."""
+    return *case.output_key, json.dumps(
+        json_value(_with_numbers(case.request.output)), sort_keys=True
+    )
 
 
 def is_in_doubt(case: LabelledCase) -> bool:
     """Return whether a case is flagged for review and has not been reviewed yet."""
-    return bool(case.doubt) and case.origin != PERSON
+    return bool(case.doubt) and case.origin not in MANUAL
 
 
 def save_label(
@@ -310,7 +320,8 @@ def save_label(
 ) -> None:
     """Record a reviewer's label for a step's output in a file of cases.
 
-    The label applies to the last attempt unless `attempt` is given. Concurrent writers are safe.
+    The label applies to the final output of `attempt`, by default of the last attempt. Concurrent
+    writers are safe.
 
     Raises:
         InvalidConfig: The file has no such output.
@@ -318,6 +329,13 @@ def save_label(
     """
     with _locked(path):
         write_cases(path, _with_label(read_cases(path), run, step, label, attempt))
+
+
+def save_reviewed(path: Path, case: LabelledCase, label: ErrorType) -> None:
+    """Record a reviewer's label for exactly this case. Concurrent writers are safe."""
+    reviewed = replace(case, expected=label, origin=PERSON)
+    with _locked(path):
+        write_cases(path, with_labels_of(read_cases(path), [reviewed]))
 
 
 def save_cases(path: Path, cases: Iterable[LabelledCase]) -> int:
@@ -370,11 +388,11 @@ def with_labels_of(
 
     Reviewed cases that are missing from `cases` are appended.
     """
-    reviewed = {case.output_key: case for case in earlier if case.origin == PERSON}
+    reviewed = {_identity(case): case for case in earlier if case.origin in MANUAL}
     found = []
     for case in cases:
-        known = reviewed.pop(case.output_key, None)
+        known = reviewed.pop(_identity(case), None)
         found.append(
-            case if known is None else replace(case, expected=known.expected, origin=PERSON)
+            case if known is None else replace(case, expected=known.expected, origin=known.origin)
         )
     return [*found, *reviewed.values()]
