@@ -35,7 +35,7 @@ from agentraft_ray.errors import (
 _CHUNK_RUNS = 500
 _MAX_LINES = 20
 _REVIEW, _REPAIR = "review", "a service or an operator"
-_FAULTS = {"outage", "verifier", "poisoned", "rewound"}
+_FAULTS = {"breaker", "outage", "verifier", "poisoned", "rewound"}
 _SETTLED = ("succeeded", "cancelled")  # With on_undecided="fail", a failed run may need a review.
 _STATES = {
     "paused": "is paused",

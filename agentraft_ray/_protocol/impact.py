@@ -38,6 +38,9 @@ __all__ = [
 ]
 
 AT_ONCE, AGREED, RETRIED, BY_HUMAN = "at once", "agreed", "retried", "human"
+# A run reports the strongest intervention in it or its children.
+_REPAIR_RANK = 3
+_RANKS = {AT_ONCE: 0, RETRIED: 1, AGREED: 2, BY_HUMAN: 4}
 
 
 class FirstReply(NamedTuple):
@@ -83,6 +86,9 @@ class Impact(msgspec.Struct, gc=False):
                 is_extra = sample > 0 or record.lineage > 0 or record.step in self.replies
                 if not is_extra and record.check is not None and record.check.is_blocked:
                     self.baseline = self.baseline or UNKNOWN_REPLY
+                # A fork also inherits the records of children that it may never use.
+                if details is not None and details.accepted and record.path:
+                    self._add_child(details.accepted)
             case AttemptFailed():
                 is_extra = record.lineage > 0 or record.step in self.replies
                 # The stage was lost before its first voter returned.
@@ -115,6 +121,11 @@ class Impact(msgspec.Struct, gc=False):
         if isinstance(record, StepCommitted):
             self._add_commit(record.certificate, plan)
         return has_replied
+
+    def _add_child(self, accepted: str) -> None:
+        if accepted not in (AT_ONCE, RETRIED, AGREED):
+            self.baseline = self.baseline or UNKNOWN_REPLY
+        self.accepted = max(accepted, self.accepted, key=lambda how: _RANKS.get(how, _REPAIR_RANK))
 
     def _add_reply(self, step: int, reply: FirstReply, plan: Plan) -> None:
         self.replies[step] = reply

@@ -443,6 +443,7 @@ class CallDetails(_Value, frozen=True):
         entities: The lease keys of an effect inside another effect, whose confirmation frees them.
         function: The name of the undeclared function that was passed to `ctx.once`, or "".
         site: The evidence that the step's code requests this effect or child run.
+        accepted: The `Impact.accepted` of a child run that has succeeded, or "".
     """
 
     kind: TraceKind
@@ -458,6 +459,7 @@ class CallDetails(_Value, frozen=True):
     entities: tuple[bytes, ...] = ()
     function: str = ""
     site: CallSite | None = None
+    accepted: str = ""
 
 
 class GuardVerdict(_Value, frozen=True):

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from agentraft_ray import Guard, Pipeline, Step, StepContext, Vote, keys
+from agentraft_ray import Guard, Pipeline, Step, StepContext, Task, Vote, keys
 from agentraft_ray._runtime.run_log import RunLogs
 from agentraft_ray._util.identity import digest
 from agentraft_ray._values.codec import encode_output
@@ -175,3 +175,21 @@ async def test_corrected_input_still_counts_the_earlier_effect(end: str) -> None
         await batch.retry(ids=[0])
         await batch.cancel()
         assert await checked_counts(batch) == {f"{end}_after_effect": 1}
+
+
+async def test_outcomes_include_the_verification_of_child_runs() -> None:
+    child = Pipeline([Step("reply", reply, verifier=NOT_BAD)], "child")
+
+    async def delegate(ctx: StepContext) -> Any:
+        return await ctx.run(child, Task("Reply", ctx.task.inputs))
+
+    async with coordinator_of(Step("delegate", delegate)) as coordinator:
+        batch = batch_of(coordinator, rows("7", "bad 7", "bad bad bad"), answer_column="expected")
+        await batch.run()
+        assert await batch.approve(overrule=True) == 1
+        await batch.run()
+        expected = {"passed_at_once": 1, "corrected": 1, "accepted_by_human": 1}
+        assert await checked_counts(batch) == expected
+        assert (await batch.report()).without_verification.unmeasured == 2
+        await batch.fork("delegate")
+        assert await checked_counts(batch) == expected

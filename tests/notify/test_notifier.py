@@ -18,7 +18,7 @@ import pytest
 
 pytest.importorskip("apprise")
 
-from agentraft_ray import Coordinator, Step, StepContext, Task
+from agentraft_ray import AgentRaftConfig, CircuitBreaker, Coordinator, Step, StepContext, Task
 from agentraft_ray._notify.destinations import NotifySettings
 from agentraft_ray._notify.notifier import Notifier
 from agentraft_ray._notify.snapshot import Snapshot, take_snapshot
@@ -278,3 +278,16 @@ async def test_old_waiting_row_does_not_hide_the_end_of_later_work() -> None:
         assert "1 failed after an effect" in await changes.next()
         await batch_of(shop, tickets(2)).run()
         assert not await changes.next()
+
+
+async def test_run_behind_an_open_breaker_is_reported() -> None:
+    breaker = CircuitBreaker(failure_threshold=1, cooldown_seconds=3_600)
+    breaker.record_failure()
+    async with coordinator_of(*Shop().steps(), config=AgentRaftConfig(breaker=breaker)) as shop:
+        running = asyncio.create_task(shop.run(Task("Answer", id="run")))
+        async with asyncio.timeout(60):
+            while not (meta := await shop.client.store.meta("run")) or meta.status != "parked":
+                await asyncio.sleep(0.005)
+        message = await Changes(shop).next()
+        running.cancel()
+    assert "1 waiting for a service or an operator" in message

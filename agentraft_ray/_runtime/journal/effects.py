@@ -746,6 +746,7 @@ class _RunOnce(StepCall):
                 view=record.details.view,
                 error=record.details.error,
                 actions=record.details.actions,
+                accepted=record.details.accepted,
             )
         if record.is_generated:
             self.scope.mark_generated()
@@ -1197,5 +1198,6 @@ class ChildCall(_RunOnce):
         actions = encode_actions(
             [*result.effects, *result.blocked], execution.limits.max_payload_bytes
         )
-        self.details = self.details and replace(self.details, actions=actions)
+        accepted = result.totals.accepted if result.success else ""
+        self.details = self.details and replace(self.details, actions=actions, accepted=accepted)
         return result
