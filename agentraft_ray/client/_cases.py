@@ -140,29 +140,31 @@ class _Reader:
         elif isinstance(record, StepCommitted):
             await self._commit(record, position)
         elif isinstance(record, AttemptRejected):
-            certificate = record.certificate
-            key = self._key(certificate.step, certificate.output)
-            if key not in self._candidates:
-                await self._keep(
-                    certificate.step, certificate.attempt, Payload(certificate.output, 0, None)
-                )
-            if (decision := self._decisions.pop(certificate.step, None)) and decision.is_bulk:
-                self._denied_in_bulk.add(key)
-                return
-            if decision is None and key in self._denied_in_bulk:  # The denial is only repeated.
-                return
-            self._note_verdict(key, certificate)
-            if certificate.kind != "reject":
-                return
-            denied = self._origin(key) == "log:denied"
-            self._labels[key] = (
-                ErrorType(certificate.error_type),
-                "log:denied" if denied else "log:rejected",
-            )
+            await self._reject(record.certificate)
         elif isinstance(record, RolledBack):
             self._roll_back(record)
         elif isinstance(record, CommandTaken) and record.applied and record.output:
             self._command(record)
+
+    async def _reject(self, certificate: Certificate) -> None:
+        key = self._key(certificate.step, certificate.output)
+        if key not in self._candidates:
+            await self._keep(
+                certificate.step, certificate.attempt, Payload(certificate.output, 0, None)
+            )
+        if (decision := self._decisions.pop(certificate.step, None)) and decision.is_bulk:
+            self._denied_in_bulk.add(key)
+            return
+        if decision is None and key in self._denied_in_bulk:  # The denial is only repeated.
+            return
+        self._note_verdict(key, certificate)
+        if certificate.kind != "reject":
+            return
+        denied = self._origin(key) == "log:denied"
+        self._labels[key] = (
+            ErrorType(certificate.error_type),
+            "log:denied" if denied else "log:rejected",
+        )
 
     def _note_verdict(self, key: tuple[int, bytes], verdict: Certificate) -> None:
         """Record a verdict, and flag the case if it is borderline or contradicts an earlier one."""
