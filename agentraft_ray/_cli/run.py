@@ -489,7 +489,7 @@ def _print_result(printer: Printer, result: RunResult) -> None:
     if result.status in ("failed", "cancelled"):
         printer.note(f"To retry from the failed step: agentraft retry {result.run_id}")
     name = result.run_id
-    for kind in sorted({wait.kind for wait in result.waits}):
+    for kind in sorted({wait.cause or wait.kind for wait in result.waits}):
         if kind == "approval":
             printer.note(
                 f"to resume: agentraft show {name} --outputs; agentraft approve {name}; agentraft "

@@ -253,7 +253,7 @@ def asked(run: Run, attempt: Attempt, event: StepAsked) -> None:
     run.release_probe(attempt, "released")
     name, questions = run.plan.name(attempt.step), run.state.questions.get(attempt.step, {})
     attempt.children = tuple(
-        Wait(child.kind, f"{name}: {child.detail}") for child in event.children
+        Wait(child.kind, f"{name}: {child.detail}", child.cause) for child in event.children
     )
     attempt.children_due = event.children_due
     if attempt.is_woken or not (questions or attempt.children):  # The wait has already ended.

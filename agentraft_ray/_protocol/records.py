@@ -688,8 +688,6 @@ class CommandTaken(_Record, frozen=True, tag="command.1"):
 
 WaitKind = Literal[
     "approval",
-    "rejected",
-    "disagreement",
     "answer",
     "entity",
     "breaker",
@@ -706,25 +704,27 @@ breaker, an unavailable service or verifier, or a new owner ("drained"). It wait
 it changed owners too often without progress ("poisoned") or its log has lost records ("rewound").
 """
 
-_HUMAN_WAITS = ("approval", "rejected", "disagreement", "answer", "entity")
+_HUMAN_WAITS = ("approval", "answer", "entity")
 
 
 class Wait(msgspec.Struct, frozen=True, order=True, array_like=True, gc=False):
     """One condition that a run is waiting for.
 
-    The log stores its text form, such as ``approval:publish`` or ``drained``.
+    The log stores its text form, such as ``approval:publish`` or ``drained``. An approval that is
+    not routine has a `cause`, which replaces the kind in the text.
 
-    >>> Wait.of("breaker:office/mail")
-    Wait(kind='breaker', detail='office/mail')
+    >>> Wait.of("rejected:publish")
+    Wait(kind='approval', detail='publish', cause='rejected')
     >>> str(Wait("approval", "publish"))
     'approval:publish'
     """
 
     kind: WaitKind
     detail: str = ""
+    cause: Literal["", "rejected", "disagreement"] = ""
 
     def __str__(self) -> str:
-        return f"{self.kind}:{self.detail}" if self.detail else self.kind
+        return (self.cause or self.kind) + (self.detail and f":{self.detail}")
 
     @property
     def summary(self) -> str:
@@ -738,12 +738,15 @@ class Wait(msgspec.Struct, frozen=True, order=True, array_like=True, gc=False):
             return ": ".join(str(self).split(": ")[:2])
         if self.kind not in (*_HUMAN_WAITS, "outage"):
             return str(self)
-        return f"{self.kind}:{self.detail.partition(': ')[0].partition(' (')[0]}"
+        return f"{self.cause or self.kind}:{self.detail.partition(': ')[0].partition(' (')[0]}"
 
     @classmethod
     def of(cls, text: str) -> Wait:
         """Parse the text form of a wait."""
         kind, _, detail = text.partition(":")
+        match kind:
+            case "rejected" | "disagreement":
+                return cls("approval", detail, kind)
         return cls(cast("WaitKind", kind), detail)
 
 

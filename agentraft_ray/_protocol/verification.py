@@ -493,8 +493,8 @@ def _await_approval(run: Run, attempt: Attempt) -> None:
         if approval == APPROVAL_NEEDED
         else approval
     )
-    attempt.waits_for = Wait(
-        attempt.certificate.cause, run.plan.name(attempt.step) + (f" ({why})" if why else "")
+    attempt.waits_for = Wait.of(
+        f"{attempt.certificate.cause}:{run.plan.name(attempt.step)}" + (f" ({why})" if why else "")
     )
 
 

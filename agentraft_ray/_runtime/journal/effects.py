@@ -1184,7 +1184,8 @@ class ChildCall(_RunOnce):
             agent_step.reset(token)
         if result.is_parked:
             waits = tuple(
-                Wait(wait.kind, f"child run {run_id}: {wait.detail}") for wait in result.waits
+                Wait(wait.kind, f"child run {run_id}: {wait.detail}", wait.cause)
+                for wait in result.waits
             )
             await execution.wait_outside(
                 self.scope, Pause(children=waits, children_due=result.resume_at)

@@ -220,7 +220,8 @@ async def test_retry_that_only_replays_calls_waits_for_a_human() -> None:
         return await ctx.once("send", service, await ctx.call(service, "draft", name="write"))
 
     result = await run_with_answers(coordinator_for(step, verifier=rejects_drafts()))
-    assert (result.status, result.waits[0].kind, len(service.calls)) == ("waiting", "rejected", 2)
+    assert (result.status, result.waits[0].kind, len(service.calls)) == ("waiting", "approval", 2)
+    assert result.waits[0].cause == "rejected"
 
 
 @pytest.mark.parametrize(

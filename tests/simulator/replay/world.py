@@ -380,12 +380,12 @@ class Process:
             ]:
                 await self._answer(run, name, question.text)
             if any(
-                wait.kind == "rejected" and "child run" not in wait.detail
+                wait.cause == "rejected" and "child run" not in wait.detail
                 for wait in state.parked or ()
             ):
                 with contextlib.suppress(AgentRaftError):
                     await self._coordinator.approve(run, "work", overrule=True)
-        if any(wait.kind not in ("answer", "rejected") for wait in result.waits):
+        if any(wait.kind != "answer" and wait.cause != "rejected" for wait in result.waits):
             await asyncio.sleep(20.0)
 
     async def _answer(self, run: str, question: str, text: str) -> None:
