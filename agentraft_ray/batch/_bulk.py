@@ -26,7 +26,7 @@ async def bulk_waits(client: Client, run_id: str, cause: str | None) -> list[Wai
         return any(
             wait_text([outer])[0] == cause and f"child run {wait.run_id}: {label}" in outer.detail
             for outer in parked
-            if outer.kind == wait.cause
+            if (outer.cause or outer.kind) == wait.cause
         )
 
     return list(filter(has_cause, waits))
