@@ -135,7 +135,9 @@ class ReviewInbox:
         except StoreUnavailable:
             raise
         except AgentRaftError as error:  # A damaged run must not hide the others.
-            _log.warning("The review inbox omits run %s: %s", run_id, error)
+            _log.warning(
+                "The review inbox omits run %s: %s", run_id, error, extra={"run_id": run_id}
+            )
             return None
         if run.state.index <= position:  # An entry is written before its record.
             return None

@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Any
 
 from agentraft_ray._util.extras import importing_extra
-from agentraft_ray.serve._review_routes import review_router
 
 with importing_extra("The HTTP server", "serve"):
     from fastapi import FastAPI, Request, Response
@@ -29,6 +28,7 @@ from agentraft_ray.serve._audit_routes import audit_router
 from agentraft_ray.serve._batch_routes import batch_router
 from agentraft_ray.serve._guard import LOG_RATE_LIMIT, RequestGuard
 from agentraft_ray.serve._mcp_endpoint import PATH, McpEndpoint
+from agentraft_ray.serve._review_routes import review_router
 from agentraft_ray.serve._routes import run_router, store_router, stream_router
 from agentraft_ray.serve._schemas import PROBLEM_JSON, Problem, Refusal, encoded, problem_of
 from agentraft_ray.serve._services import Opening, local_services

@@ -103,11 +103,12 @@ def test_workers_are_spread_and_control_plane_is_colocated(
         worker_cpus=0.1,
     ) as cluster:
         places: dict[str, Counter[int]] = defaultdict(Counter)
+        stats = cluster.stats()  # Ray lists an actor as alive once it can respond.
         node_of = {
             actor["Pid"]: actor["Address"]["NodeID"]
             for actor in ray._private.state.actors(actor_state_name="ALIVE").values()
         }
-        for name, statistics in cluster.stats().items():
+        for name, statistics in stats.items():
             places[name.split("/")[1]][
                 [here.node_id, there.node_id].index(node_of[statistics["pid"]])
             ] += 1
