@@ -118,6 +118,11 @@ def prune(older_than: float, dry_run: bool, printer: Printer, deployment: Cluste
     else:
         verb = "would be removed" if report.dry_run else "removed"
         printer.line(f"{count(report.runs, 'run')} {verb}, {report.freed_bytes / 1e6:,.1f} MB")
+        if report.kept:
+            printer.line(
+                f"{count(report.kept, 'run')} kept for a batch, a parent or a fork. Delete the "
+                "batch, or finish the related runs, first."
+            )
 
 
 @click.command()

@@ -37,6 +37,7 @@ from agentraft_ray._runtime.lineage import add_fork, add_successor, inherited
 from agentraft_ray._runtime.run_log import RunLogs, blobs_of, changed_between, is_partial
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.identity import OwnerToken
+from agentraft_ray.checkpoint._holds import join_lineage
 from agentraft_ray.checkpoint.base import Admission, AnswerKind, AppendEntry, NewRun, RunMeta
 from agentraft_ray.errors import FingerprintMismatch, LogCorrupted, RunIdConflict, StoreError
 from agentraft_ray.taxonomy import FREE
@@ -380,8 +381,21 @@ async def _admit(logs: RunLogs, admitted: RunAdmitted) -> tuple[RunState, Admiss
     first = logs.cipher.encrypt(admitted.run, 0, encode_record(admitted))
     state.apply(admitted, first)
     label = encode_label(logs.cipher, state)
+    origin = admitted.forked_from[0] if admitted.forked_from else admitted.keys_of
+    retention = (await logs.retentions.of({admitted.run: origin}))[admitted.run]
+    # A fork with new keys starts its own lineage, but may still share its origin's child runs.
+    await join_lineage(logs.store, admitted.keys_of or origin, admitted.run)
     [answer] = await logs.store.admit_many(
-        [NewRun(admitted.run, logs.admission_of(state), first, state.head, label=label)]
+        [
+            NewRun(
+                admitted.run,
+                logs.admission_of(state),
+                first,
+                state.head,
+                label=label,
+                retention=retention,
+            )
+        ]
     )
     if isinstance(answer, StoreError):
         raise answer

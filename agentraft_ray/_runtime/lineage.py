@@ -26,7 +26,7 @@ from agentraft_ray._protocol.state import RunState, digest_of_task
 from agentraft_ray._runtime.run_log import RunLogs
 from agentraft_ray._runtime.stored_value import StoredValue, despite_outage
 from agentraft_ray._runtime.traces import CallReader
-from agentraft_ray._util.identity import digest
+from agentraft_ray.checkpoint._holds import lineage_table, watch_lineage
 from agentraft_ray.errors import RunExpired, RunNotFound, StoreError
 from agentraft_ray.taxonomy import FREE
 
@@ -69,8 +69,7 @@ class _Table:
 
     def __init__(self, logs: RunLogs, run_id: str, keys_of: str, admitted_at: float) -> None:
         self.root = keys_of or run_id
-        name = f"lineage-{digest(self.root.encode()).hex()}"
-        self._value = StoredValue(logs, name, "lineage", _Lineage)
+        self._value = StoredValue(logs, lineage_table(self.root), "lineage", _Lineage)
         self._admitted_at = 0.0 if keys_of else admitted_at
 
     @classmethod
@@ -137,6 +136,7 @@ async def require_task(
         lineage = await table.read()
         if lineage.task == wanted or (if_restricted and lineage.task is None):
             return
+        await watch_lineage(logs.store, root)
         lineage.task, lineage.term = wanted, lineage.term + 1
         if await table.write(lineage):
             return

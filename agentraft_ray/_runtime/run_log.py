@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 import time
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from typing import Any
 
 import msgspec
@@ -24,6 +25,7 @@ from agentraft_ray._protocol.records import (
     encode_record,
 )
 from agentraft_ray._protocol.state import RunState, digest_of_task
+from agentraft_ray._runtime.inherited_retention import InheritedRetention
 from agentraft_ray._runtime.labels import encode_label
 from agentraft_ray._runtime.outputs import TASK_INPUTS
 from agentraft_ray._runtime.wait_index import index_entries
@@ -203,6 +205,21 @@ class RunLogs:
     def __init__(self, store: RunStore, cipher: Cipher) -> None:
         self.store = store
         self.cipher = cipher
+        self.retentions = InheritedRetention(store)
+
+    async def admit_many(
+        self, pending: Sequence[PendingSubmission]
+    ) -> list[Admission | StoreError]:
+        """Create runs with the retention that each inherits, and return the store's replies."""
+        try:
+            found = await self.retentions.of(
+                {one.new.run_id: one.state.task.parent for one in pending}
+            )
+        except StoreError as error:
+            return [copy.copy(error) for _ in pending]
+        return await self.store.admit_many(
+            [msgspec.structs.replace(one.new, retention=found[one.new.run_id]) for one in pending]
+        )
 
     async def admit(
         self, run_id: str, task: TaskRecord, plan: Plan, owner: str = ""
@@ -215,7 +232,7 @@ class RunLogs:
             RunExpired: The run existed, but its log has expired.
         """
         admission = PendingSubmission(self, run_id, task, plan, owner, current_trace(), tracing())
-        [answer] = await self.store.admit_many([admission.new])
+        [answer] = await self.admit_many([admission])
         await admission.settle(answer)
         return admission
 

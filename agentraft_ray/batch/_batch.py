@@ -304,8 +304,12 @@ class AsyncBatch:
 
         async def make(table: BatchTable) -> BatchPlan:
             version = PipelineVersion.of(planned.runner.compiled) if planned.runner else None
-            async with self._planner(table, planned, version, may_stream=False) as (planner, _):
-                return await planner.plan()
+            async with self._planner(table, planned, version, may_stream=False, is_dry=True) as (
+                planner,
+                _,
+            ):
+                plan = await planner.plan()
+            return replace_field(plan, stops=plan.stops | await _reuse(table, planned.allow))
 
         return await self._call(make)
 
@@ -317,6 +321,7 @@ class AsyncBatch:
         version: PipelineVersion | None,
         *,
         may_stream: bool,
+        is_dry: bool = False,
     ) -> AsyncIterator[tuple[Planner, RowReader | None]]:
         """Yield a planner that has its input, and the reader of the rows that the user passed."""
         runner, filters, source = command.runner, command.filters, self._source
@@ -328,6 +333,8 @@ class AsyncBatch:
                 )
             source = None
         head = await _head_of(table, may_be_new=source is not None and filters is None)
+        if not head.salt and not is_dry:
+            reject(self.name, await _reuse(table, command.allow))
         if runner is not None:  # Reject invalid settings before any row is changed.
             self._configure(replace(head), runner)
             await runner.connection.check_code()
@@ -624,6 +631,7 @@ class AsyncBatch:
         runner, stored = self._require_runner(), await _head_of(table, may_be_new=True)
         await runner.connection.check_code()
         if not stored.salt:
+            reject(self.name, await _reuse(table, allow))
             await table.create()
         await version.store(table)
         async with contextlib.AsyncExitStack() as stack:
@@ -689,10 +697,7 @@ class AsyncBatch:
         if settings.canary != head.settings.canary:
             head.canary_started, head.canary_marks = 0, b""
         head.settings, head.pipeline = settings, runner.compiled.plan.spec.name
-        head.fingerprint, head.retention_s = (
-            runner.compiled.plan.fingerprint,
-            self._client.store.history_s,
-        )
+        head.fingerprint = runner.compiled.plan.fingerprint
         head.definition = msgpack.encode(importable_part(runner.compiled))
         head.columns = merged(
             head.columns if head.ended or head.counts["running"] else {},
@@ -1292,6 +1297,9 @@ class AsyncBatch:
         """
 
         async def delete(table: BatchTable) -> None:
+            if await table.has_expired():
+                await table.delete()
+                return
             status = await self._status(table, refreshes=True)
             if status.state == "running" or status.running or status.waiting:
                 raise InvalidConfig(
@@ -1302,6 +1310,16 @@ class AsyncBatch:
             await table.delete()
 
         await self._call(delete)
+
+
+async def _reuse(table: BatchTable, allow: frozenset[Risk]) -> dict[Risk, str]:
+    """Return the reason to stop if a new batch would take the name of an expired batch."""
+    if "expired_name" in allow or not await table.has_expired():
+        return {}
+    return {
+        "expired_name": "An earlier batch with this name has expired, so its rows would run "
+        "again, including their effects. Remove those rows from the input."
+    }
 
 
 async def _head_of(table: BatchTable, *, may_be_new: bool) -> Head:

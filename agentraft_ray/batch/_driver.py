@@ -54,7 +54,6 @@ from agentraft_ray.errors import (
     StoreFull,
     StoreUnavailable,
 )
-from agentraft_ray.limits import Limits
 from agentraft_ray.result import RunResult
 
 __all__ = ["BatchDriver", "rows_per_block"]
@@ -332,12 +331,10 @@ class BatchDriver:
 
         If its run is missing from the store, the run was then never created, rather than expired.
         """
-        limits: Limits = getattr(self._client.store, "limits", Limits())
-        remembered_s = max(limits.retention_s, limits.idempotency_ttl_s)
         return (
             not entry.log_index
             and not entry.generation
-            and time.time() - entry.started_at < remembered_s
+            and time.time() - entry.started_at < self._head.retention_s
         )
 
     # --- starting rows ---

@@ -10,7 +10,9 @@ from agentraft_ray.errors import InvalidConfig, PlanRejected
 
 __all__ = ["RISKS", "Allow", "BatchPlan", "Risk", "checked_risks", "reject"]
 
-Risk = Literal["mixed_versions", "partial_input", "repeated_effects", "stored_input"]
+Risk = Literal[
+    "expired_name", "mixed_versions", "partial_input", "repeated_effects", "stored_input"
+]
 """A reason why a plan stops, unless it is passed as `allow`."""
 
 Allow = Risk | Collection[Risk]

@@ -7,6 +7,7 @@
 | `k<key>` | the position of the row with this key |
 | `s<page>` | the statuses of 1,024 rows, one byte each |
 | `v<version>` | the digests of the steps of a pipeline version |
+| `retention` | the plain `Retention` that its runs inherit |
 | `+` | the journal: the increments that `head` and the pages do not include yet |
 | `rules`, `claims`, `failures` | plain copies of these attributes of `Head`, for conditions |
 
@@ -42,13 +43,14 @@ from agentraft_ray._protocol.impact import (
     FirstReply,
 )
 from agentraft_ray._protocol.records import TaskRecord
+from agentraft_ray._runtime.inherited_retention import RETENTION_FIELD
 from agentraft_ray._runtime.metering.batch_account import stored_account
 from agentraft_ray._runtime.run_log import RunLogs
 from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray.batch._counters import NOTHING, RATE_ROWS, Amount, Counters, Increment
 from agentraft_ray.batch._results import ROW_STATUSES, PauseKind, RowOutcome, RowStatus
-from agentraft_ray.checkpoint._tables import JOURNAL, VERSION, TableChange
-from agentraft_ray.client._batch_rows import BATCH_TABLE_PREFIX
+from agentraft_ray.checkpoint._retention import Retention
+from agentraft_ray.checkpoint._tables import BATCH_TABLE_PREFIX, JOURNAL, VERSION, TableChange
 from agentraft_ray.errors import BatchNotFound, InvalidConfig
 from agentraft_ray.limits import Budget
 from agentraft_ray.taxonomy import FREE, Cost
@@ -89,6 +91,7 @@ _FORMAT = b"\x03"  # The first byte of a head. It changes whenever counters are 
 _NO_CHANGE = TableChange({}, {})
 _NAME = re.compile(r"[A-Za-z0-9_-]{1,64}")
 _REGISTRY = "batches"
+_TOMBSTONE_PREFIX = "batch-name."  # An empty, permanent table for each batch that can expire.
 _ACCEPTED: dict[str, RowOutcome] = {
     AT_ONCE: "passed_at_once",
     AGREED: "agreed_by_vote",
@@ -591,6 +594,7 @@ class BatchTable:
         self.name = name
         self._logs = logs
         self._stored_as = BATCH_TABLE_PREFIX + name
+        self._reserved = b""  # The salt of the batch whose tombstone this object has written.
         self._lock = asyncio.Lock()
         # The state after the last transaction, from which the next one can start without a read.
         self._view: _View | None = None
@@ -718,14 +722,23 @@ class BatchTable:
 
     # --- writing ---
 
-    async def create(self, *, unread: tuple[str, ...] = ()) -> None:
-        """Create the batch unless it exists."""
+    async def create(
+        self, *, unread: tuple[str, ...] = (), retention: Retention | None = None
+    ) -> None:
+        """Create the batch unless it exists. Its retention defaults to that of the store object."""
+        retention = retention or self._logs.store.retention
         # Register the name first, so that a crash cannot leave an unlisted batch.
         await _register(self._logs, self.name)
         head = Head(
-            secrets.token_bytes(16), time.time(), rules=secrets.token_bytes(12), unread=unread
+            secrets.token_bytes(16),
+            time.time(),
+            rules=secrets.token_bytes(12),
+            unread=unread,
+            retention_s=math.ceil(retention.id_s),
         )
         values = {"head": self._encrypt("head", _FORMAT + _encode(head)), _RULES: head.rules}
+        values[RETENTION_FIELD] = retention.encode()
+        self._logs.retentions.forget(self.name)
         await self._logs.store.write_table(self._stored_as, b"", secrets.token_bytes(12), values)
         # Another process may have removed the name meanwhile.
         await _register(self._logs, self.name)
@@ -734,6 +747,15 @@ class BatchTable:
         """Delete the batch."""
         await self._logs.store.delete_table(self._stored_as)
         await _register(self._logs, None)
+        await self._logs.store.delete_table(_TOMBSTONE_PREFIX + self.name)
+
+    async def has_expired(self) -> bool:
+        """Return True if the name belongs to a batch that has expired and was not deleted."""
+        store = self._logs.store
+        _, _, unreserved = await _registry(self._logs)
+        tombstone, _ = await store.read_table(_TOMBSTONE_PREFIX + self.name, [])
+        was_used = bool(tombstone) or self.name in unreserved
+        return was_used and not (await store.read_table(self._stored_as, []))[0]
 
     async def transact(
         self, work: Callable[[Transaction], Awaitable[T]], positions: Iterable[int] = ()
@@ -818,6 +840,9 @@ class BatchTable:
 
     async def _replace_head(self, view: _View, head: Head, change: TableChange) -> _View | None:
         """Write a head that includes the journal of `view`. Later increments remain."""
+        if head.is_finished and head.size and self._reserved != head.salt:
+            await _reserve(self._logs, self.name)
+            self._reserved = head.salt
         statuses = self._statuses_in(view.journal) | head.draft.statuses
         pages = dict.fromkeys(map(_page_of, statuses), b"")
         if pages:
@@ -920,15 +945,26 @@ def _patched(pages: dict[str, bytes], statuses: dict[int, int]) -> dict[str, byt
 
 async def batch_names(logs: RunLogs) -> list[str]:
     """Return the names of all batches, oldest first. Like run ids, they are not encrypted."""
-    _, [names] = await logs.store.read_table(_REGISTRY, ["names"])
-    return (names or b"").decode().split()
+    return (await _registry(logs))[1]
+
+
+async def _registry(logs: RunLogs) -> tuple[bytes, list[str], set[str]]:
+    """Return the registry's version, its names, and those of release 0.2 without a tombstone."""
+    version, fields = await logs.store.read_table(_REGISTRY, ["names", "known"])
+    names, known = ((field or b"").decode().split() for field in fields)
+    return version, names, set(names) - set(known)
+
+
+async def _reserve(logs: RunLogs, name: str) -> None:
+    await logs.store.write_table(_TOMBSTONE_PREFIX + name, b"", b"used", {})
 
 
 async def _register(logs: RunLogs, new: str | None) -> None:
     """Add a name to the list of batches, and remove the names of deleted and expired batches."""
     while True:
-        version, [stored] = await logs.store.read_table(_REGISTRY, ["names"])
-        names = (stored or b"").decode().split()
+        version, names, unreserved = await _registry(logs)
+        for name in unreserved:
+            await _reserve(logs, name)
         kept = [
             name
             for name in names
@@ -940,6 +976,9 @@ async def _register(logs: RunLogs, new: str | None) -> None:
         # Write the list even if it is unchanged, so that a concurrent removal of the new name
         # conflicts.
         if await logs.store.write_table(
-            _REGISTRY, version, secrets.token_bytes(12), {"names": " ".join(kept).encode()}
+            _REGISTRY,
+            version,
+            secrets.token_bytes(12),
+            dict.fromkeys(("names", "known"), " ".join(kept).encode()),
         ):
             return

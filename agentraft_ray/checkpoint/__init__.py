@@ -8,7 +8,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from agentraft_ray.checkpoint._holds import prune
 from agentraft_ray.checkpoint._logged import LoggedCheckpointStore
+from agentraft_ray.checkpoint._retention import Lifetime, Retention
 from agentraft_ray.checkpoint._tables import TableChange, TableReply
 from agentraft_ray.checkpoint.base import (
     Admission,
@@ -28,7 +30,6 @@ from agentraft_ray.checkpoint.base import (
     RunPlace,
     RunStatus,
     RunStore,
-    prune,
 )
 from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore, LogTable
 
@@ -46,11 +47,13 @@ __all__ = [
     "CheckpointStore",
     "Command",
     "InMemoryCheckpointStore",
+    "Lifetime",
     "LogTable",
     "LoggedCheckpointStore",
     "NewRun",
     "PruneReport",
     "RedisCheckpointStore",
+    "Retention",
     "RunBrief",
     "RunMeta",
     "RunPart",

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-__all__ = ["JOURNAL", "VERSION", "TableChange", "TableReply"]
+__all__ = ["BATCH_TABLE_PREFIX", "JOURNAL", "VERSION", "TableChange", "TableReply"]
 
+BATCH_TABLE_PREFIX = "batch."
 VERSION, JOURNAL = "", "+"  # The reserved fields of a table.
 
 

@@ -26,6 +26,7 @@ from typing import Any, Literal, NamedTuple, TypeVar
 import msgspec
 
 from agentraft_ray._util.identity import NO_OWNER, OwnerToken
+from agentraft_ray.checkpoint._retention import UNRECORDED, Lifetime, Retention
 from agentraft_ray.checkpoint._tables import VERSION, TableChange, TableReply
 from agentraft_ray.errors import InvalidConfig, OwnershipLost, PayloadTooLarge, StoreError
 
@@ -50,7 +51,6 @@ __all__ = [
     "RunStore",
     "check_document",
     "check_entries",
-    "prune",
     "revoked",
 ]
 
@@ -156,6 +156,8 @@ class NewRun(msgspec.Struct, frozen=True, array_like=True, gc=False):
             append together with the new run to save a write. The returned `meta` shows whether the
             store did so.
         label: Opaque data for run lists. See `RunStore.list_labels`.
+        retention: The retention to record, or None for `RunStore.retention`. If it has holders,
+            the store also schedules a sweep of the run after `log_s`.
     """
 
     run_id: str
@@ -166,6 +168,7 @@ class NewRun(msgspec.Struct, frozen=True, array_like=True, gc=False):
     nonce: bytes = b""
     claim: AppendEntry | None = None
     label: bytes = b""
+    retention: Retention | None = None
 
     @property
     def records(self) -> tuple[bytes, ...]:
@@ -442,6 +445,8 @@ class RunStore(ABC):
     """
 
     durability: str
+    retention: Retention = UNRECORDED
+    """The retention of the runs and batches that are submitted through this object."""
 
     @abstractmethod
     async def open(self) -> None:
@@ -484,8 +489,8 @@ class RunStore(ABC):
     async def admit_many(self, admissions: Sequence[NewRun]) -> list[Admission | StoreError]:
         """Create several runs independently of each other.
 
-        The default implementation ignores `claim`, `label` and `nonce`. A store that may receive
-        the same request twice must override it.
+        The default implementation ignores `claim`, `label`, `nonce` and `retention`. A store that
+        expires runs or may receive the same request twice must override it.
 
         Args:
             admissions: The runs to create.
@@ -855,10 +860,17 @@ class RunStore(ABC):
             ForeignKey: The documents key holds a value of an unexpected type.
         """
 
-    @property
-    def history_s(self) -> int:
-        """How many seconds the store keeps any data about a finished run, or 0 for forever."""
-        return 0
+    @abstractmethod
+    async def lifetimes(self, run_ids: Sequence[str]) -> dict[str, Lifetime]:
+        """Return the recorded retention and the age of each run that has a log or a tombstone."""
+
+    @abstractmethod
+    async def schedule_sweeps(self, delays_s: Mapping[str, float | None]) -> None:
+        """Durably set the seconds after which each name is due. None removes the name."""
+
+    @abstractmethod
+    async def due_sweeps(self, count: int) -> list[str]:
+        """Return up to `count` scheduled names that are due."""
 
     @abstractmethod
     async def read_table(
@@ -991,34 +1003,11 @@ class PruneReport:
         freed_bytes: The total size of their records and blobs.
         run_ids: Their ids.
         dry_run: Whether the runs were only counted.
+        kept: The number of selected runs that a batch, a parent or a lineage still needs.
     """
 
     runs: int
     freed_bytes: int
     run_ids: tuple[str, ...]
     dry_run: bool
-
-
-async def prune(store: RunStore, *, older_than_s: float = 0, dry_run: bool = False) -> PruneReport:
-    """Delete the logs of finished runs.
-
-    A pruned run keeps a small summary (its tombstone), so that its id is not accidentally run
-    again.
-
-    Args:
-        store: The store to prune.
-        older_than_s: Delete only runs that finished at least this many seconds ago.
-        dry_run: Only count the runs, and delete nothing.
-
-    Raises:
-        StoreUnavailable: The store cannot be reached.
-    """
-    freed_bytes = 0
-    run_ids: list[str] = []
-    for run_id in await store.finished_runs(older_than_s):
-        meta = await store.meta(run_id)
-        if meta is None or meta.expired or meta.status != "finished":
-            continue
-        freed_bytes += meta.size_bytes if dry_run else await store.delete_run(run_id)
-        run_ids.append(run_id)
-    return PruneReport(len(run_ids), freed_bytes, tuple(run_ids), dry_run)
+    kept: int = 0

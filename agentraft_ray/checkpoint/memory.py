@@ -8,17 +8,21 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import heapq
 import itertools
+import math
 import threading
 import time
 from bisect import bisect_left, bisect_right
 from collections import Counter, deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from agentraft_ray._util.identity import GENESIS, NO_OWNER, OwnerToken, check_run_id
+from agentraft_ray.checkpoint._holds import sweep
 from agentraft_ray.checkpoint._logged import LoggedCheckpointStore
+from agentraft_ray.checkpoint._retention import Lifetime, Retention
 from agentraft_ray.checkpoint._tables import JOURNAL, VERSION, TableChange, TableReply
 from agentraft_ray.checkpoint.base import (
     LEASE_REVOKED_S,
@@ -54,6 +58,7 @@ class RunRow:
     records: list[bytes]
     blobs: dict[bytes, bytes]
     size_bytes: int
+    retention: Retention
     token: OwnerToken = NO_OWNER
     last_append: bytes = b""
     status: RunStatus = "open"
@@ -86,7 +91,8 @@ class Tombstone(NamedTuple):
     head: bytes
     token: OwnerToken
     last_append: bytes
-    until: float
+    retention: Retention
+    finished_at: float
 
 
 class LogTable:
@@ -102,6 +108,9 @@ class LogTable:
     def __init__(self, clock: Callable[[], float], limits: Limits | None = None) -> None:
         self.clock = clock
         self.limits = limits or Limits()
+        log_s = self.limits.retention_s
+        self.retention = Retention(log_s, max(log_s, self.limits.idempotency_ttl_s))
+        self._expiries: list[tuple[float, str]] = []  # A heap, whose entries may be outdated.
         self.runs: dict[str, RunRow] = {}
         self.tombstones: dict[str, Tombstone] = {}
         self.finished_at: dict[str, float] = {}
@@ -146,7 +155,14 @@ class LogTable:
             )
         size = len(record) + sum(len(data) for _, data in blobs)
         row = self.runs[run_id] = RunRow(
-            admission, head, [record], dict(blobs), size, nonce=nonce, number=self._next_number()
+            admission,
+            head,
+            [record],
+            dict(blobs),
+            size,
+            self.retention,
+            nonce=nonce,
+            number=self._next_number(),
         )
         return Admission(True, row.meta())
 
@@ -244,9 +260,10 @@ class LogTable:
     def _finish(self, run_id: str, row: RunRow, outcome: str) -> None:
         self._forget_expired()
         now, row.outcome = self.clock(), outcome
-        until = now + max(self.limits.idempotency_ttl_s, self.limits.retention_s)
+        for period_s in () if row.retention.holders else (row.retention.log_s, row.retention.id_s):
+            heapq.heappush(self._expiries, (now + period_s, run_id))
         self.tombstones[run_id] = Tombstone(
-            row.admission, outcome, row.head, row.token, row.last_append, until
+            row.admission, outcome, row.head, row.token, row.last_append, row.retention, now
         )
         self.finished_at[run_id] = now
         self.outcomes[outcome] += 1
@@ -286,6 +303,8 @@ class LogTable:
                 f"Run {run_id!r} cannot be deleted while it is {row.status}. Cancel it first.",
                 run_id=run_id,
             )
+        if row.retention.holders:
+            heapq.heappush(self._expiries, (self.finished_at[run_id] + row.retention.id_s, run_id))
         self._drop(run_id)
         return row.size_bytes
 
@@ -502,29 +521,33 @@ class LogTable:
         return row
 
     def _is_expired(self, run_id: str) -> bool:
-        return self.clock() >= self.finished_at[run_id] + self.limits.retention_s
+        log_s, _, holders = self.runs[run_id].retention
+        return not holders and self.clock() >= self.finished_at[run_id] + log_s
 
     def _drop(self, run_id: str) -> None:
         self.outcomes[self.runs[run_id].outcome] -= 1
         del self.runs[run_id], self.finished_at[run_id]
 
     def _forget_expired(self) -> None:
-        """Delete the logs and the summaries (tombstones) whose retention period has passed.
+        """Delete the logs and the summaries (tombstones) whose retention period has passed."""
+        while self._expiries and self._expiries[0][0] <= self.clock():
+            self.lifetime(heapq.heappop(self._expiries)[1])
 
-        Both dicts are ordered by finish time, so the expired entries come first.
-        """
-        for run_id in list(itertools.takewhile(self._is_expired, self.finished_at)):
-            self._drop(run_id)
-        for run_id in list(
-            itertools.takewhile(
-                lambda key: self.clock() >= self.tombstones[key].until, self.tombstones
-            )
-        ):
-            del self.tombstones[run_id]
+    def lifetime(self, run_id: str) -> Lifetime | None:
+        """Return a run's retention and age, or None if the run is unknown."""
+        if (row := self._row(run_id)) is not None:
+            at = self.finished_at.get(run_id)
+            return Lifetime(row.retention, None if at is None else self.clock() - at, True)
+        if (tombstone := self._tombstone(run_id)) is None:
+            return None
+        return Lifetime(tombstone.retention, self.clock() - tombstone.finished_at, False)
 
     def _tombstone(self, run_id: str) -> Tombstone | None:
         tombstone = self.tombstones.get(run_id)
-        if tombstone is not None and self.clock() >= tombstone.until:
+        if (
+            tombstone is not None
+            and self.clock() >= tombstone.finished_at + tombstone.retention.id_s
+        ):
             del self.tombstones[run_id]
             return None
         return tombstone
@@ -560,6 +583,9 @@ class InMemoryCheckpointStore(LoggedCheckpointStore):
     ) -> None:
         self.table = LogTable(clock, limits)
         self.limits = self.table.limits
+        self.retention = self.table.retention
+        self._sweeps: dict[str, float] = {}
+        self._next_sweep = math.inf  # No name is due before this time.
         self._lock = threading.RLock()  # Event loops in several threads may share the store.
         # The waiting `read_queue` calls, with their owners.
         self._readers: dict[asyncio.Future[None], str] = {}
@@ -603,7 +629,10 @@ class InMemoryCheckpointStore(LoggedCheckpointStore):
             check_run_id(new.run_id), new.admission, new.record, new.head, new.blobs, new.nonce
         )
         if admission.created:
-            self.table.runs[new.run_id].label = new.label
+            row = self.table.runs[new.run_id]
+            row.label, row.retention = new.label, new.retention or self.retention
+            if row.retention.holders:
+                self._schedule_sweep(new.run_id, row.retention.log_s)
         if admission.created and new.claim is not None and self.append_now([new.claim]):
             return Admission(True, self.table.runs[new.run_id].meta())
         return admission
@@ -762,6 +791,8 @@ class InMemoryCheckpointStore(LoggedCheckpointStore):
         """
         with self._lock:
             self.table.renew_lease(owner, ttl_s)
+        if self._next_sweep <= self.table.clock():
+            await sweep(self, max_pages=10)
 
     async def release_lease(self, owner: str) -> None:
         """Release a lease, so that others may claim the owner's runs immediately."""
@@ -866,10 +897,31 @@ class InMemoryCheckpointStore(LoggedCheckpointStore):
         with self._lock:
             return dict(self.table.documents)
 
-    @property
-    def history_s(self) -> int:
-        """How many seconds the store keeps the log or the summary of a finished run."""
-        return max(self.limits.retention_s, self.limits.idempotency_ttl_s)
+    async def lifetimes(self, run_ids: Sequence[str]) -> dict[str, Lifetime]:
+        """Return the recorded retention and the age of each run that has a log or a tombstone."""
+        with self._lock:
+            return {run_id: life for run_id in run_ids if (life := self.table.lifetime(run_id))}
+
+    async def schedule_sweeps(self, delays_s: Mapping[str, float | None]) -> None:
+        """Set the seconds after which each name is due. None removes the name."""
+        with self._lock:
+            for name, delay_s in delays_s.items():
+                self._sweeps.pop(name, None)
+                if delay_s is not None:
+                    self._schedule_sweep(name, delay_s)
+
+    def _schedule_sweep(self, name: str, delay_s: float) -> None:
+        self._sweeps[name] = self.table.clock() + delay_s
+        self._next_sweep = min(self._next_sweep, self._sweeps[name])
+
+    async def due_sweeps(self, count: int) -> list[str]:
+        """Return up to `count` scheduled names that are due."""
+        with self._lock:
+            now = self.table.clock()
+            due = (name for name, at in self._sweeps.items() if at <= now)
+            if not (names := list(itertools.islice(due, count))):
+                self._next_sweep = min(self._sweeps.values(), default=math.inf)
+            return names
 
     def _unexpired_table(self, name: str) -> dict[str, bytes]:
         if name in self._table_expiries and self._table_expiries[name] <= self.table.clock():

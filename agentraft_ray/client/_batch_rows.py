@@ -13,13 +13,12 @@ import msgspec
 from agentraft_ray._runtime.run_log import RunLogs
 from agentraft_ray._runtime.wait_index import batch_of
 from agentraft_ray._util.identity import is_batch_run
+from agentraft_ray.checkpoint._tables import BATCH_TABLE_PREFIX
 from agentraft_ray.client._views import RunSummary
 from agentraft_ray.errors import ForeignKey, LogCorrupted
 
 T = TypeVar("T")
 S = TypeVar("S", bound=RunSummary)
-
-BATCH_TABLE_PREFIX = "batch."
 
 
 class _Row(msgspec.Struct):

@@ -34,13 +34,13 @@ from agentraft_ray._runtime.run_log import RunLogs, is_partial
 from agentraft_ray._runtime.traces import ActionCache, CallReader
 from agentraft_ray._runtime.wait_index import batch_of
 from agentraft_ray._util.identity import check_new_run_id, check_run_id
+from agentraft_ray.checkpoint._holds import prune
 from agentraft_ray.checkpoint.base import (
     ArchiveReport,
     Command,
     PruneReport,
     RunMeta,
     RunStore,
-    prune,
 )
 from agentraft_ray.checkpoint.encryption import Cipher, NoCipher
 from agentraft_ray.client import _audit as auditing

@@ -22,6 +22,7 @@ from typing import Any
 import msgspec
 
 from agentraft_ray._util.identity import GENESIS, NO_OWNER, OwnerToken, chain, digest
+from agentraft_ray.checkpoint._holds import prune
 from agentraft_ray.checkpoint._tables import TableChange
 from agentraft_ray.checkpoint.base import (
     MAX_DOCUMENT_BYTES,
@@ -38,7 +39,6 @@ from agentraft_ray.checkpoint.base import (
     RunPart,
     RunPlace,
     RunStore,
-    prune,
 )
 from agentraft_ray.errors import (
     AgentRaftError,

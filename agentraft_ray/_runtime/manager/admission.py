@@ -160,7 +160,7 @@ class RunAdmitter(Generic[P]):
         for new in new_runs:
             admitting[new.run_id] = admitting.get(new.run_id, 0) + 1
         try:
-            return await self._logs.store.admit_many(new_runs)
+            return await self._logs.admit_many(admissions)
         except asyncio.CancelledError:
             if not self._held.persistent:
                 with contextlib.suppress(AgentRaftError, TimeoutError):

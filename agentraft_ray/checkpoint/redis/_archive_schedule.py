@@ -17,6 +17,7 @@ import random
 import threading
 import time
 import weakref
+from collections.abc import Awaitable, Callable
 from typing import NamedTuple
 
 from agentraft_ray._util.throttled_log import ThrottledWarning
@@ -26,7 +27,7 @@ from agentraft_ray.checkpoint.redis._archived_runs import ArchiveSettings
 from agentraft_ray.checkpoint.redis._archiver import FILE_BYTES, MAX_RUN_BYTES, Archiver, Metas
 from agentraft_ray.checkpoint.redis._scripts import Keys, lua
 from agentraft_ray.checkpoint.redis._server_calls import ServerCalls
-from agentraft_ray.errors import StoreError
+from agentraft_ray.errors import StoreError, StoreUnavailable
 
 __all__ = ["ArchiveSchedule", "Backlog"]
 
@@ -39,6 +40,7 @@ _ACTIVE_S = 90.0  # How long checks continue after the last lease renewal.
 _MIN_AGE_S = 2.0  # Leaves the submitter time to read the result from the server.
 _SMALL_FILE_BYTES, _SMALL_FILE_WAIT_S = 4 * 1024 * 1024, 60.0
 _MAX_WAIT_S = 3600.0
+_SWEEP_S = 5.0
 # With a shorter retention, runs would expire almost as soon as they reach the default archive.
 _MIN_RETENTION_S = 300
 _CLEANUP_S = 600.0
@@ -79,7 +81,8 @@ class Backlog(NamedTuple):
 class ArchiveSchedule:
     """A background task that archives the finished runs of one store when a file is due.
 
-    The periodic checks run on the event loop that first renews a lease.
+    It also sweeps held runs, with or without an archive. The periodic checks run on the event loop
+    that first renews a lease.
     """
 
     def __init__(
@@ -91,7 +94,10 @@ class ArchiveSchedule:
         metas: Metas,
         settings: ArchiveSettings,
         max_wait_s: float,
+        sweep: Callable[[], Awaitable[None]],
     ) -> None:
+        self._sweep = sweep
+        self._sweep_at = 0.0
         self._archiver = archiver
         self._catalog = catalog
         self._calls = calls
@@ -118,7 +124,9 @@ class ArchiveSchedule:
     def keep_active(self) -> None:
         """Start the periodic backlog checks on the running event loop, or keep them running."""
         self._active_until = time.monotonic() + _ACTIVE_S
-        if self._is_enabled and (self._loop is None or not self._loop.is_running()):
+        if self._loop is None or not self._loop.is_running():
+            if not self._is_enabled:
+                self._check_at = time.monotonic() + _CHECK_S
             self._loop = asyncio.get_running_loop()
             _schedules.add(self)
             self._arm(self._loop)
@@ -171,7 +179,9 @@ class ArchiveSchedule:
     async def _check_and_arm(self, loop: asyncio.AbstractEventLoop) -> None:
         self._check_at = time.monotonic() + _CHECK_S
         try:
-            await self._check()
+            await self._sweep_if_due()
+            if self._is_enabled:
+                await self._check()
         except Exception as error:  # noqa: BLE001 - runs continue without the archive
             self._backoff_s = min(_MAX_BACKOFF_S, 2 * self._backoff_s or _CHECK_S)
             self._check_at = time.monotonic() + self._backoff_s
@@ -187,6 +197,17 @@ class ArchiveSchedule:
             self._arm(loop)
         elif self._loop is loop:
             self._loop = None
+
+    async def _sweep_if_due(self) -> None:
+        if time.monotonic() < self._sweep_at:
+            return
+        try:
+            await self._sweep()
+        except StoreUnavailable as error:  # The runs themselves report a store outage.
+            _log.debug("Cannot sweep expired runs: %s", error)
+        except Exception as error:  # noqa: BLE001 - archiving continues without the sweep
+            self._failure.log("Some expired runs were not deleted: %s", error)
+        self._sweep_at = time.monotonic() + _SWEEP_S
 
     async def _check(self) -> None:
         try:

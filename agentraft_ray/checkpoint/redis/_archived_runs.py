@@ -7,7 +7,7 @@ import itertools
 import os
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import lru_cache
 from pathlib import Path
 from typing import ParamSpec, TypeVar
@@ -26,7 +26,7 @@ from agentraft_ray.checkpoint.redis._server_calls import ServerCalls
 from agentraft_ray.errors import ArchiveFileMissing, InvalidConfig, StoreUnavailable
 from agentraft_ray.limits import Limits
 
-__all__ = ["ArchiveSettings", "ArchivedRuns", "archive_settings", "limits_for_writes"]
+__all__ = ["ArchiveSettings", "ArchivedRuns", "archive_settings"]
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -46,7 +46,7 @@ class ArchiveSettings:
         location: Where to look for files first, and where to write them.
         is_named: Whether the location was configured explicitly.
         is_written: Whether this store object moves runs to the archive.
-        retention_s: How long a run finished through this object is kept, on the server or in the
+        retention_s: How long a run submitted through this object is kept, on the server or in the
             archive.
     """
 
@@ -85,14 +85,6 @@ def archive_settings(
 
 def _default_location(data_directory: Path | None) -> Location | None:
     return None if data_directory is None else open_location(data_directory / "archive")
-
-
-def limits_for_writes(settings: ArchiveSettings, limits: Limits) -> Limits:
-    """Return `limits` with the archive's retention period.
-
-    A log then stays on the server until it is archived, or until the archive would have deleted it.
-    """
-    return replace(limits, retention_s=settings.retention_s)
 
 
 class ArchivedRuns:

@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from agentraft_ray._util.blocking import runtime_threads
+from agentraft_ray._util.identity import is_batch_run
 from agentraft_ray._util.periodic import repeat
 from agentraft_ray._util.throttled_log import ThrottledWarning
 from agentraft_ray.checkpoint._archive.files import (
@@ -32,6 +33,7 @@ from agentraft_ray.checkpoint._archive.files import (
     new_name,
 )
 from agentraft_ray.checkpoint._archive.parquet import FinishedRun
+from agentraft_ray.checkpoint._retention import Retention
 from agentraft_ray.checkpoint.base import ArchivePointer, ArchiveReport, RunMeta, RunPlace
 from agentraft_ray.checkpoint.redis._archive_catalog import CatalogFile, FileEntry
 from agentraft_ray.checkpoint.redis._archived_runs import ArchivedRuns, ArchiveSettings
@@ -68,6 +70,8 @@ class _Candidate(NamedTuple):
 class _Exported(NamedTuple):
     run: FinishedRun
     retention_s: float
+    # Held runs share a file only with those of the same batch and retention.
+    hold: tuple[str, float]
 
     @property
     def expires_s(self) -> float:
@@ -237,7 +241,7 @@ class Archiver:
             pipeline = client.pipeline(transaction=False)
             for position, meta in candidates:
                 keys = self._keys.run(position.run_id)
-                pipeline.hmget(keys.meta, ("label", "committed", "restored")).pttl(
+                pipeline.hmget(keys.meta, ("label", "committed", "restored", "retention")).pttl(
                     keys.meta
                 ).hgetall(keys.blobs)
                 for start in range(0, meta.index, _PAGE_RECORDS):
@@ -247,7 +251,7 @@ class Archiver:
         seconds, micros = await self._calls.read(lambda client: client.time(), "")
         replies, found = iter(await self._calls.read(fetch, "")), []
         for position, meta in candidates:
-            (label, committed, restored), ttl_ms, blobs = itertools.islice(replies, 3)
+            (label, committed, restored, recorded), ttl_ms, blobs = itertools.islice(replies, 3)
             records = [
                 record for _ in range(0, meta.index, _PAGE_RECORDS) for record in next(replies)
             ]
@@ -265,15 +269,10 @@ class Archiver:
                     blobs,
                 )
                 retention_s = seconds + (micros - position.number) / 1_000_000 + ttl_ms / 1000
-                found.append(
-                    _Exported(
-                        run,
-                        max(
-                            retention_s,
-                            self._settings.retention_s if self._settings.is_named else 1,
-                        ),
-                    )
-                )
+                log_s, _, holders = Retention.decode(recorded)
+                batch = run.run_id.partition(".")[0] if is_batch_run(run.run_id) else ""
+                hold = (batch, log_s) if holders else ("", -1.0)
+                found.append(_Exported(run, max(retention_s, 1), hold))
         return found
 
     # --- Writing one file ---
@@ -413,8 +412,8 @@ def _by_expiry(exported: Sequence[_Exported]) -> list[list[_Exported]]:
     """
     groups: list[list[_Exported]] = []
     deadline_s = -math.inf
-    for export in sorted(exported, key=lambda entry: entry.expires_s):
-        if export.expires_s > deadline_s:
+    for export in sorted(exported, key=lambda entry: (entry.hold, entry.expires_s)):
+        if export.expires_s > deadline_s or export.hold != groups[-1][0].hold:
             groups.append([])
             deadline_s = math.inf
         groups[-1].append(export)

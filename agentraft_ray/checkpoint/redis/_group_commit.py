@@ -33,7 +33,7 @@ from agentraft_ray.checkpoint.redis._connections import (
 )
 from agentraft_ray.checkpoint.redis._scripts import INDEX, TRANSITION, Keys, Op, frame, sha1
 from agentraft_ray.errors import AgentRaftError, StoreUnavailable
-from agentraft_ray.limits import Limits
+from agentraft_ray.limits import MAX_RETENTION_S, Limits
 
 __all__ = ["INDEX_GRACE_S", "CommitTally", "GroupCommit", "Write", "one_write"]
 
@@ -231,12 +231,7 @@ class GroupCommit:
         self._capacity_lock = asyncio.Lock()
         self._freed = asyncio.Event()
         self._flusher: asyncio.Task[None] | None = None
-        retention_ms = int(limits.retention_s * 1000)
-        self._settings = (
-            retention_ms,
-            max(retention_ms, int(limits.idempotency_ttl_s * 1000), 1),
-            MAX_INBOX,
-        )
+        self._settings = (MAX_RETENTION_S * 1000, MAX_INBOX)
 
     async def submit(self, write: Write) -> Reply:
         """Send a single-item write with the next batch, and return the script's reply.
@@ -285,12 +280,9 @@ class GroupCommit:
         self._moves += (move, run_id)
         self._wake()
 
-    def note_end(self, run_id: str, outcome: str, ttl_ms: int | None = None) -> None:
-        """Queue the index update for a finished run whose log expires in `ttl_ms`.
-
-        The default expiry is the retention period.
-        """
-        self.note(f"finish {self._settings[0] if ttl_ms is None else ttl_ms} {outcome}", run_id)
+    def note_end(self, run_id: str, outcome: str, ttl_ms: int) -> None:
+        """Queue the index update for a finished run whose log expires in `ttl_ms`."""
+        self.note(f"finish {ttl_ms} {outcome}", run_id)
 
     async def indexed(self) -> None:
         """Wait until all index updates queued so far have been sent, but not for later writes."""

@@ -14,6 +14,7 @@ from importlib.resources import files
 from typing import Any, NamedTuple
 
 from agentraft_ray._util.identity import GENESIS, NO_OWNER, OwnerToken
+from agentraft_ray.checkpoint._retention import Retention
 from agentraft_ray.checkpoint.base import (
     Admission,
     Answer,
@@ -28,6 +29,7 @@ from agentraft_ray.errors import ForeignKey, StoreError
 __all__ = [
     "DENIED",
     "DOCUMENTS",
+    "DUE_SWEEPS",
     "FIELDS",
     "INDEX",
     "KEEP_SAVED",
@@ -84,6 +86,8 @@ class Op:
     ARCHIVE = b"\x08"
     RESTORE = b"\x09"
     LIST = b"\x0a"
+    SCHEDULE = b"\x0b"
+    LIFETIME = b"\x0c"
 
 
 def frame(fields: Iterable[bytes]) -> bytes:
@@ -97,6 +101,7 @@ def frame_list(elements: Sequence[bytes]) -> list[bytes]:
 
 
 POINTER = lua("pointer")
+DUE_SWEEPS = lua("due_sweeps")
 FIELDS = lua("fields")
 INDEX = lua("index_functions", "index")
 TRANSITION = lua("index_functions", "transition")
@@ -132,6 +137,7 @@ class Keys:
 
     def __init__(self, prefix: str) -> None:
         self.prefix = prefix
+        self.sweeps = f"{prefix}:{{runs}}:sweeps"
         self.open = f"{prefix}:{{runs}}:open"
         self.finished = f"{prefix}:{{runs}}:finished"
         self.parts = {part: f"{prefix}:{{runs}}:{part}" for part in ("failed", "cancelled")} | {
@@ -189,7 +195,14 @@ class Keys:
 
     def is_ours(self, key: str) -> bool:
         """Return True if the key has the form of a key that AgentRaft uses under this prefix."""
-        if key in {*self.index, self.waits, self.catalog, self.archiver, self.documents}:
+        if key in {
+            *self.index,
+            self.waits,
+            self.sweeps,
+            self.catalog,
+            self.archiver,
+            self.documents,
+        }:
             return True
         head, _, rest = key.partition(":{")
         inside, _, suffix = rest.partition("}")
@@ -263,7 +276,7 @@ def append_item(entry: AppendEntry, leased: bool, keys: Keys) -> tuple[bytes, tu
     return item + frame(more), keys.run(entry.run_id)
 
 
-def admit_item(new: NewRun, nonce: bytes) -> bytes:
+def admit_item(new: NewRun, nonce: bytes, default: Retention) -> bytes:
     """Encode a new run for the Lua write script. `nonce` lets the script recognize a retry."""
     claim = new.claim
     token, head, append_id = (
@@ -279,6 +292,7 @@ def admit_item(new: NewRun, nonce: bytes) -> bytes:
         _packed(token),
         append_id,
         new.label,
+        (new.retention or default).encode(),
         *frame_list(_flat(new.blobs)),
     )
     return Op.ADMIT + frame(fields)

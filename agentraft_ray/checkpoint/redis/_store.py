@@ -10,14 +10,16 @@ import asyncio
 import contextlib
 import os
 import secrets
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from copy import copy
 from pathlib import Path
 from typing import Any, Self, TypeVar
 
 from agentraft_ray._util.extras import require_extra
 from agentraft_ray._util.identity import check_run_id, check_run_ids
+from agentraft_ray.checkpoint._holds import sweep
 from agentraft_ray.checkpoint._logged import LoggedCheckpointStore
+from agentraft_ray.checkpoint._retention import Lifetime, Retention
 from agentraft_ray.checkpoint._tables import TableChange, TableReply
 from agentraft_ray.checkpoint.base import (
     LEASE_REVOKED_S,
@@ -45,7 +47,6 @@ from agentraft_ray.checkpoint.redis._archive_schedule import ArchiveSchedule
 from agentraft_ray.checkpoint.redis._archived_runs import (
     ArchivedRuns,
     archive_settings,
-    limits_for_writes,
 )
 from agentraft_ray.checkpoint.redis._archiver import Archiver, Metas
 from agentraft_ray.checkpoint.redis._connections import OwnServer, is_foreign_type, pack
@@ -54,6 +55,7 @@ from agentraft_ray.checkpoint.redis._group_commit import CommitTally, Write, one
 from agentraft_ray.checkpoint.redis._scripts import (
     DENIED,
     DOCUMENTS,
+    DUE_SWEEPS,
     FIELDS,
     KEEP_SAVED,
     NOTIFY,
@@ -194,7 +196,7 @@ class RunIndex:
             elif status is None:
                 state.writer.note("sweep", run_id)
             else:
-                await self._note_end(state, run_id)
+                await self.note_end(state, run_id)
         for run_id, meta in zip(absent, await self._metas(absent), strict=True):
             # The run is being moved to or from the archive.
             if isinstance(meta, RunMeta) and not meta.expired:
@@ -205,7 +207,7 @@ class RunIndex:
                 raise meta
         return found
 
-    async def _note_end(self, state: LoopState, run_id: str) -> None:
+    async def note_end(self, state: LoopState, run_id: str) -> None:
         """Queue the index update for a finished run, with the outcome and expiry on the server."""
         key = self._keys.run(run_id).meta
         outcome, ttl_ms = await self._calls.read(
@@ -308,9 +310,9 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         directory = server.directory if isinstance(server, EmbeddedServer) else None
         self.directory = directory
         self.archive = archive_settings(archive, directory, self.limits)
-        self._calls = calls = ServerCalls(
-            address, self.keys, limits_for_writes(self.archive, self.limits)
-        )
+        log_s = self.archive.retention_s
+        self.retention = Retention(log_s, max(log_s, self.limits.idempotency_ttl_s))
+        self._calls = calls = ServerCalls(address, self.keys, self.limits)
         self._index = RunIndex(calls, self.keys, self.metas)
         self._archived = ArchivedRuns(calls, self.keys, self.archive.location, directory)
         self._archiver = Archiver(
@@ -324,6 +326,7 @@ class RedisCheckpointStore(LoggedCheckpointStore):
             self.metas,
             self.archive,
             self.limits.retention_s,
+            lambda: sweep(self, max_pages=10),
         )
 
     @classmethod
@@ -418,17 +421,34 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         state = await self._calls.loop_state()
         nonces = secrets.token_bytes(8 * len(admissions))
         items = [
-            admit_item(new, new.nonce or nonces[8 * at : 8 * at + 8])
+            admit_item(new, new.nonce or nonces[8 * at : 8 * at + 8], self.retention)
             for at, new in enumerate(admissions)
         ]
-        replies = await state.writer.submit_all(
-            Write(Op.ADMIT, run_ids, items, [self.keys.run(run_id) for run_id in run_ids])
-        )
+        write = Write(Op.ADMIT, run_ids, items, [self.keys.run(run_id) for run_id in run_ids])
+        try:
+            replies = await self._submit_admissions(state, write, admissions)
+        except StoreError as error:
+            return [copy(error) for _ in admissions]
         pairs = zip(admissions, replies, strict=True)
         return [
             Admission(True, new.meta()) if reply == 1 else self._admitted(state, new.run_id, reply)
             for new, reply in pairs
         ]
+
+    async def _submit_admissions(
+        self, state: LoopState, write: Write, admissions: Sequence[NewRun]
+    ) -> list[Any]:
+        held = {
+            new.run_id: new.retention.log_s
+            for new in admissions
+            if new.retention is not None and new.retention.holders
+        }
+        if held and not state.connections.is_cluster:  # Both writes share one round trip.
+            return (
+                await asyncio.gather(self.schedule_sweeps(held), state.writer.submit_all(write))
+            )[1]
+        await self.schedule_sweeps(held)
+        return await state.writer.submit_all(write)
 
     def _admitted(self, state: LoopState, run_id: str, reply: Any) -> Admission | StoreError:
         try:
@@ -500,10 +520,9 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         replies = await state.writer.submit_all(Write(Op.APPEND, run_ids, items, keys))
         if state.connections.is_cluster:  # On a single server, the script has updated the index.
             for entry, reply in zip(entries, replies, strict=True):
-                if reply == 1 and entry.status == "finished":
-                    state.writer.note_end(entry.run_id, entry.outcome)
-                elif reply == 1 and entry.reopens:
-                    state.writer.note("reopen", entry.run_id)
+                if isinstance(reply, int):
+                    await self._note_append(state, entry, reply)
+            replies = [1 if isinstance(reply, int) else reply for reply in replies]
         with contextlib.suppress(StoreError):  # Readers remove the entries otherwise.
             pairs = zip(entries, replies, strict=True)
             await self.unlist_waits(
@@ -511,6 +530,15 @@ class RedisCheckpointStore(LoggedCheckpointStore):
             )
         url = self._calls.shown_url
         return [answer_of(entry, reply, url) for entry, reply in zip(entries, replies, strict=True)]
+
+    async def _note_append(self, state: LoopState, entry: AppendEntry, reply: int) -> None:
+        if reply > 1:
+            state.writer.note_end(entry.run_id, entry.outcome, reply - 2)
+        elif entry.status == "finished":  # The reply to a repeated append has no expiry.
+            with contextlib.suppress(StoreError):
+                await self._index.note_end(state, entry.run_id)
+        elif entry.reopens:
+            state.writer.note("reopen", entry.run_id)
 
     async def unlist_waits(self, entries: Sequence[str]) -> None:
         """Remove entries from the index of waits.
@@ -622,6 +650,7 @@ class RedisCheckpointStore(LoggedCheckpointStore):
             while True:
                 async with self._archiver.lock() as is_held:
                     if is_held:
+                        await sweep(self)
                         await self._archiver.delete_expired()
                         return await self._archiver.archive(older_than_s)
                 await asyncio.sleep(_LOCK_POLL_S)
@@ -666,7 +695,7 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         keys = [key for run_id in run_ids for key in self.keys.core(run_id)]
         try:
             replies = await self._calls.run_script(
-                TRANSITION, keys, (0, 0, 0, len(run_ids), Op.META * len(run_ids))
+                TRANSITION, keys, (0, 0, len(run_ids), Op.META * len(run_ids))
             )
         except StoreError as error:
             return dict.fromkeys(run_ids, error)
@@ -1004,12 +1033,48 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         found = await self._calls.read(lambda client: client.hgetall(key), key)
         return {name.decode(): data for name, data in found.items()}
 
-    # --- Tables ---
+    # --- Retention ---
 
-    @property
-    def history_s(self) -> int:
-        """How many seconds the store keeps the log, summary or archived copy of a finished run."""
-        return max(self.limits.retention_s, self.limits.idempotency_ttl_s, self.archive.retention_s)
+    async def lifetimes(self, run_ids: Sequence[str]) -> dict[str, Lifetime]:
+        """Return the recorded retention and the age of each run that has a log or a tombstone."""
+        if not run_ids:
+            return {}
+        state, keys = await self._calls.loop_state(), list(map(self.keys.core, run_ids))
+        write, found = Write(Op.LIFETIME, run_ids, [Op.LIFETIME] * len(keys), keys), {}
+        for run_id, reply in zip(
+            run_ids, map(_raised, await state.writer.submit_all(write)), strict=True
+        ):
+            if not reply or reply[0] == b"foreign":
+                continue
+            if reply[0] == b"error":
+                raise refused(run_id, reply, self._calls.shown_url)
+            has_log, age_ms, recorded = reply
+            age_s = None if age_ms < 0 else age_ms / 1000
+            found[run_id] = Lifetime(Retention.decode(recorded), age_s, bool(has_log))
+        return found
+
+    async def schedule_sweeps(self, delays_s: Mapping[str, float | None]) -> None:
+        """Durably set the seconds after which each name is due. None removes the name."""
+        if not delays_s:
+            return
+        flat = [
+            part
+            for name, delay_s in delays_s.items()
+            for part in (name.encode(), b"" if delay_s is None else b"%d" % (delay_s * 1000))
+        ]
+        state = await self._calls.loop_state()
+        reply = await state.writer.submit(
+            one_write(Op.SCHEDULE, "runs", frame_list(flat), (self.keys.sweeps,))
+        )
+        if isinstance(reply, list):
+            raise refused("the schedule of sweeps", reply, self._calls.shown_url)
+
+    async def due_sweeps(self, count: int) -> list[str]:
+        """Return up to `count` scheduled names that are due."""
+        names = await self._calls.run_script(DUE_SWEEPS, (self.keys.sweeps,), (count,))
+        return [name.decode() for name in names]
+
+    # --- Tables ---
 
     async def read_table(
         self, name: str, fields: Sequence[str]

@@ -1,6 +1,6 @@
 -- The script that performs every write to a run. Its function `append` enforces the fencing.
 --
--- ARGV: retention in ms, tombstone lifetime in ms, inbox limit, number of items, all items in one
+-- ARGV: the longest retention in ms, inbox limit, number of items, all items in one
 -- string, and 1 if the script also maintains the index. Separate arguments for the items would cost
 -- Valkey more than the rest of the script. On a Redis Cluster, the index is in another slot, so the
 -- script cannot maintain it.
@@ -12,7 +12,7 @@
 --   expected token, committed steps (four bytes, signed), index (four bytes), append id, head, new
 --   head, number of records (four bytes), records. If wide: outcome, blobs, needed blobs, taken
 --   commands.
--- - ADMIT: admission, records, head, nonce, owner token, append id, label, blobs.
+-- - ADMIT: admission, records, head, nonce, owner token, append id, label, retention, blobs.
 -- - PUSH: command id, body, nonce. The nonce distinguishes a retry from another command with the
 --   same id.
 -- - DELETE: the pointer of an archived run, or ''.
@@ -25,6 +25,9 @@
 -- - CHANGE: consumed, appended, TTL in seconds or 0, and four lists of alternating fields and
 --   values: expected, values, ceilings, increments (see `TableChange`). Its only key is the table.
 --   Returns {applied, version, journal}.
+-- - SCHEDULE: a list of alternating names and delays in ms, or '' to remove the name. Its only key
+--   is the schedule of sweeps.
+-- - LIFETIME: no fields, and the keys of META. Returns {has log, age in ms or -1, retention}, or 0.
 --
 -- KEYS: the keys of each item in order, followed by the index keys. An item has all six `RunKeys`,
 -- except that META and a non-wide APPEND have the first three, and PUT has the documents key.
@@ -33,14 +36,15 @@
 -- that starts with a string means rejection. META, and ADMIT for an existing run, return {created,
 -- token, index, head, status, admission, outcome, expired, size}, plus the pointer of an archived
 -- run. A tombstone is {admission, outcome, head, token, append id}, plus the pointer and expiry of
--- an archived run.
+-- an archived run, plus {retention, finish time} unless release 0.2 wrote it. Without the index, an
+-- APPEND that finishes a run returns 2 plus the milliseconds until its log expires.
 --
 -- This file is appended to index_functions.lua.
 
-local KEYS, HAS_INDEX, STATUS = KEYS, ARGV[6] == '1', {'open', 'parked', 'finished'}
-local RETENTION_MS, TOMBSTONE_MS, INBOX_MAX = ARGV[1], ARGV[2], tonumber(ARGV[3])
+local KEYS, HAS_INDEX, STATUS = KEYS, ARGV[5] == '1', {'open', 'parked', 'finished'}
+local LONGEST_MS, INBOX_MAX = ARGV[1], tonumber(ARGV[2])
 local NO_OWNER, NOTHING = '0:', {}
-local items, cursor = ARGV[5], 1
+local items, cursor = ARGV[4], 1
 local unpack_fields, byte, format, call, try =
   struct.unpack, string.byte, string.format, redis.call, redis.pcall
 
@@ -95,19 +99,28 @@ local function read_tombstone(at)
   end
   if type(packed) == 'table' then return nil, failed(packed.err, KEYS[at + 2]) end
   local ok, stone = pcall(cmsgpack.unpack, packed)
-  if not ok or type(stone) ~= 'table' or (#stone ~= 5 and #stone ~= 7) then
+  if not ok or type(stone) ~= 'table' or #stone < 5 or #stone > 8 then
     return nil, {'foreign', KEYS[at + 2]}
   end
+  local life = #stone % 2 == 0 and table.remove(stone) or nil
+  if life and type(life) ~= 'table' then return nil, {'foreign', KEYS[at + 2]} end
   local pointer = stone[6] and tonumber(ms_from_now(0)) < tonumber(stone[7]) and stone[6] or nil
   return {admission = stone[1], outcome = stone[2], head = stone[3], token = stone[4],
-    last = stone[5], pointer = pointer, ends = stone[7]}
+    last = stone[5], pointer = pointer, ends = stone[7], life = life}
 end
 
 local function write_tombstone(at, stone, pointer, ends)
   local ttl_ms = math.max(call('PTTL', KEYS[at + 2]), (ends or stone.ends) - ms_from_now(0), 1)
-  local packed = cmsgpack.pack({stone.admission, stone.outcome, stone.head, stone.token, stone.last,
-    pointer, ends})
-  call('SET', KEYS[at + 2], packed, 'PX', format('%d', ttl_ms))
+  local fields = {stone.admission, stone.outcome, stone.head, stone.token, stone.last}
+  if pointer then fields[6], fields[7] = pointer, ends end
+  fields[#fields + 1] = stone.life
+  call('SET', KEYS[at + 2], cmsgpack.pack(fields), 'PX', format('%d', ttl_ms))
+end
+
+-- Once the log of a held run is deleted, its id is reserved for only the recorded period.
+local function release_id(at, stone)
+  local id_ms = stone and stone.life and string.match(stone.life[1], '^%d+ (%d+) ')
+  if id_ms then call('PEXPIREAT', KEYS[at + 2], format('%d', stone.life[2] + id_ms)) end
 end
 
 local function describe(at, created)
@@ -159,16 +172,21 @@ local function list_ended()
 end
 
 local function finish(at, outcome, head, token, append_id, has_more)
-  local stone = cmsgpack.pack({call('HGET', KEYS[at], 'admission'), outcome, head, token,
-    append_id})
-  call('SET', KEYS[at + 2], stone, 'PX', TOMBSTONE_MS)
+  local m = call('HMGET', KEYS[at], 'admission', 'retention')
+  local log_ms, id_ms = string.match(m[2] or '', '^(%d+) (%d+)$')
+  -- The run has holders, or no recorded retention.
+  if not log_ms then log_ms, id_ms = LONGEST_MS, LONGEST_MS end
+  local life = {m[2] or '', tonumber(ms_from_now(0))}
+  local stone = cmsgpack.pack({m[1], outcome, head, token, append_id, life})
+  call('SET', KEYS[at + 2], stone, 'PX', id_ms == '0' and '1' or id_ms)
   for k = 0, has_more and 5 or 1 do
-    if k ~= 2 then call('PEXPIRE', KEYS[at + k], RETENTION_MS) end
+    if k ~= 2 then call('PEXPIRE', KEYS[at + k], log_ms) end
   end
   if HAS_INDEX then
-    ended[#ended + 1] = {run_id(at), next_score(), outcome, ms_from_now(RETENTION_MS)}
+    ended[#ended + 1] = {run_id(at), next_score(), outcome, ms_from_now(log_ms)}
     if #ended == 200 then list_ended() end
   end
+  return HAS_INDEX and 1 or 2 + log_ms
 end
 
 local function reopen(at)
@@ -260,7 +278,7 @@ local function append()
   if status ~= 'finished' then outcome = '' end
   call('HSET', meta, 'last', append_id, 'head', new_head, 'size', size, 'committed', committed,
     'token', token, 'status', status, 'outcome', outcome)
-  if status == 'finished' then finish(at, outcome, new_head, token, append_id, has_more) end
+  if status == 'finished' then return finish(at, outcome, new_head, token, append_id, has_more) end
   return 1
 end
 
@@ -268,7 +286,7 @@ local function admit()
   local at = take_keys(6)
   local admission, records, head, nonce, token, append_id =
     take(), take_list(), take(), take(), take(), take()
-  local label, blobs = take(), take_list()
+  local label, retention, blobs = take(), take(), take_list()
   if try('EXISTS', unpack(KEYS, at, at + 5)) ~= 0 then
     local present = describe(at, 0)
     if present[1] ~= 'missing' then
@@ -285,7 +303,8 @@ local function admit()
   end
   local size = format('%d', put_blobs(KEYS[at + 3], blobs) + push_all(KEYS[at + 1], records))
   call('HSET', KEYS[at], 'token', token, 'last', append_id, 'status', 'open', 'head', head,
-    'size', size, 'admission', admission, 'nonce', nonce, 'committed', '0', 'label', label)
+    'size', size, 'admission', admission, 'nonce', nonce, 'committed', '0', 'label', label,
+    'retention', retention)
   return 1
 end
 
@@ -316,12 +335,14 @@ local function delete()
     if stone.pointer ~= pointer then return {'archived', stone.pointer, stone.outcome} end
     call('UNLINK', KEYS[at])  -- Makes a full server accept the next write.
     write_tombstone(at, stone)
+    release_id(at, stone)
     return 0
   end
   if m[1] ~= 'finished' then return {'unfinished', m[1]} end
   local problem = foreign(KEYS[at + 1], 'list') or foreign_among(at)
   if problem then return problem end
   redis.call('UNLINK', KEYS[at + 1], KEYS[at + 3], KEYS[at + 4], KEYS[at + 5], KEYS[at])
+  release_id(at, (read_tombstone(at)))
   return tonumber(m[2])
 end
 
@@ -339,8 +360,8 @@ local function archive()
     return 0
   end
   call('UNLINK', KEYS[at + 1], KEYS[at + 3], KEYS[at + 4], KEYS[at + 5], KEYS[at])
-  write_tombstone(at, {admission = m[1], outcome = m[2], head = head, token = m[4], last = m[5]},
-    pointer, ends)
+  write_tombstone(at, {admission = m[1], outcome = m[2], head = head, token = m[4], last = m[5],
+    life = (read_tombstone(at) or NOTHING).life}, pointer, ends)
   return 1
 end
 
@@ -354,7 +375,8 @@ local function restore()
   local size = format('%d', put_blobs(KEYS[at + 3], blobs) + push_all(KEYS[at + 1], records))
   call('HSET', KEYS[at], 'token', stone.token, 'last', stone.last, 'status', 'finished',
     'head', stone.head, 'size', size, 'admission', stone.admission, 'outcome', stone.outcome,
-    'committed', committed, 'label', label, 'restored', pointer)
+    'committed', committed, 'label', label, 'restored', pointer,
+    'retention', stone.life and stone.life[1] or '')
   for _, k in ipairs({at, at + 1, at + 3}) do call('PEXPIREAT', KEYS[k], stone.ends) end
   write_tombstone(at, stone)
   return 1
@@ -406,8 +428,33 @@ local function list()
   return 1
 end
 
-local ops, answers = {append, admit, push, delete, meta, put, change, archive, restore, list}, {}
-for i = 1, tonumber(ARGV[4]) do
+local function schedule()
+  local key, delays = KEYS[take_keys(1)], take_list()
+  local problem = foreign(key, 'zset')
+  if problem then return problem end
+  for i = 1, #delays, 2 do
+    if delays[i + 1] == '' then
+      call('ZREM', key, delays[i])
+    else
+      call('ZADD', key, ms_from_now(delays[i + 1]), delays[i])
+    end
+  end
+  return 1
+end
+
+local function lifetime()
+  local at = take_keys(3)
+  local m, stone = try('HMGET', KEYS[at], 'status', 'retention'), read_tombstone(at)
+  if m.err then return failed(m.err, KEYS[at]) end
+  if not stone then return m[1] and {1, -1, m[2] or ''} or 0 end
+  local has_log = (m[1] or stone.pointer) and 1 or 0
+  if not stone.life then return {has_log, -1, ''} end
+  return {has_log, math.max(0, ms_from_now(0) - stone.life[2]), stone.life[1]}
+end
+
+local ops, answers =
+  {append, admit, push, delete, meta, put, change, archive, restore, list, schedule, lifetime}, {}
+for i = 1, tonumber(ARGV[3]) do
   cursor = cursor + 1
   answers[i] = ops[byte(items, cursor - 1)]()
 end

@@ -706,6 +706,7 @@ spec:
               allow:
                 items:
                   enum:
+                  - expired_name
                   - mixed_versions
                   - partial_input
                   - repeated_effects

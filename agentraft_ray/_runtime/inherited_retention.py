@@ -1,0 +1,51 @@
+"""The retention that a new run inherits from its parent, its origin or its batch."""
+
+from __future__ import annotations
+
+import time
+
+from agentraft_ray._util.identity import is_batch_run
+from agentraft_ray.checkpoint._retention import OWN_ROW, Retention
+from agentraft_ray.checkpoint._tables import BATCH_TABLE_PREFIX
+from agentraft_ray.checkpoint.base import RunStore
+
+RETENTION_FIELD = "retention"
+"""The unencrypted field of a batch's table that has its `Retention`."""
+
+_CACHE_S = 1.0  # Another process may delete a batch and reuse its name.
+_MAX_CACHED = 1_000
+
+
+class InheritedRetention:
+    """A reader of recorded retentions, which does not read a batch once per row."""
+
+    def __init__(self, store: RunStore) -> None:
+        self._store = store
+        self._batches: dict[str, tuple[float, Retention]] = {}
+
+    async def of(self, sources: dict[str, str]) -> dict[str, Retention]:
+        """Return the retention of new runs, given the parent or origin of each, or ""."""
+        wanted = sorted(set(sources.values()) - {""})
+        known, found = await self._store.lifetimes(wanted) if wanted else {}, {}
+        for run_id, source in sources.items():
+            if source in known:
+                found[run_id] = known[source].retention.held_by(source)
+            elif is_batch_run(run_id):
+                found[run_id] = await self._of_row(run_id.partition(".")[0])
+            else:
+                found[run_id] = self._store.retention
+        return found
+
+    def forget(self, batch: str) -> None:
+        """Discard the cached retention of a batch."""
+        self._batches.pop(batch, None)
+
+    async def _of_row(self, batch: str) -> Retention:
+        cached = self._batches.get(batch)
+        if cached is None or cached[0] < time.monotonic():
+            _, [data] = await self._store.read_table(BATCH_TABLE_PREFIX + batch, [RETENTION_FIELD])
+            retention = Retention.decode(data) if data else self._store.retention
+            if len(self._batches) >= _MAX_CACHED:
+                self._batches.clear()
+            cached = self._batches[batch] = time.monotonic() + _CACHE_S, retention.held_by(OWN_ROW)
+        return cached[1]

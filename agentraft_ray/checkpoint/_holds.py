@@ -1,0 +1,148 @@
+"""The deletion of runs and lineage tables that nothing needs any more. See decision 0098.
+
+Only run ids and field names are read, so a sweep needs no encryption key.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Mapping
+
+from agentraft_ray._util.identity import digest, is_batch_run
+from agentraft_ray.checkpoint._retention import OWN_ROW, Lifetime
+from agentraft_ray.checkpoint._tables import BATCH_TABLE_PREFIX, JOURNAL, TableChange
+from agentraft_ray.checkpoint.base import PruneReport, RunStore
+
+__all__ = ["join_lineage", "lineage_table", "prune", "sweep", "watch_lineage"]
+
+_PAGE = 500
+_LINEAGE = "lineage:"  # The prefix of a scheduled name that is not a run id.
+_RECHECK_SHARE, _MIN_RECHECK_S, _MAX_RECHECK_S = 0.05, 1.0, 24 * 3600.0
+
+
+def lineage_table(root: str) -> str:
+    """Return the name of a lineage's table, whose journal lists the ids of the forks."""
+    return f"lineage-{digest(root.encode()).hex()}"
+
+
+async def watch_lineage(store: RunStore, root: str) -> None:
+    """Schedule the deletion of a lineage's table. Call this before the table is written."""
+    await store.schedule_sweeps({_LINEAGE + root: _recheck_s(store.retention.log_s)})
+
+
+async def join_lineage(store: RunStore, root: str, fork_id: str) -> None:
+    """Keep the table of a lineage, and the runs that it holds, for as long as a fork lives."""
+    await watch_lineage(store, root)
+    await store.change_table(
+        lineage_table(root), TableChange({}, {}, appended=f" {fork_id}".encode())
+    )
+
+
+async def sweep(store: RunStore, max_pages: int = 10_000) -> None:
+    """Delete the held runs and lineage tables that are due and no longer needed."""
+    for _ in range(max_pages):
+        if not await _sweep_page(store):
+            return
+
+
+async def _sweep_page(store: RunStore) -> bool:
+    """Delete or postpone one page of the names that are due, and return True if it was full."""
+    if not (names := await store.due_sweeps(_PAGE)):
+        return False
+    delays: dict[str, float | None] = dict.fromkeys(names)
+    runs = await store.lifetimes([name for name in names if not name.startswith(_LINEAGE)])
+    runs = {run_id: life for run_id, life in runs.items() if life.has_log}
+    needed = await _needed(store, runs)
+    for run_id, life in runs.items():
+        if run_id in needed or _is_live(life):
+            log_s = life.retention.log_s
+            delays[run_id] = max(log_s - (life.age_s or 0), _recheck_s(log_s))
+    await asyncio.gather(*(store.delete_run(run_id) for run_id in runs if delays[run_id] is None))
+    roots = [name.removeprefix(_LINEAGE) for name in names if name.startswith(_LINEAGE)]
+    in_batch = await _with_row(store, roots)
+    for root, members in (await _members(store, roots)).items():
+        if members or root in in_batch:
+            periods = (life.retention.id_s for life in members.values())
+            delays[_LINEAGE + root] = _recheck_s(min(periods, default=store.retention.id_s))
+        else:
+            await store.delete_table(lineage_table(root))
+    await store.schedule_sweeps(delays)
+    return len(names) == _PAGE
+
+
+async def prune(store: RunStore, *, older_than_s: float = 0, dry_run: bool = False) -> PruneReport:
+    """Delete the logs of finished runs, unless a batch, a parent or a lineage still needs them.
+
+    A pruned run keeps a small summary (its tombstone), so that its id is not accidentally run
+    again.
+
+    Args:
+        store: The store to prune.
+        older_than_s: The minimum time since a run finished, in seconds.
+        dry_run: Whether to only report what would be deleted.
+    """
+    freed_bytes = kept = 0
+    run_ids: list[str] = []
+    finished = await store.finished_runs(older_than_s)
+    selected = set(finished)
+    for start in range(0, len(finished), _PAGE):
+        runs = await store.lifetimes(finished[start : start + _PAGE])
+        needed = await _needed(store, runs, selected)
+        kept += len(needed)
+        for run_id in runs:
+            meta = None if run_id in needed else await store.meta(run_id)
+            if meta is None or meta.expired or meta.status != "finished":
+                continue
+            freed_bytes += meta.size_bytes if dry_run else await store.delete_run(run_id)
+            run_ids.append(run_id)
+    if not dry_run:
+        await sweep(store)
+    return PruneReport(len(run_ids), freed_bytes, tuple(run_ids), dry_run, kept=kept)
+
+
+def _recheck_s(period_s: float) -> float:
+    return min(max(_RECHECK_SHARE * period_s, _MIN_RECHECK_S), _MAX_RECHECK_S)
+
+
+def _is_live(life: Lifetime) -> bool:
+    """Return True if a run would exist without any holder."""
+    if life.age_s is None or not life.retention.holders:
+        return life.has_log
+    return life.has_log and life.age_s < life.retention.log_s
+
+
+async def _needed(
+    store: RunStore, runs: Mapping[str, Lifetime], pruned: Collection[str] = ()
+) -> set[str]:
+    """Return the runs that a batch needs, or a live run that is not among `pruned`."""
+    needed = await _with_row(store, runs)
+    holders = {run_id: runs[run_id].retention.holders for run_id in runs.keys() - needed}
+    roots = set[str]().union(*holders.values()) - {OWN_ROW}
+    live = await _with_row(store, roots)
+    for root, members in (await _members(store, roots - live)).items():
+        if any(_is_live(life) for run_id, life in members.items() if run_id not in pruned):
+            live.add(root)
+    return needed | {run_id for run_id, names in holders.items() if live.intersection(names)}
+
+
+async def _with_row(store: RunStore, run_ids: Iterable[str]) -> set[str]:
+    """Return the runs whose batch row exists. A later batch of the same name has other keys."""
+    batches, found = defaultdict[str, dict[str, str]](dict), set[str]()
+    for run_id in filter(is_batch_run, run_ids):
+        name, key, *_ = run_id.split(".")
+        batches[name][run_id] = f"k{key}"
+    for name, fields in batches.items():
+        _, values = await store.read_table(BATCH_TABLE_PREFIX + name, list(fields.values()))
+        found |= {run_id for run_id, value in zip(fields, values, strict=True) if value}
+    return found
+
+
+async def _members(store: RunStore, roots: Iterable[str]) -> dict[str, dict[str, Lifetime]]:
+    """Return the runs of each lineage that the store still knows."""
+    ids = {}
+    for root in roots:
+        _, [forks] = await store.read_table(lineage_table(root), [JOURNAL])
+        ids[root] = {root, *(forks or b"").decode().split()}
+    known = await store.lifetimes([run_id for members in ids.values() for run_id in members])
+    return {root: {one: known[one] for one in ids[root] if one in known} for root in ids}
