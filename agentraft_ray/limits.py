@@ -193,7 +193,8 @@ class Limits:
             suspended.
         replay_idle_s: How long a replay waits for the step to request the next recorded call before
             skipping it.
-        retention_s: How long finished runs stay in the store.
+        retention_s: How long finished runs stay in the store. Like the next two fields, it is
+            recorded when a run or batch is submitted.
         archive_retention_s: How long finished runs are kept if the store has an archive. 0 means a
             year for an archive that `archive=` names, and `retention_s` for the default archive of
             an embedded store.

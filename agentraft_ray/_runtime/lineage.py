@@ -160,6 +160,8 @@ async def _view(logs: RunLogs, state: RunState, *, reads_logs: bool) -> LedgerVi
             return LedgerView(lineage.term, replaced_by, root_task=root_task)
         active = await _active_run(logs, lineage)
         if active == run_id and lineage.holder != run_id:
+            if run_id == table.root:  # Its forks will need the effects that it starts now.
+                await logs.store.hold_run(run_id)
             lineage.term, lineage.holder = lineage.term + 1, run_id
             for other in lineage.unread.keys() - {run_id}:
                 lineage.unread[other].add(run_id)

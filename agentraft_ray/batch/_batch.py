@@ -333,8 +333,7 @@ class AsyncBatch:
                 )
             source = None
         head = await _head_of(table, may_be_new=source is not None and filters is None)
-        if not head.salt and not is_dry:
-            reject(self.name, await _reuse(table, command.allow))
+        reject(self.name, {} if head.salt or is_dry else await _reuse(table, command.allow))
         if runner is not None:  # Reject invalid settings before any row is changed.
             self._configure(replace(head), runner)
             await runner.connection.check_code()
@@ -1318,7 +1317,7 @@ async def _reuse(table: BatchTable, allow: frozenset[Risk]) -> dict[Risk, str]:
         return {}
     return {
         "expired_name": "An earlier batch with this name has expired, so its rows would run "
-        "again, including their effects. Remove those rows from the input."
+        "again, including their effects. Run only the new rows under another name"
     }
 
 

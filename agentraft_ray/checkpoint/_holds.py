@@ -34,6 +34,7 @@ async def watch_lineage(store: RunStore, root: str) -> None:
 async def join_lineage(store: RunStore, root: str, fork_id: str) -> None:
     """Keep the table of a lineage, and the runs that it holds, for as long as a fork lives."""
     await watch_lineage(store, root)
+    await store.hold_run(root)  # A fork copies all effects of a finished run.
     await store.change_table(
         lineage_table(root), TableChange({}, {}, appended=f" {fork_id}".encode())
     )
@@ -142,7 +143,10 @@ async def _members(store: RunStore, roots: Iterable[str]) -> dict[str, dict[str,
     """Return the runs of each lineage that the store still knows."""
     ids = {}
     for root in roots:
-        _, [forks] = await store.read_table(lineage_table(root), [JOURNAL])
-        ids[root] = {root, *(forks or b"").decode().split()}
+        ids[root], unread = {root}, {root}
+        while unread:  # A fork with new keys has a table of its own.
+            _, [forks] = await store.read_table(lineage_table(unread.pop()), [JOURNAL])
+            unread |= set((forks or b"").decode().split()) - ids[root]
+            ids[root] |= unread
     known = await store.lifetimes([run_id for members in ids.values() for run_id in members])
     return {root: {one: known[one] for one in ids[root] if one in known} for root in ids}

@@ -869,6 +869,10 @@ class RunStore(ABC):
         """Durably set the seconds after which each name is due. None removes the name."""
 
     @abstractmethod
+    async def hold_run(self, run_id: str) -> None:
+        """Make an unfinished run one of its own holders, and schedule its sweep."""
+
+    @abstractmethod
     async def due_sweeps(self, count: int) -> list[str]:
         """Return up to `count` scheduled names that are due."""
 

@@ -910,6 +910,14 @@ class InMemoryCheckpointStore(LoggedCheckpointStore):
                 if delay_s is not None:
                     self._schedule_sweep(name, delay_s)
 
+    async def hold_run(self, run_id: str) -> None:
+        """Make an unfinished run one of its own holders, and schedule its sweep."""
+        with self._lock:
+            row = self.table.runs.get(run_id)
+            if row is not None and row.status != "finished":
+                row.retention = row.retention.held_by(run_id)
+                self._schedule_sweep(run_id, row.retention.log_s)
+
     def _schedule_sweep(self, name: str, delay_s: float) -> None:
         self._sweeps[name] = self.table.clock() + delay_s
         self._next_sweep = min(self._next_sweep, self._sweeps[name])

@@ -755,7 +755,9 @@ class Client:
         return await self.store.archive_finished(older_than_s)
 
     async def prune(self, *, older_than_s: float = 0, dry_run: bool = False) -> PruneReport:
-        """Delete the logs of finished runs. Their ids stay reserved.
+        """Delete the logs of finished runs that no batch, parent or fork needs.
+
+        Their ids stay reserved.
 
         Args:
             older_than_s: The minimum time since a run finished, in seconds.

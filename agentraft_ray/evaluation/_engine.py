@@ -29,6 +29,7 @@ from agentraft_ray.batch._input import BatchInput, RowReader
 from agentraft_ray.batch._plan import RISKS
 from agentraft_ray.batch._results import BatchStatus
 from agentraft_ray.batch._table import BatchSettings, BatchTable, Transaction, checked_settings
+from agentraft_ray.checkpoint._retention import Retention
 from agentraft_ray.checkpoint.base import CheckpointStore
 from agentraft_ray.client._client import Client
 from agentraft_ray.config import AgentRaftConfig
@@ -479,6 +480,17 @@ class _Jobs:
             if status.failed:
                 await self._batch().retry()
 
+    async def create(self, source: Client | None) -> None:
+        """Create the batch of jobs with the shortest retention of the stored runs that it copies.
+
+        An evaluation performs no effects, so it may reuse an expired name.
+        """
+        call = self.coordinator.connection.call
+        reading = (source or self.coordinator.client).store.lifetimes(list(self._campaign.runs))
+        runs = await (call(reading) if source is None else reading)
+        periods = (Retention(run.retention.log_s, run.retention.id_s) for run in runs.values())
+        await call(self._table().create(retention=min(periods, default=None)))
+
     async def finish(self) -> None:
         """Keep later evaluations from reusing the results, except to reproduce a trial."""
 
@@ -634,6 +646,8 @@ class _Driver:
             is_first=True,
         )
         await self._jobs.resume()
+        if planned:
+            await self._jobs.create(source)
         # Run the first job alone. It shows early which tools are needed, and whether the scorer
         # works.
         assessed = await self._jobs.run_all(planned[:1])

@@ -22,7 +22,8 @@ from typing import Any
 import msgspec
 
 from agentraft_ray._util.identity import GENESIS, NO_OWNER, OwnerToken, chain, digest
-from agentraft_ray.checkpoint._holds import prune
+from agentraft_ray.checkpoint._holds import prune, sweep
+from agentraft_ray.checkpoint._retention import Retention
 from agentraft_ray.checkpoint._tables import TableChange
 from agentraft_ray.checkpoint.base import (
     MAX_DOCUMENT_BYTES,
@@ -137,6 +138,15 @@ async def create_run(store: RunStore, owner: str = "first", *, run_id: str = "")
     answer = await writer.claim(admission.meta)
     assert answer.kind is AnswerKind.APPENDED, answer
     return writer
+
+
+async def _finished_run(store: RunStore, retention: Retention) -> str:
+    new = NewRun(new_run_id(), b"task", b"first", chain(GENESIS, b"first"), retention=retention)
+    await store.admit_many([new])
+    writer = LogWriter(store, new.run_id, OwnerToken(0, "first"))
+    await writer.claim(new.meta())
+    await writer.write(b"end", status="finished", outcome="succeeded")
+    return new.run_id
 
 
 async def get_meta(store: RunStore, run_id: str) -> RunMeta:
@@ -768,6 +778,43 @@ class StoreConformance:
             assert (await get_meta(store, writer.run_id)).outcome == "succeeded"
             assert writer.run_id not in await store.open_runs()
             assert writer.run_id in await store.finished_runs()
+
+    async def test_run_expires_by_its_recorded_retention(self) -> None:
+        """Check that a run keeps the retention that it was created with."""
+        async with self.opened() as store:
+            for retention in (Retention(0, 600), Retention(10**9, 10**9)):
+                run_id = await _finished_run(store, retention)
+                life = (await store.lifetimes([run_id, new_run_id()]))[run_id]
+                assert (life.retention, life.has_log) == (retention, retention.log_s > 0)
+                assert life.age_s is not None
+
+    async def test_held_run_lives_as_long_as_its_holder(self) -> None:
+        """Check that a run with a holder is deleted only by a sweep after the holder is gone."""
+        async with self.opened() as store:
+            parent = await create_run(store)
+            child = await _finished_run(store, Retention(0, 600, (parent.run_id,)))
+            orphan = await _finished_run(store, Retention(0, 600, (new_run_id(),)))
+            await sweep(store)
+            assert not (await get_meta(store, child)).expired
+            assert (await get_meta(store, orphan)).expired
+            assert orphan not in await store.due_sweeps(1_000)
+            await parent.write(b"end", status="finished", outcome="failed")
+            await store.delete_run(parent.run_id)
+            await store.schedule_sweeps({child: 0})
+            await sweep(store)
+            assert (await get_meta(store, child)).expired
+
+    async def test_only_an_unfinished_run_can_be_held(self) -> None:
+        """Check that `hold_run` adds a holder once, and ignores other runs."""
+        async with self.opened() as store:
+            ids = [
+                (await create_run(store)).run_id,
+                await _finished_run(store, Retention(600, 600)),
+            ]
+            for run_id in (*ids, *ids, new_run_id()):
+                await store.hold_run(run_id)
+            found = await store.lifetimes(ids)
+            assert [found[run_id].retention.holders for run_id in ids] == [(ids[0],), ()]
 
     async def test_expired_run_cannot_be_reopened(self) -> None:
         """Check that a run cannot be reopened after its log is deleted."""

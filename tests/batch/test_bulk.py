@@ -15,6 +15,7 @@ from agentraft_ray._runtime.forking import fork
 from agentraft_ray.batch import AsyncBatch
 from agentraft_ray.errors import InvalidConfig, StoreUnavailable
 from tests.batch.shop import Shop, batch_of, coordinator_of, tickets, until
+from tests.expiry import delete_finished
 
 pytestmark = pytest.mark.usefixtures("fast_polling")
 
@@ -121,7 +122,7 @@ async def test_expired_row_is_not_retried() -> None:
     async with coordinator_of(*shop.steps()) as coordinator:
         batch = batch_of(coordinator, tickets(1))
         await batch.run()
-        await coordinator.client.prune()
+        await delete_finished(coordinator.client.store)
         await batch.retry()
         [row] = await batch.rows()
     assert (row.status, len(row.effects), shop.count("reply")) == ("failed", 1, 1)

@@ -21,6 +21,7 @@ from agentraft_ray.errors import (
     RunExpired,
 )
 from tests.batch.shop import Shop, batch_of, coordinator_of, tickets, until
+from tests.expiry import delete_finished
 from tests.operations.payouts import CLASSES
 
 pytestmark = pytest.mark.usefixtures("fast_polling")
@@ -241,7 +242,7 @@ async def test_export_includes_inputs_and_steps(tmp_path: Path) -> None:
         await batch.export(path, escape_formulas=False)
         with pytest.raises(InvalidConfig, match="got 'lookup'"):
             await batch.export(path, steps=["lookup"])
-        await coordinator.client.prune()
+        await delete_finished(coordinator.client.store)
         with pytest.raises(RunExpired, match="without them"):
             await batch.export(path, inputs=["id"])
         assert column("id") == texts
@@ -333,7 +334,7 @@ async def test_changed_row_runs_after_its_run_has_expired(bank: Bank) -> None:
 
     async with coordinator_of(Step("pay", pay, max_retries=0)) as coordinator:
         await batch_of(coordinator, amounts(0, 9_000, 5)).run()
-        await coordinator.client.prune()
+        await delete_finished(coordinator.client.store)
         batch = batch_of(coordinator, amounts(1, 90, 6))
         await batch.retry(changed=True)
         unpaid, failed, paid = await batch.rows()

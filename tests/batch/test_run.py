@@ -27,6 +27,7 @@ from agentraft_ray.errors import (
     StoreUnavailable,
 )
 from tests.batch.shop import Reply, Shop, batch_of, coordinator_of, tickets, until
+from tests.expiry import delete_finished
 
 pytestmark = pytest.mark.usefixtures("fast_polling")
 
@@ -266,7 +267,7 @@ async def test_results_outlive_their_runs() -> None:
         batch = batch_of(coordinator, [{"id": 0, "size": 3}, {"id": 1, "size": 20_000}])
         await batch.run()
         assert [len(row.output) for row in await batch.rows()] == [3, 20_000]
-        await coordinator.client.prune()
+        await delete_finished(coordinator.client.store)
         assert (await batch.run()).succeeded == 2
         assert [row.output for row in await batch.rows(ids=[0])] == ["xxx"]
         with pytest.raises(RunExpired, match="too large to keep in the batch"):

@@ -12,6 +12,7 @@ from agentraft_ray.errors import BatchNotFound, InvalidConfig
 from agentraft_ray.evaluation import BatchAudit
 from agentraft_ray.verifier import Calibration, CallableVerifier
 from tests.batch.shop import batch_of, coordinator_of, tickets
+from tests.expiry import delete_finished
 
 pytestmark = pytest.mark.usefixtures("fast_polling")
 
@@ -90,7 +91,7 @@ async def test_new_rows_require_a_new_sample_that_keeps_labels(coordinator: Coor
 
 
 async def test_expired_run_still_shows_its_output(coordinator: Coordinator) -> None:
-    await coordinator.client.prune()
+    await delete_finished(coordinator.client.store)
     audit = BatchAudit(coordinator.client, "tickets")
     await audit.draw()
     [item] = await audit.unlabelled()

@@ -13,9 +13,10 @@ from hypothesis import strategies as st
 from hypothesis.stateful import initialize
 
 from agentraft_ray import Coordinator
-from agentraft_ray.checkpoint import RunStore
+from agentraft_ray.checkpoint import InMemoryCheckpointStore, RunStore
 from agentraft_ray.errors import AgentRaftError
-from tests.operations.machine import Machine, operation, picks
+from tests.operations.lifetimes import SETTINGS
+from tests.operations.machine import Machine, operation, picks, retentions
 from tests.operations.payouts import CLASSES, Mishap, Payouts, Release
 from tests.operations.world import Counts
 
@@ -50,8 +51,10 @@ class BatchOperations(Machine):
         initialize,
         release=st.builds(Release, st.booleans(), st.sampled_from(list(CLASSES))),
         fails=places,
+        days=retentions,
     )
-    async def start(self, release: Release, fails: str = "") -> None:
+    async def start(self, release: Release, fails: str = "", days: int = 7) -> None:
+        self.world.retention = self.world.store.retention = SETTINGS[days]
         self.world.release = release
         await self.world.command("run", Mishap(fails))
 
@@ -120,3 +123,14 @@ class BatchOperations(Machine):
     @operation(suffix=st.sampled_from(("csv", "jsonl")))
     async def export_batch(self, suffix: str = "csv") -> None:
         await self.world.export(suffix)
+
+    @operation(days=retentions)
+    async def other_retention(self, days: int) -> None:
+        """Continue in processes with other settings."""
+        self.world.store.retention = SETTINGS[days]
+
+    @operation(prunes=st.booleans())
+    async def prune_or_wait_a_month(self, prunes: bool = False) -> None:
+        if not await self.world.age(prunes=prunes):
+            self.world = self.create_world(InMemoryCheckpointStore(), self.world.counts)
+            await self.world.command("run", CALM)

@@ -22,6 +22,7 @@ from agentraft_ray._runtime.journal.execution import Backoff
 from agentraft_ray.checkpoint import InMemoryCheckpointStore, RedisCheckpointStore, RunStore
 from tests.operations.agent import Agent
 from tests.operations.bank import FAULTS, LARGE_AMOUNT, ORDERS, SPARE_ORDER, Refund
+from tests.operations.lifetimes import SETTINGS
 from tests.operations.oracle import Violation, holders, require
 from tests.operations.process import POINTS, Process
 from tests.operations.routes import ROUTES
@@ -74,6 +75,7 @@ _SPECIAL_WAYS = ("approved tool", "consent", "ctx.once with key", "ctx.once arou
 unattended_routes = st.sampled_from([item for item in ROUTES if not item.endswith(_SPECIAL_WAYS)])
 ambiguous_faults = st.sampled_from([name for name, fault in FAULTS.items() if fault.is_ambiguous])
 picks = st.integers(0, 3)
+retentions = st.sampled_from(list(SETTINGS))
 CALM = Trouble()
 
 
@@ -166,8 +168,9 @@ class Operations(Machine):
         code = replace(origin.code, **changes)
         await self.world.advance(await self.world.fork(origin, code, code.step), trouble)
 
-    @operation(initialize, code=codes, trouble=troubles)
-    async def start(self, code: Code, trouble: Trouble = CALM) -> None:
+    @operation(initialize, code=codes, trouble=troubles, days=retentions)
+    async def start(self, code: Code, trouble: Trouble = CALM, days: int = 7) -> None:
+        self.world.store.retention = self.world.process.store.retention = SETTINGS[days]
         await self.world.advance(self.world.new_run(code), trouble)
 
     @operation(first=codes, second=codes, trouble=troubles)
@@ -219,6 +222,16 @@ class Operations(Machine):
         run = self._run_in(pick, "running", "waiting")
         await self.world.replace_process()
         await self.world.advance(run, trouble)
+
+    @operation(days=retentions)
+    async def other_retention(self, days: int) -> None:
+        """Continue in processes with other settings."""
+        self.world.store.retention = SETTINGS[days]
+        await self.world.replace_process()
+
+    @operation(prunes=st.booleans())
+    async def prune_or_wait_a_month(self, prunes: bool = False) -> None:
+        await self.world.age(prunes=prunes)
 
     @operation(fresh=st.booleans(), pick=picks, trouble=troubles)
     async def retry(self, fresh: bool = False, pick: int = 0, trouble: Trouble = CALM) -> None:

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from agentraft_ray._protocol.plan import StepSpec
 from agentraft_ray._runtime import forking, lineage, pipeline_code, traces
 from agentraft_ray._runtime.entities import table
+from agentraft_ray._runtime.inherited_retention import InheritedRetention
 from agentraft_ray._runtime.journal import effects, guarded_effects
 from agentraft_ray._runtime.journal.effects import EffectCall, EffectHistory
 from agentraft_ray._runtime.journal.entity_lease import EntityLease
@@ -22,7 +23,8 @@ from agentraft_ray._runtime.journal.write_requests import WriteRequests
 from agentraft_ray._util.static_prompts import References
 from agentraft_ray.batch import _batch, _generations, _planner
 from agentraft_ray.batch._export import Exporter
-from agentraft_ray.batch._table import Entry
+from agentraft_ray.batch._table import BatchTable, Entry
+from agentraft_ray.checkpoint import _holds
 from agentraft_ray.guard import Guard
 from agentraft_ray.guard._calls import CallQuery
 from tests.operations.agent import Agent
@@ -302,5 +304,38 @@ BUGS |= {
         (Exporter, "_csv_cell", lambda _: lambda self, value: value),
         PAID,
         call("export_batch"),
+    ),
+}
+
+
+def uses_own_settings(_: Any) -> Any:
+    async def of(self: InheritedRetention, sources: dict[str, str]) -> Any:
+        return dict.fromkeys(sources, self._store.retention)
+
+    return of
+
+
+MONTH = call("prune_or_wait_a_month")
+NOT_INHERITED = (InheritedRetention, "of", uses_own_settings)
+NOT_NEEDED = (_holds, "_needed", returns_later(frozenset()))
+
+BUGS |= {
+    "fork_has_other_retention": Mutant(
+        "retention",
+        planted(NOT_INHERITED),
+        chain(start(paying(20)), call("other_retention", 1), call("fork")),
+    ),
+    "row_has_other_retention": in_batch(
+        "retention", NOT_INHERITED, PAID, call("other_retention", 3650), call("edit_input", "c", 30)
+    ),
+    "needed_child_expires": Mutant(
+        "needed",
+        planted(NOT_NEEDED),
+        chain(start(paying(20, route="plain/child run", needs_approval=True)), MONTH),
+    ),
+    "needed_row_pruned": in_batch("needed", NOT_NEEDED, PAID, call("prune_or_wait_a_month", True)),
+    "rows_never_swept": in_batch("leak", (_holds, "sweep", returns_later(None)), PAID, MONTH),
+    "expired_name_reused": in_batch(
+        "reuse", (BatchTable, "has_expired", returns_later(False)), PAID, MONTH
     ),
 }

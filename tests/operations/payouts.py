@@ -12,11 +12,12 @@ from typing import Any, TypedDict
 import pydantic
 
 from agentraft_ray import Coordinator, Limits, NonRetryableError, Pipeline, Step, StepContext, wrap
-from agentraft_ray.batch import AsyncBatch, BatchRow
+from agentraft_ray.batch import AsyncBatch, BatchRow, list_batches
 from agentraft_ray.checkpoint import RunStore
 from agentraft_ray.client import Client
 from agentraft_ray.errors import AgentRaftError, PlanRejected
 from agentraft_ray.verifier import CallableVerifier
+from tests.operations.lifetimes import DAY_S, check_retention, pass_a_month, stored_runs
 from tests.operations.oracle import require
 from tests.operations.process import Process
 from tests.operations.world import Counts
@@ -65,6 +66,7 @@ class Payouts:
     def __init__(self, store: RunStore, counts: Counts, folder: Path) -> None:
         self.store, self.counts, self._folder = store, counts, folder
         self.release, self.mishap = Release(), Mishap()
+        self.retention = store.retention
         self.amounts = {"a": 10, "b": 20}
         self.possible: dict[str, set[int]] = {}
         self.named: set[tuple[str, int]] = set()
@@ -236,6 +238,25 @@ class Payouts:
             count = sum(getattr(row, name) for row in self.rows)
             require(getattr(status, name) == count, "label", f"{name} is not {count}: {status}")
 
+    async def age(self, *, prunes: bool) -> bool:
+        """Prune or let a month pass. Return False and close the world if the batch has expired."""
+        before, status = await stored_runs(self.store), await self.batch.status()
+        await check_retention(self.store, before, self.retention)
+        await (self.client.prune() if prunes else pass_a_month(self.store))
+        left = await stored_runs(self.store)
+        if await list_batches(self.client):
+            require(left == before, "needed", f"{before - left} are gone")
+            return True
+        may_expire = status.state == "finished" and self.retention.id_s < 31 * DAY_S
+        require(may_expire and not prunes, "needed", f"the batch has expired: {status}")
+        require(not left or await self.store.open_runs(), "leak", f"{left} remain")
+        self.counts["outcome", "batch expired"] += 1
+        with suppress(PlanRejected):
+            await self.in_process(lambda coordinator: self.opened(coordinator).run(), Mishap())
+            require(False, "reuse", "the batch has run again")
+        await self.close()
+        return False
+
     async def export(self, suffix: str) -> None:
         path, prefix = self._folder / f"out.{suffix}", "'" * (suffix == "csv")
         await self.batch.export(path, inputs=["amount"], steps=["decide"])
@@ -252,6 +273,7 @@ class Payouts:
 
     async def settle(self) -> None:
         """End the sequence, and check that every row can be brought up to date."""
+        await check_retention(self.store, await stored_runs(self.store), self.retention)
         allow = ("mixed_versions", "partial_input")
         for _ in range(_MAX_ROUNDS if self.rows else 0):
             await self.approve()

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from agentraft_ray import RunResult, Task
+from agentraft_ray.checkpoint import Retention
 from tests.operations.agent import Agent
 from tests.operations.bank import FAULTS, Refund
 
@@ -59,6 +60,7 @@ class Run:
     code: Code
     origin: Run | None = None
     result: RunResult | None = None
+    is_gone: bool = False
 
     @property
     def status(self) -> str:
@@ -85,6 +87,7 @@ class Ticket:
     """
 
     id: str
+    retention: Retention | None = None
     runs: list[Run] = field(default_factory=list)
     faults: list[str] = field(default_factory=list)
     rejections: int = 0

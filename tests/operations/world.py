@@ -18,6 +18,7 @@ from tests.operations import oracle
 from tests.operations.agent import refunds_in
 from tests.operations.application import Application
 from tests.operations.bank import Bank
+from tests.operations.lifetimes import DAY_S, check_retention, pass_a_month, stored_runs
 from tests.operations.process import Process
 from tests.operations.tickets import Code, Run, Ticket
 
@@ -63,7 +64,7 @@ class World:
 
     @property
     def runs(self) -> list[Run]:
-        return [run for ticket in self.tickets for run in ticket.runs]
+        return [run for ticket in self.tickets for run in ticket.runs if not run.is_gone]
 
     def coordinator(self, run: Run, process: Process | None = None) -> Coordinator:
         process, key = process or self.process, (run.ticket, run.code)
@@ -75,6 +76,7 @@ class World:
     def new_run(self, code: Code) -> Run:
         ticket = Ticket(f"ticket-{len(self.tickets)}")
         ticket.runs.append(Run(ticket.id, ticket, code))
+        ticket.retention = self.store.retention
         self.tickets.append(ticket)
         return ticket.runs[0]
 
@@ -92,6 +94,34 @@ class World:
     async def replace_process(self) -> None:
         await self.process.aclose()
         self.process = Process(self.store)
+
+    async def _check_retention(self) -> None:
+        for ticket in self.tickets:
+            await check_retention(
+                self.store, await stored_runs(self.store, ticket.id), ticket.retention
+            )
+
+    async def age(self, *, prunes: bool) -> None:
+        """Prune or let a month pass, and check which runs remain."""
+        await self.replace_process()
+        await self.check()
+        await self._check_retention()
+        before, unfinished = await stored_runs(self.store), set(await self.store.open_runs())
+        if not await (self.client.prune() if prunes else pass_a_month(self.store)):
+            return
+        for ticket in self.tickets:
+            left = await stored_runs(self.store, ticket.id)
+            gone = {run_id for run_id in before - left if run_id.startswith(ticket.id)}
+            if not prunes and ticket.retention.log_s > 31 * DAY_S:
+                oracle.require(not gone, "needed", f"{gone} have expired early")
+            elif any(run.id in unfinished for run in ticket.runs):
+                # Forks may have copied all effects of the first run. Otherwise they would ask.
+                oracle.require(gone <= {ticket.id}, "needed", f"{gone} are gone")
+            else:
+                oracle.require(left <= unfinished, "leak", f"{left} remain")
+            for run in ticket.runs:
+                run.is_gone = run.id not in left
+            self.counts["outcome", "run expired or pruned"] += len(gone)
 
     async def advance(self, run: Run, trouble: Trouble, rival: Run | None = None) -> None:
         """Execute a run until it ends, waits or crashes.
@@ -196,7 +226,7 @@ class World:
     async def check(self, *tickets: Ticket) -> None:
         """Read the runs of some tickets, or else of all, and apply the oracle."""
         tickets = tickets or tuple(self.tickets)
-        runs = [run for ticket in tickets for run in ticket.runs]
+        runs = [run for ticket in tickets for run in ticket.runs if not run.is_gone]
         for run in runs:
             run.result, self.waits[run] = await self.client.result(run.id), ()
             if run.status in ("waiting", "running"):
@@ -221,6 +251,8 @@ class World:
         """Answer and retry without faults, until each ticket has succeeded or is blocked."""
         for _ in range(_MAX_ROUNDS):
             for run in (ticket.active for ticket in tickets):
+                if run.is_gone:
+                    continue
                 if run.status in ("failed", "cancelled"):
                     await self.coordinator(run).reopen(run.id)
                 elif self.waits[run]:
@@ -249,9 +281,11 @@ class World:
             await self.coordinator(run).release(run.id)
             self.counts["answer", "release of an entity"] += 1
         for ticket in self.tickets:
-            oracle.check_completion(ticket, self.bank)
+            if not ticket.active.is_gone:
+                oracle.check_completion(ticket, self.bank)
             self.counts.update(("tool fault", fault) for _, fault in ticket.executions)
             self.counts["outcome", "payment"] += self.bank.paid(ticket.id).total()
+        await self._check_retention()
         for run in self.runs:
             problems = (await self.client.audit(run.id)).problems
             oracle.require(not problems, "ledger", f"{run.id} fails its audit: {problems}")

@@ -18,6 +18,7 @@ from agentraft_ray import (
     Task,
 )
 from agentraft_ray._runtime.journal.fence import LineageFence
+from tests.expiry import delete_finished
 from tests.runtime.journal.helpers import TASK, Service, coordinator_for
 
 
@@ -72,7 +73,7 @@ async def test_successor_knows_the_effects_of_a_fork(
         await advance(coordinator, fork)
         await cancel(coordinator, fork)
         if history == "pruned":
-            await coordinator.client.prune()
+            await delete_finished(coordinator.client.store)
         run_id = TASK.id if successor == "origin" else await coordinator.fork(TASK.id, "step")
         assert question in (await advance(coordinator, run_id)).waiting_for[0]
         assert service.calls == ["pay"]

@@ -86,8 +86,9 @@ class Op:
     ARCHIVE = b"\x08"
     RESTORE = b"\x09"
     LIST = b"\x0a"
-    SCHEDULE = b"\x0b"
-    LIFETIME = b"\x0c"
+    SCHEDULE = b"\x0c"
+    LIFETIME = b"\x0d"
+    HOLD = b"\x0e"
 
 
 def frame(fields: Iterable[bytes]) -> bytes:

@@ -1069,6 +1069,15 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         if isinstance(reply, list):
             raise refused("the schedule of sweeps", reply, self._calls.shown_url)
 
+    async def hold_run(self, run_id: str) -> None:
+        """Make an unfinished run one of its own holders, and schedule its sweep."""
+        life = (await self.lifetimes([run_id])).get(run_id)
+        if life is None or life.age_s is not None or run_id in life.retention.holders:
+            return
+        await self.schedule_sweeps({run_id: life.retention.log_s})
+        fields, state = (life.retention.held_by(run_id).encode(),), await self._calls.loop_state()
+        await state.writer.submit(one_write(Op.HOLD, run_id, fields, self.keys.core(run_id)))
+
     async def due_sweeps(self, count: int) -> list[str]:
         """Return up to `count` scheduled names that are due."""
         names = await self._calls.run_script(DUE_SWEEPS, (self.keys.sweeps,), (count,))

@@ -373,7 +373,7 @@ async def test_last_write_sets_the_expiry_of_a_table(server: TestServer) -> None
         new_run_id(),
     )
     with server.client() as client:
-        await store.write_table(name, b"", b"one", {"a": b""}, store.history_s)
+        await store.write_table(name, b"", b"one", {"a": b""}, store.retention.id_s)
         assert 1 < client.ttl(store.keys.table(name)) <= 600
         await store.write_table(name, b"one", b"two", {})
         assert client.ttl(store.keys.table(name)) == -1

@@ -27,6 +27,7 @@
 --   Returns {applied, version, journal}.
 -- - SCHEDULE: a list of alternating names and delays in ms, or '' to remove the name. Its only key
 --   is the schedule of sweeps.
+-- - HOLD: the new retention of an unfinished run. It has the keys of META.
 -- - LIFETIME: no fields, and the keys of META. Returns {has log, age in ms or -1, retention}, or 0.
 --
 -- KEYS: the keys of each item in order, followed by the index keys. An item has all six `RunKeys`,
@@ -452,8 +453,16 @@ local function lifetime()
   return {has_log, math.max(0, ms_from_now(0) - stone.life[2]), stone.life[1]}
 end
 
-local ops, answers =
-  {append, admit, push, delete, meta, put, change, archive, restore, list, schedule, lifetime}, {}
+local function hold()
+  local key, retention = KEYS[take_keys(3)], take()
+  local status = try('HGET', key, 'status')
+  if status == 'open' or status == 'parked' then call('HSET', key, 'retention', retention) end
+  return 1
+end
+
+local ops = {append, admit, push, delete, meta, put, change, archive, restore, list, erase,
+  schedule, lifetime, hold}
+local answers = {}
 for i = 1, tonumber(ARGV[3]) do
   cursor = cursor + 1
   answers[i] = ops[byte(items, cursor - 1)]()

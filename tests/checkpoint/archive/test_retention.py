@@ -1,0 +1,158 @@
+"""Tests that runs and batches keep the lifetime with which they were submitted."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from agentraft_ray import Limits, Pipeline, RedisCheckpointStore, Step, StepContext, Task, wrap
+from agentraft_ray.checkpoint import InMemoryCheckpointStore
+from agentraft_ray.checkpoint._archive.files import expiry_of
+from agentraft_ray.errors import PlanRejected
+from agentraft_ray.evaluation import evaluate
+from agentraft_ray.testing.store_conformance import create_run, get_meta, until
+from tests.checkpoint.servers import TestServer
+from tests.operations.lifetimes import DAY_S, SETTINGS, pass_a_month, stored_runs
+
+Open = Callable[..., RedisCheckpointStore]
+LONG = " ".join(map(str, range(6_000)))
+ROWS = [{"goal": "Write"}]
+
+
+async def write(ctx: StepContext) -> str:
+    return LONG
+
+
+async def delegate(ctx: StepContext) -> str:
+    await ctx.run(PIPELINE, Task("Write"))
+    return await ctx.ask("Finish?")
+
+
+PIPELINE = Pipeline([Step("write", write)], "writer")
+
+
+@pytest.fixture
+async def open_store(server: TestServer, tmp_path: Path) -> AsyncIterator[Open]:
+    stores = []
+
+    def opened(seconds: int, **options: Any) -> RedisCheckpointStore:
+        limits = Limits(retention_s=seconds, archive_retention_s=seconds, idempotency_ttl_s=1)
+        stores.append(
+            RedisCheckpointStore(server.url, limits=limits, **{"archive": tmp_path} | options)
+        )
+        return stores[-1]
+
+    yield opened
+    for store in stores:
+        await store.close()
+
+
+@pytest.mark.parametrize(("days", "other_days"), [(3650, 1), (1, 3650)])
+async def test_other_process_finishes_archives_and_retries(
+    server: TestServer, open_store: Open, days: int, other_days: int
+) -> None:
+    run = await create_run(open_store(days * DAY_S))
+    run.store = other = open_store(other_days * DAY_S)
+    with server.client() as client:
+        for _ in range(2):
+            await run.write(b"end", status="finished", outcome="failed")
+            assert round(client.ttl(other.keys.run(run.run_id).log) / DAY_S) == days
+            await other.archive_finished()
+            pointer = (await get_meta(other, run.run_id)).archived
+            assert round((expiry_of(pointer.file) - client.time()[0]) / DAY_S) == days
+            await run.write(b"retry", claim=run.token, reopens=True)
+
+
+async def test_run_without_a_recorded_retention_is_kept(
+    server: TestServer, open_store: Open
+) -> None:
+    run = await create_run(store := open_store(1))
+    with server.client() as client:
+        client.hdel(store.keys.run(run.run_id).meta, "retention")
+        await run.write(b"end", status="finished", outcome="failed")
+        assert client.ttl(store.keys.run(run.run_id).log) > 36_000 * DAY_S
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_archived", [True, False])
+async def test_rows_live_exactly_as_long_as_their_batch(
+    server: TestServer, open_store: Open, tmp_path: Path, is_archived: bool
+) -> None:
+    store = open_store(1) if is_archived else open_store(1, archive="off")
+    store.retention = store.retention._replace(log_s=0, id_s=600)
+    async with wrap(PIPELINE, store=store) as coordinator:
+        batch = coordinator.batch(ROWS, name="texts").aio
+        await batch.run()
+        if is_archived:
+            await store.archive_finished()
+        assert (await coordinator.client.prune()).kept == 1
+        [row] = await batch.rows()
+        assert row.output == LONG
+        assert len(list(tmp_path.rglob("*.parquet"))) == is_archived
+        with server.client() as client:
+            client.expire(store.keys.table("batch.texts"), 0)
+
+            async def is_swept() -> bool:
+                await store.renew_lease("any", 1)
+                return not client.exists(store.keys.sweeps)
+
+            await until(is_swept, "the background sweep")
+            assert 0 < client.ttl(store.keys.run(row.run_id).tombstone) <= 600
+        assert not await stored_runs(store)
+        assert not list(tmp_path.rglob("*.parquet"))
+
+
+async def test_child_and_ledger_live_as_long_as_a_fork_of_the_parent() -> None:
+    store = InMemoryCheckpointStore()
+    async with wrap(Pipeline([Step("delegate", delegate)]), store=store) as coordinator:
+        await coordinator.run(Task("Write", id="parent"))
+        fork = await coordinator.fork("parent", "delegate")
+        await coordinator.answer("parent", "yes")
+        await coordinator.resume("parent")
+        await pass_a_month(store)
+        assert (await coordinator.client.prune()).kept == 2
+        await coordinator.resume(fork)
+        await coordinator.answer(fork, "yes")
+        assert (await coordinator.resume(fork)).success
+    await pass_a_month(store)
+    assert not await stored_runs(store)
+    assert not store._sweeps
+    assert not [name for name in store._tables if name.startswith("lineage")]
+
+
+@pytest.mark.parametrize("release", ["0.2", "current"])
+async def test_name_of_an_expired_batch_needs_permission(release: str) -> None:
+    store = InMemoryCheckpointStore()
+    async with wrap(PIPELINE, store=store) as coordinator:
+        if release == "0.2":
+            await store.write_table("batches", b"", b"1", {"names": b"texts"})
+        else:
+            await coordinator.batch(ROWS, name="texts").aio.run()
+        await pass_a_month(store)
+        batch = coordinator.batch(ROWS, name="texts").aio
+        assert list((await batch.plan()).stops) == ["expired_name"]
+        await coordinator.batch(ROWS, name="other").aio.run()
+        for call in (batch.run(), batch.run(allow="partial_input"), batch.process(ROWS)):
+            with pytest.raises(PlanRejected, match="--allow expired_name"):
+                await call
+        assert (await batch.run(allow="expired_name")).succeeded == 1
+        await pass_a_month(store)
+        await batch.delete()
+        assert (await batch.run()).succeeded == 1
+
+
+@pytest.mark.slow
+async def test_evaluation_inherits_the_retention_of_its_runs() -> None:
+    store = InMemoryCheckpointStore(limits=Limits(retention_s=DAY_S))
+    for _ in range(2):  # The second evaluation reuses an expired name.
+        store.retention = SETTINGS[1]
+        async with wrap(PIPELINE, store=store) as coordinator:
+            await coordinator.run(Task("Write", id="source"))
+        store.retention = SETTINGS[3650]
+        await evaluate(PIPELINE, runs=["source"], store=store, name="check", mode="detect")
+        assert len(await stored_runs(store)) > 1
+        await pass_a_month(store)
+        assert not await stored_runs(store)
