@@ -69,6 +69,7 @@ _COMMANDS: dict[str, dict[str, _Command]] = {
         "audit": _Command("audit", "audit", "Check the hash chain, verdicts and outputs of logs."),
         "archive": _Command("audit", "archive", "Move finished runs to the archive."),
         "prune": _Command("audit", "prune", "Remove the logs of finished runs."),
+        "erase": _Command("erase", "erase", "Erase a run, row, batch or evaluation permanently."),
         "doctor": _Command("doctor", "doctor", "Check the environment and suggest fixes."),
         "bench": _Command("doctor", "bench", "Measure the speed of the store and the runtime."),
         "config": _Command("config", "config", "Show the settings and where they come from."),

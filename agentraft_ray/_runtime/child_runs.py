@@ -357,6 +357,12 @@ def family_of(run_id: str) -> str:
     return (found[1] if found else run_id)[:_MAX_ORIGIN_CHARS]
 
 
+def outermost_run(run_id: str) -> str:
+    """Return the ancestor that a child run's id names in full, or else the id itself."""
+    found = CHILD_RUN_ID.fullmatch(run_id)
+    return found[1] if found and len(found[1]) < _MAX_ORIGIN_CHARS else run_id
+
+
 def child_id(parent: str, *parts: bytes) -> str:
     """Return the id of a child run of `parent`. The id sorts next to the parent's in lists.
 

@@ -108,6 +108,11 @@ async def add_fork(logs: RunLogs, origin: RunState, fork_id: str) -> None:
     raise table.contention()
 
 
+async def forks_of(logs: RunLogs, root: str, admitted_at: float) -> list[str]:
+    """Return the forks in the lineage of a run. `admitted_at` is 0 if it is unknown."""
+    return list((await _Table(logs, root, "", admitted_at).read()).origins)
+
+
 async def add_successor(
     logs: RunLogs, root: str, origin: str, run_id: str, *, is_read: bool
 ) -> None:

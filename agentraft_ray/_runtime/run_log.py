@@ -31,6 +31,7 @@ from agentraft_ray._util.identity import GENESIS, NO_OWNER, OwnerToken, chain
 from agentraft_ray._values.codec import decode_output, encode_output, legacy_encoding
 from agentraft_ray.checkpoint._log_reader import MAX_READ_RECORDS, read_blob, read_records
 from agentraft_ray.checkpoint.base import (
+    ERASED,
     Admission,
     Answer,
     AnswerKind,
@@ -252,6 +253,9 @@ class RunLogs:
             LogCorrupted: The log is encrypted with another key.
             StoreError: The store cannot be read.
         """
+        if meta.outcome == ERASED:
+            message = f"run {run_id!r} was erased, and its id cannot be used again."
+            raise RunExpired(message, run_id=run_id, outcome=ERASED)
         is_same_task = meta.admission in self.cipher.blob_names(digest_of_task(task))
         if meta.expired:
             if is_same_task:

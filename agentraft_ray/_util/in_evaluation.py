@@ -20,6 +20,7 @@ from contextvars import ContextVar
 from pathlib import Path
 from typing import Any
 
+from agentraft_ray._util.identity import digest
 from agentraft_ray._util.import_hooks import after_import
 from agentraft_ray.errors import NonRetryableError
 
@@ -229,3 +230,8 @@ def _with_variable(submit: Callable[..., Any], applies: Callable[[], object]) ->
         return started
 
     return wrapper
+
+
+def job_prefix(task_id: str) -> str:
+    """Return the start of the row ids of a task's jobs, by which an erasure finds them."""
+    return digest(task_id.encode(errors="replace")).hex()[:16]

@@ -531,7 +531,7 @@ class AsyncBatch:
                 part, await table.entries([position for _, position in part]), strict=True
             ):
                 is_replaced = entry.redo and entry.correction and entry.correction.task
-                is_own = given.content == entry.content and not is_replaced
+                is_own = entry.is_erased or (given.content == entry.content and not is_replaced)
                 row = await self._row(table, entry) if is_own else _not_run(given, entry)
                 if row.status == "pending" and head.pause is not None:
                     row = replace_field(row, cause=f"paused:{head.pause[0]}", reason=head.pause[1])
@@ -630,7 +630,7 @@ class AsyncBatch:
             owner = await stack.enter_async_context(
                 Owner(self._client.store, self._client.lease_ttl_s, "batch-")
             )
-            is_driven = await self._is_driven(stored)
+            is_driven = await self._handover.is_driven(stored)
 
             def start(head: Head) -> None:
                 self._configure(head, runner)
@@ -726,7 +726,7 @@ class AsyncBatch:
         if refreshes:
             await self._refresh(table)
         head = await table.head()
-        is_driven = await self._is_driven(head)
+        is_driven = await self._handover.is_driven(head)
         if not is_driven and not head.is_finished:
             head = await table.head()  # The driver may have finished since the first read.
         status = _status_of(self.name, head, is_driven=is_driven)
@@ -734,12 +734,6 @@ class AsyncBatch:
             return status
         unread = "" if head.is_read else _UNREAD.format(head.size)
         return replace_field(status, reason=await self._handover.error() or unread)
-
-    async def _is_driven(self, head: Head) -> bool:
-        for owner in reversed(head.drivers):
-            if await self._client.store.lease_alive(owner):
-                return True
-        return await self._handover.is_live()
 
     async def _refresh(
         self, table: BatchTable, statuses: Collection[RowStatus] = _CHANGEABLE
@@ -1166,7 +1160,7 @@ class AsyncBatch:
         async def cancel(table: BatchTable) -> int:
             head = await table.head()
             if all(value is None for value in filters.values()):
-                if not head.is_read or await self._is_driven(head):
+                if not head.is_read or await self._handover.is_driven(head):
                     await table.change_head(
                         lambda head: pause(head, "manual", "The batch was cancelled.")
                     )
@@ -1413,6 +1407,7 @@ def _status_of(name: str, head: Head, *, is_driven: bool) -> BatchStatus:
         input_changed=head.changed,
         stale=head.stale(head.version),
         outdated=head.outdated,
+        erased=head.erased,
         cost=head.cost.cost().view(),
         budget_tokens=head.settings.budget_tokens,
         budget_usd=head.settings.budget_usd,

@@ -91,6 +91,13 @@ class StoredHandover:
         found = await self.open()
         return found is not None and await self._logs.store.lease_alive(found.lease)
 
+    async def is_driven(self, head: Head) -> bool:
+        """Return True if any process or deployment is running the batch."""
+        for owner in reversed(head.drivers):
+            if await self._logs.store.lease_alive(owner):
+                return True
+        return await self.is_live()
+
     async def is_divisible(self) -> bool:
         """Return True if the batch has no ceiling that several drivers together would exceed."""
         head = await BatchTable(self._logs, self._batch).head()

@@ -22,7 +22,7 @@ _MAX_LISTED = 10
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BatchPlan:
-    """The changes that a command would make. Each row is in one of the first five counts.
+    """The changes that a command would make. Each row is in one of the first six counts.
 
     A retry or fork that has no input to compare counts only the rows that it selects.
 
@@ -32,6 +32,7 @@ class BatchPlan:
         changed: The rows whose input differs from the input that they ran with.
         stale: The rows whose result or unfinished run belongs to another version of the pipeline.
         gone: The rows that the input no longer contains.
+        erased: The rows that were erased, and never run again.
         again: The number of rows that will run again.
         held: The number of changed or gone rows that run again only if they are selected by id.
         held_ids: The ids of the first ten held rows.
@@ -46,6 +47,7 @@ class BatchPlan:
     changed: int = 0
     stale: int = 0
     gone: int = 0
+    erased: int = 0
     again: int = 0
     held: int = 0
     held_ids: tuple[str, ...] = ()
@@ -71,6 +73,8 @@ class BatchPlan:
 
     def warnings(self) -> Iterator[str]:
         """Yield a description of the rows that do not run, without any of their data."""
+        if self.erased:
+            yield f"{self.erased:,} erased rows are skipped."
         if self.held:
             yield (
                 f"{self.held:,} rows are held, because they are gone or invalid, or have changed "

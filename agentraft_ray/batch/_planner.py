@@ -170,6 +170,9 @@ class Planner:
         return queued(entry, self._request.redo if is_selected else None, self._request.version)
 
     async def _classify(self, old: Entry, *, is_selected: bool) -> None:
+        if old.is_erased:
+            self._counts["erased"] += 1
+            return
         selection, row = self._request.selection, self._spool.row_at(old.position)
         seen = self._compared(old, row)
         is_selected = is_selected or (selection is not None and await selection.matches(seen))

@@ -135,6 +135,7 @@ class BatchStatus:
         blocked_rows: The number of rows with such a call.
         input_changed: The number of rows whose content has changed since they ran.
         stale: The number of rows whose result or unfinished run has another pipeline version.
+        erased: The number of cancelled rows that were erased.
         outdated: The number of rows with `BatchRow.outdated`.
         cost: The cost so far. A row in progress is counted when it ends or waits.
         budget_tokens: The budget in tokens, or None.
@@ -171,6 +172,7 @@ class BatchStatus:
     blocked_rows: int
     input_changed: int
     stale: int
+    erased: int = 0
     outdated: int
     cost: CostView
     budget_tokens: int | None

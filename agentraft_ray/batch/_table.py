@@ -259,6 +259,7 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
         is_gone: Whether the latest complete input lacked the row.
         claim: The latest job that has repeated the row, and the content that the job gave it.
         duplicates: The contents that have failed as duplicates of this row in a job.
+        is_erased: Whether only the row's key and cost remain. Such a row never changes again.
     """
 
     position: int
@@ -298,6 +299,7 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
     claim: tuple[str, bytes] | None = None
     duplicates: tuple[bytes, ...] = ()
     edited_by: str = ""
+    is_erased: bool = False
 
     @property
     def input_changed(self) -> bool:
@@ -411,6 +413,7 @@ class Head(Counters):
     definition: bytes = b""
     retention_s: int = 0
     inputs: tuple[str, ...] = ()
+    erased: int = 0
     source: str = ""
     is_source_partial: bool = False
     version: str = ""
@@ -528,7 +531,7 @@ class Transaction:
     def put(self, entry: Entry) -> Entry:
         """Replace a row that was loaded, and return it as it will be stored."""
         head, old = self.head, self.get(entry.position)
-        if replace(entry, revision=old.revision) == old:
+        if old.is_erased or replace(entry, revision=old.revision) == old:
             return old
         head.count(old, -1)
         head.cost, head.charged = head.cost - old.cost, head.charged - old.charged
@@ -538,6 +541,16 @@ class Transaction:
             entry = replace(entry, turn=head.turns.get(entry.position, old.turn), driver="")
         driver = entry.driver if entry.status in ("pending", "running") else ""
         return self._store(replace(entry, revision=old.revision + 1, driver=driver))
+
+    def erase(self, old: Entry) -> None:
+        """Remove the data of a row that was loaded, and the texts in the head that may quote it."""
+        head, reason = self.head, "The row was erased, and never runs again."
+        head.erased += not old.is_erased  # This replaces the head, and so empties the journal.
+        head.last_failure = ""
+        if head.pause is not None:
+            head.pause = head.pause[0], "The batch was paused before a row was erased."
+        blank = Entry(old.position, None, old.key, b"", "cancelled", "Erased", reason)
+        self.put(replace(blank, cost=old.cost, charged=old.charged, is_erased=True))
 
     def change(self, position: int, change: Change) -> Entry:
         """Apply a change to a row that was loaded, and return its entry."""
@@ -603,6 +616,10 @@ class BatchTable:
         """Return the id of a row's run, in the form that `is_batch_run` recognizes."""
         generation = entry.generation if generation is None else generation
         return f"{self.name}.{entry.key}" + (f".{generation}" if generation else "")
+
+    def run_ids(self, entry: Entry) -> set[str]:
+        """Return the ids of the runs of all generations of a row."""
+        return {self.run_id(entry, generation) for generation in range(entry.generation + 1)}
 
     # --- reading ---
 
@@ -720,6 +737,11 @@ class BatchTable:
 
     async def create(self, *, unread: tuple[str, ...] = ()) -> None:
         """Create the batch unless it exists."""
+        if (await self._logs.store.read_table(f"erased.{self.name}", []))[0]:
+            raise InvalidConfig(
+                f"Batch {self.name!r} was erased, and its name cannot be used again. Under a new "
+                "name, every row runs again, including its effects."
+            )
         # Register the name first, so that a crash cannot leave an unlisted batch.
         await _register(self._logs, self.name)
         head = Head(
@@ -734,6 +756,10 @@ class BatchTable:
         """Delete the batch."""
         await self._logs.store.delete_table(self._stored_as)
         await _register(self._logs, None)
+
+    async def retire_name(self) -> None:
+        """Prevent the creation of another batch with this name."""
+        await self._logs.store.write_table(f"erased.{self.name}", b"", b"erased", {})
 
     async def transact(
         self, work: Callable[[Transaction], Awaitable[T]], positions: Iterable[int] = ()

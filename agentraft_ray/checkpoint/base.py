@@ -17,7 +17,15 @@ from __future__ import annotations
 import asyncio
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Iterable, Mapping, Sequence
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Collection,
+    Container,
+    Iterable,
+    Mapping,
+    Sequence,
+)
 from dataclasses import asdict, dataclass, field
 from enum import Enum
 from operator import attrgetter
@@ -57,6 +65,9 @@ __all__ = [
 MAX_INBOX = 1_000  # The maximum number of unread commands for one run.
 MAX_DOCUMENT_BYTES = 1024 * 1024  # The limit for a breaker snapshot or a pipeline definition.
 LEASE_REVOKED_S = 24 * 3600  # How long a revoked owner cannot renew its lease.
+
+ERASED = "erased"  # The outcome in the tombstone of an erased run.
+_SCAN_RUNS = 64
 
 T = TypeVar("T")
 RunStatus = Literal["open", "parked", "finished"]
@@ -809,6 +820,30 @@ class RunStore(ABC):
             StoreError: The run is not finished.
         """
 
+    @abstractmethod
+    async def erase_runs(self, run_ids: Sequence[str]) -> None:
+        """Replace runs in any state with permanent tombstones, which fence their owners."""
+
+    async def erase_files(self, run_ids: Collection[str], *, dry_run: bool) -> list[str]:
+        """Remove erased data from the store's files, and describe the files that it cannot change.
+
+        Args:
+            run_ids: The erased runs.
+            dry_run: Whether to only describe the files.
+        """
+        return []
+
+    async def first_records(self, known: Container[str]) -> AsyncIterator[tuple[str, bytes]]:
+        """Yield the id and first record of each stored log. Runs in `known` may be omitted."""
+        listed = (*await self.open_runs(), *await self.finished_runs())
+        run_ids = [run_id for run_id in listed if run_id not in known]
+        for start in range(0, len(run_ids), _SCAN_RUNS):
+            chunk = run_ids[start : start + _SCAN_RUNS]
+            logs = await asyncio.gather(*(self.read(run_id, 0, 1) for run_id in chunk))
+            for run_id, records in zip(chunk, logs, strict=True):
+                if records:
+                    yield run_id, records[0]
+
     async def archive_finished(self, older_than_s: float = 0) -> ArchiveReport:
         """Move finished runs to the archive, and delete expired archive files.
 
@@ -907,6 +942,15 @@ class RunStore(ABC):
         """
         change = TableChange({VERSION: expected}, {**values, VERSION: version}, ttl_s=ttl_s)
         return (await self.change_table(name, change)).version == version
+
+    @abstractmethod
+    async def table_fields(self, name: str, prefix: str) -> list[str]:
+        """Return the names of a table's fields that have a prefix.
+
+        Args:
+            name: The name of the table.
+            prefix: The start of the names, which consists of letters and dots.
+        """
 
     @abstractmethod
     async def delete_table(self, name: str) -> None:

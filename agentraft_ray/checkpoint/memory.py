@@ -21,6 +21,7 @@ from agentraft_ray._util.identity import GENESIS, NO_OWNER, OwnerToken, check_ru
 from agentraft_ray.checkpoint._logged import LoggedCheckpointStore
 from agentraft_ray.checkpoint._tables import JOURNAL, VERSION, TableChange, TableReply
 from agentraft_ray.checkpoint.base import (
+    ERASED,
     LEASE_REVOKED_S,
     MAX_INBOX,
     MAX_QUEUE_ENTRIES,
@@ -110,6 +111,7 @@ class LogTable:
         self.revoked: dict[str, float] = {}
         self.queues: dict[str, deque[tuple[int, str]]] = {}  # (position, run id) pairs by owner.
         self._queued = 0
+        self.erased: set[str] = set()
         self.documents: dict[str, bytes] = {}
         self.waits: list[str] = []  # sorted
         self._last_number = 0  # not an itertools.count, which Python 3.14 cannot copy
@@ -271,6 +273,14 @@ class LogTable:
         expected = entry.token if entry.claim is None else entry.claim
         kind = AnswerKind.FINISHED if tombstone.token == expected else AnswerKind.FENCED
         return Answer(kind, tombstone.token, 0, tombstone.head)
+
+    def erase_run(self, run_id: str) -> None:
+        """Replace a run in any state with a permanent tombstone."""
+        if run_id in self.finished_at:
+            self._drop(run_id)
+        self.runs.pop(run_id, None)
+        self.tombstones.pop(run_id, None)
+        self.erased.add(run_id)
 
     def delete_run(self, run_id: str) -> int:
         """Delete a finished run's log, keep a summary of the run, and return the bytes freed.
@@ -523,6 +533,8 @@ class LogTable:
             del self.tombstones[run_id]
 
     def _tombstone(self, run_id: str) -> Tombstone | None:
+        if run_id in self.erased:
+            return Tombstone(b"", ERASED, GENESIS, NO_OWNER, b"", float("inf"))
         tombstone = self.tombstones.get(run_id)
         if tombstone is not None and self.clock() >= tombstone.until:
             del self.tombstones[run_id]
@@ -849,6 +861,12 @@ class InMemoryCheckpointStore(LoggedCheckpointStore):
         with self._lock:
             return self.table.count_finished()
 
+    async def erase_runs(self, run_ids: Sequence[str]) -> None:
+        """Replace runs in any state with permanent tombstones, which fence their owners."""
+        with self._lock:
+            for run_id in run_ids:
+                self.table.erase_run(run_id)
+
     async def delete_run(self, run_id: str) -> int:
         """Delete a finished run's log, keep a summary of the run, and return the bytes freed."""
         with self._lock:
@@ -914,6 +932,16 @@ class InMemoryCheckpointStore(LoggedCheckpointStore):
                 ttl_s = change.ttl_s if change.ttl_s and not journal else float("inf")
                 self._table_expiries[name] = self.table.clock() + ttl_s
             return TableReply(holds, table.get(VERSION, b""), journal)
+
+    async def table_fields(self, name: str, prefix: str) -> list[str]:
+        """Return the names of a table's fields that have a prefix.
+
+        Args:
+            name: The name of the table.
+            prefix: The start of the names, which consists of letters and dots.
+        """
+        with self._lock:
+            return [field for field in self._unexpired_table(name) if field.startswith(prefix)]
 
     async def delete_table(self, name: str) -> None:
         """Delete a table if it exists."""

@@ -4,6 +4,7 @@ from agentraft_ray.client._audit import AuditReport, audit_file
 from agentraft_ray.client._change_feed import Change, FeedUpdate
 from agentraft_ray.client._client import Client
 from agentraft_ray.client._decisions import Decision
+from agentraft_ray.client._erase_report import EraseReport
 from agentraft_ray.client._review_inbox import ReviewFilter, ReviewInbox, ReviewPage
 from agentraft_ray.client._review_items import CandidateView, ReviewEntry, ReviewItem, ShownValue
 from agentraft_ray.client._scoreboard import VerifierScore
@@ -33,6 +34,7 @@ __all__ = [
     "Client",
     "Decision",
     "EntryView",
+    "EraseReport",
     "FeedUpdate",
     "InvalidEdit",
     "NodeView",

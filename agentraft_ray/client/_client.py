@@ -1,7 +1,7 @@
 """`Client`, which reads the runs in a store and sends decisions to them.
 
 A client executes no steps, and works from any process. It sends decisions through each run's inbox.
-It writes to a log only to fork, retry or prune a run, or to cancel a run that has no owner.
+It writes to a log only to fork, retry, prune or erase a run, or to cancel a run that has no owner.
 """
 
 from __future__ import annotations
@@ -48,6 +48,7 @@ from agentraft_ray.client._batch_rows import with_rows
 from agentraft_ray.client._cases import UNCHECKED, cases_of_runs
 from agentraft_ray.client._change_feed import ChangeFeed
 from agentraft_ray.client._decisions import Decision, RunDecisions, send_decision
+from agentraft_ray.client._erase_report import EraseReport
 from agentraft_ray.client._outputs import output_at, output_now, rejected_outputs
 from agentraft_ray.client._review_inbox import ReviewInbox
 from agentraft_ray.client._review_items import CandidateView
@@ -746,6 +747,36 @@ class Client:
                 if new_id is None or not await self._is_fork_at(wanted, run_id, step):
                     raise
         return wanted
+
+    async def erase(
+        self,
+        run_id: str | None = None,
+        *,
+        batch: str | None = None,
+        row: str | None = None,
+        evaluation: str | None = None,
+        dry_run: bool = False,
+    ) -> EraseReport:
+        """Permanently erase a run, row, batch or evaluation, with all data derived from it.
+
+        This reads the first record of every run. If the call is interrupted, repeat it.
+
+        Args:
+            run_id: A run, which is erased with its origin, forks, children and batch row.
+            batch: The name of a batch.
+            row: The `BatchRow.id` of the only row of `batch` to erase.
+            evaluation: The name of an evaluation. The runs that it has evaluated remain.
+            dry_run: Whether to only report what would be erased.
+
+        Raises:
+            RunNotFound: The store has no such target.
+            InvalidConfig: An affected run or batch is executing. Waiting runs are cancelled.
+        """
+        # Batches are built on the client, so they cannot be imported earlier.
+        from agentraft_ray.batch._erasure import eraser, scope  # noqa: PLC0415
+
+        target = scope.Target(run_id, batch, None if row is None else str(row), evaluation)
+        return await eraser.erase(self, target, dry_run=dry_run)
 
     async def archive(self, *, older_than_s: float = 0) -> ArchiveReport:
         """Move finished runs to the archive now, instead of waiting until they fill a file.

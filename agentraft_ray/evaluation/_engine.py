@@ -23,7 +23,7 @@ from agentraft_ray._runtime.definitions import step_modules
 from agentraft_ray._util.blocking import user_threads
 from agentraft_ray._util.identity import check_run_id, digest_of_parts
 from agentraft_ray._util.import_paths import import_object, path_of
-from agentraft_ray._util.in_evaluation import JOBS_PIPELINE, evaluation_process
+from agentraft_ray._util.in_evaluation import JOBS_PIPELINE, evaluation_process, job_prefix
 from agentraft_ray.batch._batch import AsyncBatch
 from agentraft_ray.batch._input import BatchInput, RowReader
 from agentraft_ray.batch._plan import RISKS
@@ -539,7 +539,7 @@ class _Jobs:
                     if isinstance(job, TrialJob) and job.only
                     else digest_of_parts(data).hex()[:24]
                 )
-                indexes[row_id := f"{key}-{number}"] = index
+                indexes[row_id := f"{job_prefix(job.task_id)}-{key}-{number}"] = index
                 yield Task(f"Evaluate task {job.task_id}", {"job": data}, row_id)
 
         batch = self._batch(rows())

@@ -311,6 +311,10 @@ def test_imports_respect_layer_order() -> None:
     wrong = []
     for imported in our_imports():
         here, there = layer_of(imported.file), layer_imported(imported.module)
+        # `Client.erase` and `Client.prune` also cover batches (decision 0099).
+        is_erasure = imported.module.startswith("agentraft_ray.batch._erasure")
+        if is_erasure and imported.file == PACKAGE / "client/_client.py" and not imported.top_level:
+            continue
         if here != there and there not in LAYERS[here]:
             wrong.append(str(imported))
     assert wrong == []

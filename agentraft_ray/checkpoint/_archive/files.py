@@ -1,11 +1,12 @@
 """The files of an archive: their names, their indexes, and their retention.
 
 `PREFIX/NAME.parquet` has the runs. `PREFIX/_index/NAME` has a summary of each run, so that listing
-runs takes one request for each file and does not import pyarrow. Files are never changed.
+runs takes one request for each file and does not import pyarrow. Only an erasure changes a file.
 """
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
 import re
@@ -27,6 +28,7 @@ from agentraft_ray.checkpoint._archive.parquet import (
     encode,
     row_groups,
     schema,
+    without,
 )
 
 __all__ = [
@@ -91,6 +93,10 @@ def encode_file(runs: Sequence[FinishedRun]) -> tuple[bytes, FileIndex]:
     )
 
 
+def _encode_index(index: FileIndex) -> bytes:
+    return zlib.compress(msgspec.msgpack.encode(index), 1)
+
+
 def _index_row(run: FinishedRun, group: int) -> IndexRow:
     brief = (run.label, run.committed, run.records[-1])
     return IndexRow(
@@ -131,9 +137,7 @@ class ArchiveFiles:
 
         Names are unique, so an existing file comes from an earlier try of the same request.
         """
-        self.location.create(
-            self._index_path(name), zlib.compress(msgspec.msgpack.encode(index), 1)
-        )
+        self.location.create(self._index_path(name), _encode_index(index))
         try:
             self.location.create(self._path(name), data)
         except OSError as error:
@@ -160,7 +164,37 @@ class ArchiveFiles:
 
     def group(self, name: str, file_bytes: int, number: int) -> LogGroup:
         """Return the logs in one row group of a file."""
-        return LogGroup(partial(self.location.read, self._path(name)), file_bytes, number)
+        try:
+            return LogGroup(partial(self.location.read, self._path(name)), file_bytes, number)
+        except OSError:
+            # An erasure may have replaced the file. A single read returns one version of it.
+            data = self.location.read(self._path(name))
+            return LogGroup(lambda start, size: data[start : start + size], len(data), number)
+
+    def names(self) -> set[str]:
+        """Return the names of all files, including incomplete ones."""
+        bases = (file.name.rpartition("/")[2] for file in self.location.files(self.folder))
+        return set(filter(_NAME.fullmatch, (base.removesuffix(".parquet") for base in bases)))
+
+    def erase(self, name: str, run_ids: set[str]) -> None:
+        """Remove runs from a file. Index rows and groups keep their numbers, which pointers use.
+
+        The index is written last, so that it shows whether the erasure is complete.
+        """
+        index, data = self.index(name), b""
+        with contextlib.suppress(FileNotFoundError):
+            data = without(self.location.read(self._path(name)), run_ids)
+        if data:
+            self.location.write(self._path(name), data)
+        blank = partial(msgspec.structs.replace, head=b"", record_count=0, label=b"", last=b"")
+        rows = [blank(row) if row.run_id in run_ids else row for row in index.rows]
+        self.location.write(self._index_path(name), _encode_index(FileIndex(len(data), rows)))
+
+    def delete_staged(self) -> None:
+        """Delete the temporary files of interrupted writes."""
+        for file in self.location.files(self.folder):
+            if _STAGED.fullmatch(file.name.rpartition("/")[2]):
+                self.location.delete(file.name)
 
     def delete(self, name: str) -> None:
         """Delete a file and its index."""

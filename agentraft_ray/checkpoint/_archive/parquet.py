@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import io
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cache
 from typing import Any, NamedTuple
 
@@ -87,7 +87,25 @@ def row_groups(runs: Sequence[FinishedRun]) -> Iterator[Sequence[FinishedRun]]:
 
 def encode(groups: Sequence[Sequence[FinishedRun]]) -> bytes:
     """Return a Parquet file with these row groups."""
+    pa, _ = _pyarrow()
+    return _write(pa.Table.from_pylist(list(map(_row, group)), schema()) for group in groups)
+
+
+def without(data: bytes, run_ids: set[str]) -> bytes:
+    """Return a Parquet file with the same row groups, but without these runs."""
     pa, pq = _pyarrow()
+    with pq.ParquetFile(io.BytesIO(data), page_checksum_verification=True) as file:
+        tables = (file.read_row_group(at, use_threads=False) for at in range(file.num_row_groups))
+        return _write(
+            table.filter(
+                pa.array([run not in run_ids for run in table["run_id"].to_pylist()], "bool")
+            )
+            for table in tables
+        )
+
+
+def _write(groups: Iterable[Any]) -> bytes:
+    _, pq = _pyarrow()
     file = io.BytesIO()
     options = {
         "use_dictionary": False,
@@ -96,10 +114,7 @@ def encode(groups: Sequence[Sequence[FinishedRun]]) -> bytes:
     }
     with pq.ParquetWriter(file, schema(), compression="zstd", **options) as writer:
         for group in groups:
-            writer.write_table(
-                pa.Table.from_pylist([_row(run) for run in group], schema()),
-                row_group_size=len(group),
-            )
+            writer.write_table(group, row_group_size=max(1, len(group)))
     return file.getvalue()
 
 
@@ -183,14 +198,22 @@ class LogGroup:
 
     def records(self, run_id: str, start: int = 0, count: int | None = None) -> list[bytes]:
         """Return the records of a run from position `start`."""
+        if run_id not in self._rows:  # The run was erased during the read.
+            return []
         return list(
             self._records[self._rows[run_id]]
             .values[start : None if count is None else start + count]
             .to_pylist()
         )
 
+    def first_records(self) -> list[tuple[str, bytes]]:
+        """Return the id and the first record of each run."""
+        return [(run_id, self.records(run_id, 0, 1)[0]) for run_id in self._rows]
+
     def blobs(self, run_id: str, name: bytes | None = None) -> dict[bytes, bytes]:
         """Return all blobs of a run, or only the one with this name."""
+        if run_id not in self._rows:
+            return {}
         blobs = self._blobs[self._rows[run_id]].values
         names, data = blobs.field("name").to_pylist(), blobs.field("data")
         return {

@@ -260,6 +260,28 @@ class ArchivedRuns:
         """Return the row index of an archive file."""
         return self._open(name)[1]
 
+    @property
+    def configured_files(self) -> list[ArchiveFiles]:
+        """The files in the embedded store's data directory and in the configured archive."""
+        return list(filter(None, [self.own_files, self._default_files]))
+
+    def _owned(self, entry: FileEntry | None) -> list[ArchiveFiles]:
+        is_writer = entry is not None and entry.store == self._calls.shown_url
+        return list(filter(None, [self._default_files, self.own_files if is_writer else None]))
+
+    async def all_files(self) -> list[tuple[ArchiveFiles, str, bool]]:
+        """Return the location and name of every known file, and whether this store owns it."""
+        entries = {file.name: file.entry for file in (await self.catalog.survey()).files}
+        found = {
+            (files.location.url, name): (files, name, files in self._owned(entries.get(name)))
+            for files in self.configured_files
+            for name in await self.run(files.names)
+        }
+        for name, entry in entries.items():
+            if entry is not None:
+                found.setdefault((entry.url, name), (self.files_at(entry.url), name, False))
+        return list(found.values())
+
     def delete(self, name: str, entry: FileEntry) -> bool:
         """Delete a file if it belongs to this store, and return False if it remains.
 
@@ -267,8 +289,8 @@ class ArchivedRuns:
         deleted only from an embedded store's data directory, or from the configured archive if it
         was written through this store's address.
         """
-        is_deleted, is_writer = False, entry.store == self._calls.shown_url
-        for files in filter(None, [self._default_files, self.own_files if is_writer else None]):
+        is_deleted = False
+        for files in self._owned(entry):
             with contextlib.suppress(ArchiveFileMissing), _reading(files, name):
                 is_deleted = is_deleted or files.location.url == entry.url or files.exists(name)
                 files.delete(name)

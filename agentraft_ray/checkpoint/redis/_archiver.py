@@ -57,6 +57,7 @@ _PAGE_RECORDS = 5_000
 # How much longer than its retention a run may be kept, to share a file.
 _OVERSTAY_SHARE, _MIN_OVERSTAY_S = 0.05, 60
 
+_LOCK_POLL_S = 0.05
 _LOCK = lua("archiver_lock")
 
 
@@ -139,6 +140,16 @@ class Archiver:
             with contextlib.suppress(StoreError, TimeoutError):
                 async with asyncio.timeout(1):
                     await hold(0)
+
+    @contextlib.asynccontextmanager
+    async def turn(self) -> AsyncIterator[None]:
+        """Wait for the archiver's lock, and hold it."""
+        while True:
+            async with self.lock() as is_held:
+                if is_held:
+                    yield
+                    return
+            await asyncio.sleep(_LOCK_POLL_S)
 
     async def archive(
         self, older_than_s: float, should_continue: Callable[[], bool] = lambda: True

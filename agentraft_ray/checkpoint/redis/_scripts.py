@@ -84,6 +84,7 @@ class Op:
     ARCHIVE = b"\x08"
     RESTORE = b"\x09"
     LIST = b"\x0a"
+    ERASE = b"\x0b"
 
 
 def frame(fields: Iterable[bytes]) -> bytes:

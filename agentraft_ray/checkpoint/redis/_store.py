@@ -10,7 +10,15 @@ import asyncio
 import contextlib
 import os
 import secrets
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Collection,
+    Container,
+    Iterator,
+    Sequence,
+)
 from copy import copy
 from pathlib import Path
 from typing import Any, Self, TypeVar
@@ -50,6 +58,11 @@ from agentraft_ray.checkpoint.redis._archived_runs import (
 from agentraft_ray.checkpoint.redis._archiver import Archiver, Metas
 from agentraft_ray.checkpoint.redis._connections import OwnServer, is_foreign_type, pack
 from agentraft_ray.checkpoint.redis._durability import parse_durability
+from agentraft_ray.checkpoint.redis._file_erasure import (
+    archived_first_records,
+    erase_archived,
+    rewrite_server_files,
+)
 from agentraft_ray.checkpoint.redis._group_commit import CommitTally, Write, one_write
 from agentraft_ray.checkpoint.redis._scripts import (
     DENIED,
@@ -90,7 +103,6 @@ T = TypeVar("T")
 _QUEUE_TTL_MS = 600_000
 # Restoring is retried, because an archiver may archive the run again before it is reopened.
 _MAX_RESTORES = 5
-_LOCK_POLL_S = 0.05
 _CHUNK = 500  # Runs checked per round trip of a sweep.
 _MIN_CHUNK = 50  # Fetch extra entries, because some may be stale.
 
@@ -608,6 +620,45 @@ class RedisCheckpointStore(LoggedCheckpointStore):
             await self._archiver.delete_withdrawn()
         return int(reply) if pointer is None else pointer.size_bytes
 
+    async def erase_runs(self, run_ids: Sequence[str]) -> None:
+        """Replace runs in any state with permanent tombstones, which fence their owners."""
+        writer = (await self._calls.loop_state()).writer
+        for start in range(0, len(run_ids), _CHUNK):
+            chunk = check_run_ids(list(run_ids[start : start + _CHUNK]))
+            write = Write(Op.ERASE, chunk, [Op.ERASE] * len(chunk), [*map(self.keys.run, chunk)])
+            for run_id, reply in zip(chunk, await writer.submit_all(write), strict=True):
+                _raised(reply)
+                writer.note("drop", run_id)
+        await writer.indexed()
+
+    async def erase_files(self, run_ids: Collection[str], *, dry_run: bool) -> list[str]:
+        """Remove erased data from the store's files, and describe the files that it cannot change.
+
+        Args:
+            run_ids: The erased runs.
+            dry_run: Whether to only describe the files.
+        """
+        with _searching_files():
+            # An archiver that has read the runs before their erasure must finish its file first.
+            async with self._archiver.turn():
+                remaining = await erase_archived(self._archived, run_ids, dry_run=dry_run)
+                if self.directory is None:
+                    remaining.append(
+                        f"The files of the server {self._calls.shown_url} and its replicas, until "
+                        "BGREWRITEAOF and BGSAVE have run on each."
+                    )
+                elif not dry_run:
+                    await rewrite_server_files(self._calls, self.directory)
+        return remaining
+
+    async def first_records(self, known: Container[str]) -> AsyncIterator[tuple[str, bytes]]:
+        """Yield the id and first record of each stored log. Runs in `known` may be omitted."""
+        with _searching_files():
+            async for found in archived_first_records(self._archived, known):
+                yield found
+        async for found in super().first_records(known):
+            yield found
+
     async def archive_finished(self, older_than_s: float = 0) -> ArchiveReport:
         """Move finished runs to the archive, after waiting for any other active archiver."""
         if not self.archive.is_written:
@@ -619,12 +670,9 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         await self._index.open_runs()  # This also indexes runs that have just finished.
         await self._index.indexed()
         try:
-            while True:
-                async with self._archiver.lock() as is_held:
-                    if is_held:
-                        await self._archiver.delete_expired()
-                        return await self._archiver.archive(older_than_s)
-                await asyncio.sleep(_LOCK_POLL_S)
+            async with self._archiver.turn():
+                await self._archiver.delete_expired()
+                return await self._archiver.archive(older_than_s)
         except OSError as error:
             url = self._archiver.files.location.url
             raise StoreUnavailable(
@@ -1047,6 +1095,22 @@ class RedisCheckpointStore(LoggedCheckpointStore):
             raise refused(f"table {name}", reply, self._calls.shown_url)
         return TableReply(bool(reply[0]), reply[1], reply[2])
 
+    async def table_fields(self, name: str, prefix: str) -> list[str]:
+        """Return the names of a table's fields that have a prefix.
+
+        Args:
+            name: The name of the table.
+            prefix: The start of the names, which consists of letters and dots.
+        """
+        key = self.keys.table(check_run_id(name))
+
+        async def scan(client: Any) -> list[str]:
+            return [
+                field.decode() async for field, _ in client.hscan_iter(key, f"{prefix}*", _CHUNK)
+            ]
+
+        return await self._calls.read(scan, key)
+
     async def delete_table(self, name: str) -> None:
         """Delete a table if it exists."""
         key = self.keys.table(check_run_id(name))
@@ -1068,6 +1132,17 @@ class RedisCheckpointStore(LoggedCheckpointStore):
     async def _keep_texts(self, task_id: str, step_index: int | None) -> None:
         last = "" if step_index is None else str(step_index)
         await self._calls.run_script(KEEP_SAVED, (self.keys.saved(task_id),), (last,))
+
+
+@contextlib.contextmanager
+def _searching_files() -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise StoreError(
+            f"The erasure is incomplete, because a file is not accessible: {error}. Fix the cause, "
+            "and erase again."
+        ) from error
 
 
 def _claimed_from(entry: AppendEntry) -> str:

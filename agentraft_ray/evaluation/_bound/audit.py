@@ -306,7 +306,7 @@ class VoteAudit:
     ) -> None:
         """Record a row unless it is stored, and compare its outputs with its current answer."""
         [entry], field = await self._table.entries([sample.positions[index]]), sample.field(index)
-        if (inputs := await self._inputs(recorder, entry)) is None:
+        if entry.is_erased or (inputs := await self._inputs(recorder, entry)) is None:
             raise InvalidConfig(f"Row {entry.id!r} has changed. Draw a new sample with --redraw.")
         task, earlier = inputs
 
@@ -314,6 +314,8 @@ class VoteAudit:
             async def write(transaction: Transaction) -> _Row:
                 if not replaces and (stored := await self._rows([field])):
                     return stored[0]
+                if (await self._table.entries([entry.position]))[0].is_erased:
+                    raise InvalidConfig("A row was erased. Draw a new sample with --redraw.")
                 transaction.writes[field] = msgspec.msgpack.encode(row)
                 return row
 
@@ -345,7 +347,7 @@ class VoteAudit:
 
     async def _rows(self, fields: list[str]) -> list[_Row]:
         _, values = await self._table.read(fields)
-        return [msgspec.msgpack.decode(data, type=_Row) for data in values.values()]
+        return [msgspec.msgpack.decode(data, type=_Row) for data in values.values() if data]
 
     async def _read(self) -> tuple[_Sample, list[_Row]]:
         rows = []

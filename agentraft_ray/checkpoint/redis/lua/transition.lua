@@ -16,7 +16,7 @@
 -- - PUSH: command id, body, nonce. The nonce distinguishes a retry from another command with the
 --   same id.
 -- - DELETE: the pointer of an archived run, or ''.
--- - META: no fields.
+-- - META, ERASE: no fields.
 -- - ARCHIVE: head, `restored`, pointer, expiry of the file in ms. Returns 1 if the tombstone now
 --   has this pointer, and 0 if the run has changed.
 -- - RESTORE: pointer, label, committed steps, records, blobs.
@@ -360,6 +360,14 @@ local function restore()
   return 1
 end
 
+-- The tombstone of an erased run never expires, and fences every owner.
+local function erase()
+  local at = take_keys(6)
+  call('UNLINK', unpack(KEYS, at, at + 5))
+  call('SET', KEYS[at + 2], cmsgpack.pack({'', 'erased', string.rep('\0', 32), NO_OWNER, ''}))
+  return 1
+end
+
 local function meta() return describe(take_keys(3), 0) end
 
 local function put()
@@ -406,7 +414,8 @@ local function list()
   return 1
 end
 
-local ops, answers = {append, admit, push, delete, meta, put, change, archive, restore, list}, {}
+local ops = {append, admit, push, delete, meta, put, change, archive, restore, list, erase}
+local answers = {}
 for i = 1, tonumber(ARGV[4]) do
   cursor = cursor + 1
   answers[i] = ops[byte(items, cursor - 1)]()

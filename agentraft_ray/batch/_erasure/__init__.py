@@ -1,0 +1,1 @@
+"""Erasure of runs, rows, batches and evaluations. See decision 0099."""

@@ -1,0 +1,181 @@
+"""The writes of an erasure. Its scope is stored first, and every later write is idempotent."""
+
+from __future__ import annotations
+
+import contextlib
+from functools import partial
+
+from msgspec import msgpack
+
+from agentraft_ray._runtime.run_log import RunLogs
+from agentraft_ray._runtime.stored_value import StoredValue
+from agentraft_ray._runtime.wait_index import location_of
+from agentraft_ray._util.identity import check_run_ids, digest
+from agentraft_ray.batch._erasure.scope import RunGraph, Scope, Target, evaluation_of
+from agentraft_ray.batch._handover import StoredHandover
+from agentraft_ray.batch._table import CHUNK_ROWS, BatchTable, Transaction
+from agentraft_ray.checkpoint.base import ERASED, CheckpointStore, RunMeta, RunStore
+from agentraft_ray.client import Client, EraseReport
+from agentraft_ray.client._batch_rows import BATCH_TABLE_PREFIX
+from agentraft_ray.errors import (
+    AgentRaftError,
+    BatchNotFound,
+    InvalidConfig,
+    RunNotFound,
+    StoreError,
+)
+
+_DONE_TTL_S = 24 * 3600  # How long a completed erasure can be repeated if its target is gone.
+_MAX_LISTED = 10
+_ALWAYS_REMAINING = (
+    "The ids of the runs and the names of the batches, which stay reserved.",
+    "Exports, reports, case files, and evaluations of input files or in other stores.",
+    "Backups, earlier versions of S3 objects, and the memory of running processes.",
+    "Data sent to models, tools, logs, telemetry or your own checkpoint store.",
+)
+
+
+async def erase(client: Client, target: Target, *, dry_run: bool) -> EraseReport:
+    """Erase a target. See `Client.erase`."""
+    names = [name for name in (target.run_id, target.batch, target.evaluation) if name is not None]
+    if len(check_run_ids(names)) != 1 or (target.row is not None and not target.batch):
+        raise InvalidConfig(
+            "The target must be exactly one run, batch, row of a batch, or evaluation."
+        )
+    logs, graph = client.logs, RunGraph(client.logs)
+    name = logs.cipher.blob_names(digest(msgpack.encode(target)))[0].hex()
+    intent = StoredValue(logs, f"erasure-{name}", "scope", Scope)
+    stored = await intent.read()
+    scope = stored or Scope()
+    await graph.read()
+    await graph.select(target, scope)
+    if stored is None and scope == Scope():
+        raise RunNotFound(
+            f"The store has no {'such row in ' if target.row is not None else ''}{names[0]!r}, so "
+            "nothing was erased. Check the name and the store.",
+            run_id=names[0],
+        )
+    await graph.complete(scope)
+    size = -1
+    # Another process may have derived a run or an evaluation in the meantime.
+    while size != (size := len(scope.runs) + len(scope.jobs)):
+        await _check_batches(logs, scope)
+        unfinished = await _check_runs(client.store, graph, scope)
+        if not dry_run:
+            await intent.change(lambda _: scope)
+            await _erase_batches(logs, scope)
+            await _erase_runs(client, graph, scope, unfinished)
+            await graph.read()
+            await graph.complete(scope)
+    files = await client.store.erase_files(scope.runs, dry_run=dry_run)
+    if not dry_run:
+        await intent.change(lambda _: Scope(), ttl_s=_DONE_TTL_S)
+    return EraseReport(
+        run_ids=tuple(sorted(scope.runs)),
+        rows=sum(map(len, scope.rows().values())),
+        batches=tuple(sorted(scope.batches)),
+        evaluations=tuple(sorted(set(map(evaluation_of, scope.jobs)))),
+        remaining=(*files, *sorted(scope.remaining), *_ALWAYS_REMAINING),
+        dry_run=dry_run,
+    )
+
+
+async def _check_batches(logs: RunLogs, scope: Scope) -> None:
+    """Reject running batches, whose drivers hold rows in memory, and note the input files."""
+    for name in {*scope.batches, *scope.jobs, *scope.rows()}:
+        with contextlib.suppress(BatchNotFound):
+            head = await BatchTable(logs, name).head()
+            if await StoredHandover(logs, name).is_driven(head):
+                raise InvalidConfig(
+                    f"Batch {name!r} must not be running during an erasure. Stop it with "
+                    f"`agentraft batch pause {name}`, and erase again."
+                )
+            scope.remaining |= {f"The input {url} of batch {name}." for url in head.inputs}
+
+
+async def _check_runs(store: RunStore, graph: RunGraph, scope: Scope) -> list[str]:
+    """Reject runs that are in use, note the related runs, and return the unfinished runs."""
+    parents = {graph.parents.get(run_id, run_id) for run_id in scope.runs} - scope.runs
+    run_ids, unfinished, lost = sorted(scope.runs | parents), [], set()
+    for run_id, meta in zip(run_ids, await store.metas(run_ids), strict=True):
+        if isinstance(meta, StoreError):
+            raise meta
+        if meta is not None and meta.status != "finished":
+            if run_id in parents or await _is_executing(store, meta):
+                raise InvalidConfig(
+                    f"Run {run_id!r} is still using the data. Wait for it or stop it with "
+                    f"`agentraft cancel {run_id}`, and erase again."
+                )
+            unfinished.append(run_id)
+        elif run_id not in graph.task_ids and (meta is None or meta.outcome != ERASED):
+            lost.add(run_id)
+    for text, names in {
+        "The parent runs, which hold the tasks and outputs of their children": parents,
+        "Any runs that were linked only by these missing logs": lost,
+        "Any copies in these runs and batches, which are damaged or need another key": (
+            graph.unreadable - scope.runs
+        ),
+    }.items():
+        if names:
+            more = f" and {len(names) - _MAX_LISTED:,} more" * (len(names) > _MAX_LISTED)
+            scope.remaining.add(f"{text}: {', '.join(sorted(names)[:_MAX_LISTED])}{more}.")
+    return unfinished
+
+
+async def _is_executing(store: RunStore, meta: RunMeta) -> bool:
+    return meta.status == "open" and await store.lease_alive(meta.token.owner)
+
+
+async def _erase_batches(logs: RunLogs, scope: Scope) -> None:
+    """Erase rows before their runs, because a batch can replace a missing run with a new run."""
+    for name in scope.batches:
+        await BatchTable(logs, name).retire_name()
+    for name in scope.batches | scope.jobs:
+        await StoredHandover(logs, name).delete()
+        await BatchTable(logs, name).delete()
+    for name, keys in scope.rows().items():
+        await StoredHandover(logs, name).delete()
+        table = BatchTable(logs, name)
+        with contextlib.suppress(BatchNotFound):
+            await table.transact(partial(_erase_rows, logs.store, table, [*keys], scope.runs))
+
+
+async def _erase_rows(
+    store: RunStore, table: BatchTable, keys: list[str], runs: set[str], transaction: Transaction
+) -> None:
+    for entry in filter(None, await transaction.find(keys)):
+        transaction.erase(entry)
+
+    def kept(labels: dict[str, str]) -> dict[str, str]:
+        return {key: label for key, label in labels.items() if key.split(":")[0] not in runs}
+
+    # These are the fields of `BatchAudit` and `VoteAudit`, including replaced samples.
+    fields = await store.table_fields(BATCH_TABLE_PREFIX + table.name, "audit.")
+    for field, data in (await table.read(fields))[1].items():
+        value = msgpack.decode(data) if data else {}
+        if field == "audit.labels":
+            transaction.writes[field] = msgpack.encode(kept(value))
+        elif "labels" in value:
+            transaction.writes[field] = msgpack.encode(value | {"labels": kept(value["labels"])})
+        elif value.get("run_id") in runs:
+            transaction.writes[field] = b""
+
+
+async def _erase_runs(client: Client, graph: RunGraph, scope: Scope, unfinished: list[str]) -> None:
+    store = client.store
+    for run_id in unfinished:
+        # Cancelling informs the run's followers. If it fails, the tombstone still fences the run.
+        with contextlib.suppress(AgentRaftError):
+            await client.cancel(run_id)
+    if isinstance(store, CheckpointStore):
+        others = {
+            name for pair in graph.task_ids.items() if pair[0] not in scope.runs for name in pair
+        }
+        for task_id in scope.runs | (set(graph.task_ids.values()) - others):
+            with contextlib.suppress(InvalidConfig):  # No checkpoint has an invalid id.
+                await store.clear(task_id)
+    await store.erase_runs(sorted(scope.runs))
+    after = ""
+    while waits := (await store.list_waits("", after, CHUNK_ROWS))[0]:
+        await store.unlist_waits([wait for wait in waits if location_of(wait)[0] in scope.runs])
+        after = waits[-1]

@@ -1,0 +1,214 @@
+"""The search for all data that belongs to a run, row, batch or evaluation. It writes nothing."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+from collections import defaultdict
+from collections.abc import AsyncIterator, Collection
+from typing import NamedTuple
+
+import msgspec
+
+from agentraft_ray._protocol.records import RunAdmitted, decode_record
+from agentraft_ray._runtime.child_runs import outermost_run
+from agentraft_ray._runtime.lineage import forks_of
+from agentraft_ray._runtime.run_log import RunLogs
+from agentraft_ray._runtime.wait_index import batch_of
+from agentraft_ray._util.identity import CHILD_RUN_ID
+from agentraft_ray._util.in_evaluation import JOBS_PIPELINE, job_prefix
+from agentraft_ray.batch._input import key_of
+from agentraft_ray.batch._table import CHUNK_ROWS, BatchTable, batch_names
+from agentraft_ray.errors import BatchNotFound, InvalidConfig, LogCorrupted
+
+
+class Target(NamedTuple):
+    """The arguments of `Client.erase`."""
+
+    run_id: str | None
+    batch: str | None
+    row: str | None
+    evaluation: str | None
+
+
+class Scope(msgspec.Struct):
+    """The data to erase. `jobs` has the batches of evaluations, and `remaining` other copies."""
+
+    runs: set[str] = set()
+    batches: set[str] = set()
+    jobs: set[str] = set()
+    remaining: set[str] = set()
+
+    def rows(self) -> dict[str, set[str]]:
+        """Return the keys of the rows in each batch that is not erased completely."""
+        found, whole = defaultdict(set), self.batches | self.jobs
+        for root in filter(None, map(_row_of, self.runs)):
+            name, key = root.split(".")
+            if name not in whole:
+                found[name].add(key)
+        return found
+
+
+def _row_of(run_id: str) -> str:
+    """Return the id of the first generation if the run is a generation of a row, or else ""."""
+    is_row = batch_of(run_id) and not CHILD_RUN_ID.fullmatch(run_id)
+    return ".".join(run_id.split(".")[:2]) if is_row else ""
+
+
+def evaluation_of(batch: str) -> str:
+    """Return the name of the evaluation whose jobs are in this batch."""
+    return batch.removeprefix("eval-").rpartition("-")[0]
+
+
+class RunGraph:
+    """The links between all runs in a store.
+
+    Links are read from the derived runs, so they remain when an origin or parent has expired.
+
+    Attributes:
+        task_ids: The task of each run whose log exists in the store or in an archive file.
+        parents: The parent of each child run.
+        unreadable: The runs and batches whose links are unknown.
+    """
+
+    def __init__(self, logs: RunLogs) -> None:
+        self.task_ids: dict[str, str] = {}
+        self.parents: dict[str, str] = {}
+        self.unreadable: set[str] = set()
+        self._logs = logs
+        self._links = defaultdict[str, set[str]](set)
+        self._jobs = defaultdict[str, set[str]](set)  # The `job_prefix` values in each batch.
+
+    async def read(self) -> None:
+        """Add the runs and evaluations that are not known yet."""
+        roots: dict[str, float] = {}
+        async for run_id, stored in self._logs.store.first_records(self.task_ids):
+            self.task_ids[run_id] = ""
+            self._join(run_id, _row_of(run_id))
+            self._links[outermost_run(run_id)].add(run_id)
+            try:
+                first = decode_record(self._logs.cipher.decrypt(run_id, 0, stored))
+            except LogCorrupted:
+                first = None
+            if isinstance(first, RunAdmitted):
+                self._add(run_id, first)
+                roots[run_id] = first.at
+                roots.setdefault(first.keys_of or run_id, 0.0)
+            else:
+                self.unreadable.add(run_id)
+        pending = iter(roots.items())
+        while chunk := list(itertools.islice(pending, CHUNK_ROWS)):
+            await asyncio.gather(*itertools.starmap(self._add_forks, chunk))
+        async for name, prefixes in _stored_jobs(self._logs, self.unreadable):
+            self._jobs[name] |= prefixes
+
+    def _add(self, run_id: str, first: RunAdmitted) -> None:
+        self.task_ids[run_id] = first.task.id
+        self._join(run_id, first.keys_of)
+        if first.forked_from is not None:
+            self._join(run_id, origin := first.forked_from[0])
+            self._join(origin, _row_of(origin))
+        if parent := first.task.parent:
+            self.parents[run_id] = parent
+            self._links[parent].add(run_id)
+            self._join(parent, _row_of(parent))
+        if first.plan.name.startswith(JOBS_PIPELINE) and (name := batch_of(run_id)):
+            self._jobs[name].add(first.task.id.partition("-")[0])
+
+    def _join(self, run_id: str, other: str) -> None:
+        if other:
+            self._links[run_id].add(other)
+            self._links[other].add(run_id)
+
+    async def _add_forks(self, root: str, admitted_at: float) -> None:
+        for fork_id in await forks_of(self._logs, root, admitted_at):
+            # After a fork has expired, an unrelated run may have its id.
+            if fork_id not in self.task_ids:
+                self._join(root, fork_id)
+
+    async def select(self, target: Target, scope: Scope) -> None:
+        """Add the target to a scope, if the store has any trace of it."""
+        if run_id := target.run_id:
+            is_known = run_id in self._links or run_id in self.task_ids
+            is_known = is_known or any(job_prefix(run_id) in jobs for jobs in self._jobs.values())
+            if is_known or await self._logs.store.meta(run_id) or await self._has_row(run_id):
+                scope.runs |= {run_id, _row_of(run_id) or run_id}
+        elif not (name := target.batch):
+            scope.jobs |= {job for job in self._jobs if evaluation_of(job) == target.evaluation}
+        elif target.row is not None:
+            scope.runs |= await self._runs_of_row(name, target.row)
+        elif name in self._jobs:
+            scope.jobs.add(name)
+        elif name in {*await batch_names(self._logs), *map(batch_of, self._links)}:
+            scope.batches.add(name)
+
+    async def _has_row(self, run_id: str) -> bool:
+        name, _, key = _row_of(run_id).partition(".")
+        with contextlib.suppress(BatchNotFound):
+            return bool(key and await BatchTable(self._logs, name).positions_of([key]))
+        return False
+
+    async def _runs_of_row(self, name: str, row_id: str) -> set[str]:
+        """Return the runs of a row and its duplicates, also in deleted batches of that name."""
+        found = {
+            run_id
+            for run_id, task_id in self.task_ids.items()
+            if task_id == row_id and batch_of(_row_of(run_id)) == name
+        }
+        with contextlib.suppress(BatchNotFound):
+            salt = (await BatchTable(self._logs, name).head()).salt
+            for occurrence in itertools.count():
+                if not await self._has_row(run_id := f"{name}.{key_of(salt, row_id, occurrence)}"):
+                    break
+                found.add(run_id)
+        return found
+
+    async def complete(self, scope: Scope) -> None:
+        """Add everything that is linked to a scope."""
+        for name in scope.batches:
+            with contextlib.suppress(BatchNotFound):
+                async for entries in (table := BatchTable(self._logs, name)).scan():
+                    for entry in entries:
+                        scope.runs |= table.run_ids(entry)
+        size = -1
+        while size != (size := len(scope.runs) + len(scope.jobs)):
+            whole = scope.batches | scope.jobs
+            scope.runs |= {run_id for run_id in self._links if batch_of(run_id) in whole}
+            for run_id in list(scope.runs):
+                if run_id not in self.task_ids:
+                    await self._add_forks(run_id, 0.0)
+                scope.runs |= self._links[run_id]
+            for name, keys in scope.rows().items():
+                await self._add_rows(BatchTable(self._logs, name), keys, scope)
+            prefixes = set(map(job_prefix, scope.runs))
+            scope.jobs |= {name for name, jobs in self._jobs.items() if jobs & prefixes}
+
+    async def _add_rows(self, table: BatchTable, keys: set[str], scope: Scope) -> None:
+        with contextlib.suppress(BatchNotFound):
+            for entry in await table.entries([*(await table.positions_of([*keys])).values()]):
+                scope.runs |= table.run_ids(entry)
+                if entry.id is not None:
+                    scope.runs |= await self._runs_of_row(table.name, entry.id)
+
+
+async def _stored_jobs(logs: RunLogs, unreadable: set[str]) -> AsyncIterator[tuple[str, set[str]]]:
+    """Yield the names of the batches of evaluations, with the `job_prefix` values of their rows."""
+    for name in await batch_names(logs):
+        table = BatchTable(logs, name)
+        try:
+            if name.startswith("eval-") and (await table.head()).pipeline.startswith(JOBS_PIPELINE):
+                async for entries in table.scan():
+                    yield name, {(entry.id or "").partition("-")[0] for entry in entries}
+        except BatchNotFound:
+            continue
+        except (LogCorrupted, InvalidConfig):
+            unreadable.add(name)
+
+
+async def batches_with(logs: RunLogs, run_ids: Collection[str]) -> tuple[str, ...]:
+    """Return the batches, including those of evaluations, that may hold text of these runs."""
+    found = set(map(batch_of, run_ids)).intersection(await batch_names(logs))
+    if prefixes := set(map(job_prefix, run_ids)):
+        found.update([name async for name, jobs in _stored_jobs(logs, found) if jobs & prefixes])
+    return tuple(sorted(found))
