@@ -37,8 +37,21 @@ from agentraft_ray._runtime.lineage import add_fork, add_successor, inherited
 from agentraft_ray._runtime.run_log import RunLogs, blobs_of, changed_between, is_partial
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.identity import OwnerToken
-from agentraft_ray.checkpoint.base import Admission, AnswerKind, AppendEntry, NewRun, RunMeta
-from agentraft_ray.errors import FingerprintMismatch, LogCorrupted, RunIdConflict, StoreError
+from agentraft_ray.checkpoint.base import (
+    ERASED,
+    Admission,
+    AnswerKind,
+    AppendEntry,
+    NewRun,
+    RunMeta,
+)
+from agentraft_ray.errors import (
+    FingerprintMismatch,
+    LogCorrupted,
+    RunExpired,
+    RunIdConflict,
+    StoreError,
+)
 from agentraft_ray.taxonomy import FREE
 from agentraft_ray.telemetry._tracing import current_trace, tracing
 
@@ -349,6 +362,11 @@ async def fork(
         state = await _interrupted_fork(logs, state, meta)
     elif span is not None:
         span.end()
+    # An erasure finds every fork that was created before the origin's tombstone.
+    if (await logs.meta(run_id)).outcome == ERASED:
+        await logs.store.erase_runs([new_id])
+        await logs.store.erase_files([new_id], dry_run=False)
+        raise RunExpired(f"run {run_id!r} was erased.", run_id=run_id, outcome=ERASED)
     if state.keys_of:
         await add_fork(logs, origin, new_id)
     await _copy(logs, origin, shared[state.index - 1 :], state, meta.token, owner)

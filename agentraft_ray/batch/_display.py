@@ -41,6 +41,8 @@ def leftovers(status: BatchStatus) -> Iterator[str]:
             f"{status.stale:,} rows belong to another version of the pipeline or its prompts. "
             "Select them with stale=True (--stale)."
         )
+    if status.erased:
+        yield f"{status.erased:,} rows were erased, and count as cancelled."
     if status.outdated:
         yield f"{status.outdated:,} rows keep an earlier result, which is marked as outdated."
 

@@ -106,6 +106,10 @@ class BatchOperations(Machine):
     async def cancel_row(self, row: str) -> None:
         await self.world.batch.cancel(ids=[row])
 
+    @operation(row=st.sampled_from("ab"), mishap=mishaps)
+    async def erase_row(self, row: str, mishap: Mishap = CALM) -> None:
+        await self.world.erase(row, mishap)
+
     @operation(pick=picks, command=st.sampled_from(("retry", "resume")))
     async def retry_by_run_id(self, pick: int = 0, command: str = "retry") -> None:
         """Continue the run of any generation, as an operator who knows nothing of the batch."""

@@ -234,6 +234,14 @@ class Operations(Machine):
     async def cancel(self, pick: int = 0) -> None:
         await self.world.cancel(self._run_in(pick, "running", "waiting"))
 
+    @operation(pick=picks)
+    async def erase(self, pick: int = 0) -> None:
+        """Erase a ticket through any of its runs, unless an unknown effect may hold its entity."""
+        run = _pick(self.world.runs, pick)
+        if run.ticket.in_doubt.total() or run.ticket.was_interrupted:
+            raise _NotApplicable
+        await self.world.erase(run)
+
     @operation(from_start=st.booleans(), pick=picks, trouble=troubles)
     async def fork(self, from_start: bool = False, pick: int = 0, trouble: Trouble = CALM) -> None:
         origin = _pick(self.world.runs, pick)

@@ -21,6 +21,7 @@ from agentraft_ray._runtime.journal.step_journal import StepJournal
 from agentraft_ray._runtime.journal.write_requests import WriteRequests
 from agentraft_ray._util.static_prompts import References
 from agentraft_ray.batch import _batch, _generations, _planner
+from agentraft_ray.batch._erasure import eraser, scope
 from agentraft_ray.batch._export import Exporter
 from agentraft_ray.batch._table import Entry
 from agentraft_ray.guard import Guard
@@ -267,6 +268,14 @@ BUGS |= {
         PAID,
         call("edit_code", "payer", None),
         call("retry_batch", {"stale": True}),
+    ),
+    "fork_not_erased": Mutant(
+        "erased",
+        planted((scope.RunGraph, "_join", always(None))),
+        chain(start(paying(20)), call("fork"), call("erase")),
+    ),
+    "row_not_erased": in_batch(
+        "erased", (eraser, "_erase_rows", returns_later(None)), PAID, call("erase_row", "a")
     ),
     "paid_row_not_held": in_batch("held", (Entry, "has_effects", lambda _: False), PAID, CORRECT),
     "failed_fork_clears_the_result": in_batch(

@@ -24,6 +24,7 @@ RULES = {
     "label": "A result names the version that produced it, and whether it is outdated.",
     "plan": "A dry run predicts the plan, and a rejected plan changes nothing.",
     "export": "An export has each row once, with the input of its result and without formulas.",
+    "erased": "An erased lineage or row has no data, and never runs again.",
     "hang": "Every operation returns.",
     "progress": "Once faults stop, each ticket succeeds and all its permitted actions happen.",
 }

@@ -73,6 +73,7 @@ class Payouts:
         self.rows: list[BatchRow] = []
         self.run_ids: dict[str, None] = {}
         self.executions = 0
+        self._erased: set[str] = set()
         self._paid: dict[str, int] = {}
         self._approved = defaultdict[str, set[int]](set)
         self._verified: set[tuple[str, str]] = set()
@@ -91,6 +92,7 @@ class Payouts:
         async def decide(ctx: StepContext) -> kind:
             row, amount = ctx.task.id, ctx.task.inputs["amount"]
             self.executions += 1
+            claims.append((row not in self._erased, "erased", f"{row} runs again"))
             may_run = self._paid.get(row, amount) == amount or (row, amount) in self.named
             claims.append((may_run, "held", f"{row} was paid, and runs with {amount}"))
             reach("deciding")
@@ -199,6 +201,24 @@ class Payouts:
             for row, amounts in before.items():
                 self.possible[row] = self.possible[row] | amounts
 
+    async def erase(self, row_id: str, mishap: Mishap) -> None:
+        """Erase a row, and repeat the command if it crashes."""
+
+        async def work(coordinator: Coordinator) -> None:
+            await coordinator.client.erase(batch="payouts", row=row_id)
+
+        for row in [row for row in self.rows if row.id == row_id]:
+            if not await self.in_process(work, mishap):
+                await self.in_process(work, Mishap())
+            self._erased.add(row_id)
+            [self.rows[row.position]] = await self.batch.rows(positions=[row.position])
+
+    async def _check_erased(self) -> None:
+        ids = {row.id for row in self.rows}
+        for run_id in (*await self.store.open_runs(), *await self.store.finished_runs()):
+            ids.add((await self.client.logs.first_record(run_id)).task.id)
+        require(ids.isdisjoint(self._erased), "erased", f"{ids & self._erased} is still stored")
+
     async def approve(self) -> None:
         """Approve the waiting amounts, and answer questions from the bank's records."""
         for row in await self.batch.rows(status="waiting"):
@@ -222,6 +242,8 @@ class Payouts:
             require(*claim)
         earlier, self.rows = self.rows, await self.batch.rows()
         self.run_ids |= dict.fromkeys(row.run_id for row in self.rows if row.run_id)
+        if self._erased:
+            await self._check_erased()
         for old, row in zip(earlier, self.rows, strict=False):
             require(row.output or not old.output, "result", f"{row} has lost {old.output!r}")
         for row in (row for row in self.rows if row.output):

@@ -6,7 +6,7 @@ import asyncio
 import copy
 from collections import Counter
 from collections.abc import Awaitable, Callable
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Literal
@@ -14,6 +14,7 @@ from typing import Literal
 from agentraft_ray import Coordinator
 from agentraft_ray.checkpoint import RunStore
 from agentraft_ray.client import Client, WaitView
+from agentraft_ray.errors import RunExpired
 from tests.operations import oracle
 from tests.operations.agent import refunds_in
 from tests.operations.application import Application
@@ -54,6 +55,7 @@ class World:
     def __init__(self, store: RunStore, counts: Counts) -> None:
         self.store, self.counts = store, counts
         self.bank = Bank()
+        self._erased = 0
         self.tickets: list[Ticket] = []
         self.process = Process(store)
         self.client = Client(store)
@@ -73,7 +75,7 @@ class World:
         return process.coordinators[key]
 
     def new_run(self, code: Code) -> Run:
-        ticket = Ticket(f"ticket-{len(self.tickets)}")
+        ticket = Ticket(f"ticket-{len(self.tickets) + self._erased}")
         ticket.runs.append(Run(ticket.id, ticket, code))
         self.tickets.append(ticket)
         return ticket.runs[0]
@@ -88,6 +90,19 @@ class World:
     async def cancel(self, run: Run) -> None:
         await self.coordinator(run).cancel(run.id)
         await self.advance(run, Trouble())
+
+    async def erase(self, target: Run) -> None:
+        ticket, executions = target.ticket, len(target.ticket.executions)
+        await self.client.erase(target.id)
+        self.tickets.remove(ticket)
+        self._erased += 1
+        for run in ticket.runs:
+            with suppress(RunExpired):
+                await self._execute(run, self.process)
+                oracle.require(False, "erased", f"{run.id} still returns a result")
+        stored = (*await self.store.open_runs(), *await self.store.finished_runs())
+        left = [run_id for run_id in stored if run_id.startswith(ticket.id)]
+        oracle.require(not left and not ticket.executions[executions:], "erased", f"{left} remain")
 
     async def replace_process(self) -> None:
         await self.process.aclose()

@@ -83,7 +83,7 @@ class RunGraph:
     async def read(self) -> None:
         """Add the runs and evaluations that are not known yet."""
         roots: dict[str, float] = {}
-        async for run_id, stored in self._logs.store.first_records(self.task_ids):
+        async for run_id, stored in self._logs.store.first_records(set(self.task_ids)):
             self.task_ids[run_id] = ""
             self._join(run_id, _row_of(run_id))
             self._links[outermost_run(run_id)].add(run_id)

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Collection, Container
 from pathlib import Path
 from typing import Any
 
+from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray.checkpoint._archive.files import ArchiveFiles
 from agentraft_ray.checkpoint.redis._archived_runs import ArchivedRuns
 from agentraft_ray.checkpoint.redis._server_calls import ServerCalls
@@ -76,14 +77,18 @@ async def rewrite_server_files(calls: ServerCalls, directory: Path) -> None:
         raise failure
 
     failure = StoreError(
-        f"The server has not rewritten its files. Check {directory / 'server.log'}, and erase again."
+        f"The server's files were not rewritten. See {directory / 'server.log'}, and erase again."
     )
     before = await until_idle()  # A rewrite that has already started may include the values.
-    # Interrupted rewrites and manual snapshots leave files that the server never reads.
-    for pattern in ("temp-*.aof", "temp-*.rdb", "dump.rdb"):
-        for path in await asyncio.to_thread(list, directory.glob(pattern)):
-            path.unlink(missing_ok=True)
+    await runtime_threads.run(_delete_unused, directory)
     await calls.read(lambda client: client.bgrewriteaof(), "")
     after = await until_idle()
     if after["aof_last_bgrewrite_status"] != "ok" or after["run_id"] != before["run_id"]:
         raise failure
+
+
+def _delete_unused(directory: Path) -> None:
+    """Delete the files of interrupted rewrites and of snapshots, which the server never reads."""
+    for pattern in ("temp-*.aof", "temp-*.rdb", "dump.rdb"):
+        for path in directory.glob(pattern):
+            path.unlink(missing_ok=True)
