@@ -34,13 +34,13 @@ from agentraft_ray._runtime.run_log import RunLogs, is_partial
 from agentraft_ray._runtime.traces import ActionCache, CallReader
 from agentraft_ray._runtime.wait_index import batch_of
 from agentraft_ray._util.identity import check_new_run_id, check_run_id
+from agentraft_ray.checkpoint._holds import prune
 from agentraft_ray.checkpoint.base import (
     ArchiveReport,
     Command,
     PruneReport,
     RunMeta,
     RunStore,
-    prune,
 )
 from agentraft_ray.checkpoint.encryption import Cipher, NoCipher
 from agentraft_ray.client import _audit as auditing
@@ -792,7 +792,10 @@ class Client:
             older_than_s: The minimum time since a run finished, in seconds.
             dry_run: Whether to only report what would be deleted.
         """
-        return await prune(self.store, older_than_s=older_than_s, dry_run=dry_run)
+        from agentraft_ray.batch._erasure.scope import evaluations_with  # noqa: PLC0415
+
+        report = await prune(self.store, older_than_s=older_than_s, dry_run=dry_run)
+        return replace(report, evaluations=await evaluations_with(self.logs, report.run_ids))
 
     async def _current(self, run_id: str) -> RunFold:
         fold = await self._folds.current(run_id)

@@ -219,7 +219,7 @@ async def test_evaluations_are_erased(store: Any, is_pruned: bool) -> None:
                 verifier=RulesVerifier(),
             )
         if is_pruned:
-            assert len((await client.prune()).copies_in) == 2
+            assert (await client.prune()).evaluations == ("both", "other")
         assert (await client.erase("a")).evaluations == ("both",)
         assert markers(store) == {KEPT}
         await client.erase(evaluation="other")
@@ -295,7 +295,7 @@ def crashing(store: Any, writes: int) -> ExitStack:
 async def test_erasure_is_completed_after_a_crash_at_any_write(store: Any, row: str | None) -> None:
     async with on(store) as coordinator:
         client, report = coordinator.client, None
-        for writes in itertools.takewhile(lambda _: report is None, itertools.count()):
+        for writes in itertools.count():
             batch = coordinator.batch(ROWS[:1], name=f"rows{writes}", id_column="id").aio
             await batch.run()
             origin = (await batch.rows())[0].run_id
@@ -310,6 +310,8 @@ async def test_erasure_is_completed_after_a_crash_at_any_write(store: Any, row: 
             assert (await client.audit(other.run_id)).is_sound
             await client.erase(batch=batch.name, row=row)
             assert markers(store) == {KEPT}
+            if report is not None:
+                break
         assert writes > 5
 
 

@@ -14,9 +14,10 @@ from agentraft_ray._util.identity import check_run_ids, digest
 from agentraft_ray.batch._erasure.scope import RunGraph, Scope, Target, evaluation_of
 from agentraft_ray.batch._handover import StoredHandover
 from agentraft_ray.batch._table import CHUNK_ROWS, BatchTable, Transaction
+from agentraft_ray.checkpoint._holds import lineage_table
+from agentraft_ray.checkpoint._tables import BATCH_TABLE_PREFIX
 from agentraft_ray.checkpoint.base import ERASED, CheckpointStore, RunMeta, RunStore
 from agentraft_ray.client import Client, EraseReport
-from agentraft_ray.client._batch_rows import BATCH_TABLE_PREFIX
 from agentraft_ray.errors import (
     AgentRaftError,
     BatchNotFound,
@@ -175,6 +176,8 @@ async def _erase_runs(client: Client, graph: RunGraph, scope: Scope, unfinished:
             with contextlib.suppress(InvalidConfig):  # No checkpoint has an invalid id.
                 await store.clear(task_id)
     await store.erase_runs(sorted(scope.runs))
+    for run_id in scope.runs:
+        await store.delete_table(lineage_table(run_id))
     after = ""
     while waits := (await store.list_waits("", after, CHUNK_ROWS))[0]:
         await store.unlist_waits([wait for wait in waits if location_of(wait)[0] in scope.runs])

@@ -94,7 +94,9 @@ class RunGraph:
             if isinstance(first, RunAdmitted):
                 self._add(run_id, first)
                 roots[run_id] = first.at
-                roots.setdefault(first.keys_of or run_id, 0.0)
+                origin = first.forked_from[0] if first.forked_from else ""
+                for other in filter(None, (first.keys_of, first.task.parent, origin)):
+                    roots.setdefault(other, 0.0)
             else:
                 self.unreadable.add(run_id)
         pending = iter(roots.items())
@@ -206,9 +208,9 @@ async def _stored_jobs(logs: RunLogs, unreadable: set[str]) -> AsyncIterator[tup
             unreadable.add(name)
 
 
-async def batches_with(logs: RunLogs, run_ids: Collection[str]) -> tuple[str, ...]:
-    """Return the batches, including those of evaluations, that may hold text of these runs."""
-    found = set(map(batch_of, run_ids)).intersection(await batch_names(logs))
+async def evaluations_with(logs: RunLogs, run_ids: Collection[str]) -> tuple[str, ...]:
+    """Return the names of the evaluations that may hold text of these runs."""
+    found: set[str] = set()
     if prefixes := set(map(job_prefix, run_ids)):
         found.update([name async for name, jobs in _stored_jobs(logs, found) if jobs & prefixes])
-    return tuple(sorted(found))
+    return tuple(sorted(set(map(evaluation_of, found))))
