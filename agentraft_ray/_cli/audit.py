@@ -118,6 +118,10 @@ def prune(older_than: float, dry_run: bool, printer: Printer, deployment: Cluste
     else:
         verb = "would be removed" if report.dry_run else "removed"
         printer.line(f"{count(report.runs, 'run')} {verb}, {report.freed_bytes / 1e6:,.1f} MB")
+        for name in report.evaluations:
+            printer.line(
+                f"An evaluation still holds their text: agentraft erase --evaluation {name}"
+            )
         if report.kept:
             printer.line(
                 f"{count(report.kept, 'run')} kept for a batch, a parent or a fork. Delete the "

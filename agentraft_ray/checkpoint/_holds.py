@@ -63,7 +63,10 @@ async def _sweep_page(store: RunStore) -> bool:
     roots = [name.removeprefix(_LINEAGE) for name in names if name.startswith(_LINEAGE)]
     in_batch = await _with_row(store, roots)
     for root, members in (await _members(store, roots)).items():
-        if members or root in in_batch:
+        # The tombstone of an erased run has no age, and never expires.
+        if root in in_batch or any(
+            one.has_log or one.age_s is not None for one in members.values()
+        ):
             periods = (life.retention.id_s for life in members.values())
             delays[_LINEAGE + root] = _recheck_s(min(periods, default=store.retention.id_s))
         else:

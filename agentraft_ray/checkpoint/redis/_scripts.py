@@ -86,6 +86,7 @@ class Op:
     ARCHIVE = b"\x08"
     RESTORE = b"\x09"
     LIST = b"\x0a"
+    ERASE = b"\x0b"
     SCHEDULE = b"\x0c"
     LIFETIME = b"\x0d"
     HOLD = b"\x0e"

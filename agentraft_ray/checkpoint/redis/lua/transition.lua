@@ -16,7 +16,7 @@
 -- - PUSH: command id, body, nonce. The nonce distinguishes a retry from another command with the
 --   same id.
 -- - DELETE: the pointer of an archived run, or ''.
--- - META: no fields.
+-- - META, ERASE: no fields.
 -- - ARCHIVE: head, `restored`, pointer, expiry of the file in ms. Returns 1 if the tombstone now
 --   has this pointer, and 0 if the run has changed.
 -- - RESTORE: pointer, label, committed steps, records, blobs.
@@ -380,6 +380,14 @@ local function restore()
     'retention', stone.life and stone.life[1] or '')
   for _, k in ipairs({at, at + 1, at + 3}) do call('PEXPIREAT', KEYS[k], stone.ends) end
   write_tombstone(at, stone)
+  return 1
+end
+
+-- The tombstone of an erased run never expires, and fences every owner.
+local function erase()
+  local at = take_keys(6)
+  call('UNLINK', unpack(KEYS, at, at + 5))
+  call('SET', KEYS[at + 2], cmsgpack.pack({'', 'erased', string.rep('\0', 32), NO_OWNER, ''}))
   return 1
 end
 
