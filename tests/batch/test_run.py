@@ -125,7 +125,9 @@ async def test_tasks_with_random_ids_are_not_run_twice() -> None:
             await coordinator.batch([Task("one"), Task("two")], name="tasks").aio.run()
 
 
-async def test_run_that_the_store_has_forgotten_is_not_repeated(
+@pytest.mark.parametrize("is_lost", [True, False])
+async def test_run_that_ended_unnoticed_long_ago_is_not_repeated(
+    is_lost: bool,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     shop, skipped_s, real_time = Shop(), 0, time.time
@@ -138,11 +140,14 @@ async def test_run_that_the_store_has_forgotten_is_not_repeated(
         with monkeypatch.context() as patch, pytest.raises(StoreUnavailable):
             patch.setattr("agentraft_ray.batch._driver.applied", crash)
             await batch_of(coordinator, tickets(1)).run()
+    if is_lost:
+        await delete_finished(store)
     skipped_s = 2 * Limits.idempotency_ttl_s
     monkeypatch.setattr(time, "time", lambda: real_time() + skipped_s)
     async with coordinator_of(*shop.steps(), store=store) as coordinator:
         batch = batch_of(coordinator, tickets(1))
-        assert (await batch.run()).failed == 1
+        status = await batch.run()
+        assert (status.failed, status.succeeded) == (is_lost, not is_lost)
         await batch.retry()
     assert shop.refunds == {"0": 1}
 
