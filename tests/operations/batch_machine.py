@@ -119,6 +119,7 @@ class BatchOperations(Machine):
         run_ids = list(self.world.run_ids)
 
         async def work(coordinator: Coordinator) -> None:
+            self.world.named_runs.add(run_ids[pick % len(run_ids)])
             with suppress(AgentRaftError):
                 await getattr(coordinator, command)(run_ids[pick % len(run_ids)])
 

@@ -61,6 +61,7 @@ class Payouts:
         amounts: The user's table, by row id.
         possible: The amounts that the batch may take for the latest. A crash leaves several.
         named: The rows and amounts that the user has selected by id.
+        named_runs: The runs that an operator has continued by run id.
     """
 
     def __init__(self, store: RunStore, counts: Counts, folder: Path) -> None:
@@ -70,6 +71,7 @@ class Payouts:
         self.amounts = {"a": 10, "b": 20}
         self.possible: dict[str, set[int]] = {}
         self.named: set[tuple[str, int]] = set()
+        self.named_runs: set[str] = set()
         self.client = Client(store)
         self.batch = AsyncBatch(self.client, "payouts")
         self.rows: list[BatchRow] = []
@@ -96,6 +98,7 @@ class Payouts:
             self.executions += 1
             claims.append((row not in self._erased, "erased", f"{row} runs again"))
             may_run = self._paid.get(row, amount) == amount or (row, amount) in self.named
+            may_run |= ctx.run_id in self.named_runs
             claims.append((may_run, "held", f"{row} was paid, and runs with {amount}"))
             reach("deciding")
             return kind(text=f"{prompt} {row} {amount}", **{release.field: amount})
