@@ -71,7 +71,8 @@ async def _sweep_page(store: RunStore) -> bool:
             delays[_LINEAGE + root] = _recheck_s(min(periods, default=store.retention.id_s))
         else:
             await store.delete_table(lineage_table(root))
-    await store.schedule_sweeps(delays)
+    # A full Redis server accepts a write only if it starts with a removal.
+    await store.schedule_sweeps({"": None, **delays})
     return len(names) == _PAGE
 
 

@@ -156,3 +156,17 @@ async def test_evaluation_inherits_the_retention_of_its_runs() -> None:
         assert len(await stored_runs(store)) > 1
         await pass_a_month(store)
         assert not await stored_runs(store)
+
+
+async def test_sweep_does_not_block_the_archive_of_a_full_server(
+    server: TestServer, open_store: Open
+) -> None:
+    run = await create_run(store := open_store(600))
+    await store.schedule_sweeps({run.run_id: 0})
+    with server.client() as client:
+        client.config_set("maxmemory", 1)
+        try:
+            await store.archive_finished()
+        finally:
+            client.config_set("maxmemory", 0)
+    assert not await store.due_sweeps(1)
