@@ -12,17 +12,14 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
 from typing import Literal
 
-import msgspec
 from msgspec.structs import replace
 
 from agentraft_ray._runtime.connection import DriverPool
-from agentraft_ray._runtime.definitions import Definition
 from agentraft_ray._runtime.lease import Owner
-from agentraft_ray._runtime.run_log import RunLogs
-from agentraft_ray._runtime.stored_value import StoredValue
 from agentraft_ray._util.periodic import repeat
 from agentraft_ray.batch._coordinator_port import CoordinatorPort
 from agentraft_ray.batch._driver import BatchDriver
+from agentraft_ray.batch._handover_record import Handover, HandoverRecord
 from agentraft_ray.batch._input import InputRow
 from agentraft_ray.batch._input_queue import ABANDONED_S, InputQueue
 from agentraft_ray.batch._planner import Planner, corrections
@@ -49,54 +46,8 @@ InputKind = Literal["none", "part", "whole"]
 """The input of a command. Only the whole input of a run may replace stored rows."""
 
 
-class Handover(msgspec.Struct, frozen=True):
-    """A request that a deployment runs a batch.
-
-    Attributes:
-        id: The lease of the submitting program.
-        deployment: The name of the deployment.
-        lease: The lease of that deployment.
-        version: The id of the `PipelineVersion` that was planned.
-        definition: The pipeline's import paths, or None if some part has none.
-        queue: The writer of the `InputQueue`, which may be an earlier program.
-        driver: The name of the actor that the controller has chosen.
-        error: Why the deployment stopped early, or "".
-    """
-
-    id: str
-    deployment: str
-    lease: str
-    version: str
-    definition: Definition | None
-    queue: str
-    driver: str = ""
-    has_ended: bool = False
-    error: str = ""
-
-
-class StoredHandover:
+class StoredHandover(HandoverRecord):
     """The handover of one batch, as its submitter, the controller and its driver use it."""
-
-    def __init__(self, logs: RunLogs, batch: str) -> None:
-        self._logs, self._batch = logs, batch
-        self._value = StoredValue(logs, f"handover.{batch}", "value", Handover)
-
-    async def open(self) -> Handover | None:
-        """Return the handover unless it has ended. Its deployment may be lost."""
-        found = await self._value.read()
-        return None if found is None or found.has_ended else found
-
-    async def is_live(self) -> bool:
-        """Return True if a running deployment is responsible for the batch."""
-        found = await self.open()
-        return found is not None and await self._logs.store.lease_alive(found.lease)
-
-    async def is_driven(self, head: Head) -> bool:
-        """Return True if any process or deployment is running the batch."""
-        for owner in reversed(head.drivers):
-            if await self._logs.store.lease_alive(owner):
-                return True
-        return await self.is_live()
 
     async def is_divisible(self) -> bool:
         """Return True if the batch has no ceiling that several drivers together would exceed."""
@@ -121,12 +72,6 @@ class StoredHandover:
             lambda now: ended if now in (seen, ended) else None, ttl_s=ABANDONED_S
         ):
             await InputQueue(self._logs, seen.queue).delete()
-
-    async def delete(self) -> None:
-        """Delete the handover and its rows."""
-        if found := await self._value.read():
-            await InputQueue(self._logs, found.queue).delete()
-            await self._value.delete()
 
     # --- The submitter ---
 

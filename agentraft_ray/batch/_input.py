@@ -28,12 +28,12 @@ from agentraft_ray._values.codec import MAX_NESTING, Codec, decode_output, encod
 from agentraft_ray._values.instances import json_value, python_scalar
 from agentraft_ray.batch._outcomes import error_text
 from agentraft_ray.batch._sources import Unreadable, open_source
-from agentraft_ray.batch._table import CHUNK_ROWS, BatchSettings
+from agentraft_ray.batch._table import CHUNK_ROWS, BatchSettings, key_of
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 from agentraft_ray.limits import Limits
 from agentraft_ray.pipeline import Task
 
-__all__ = ["BatchInput", "InputRow", "RowReader", "key_of", "text_of_id"]
+__all__ = ["BatchInput", "InputRow", "RowReader", "text_of_id"]
 
 # A chunk is returned after this long, so that a slow source does not hold back the rows that it has
 # already produced.
@@ -65,11 +65,6 @@ class InputRow(msgspec.Struct, frozen=True, array_like=True):
     cause: str = ""
     reason: str = ""
     answer: bytes | None = None
-
-
-def key_of(salt: bytes, row_id: str, occurrence: int = 0) -> str:
-    """Return the key of the row with this id, or of one of its duplicates."""
-    return digest_of_parts(salt, row_id.encode(), b"%d" % occurrence).hex()[:24]
 
 
 def text_of_id(value: object) -> str | None:

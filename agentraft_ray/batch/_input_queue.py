@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from agentraft_ray._runtime.run_log import RunLogs
 from agentraft_ray._runtime.stored_value import StoredValue
+from agentraft_ray.batch._handover_record import QUEUE_TABLE_PREFIX
 from agentraft_ray.batch._input import InputRow
 from agentraft_ray.batch._outcomes import FINISHED
 from agentraft_ray.batch._table import BatchTable, Head
@@ -49,7 +50,7 @@ class InputQueue:
 
     def __init__(self, logs: RunLogs, writer: str) -> None:
         self._store, self._writer = logs.store, writer
-        self._state = StoredValue(logs, f"input.{writer}", "value", _State)
+        self._state = StoredValue(logs, QUEUE_TABLE_PREFIX + writer, "value", _State)
         self._change = partial(self._state.change, ttl_s=ABANDONED_S)
         # By chunk: its size, and the keys of the rows that may still need their input.
         self._taken: dict[int, tuple[int, list[str]]] = {}

@@ -71,6 +71,7 @@ __all__ = [
     "Transaction",
     "batch_names",
     "checked_settings",
+    "key_of",
 ]
 
 T = TypeVar("T")
@@ -113,6 +114,11 @@ class BatchSettings(msgspec.Struct, frozen=True):
     max_failure_rate: float | None = None
     canary: int = 0
     answer_column: str | None = None
+
+
+def key_of(salt: bytes, row_id: str, occurrence: int = 0) -> str:
+    """Return the key of the row with this id, or of one of its duplicates."""
+    return digest_of_parts(salt, row_id.encode(), b"%d" % occurrence).hex()[:24]
 
 
 def checked_settings(*, budget: Budget | None, **given: str | float | None) -> dict[str, Any]:

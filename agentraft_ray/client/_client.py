@@ -775,8 +775,8 @@ class Client:
         # Batches are built on the client, so they cannot be imported earlier.
         from agentraft_ray.batch._erasure import eraser, scope  # noqa: PLC0415
 
-        target = scope.Target(run_id, batch, None if row is None else str(row), evaluation)
-        return await eraser.erase(self, target, dry_run=dry_run)
+        target = scope.ErasureTarget(run_id, batch, None if row is None else str(row), evaluation)
+        return await eraser.erase(self.logs, self.cancel, target, dry_run=dry_run)
 
     async def archive(self, *, older_than_s: float = 0) -> ArchiveReport:
         """Move finished runs to the archive now, instead of waiting until they fill a file.

@@ -919,6 +919,17 @@ class StoreConformance:
                 for position, label in await store.list_labels("unfinished", 1)
             ] == [(run_id, brief.label)]
 
+    async def test_erased_run_is_fenced(self) -> None:
+        """Check that an erased run has no log, and can be neither extended nor created again."""
+        async with self.opened() as store:
+            writer = await create_run(store)
+            await store.erase_runs([writer.run_id])
+            assert (await store.append(writer.entry(b"late"))).kind is AnswerKind.FENCED
+            created, meta = await store.admit(writer.run_id, b"task", b"first", bytes(32))
+            assert (created, meta.expired, meta.outcome) == (False, True, "erased")
+            assert await store.read(writer.run_id) == []
+            assert writer.run_id not in await store.open_runs()
+
     async def test_deleted_run_leaves_tombstone(self) -> None:
         """Check that a deleted run leaves a tombstone that preserves its id and outcome."""
         async with self.opened() as store:

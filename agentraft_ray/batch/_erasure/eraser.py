@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Awaitable, Callable
 from functools import partial
 
 from msgspec import msgpack
@@ -11,13 +12,13 @@ from agentraft_ray._runtime.run_log import RunLogs
 from agentraft_ray._runtime.stored_value import StoredValue
 from agentraft_ray._runtime.wait_index import location_of
 from agentraft_ray._util.identity import check_run_ids, digest
-from agentraft_ray.batch._erasure.scope import RunGraph, Scope, Target, evaluation_of
-from agentraft_ray.batch._handover import StoredHandover
+from agentraft_ray.batch._erasure.scope import ErasureScope, ErasureTarget, RunGraph, evaluation_of
+from agentraft_ray.batch._handover_record import HandoverRecord
 from agentraft_ray.batch._table import CHUNK_ROWS, BatchTable, Transaction
 from agentraft_ray.checkpoint._holds import lineage_table
 from agentraft_ray.checkpoint._tables import BATCH_TABLE_PREFIX
 from agentraft_ray.checkpoint.base import ERASED, CheckpointStore, RunMeta, RunStore
-from agentraft_ray.client import Client, EraseReport
+from agentraft_ray.client._erase_report import EraseReport
 from agentraft_ray.errors import (
     AgentRaftError,
     BatchNotFound,
@@ -25,6 +26,8 @@ from agentraft_ray.errors import (
     RunNotFound,
     StoreError,
 )
+
+_Cancel = Callable[[str], Awaitable[object]]
 
 _DONE_TTL_S = 24 * 3600  # How long a completed erasure can be repeated if its target is gone.
 _MAX_LISTED = 10
@@ -36,21 +39,23 @@ _ALWAYS_REMAINING = (
 )
 
 
-async def erase(client: Client, target: Target, *, dry_run: bool) -> EraseReport:
+async def erase(
+    logs: RunLogs, cancel: _Cancel, target: ErasureTarget, *, dry_run: bool
+) -> EraseReport:
     """Erase a target. See `Client.erase`."""
     names = [name for name in (target.run_id, target.batch, target.evaluation) if name is not None]
     if len(check_run_ids(names)) != 1 or (target.row is not None and not target.batch):
         raise InvalidConfig(
             "The target must be exactly one run, batch, row of a batch, or evaluation."
         )
-    logs, graph = client.logs, RunGraph(client.logs)
+    graph = RunGraph(logs)
     name = logs.cipher.blob_names(digest(msgpack.encode(target)))[0].hex()
-    intent = StoredValue(logs, f"erasure-{name}", "scope", Scope)
+    intent = StoredValue(logs, f"erasure-{name}", "scope", ErasureScope)
     stored = await intent.read()
-    scope = stored or Scope()
+    scope = stored or ErasureScope()
     await graph.read()
     await graph.select(target, scope)
-    if stored is None and scope == Scope():
+    if stored is None and scope == ErasureScope():
         raise RunNotFound(
             f"The store has no {'such row in ' if target.row is not None else ''}{names[0]!r}, so "
             "nothing was erased. Check the name and the store.",
@@ -61,16 +66,16 @@ async def erase(client: Client, target: Target, *, dry_run: bool) -> EraseReport
     # Another process may have derived a run or an evaluation in the meantime.
     while size != (size := len(scope.runs) + len(scope.jobs)):
         await _check_batches(logs, scope)
-        unfinished = await _check_runs(client.store, graph, scope)
+        unfinished = await _check_runs(logs.store, graph, scope)
         if not dry_run:
             await intent.change(lambda _: scope)
             await _erase_batches(logs, scope)
-            await _erase_runs(client, graph, scope, unfinished)
+            await _erase_runs(logs, cancel, graph, scope, unfinished)
             await graph.read()
             await graph.complete(scope)
-    files = await client.store.erase_files(scope.runs, dry_run=dry_run)
+    files = await logs.store.erase_files(scope.runs, dry_run=dry_run)
     if not dry_run:
-        await intent.change(lambda _: Scope(), ttl_s=_DONE_TTL_S)
+        await intent.change(lambda _: ErasureScope(), ttl_s=_DONE_TTL_S)
     return EraseReport(
         run_ids=tuple(sorted(scope.runs)),
         rows=sum(map(len, scope.rows().values())),
@@ -81,12 +86,12 @@ async def erase(client: Client, target: Target, *, dry_run: bool) -> EraseReport
     )
 
 
-async def _check_batches(logs: RunLogs, scope: Scope) -> None:
+async def _check_batches(logs: RunLogs, scope: ErasureScope) -> None:
     """Reject running batches, whose drivers hold rows in memory, and note the input files."""
     for name in {*scope.batches, *scope.jobs, *scope.rows()}:
         with contextlib.suppress(BatchNotFound):
             head = await BatchTable(logs, name).head()
-            if await StoredHandover(logs, name).is_driven(head):
+            if await HandoverRecord(logs, name).is_driven(head):
                 raise InvalidConfig(
                     f"Batch {name!r} must not be running during an erasure. Stop it with "
                     f"`agentraft batch pause {name}`, and erase again."
@@ -94,7 +99,7 @@ async def _check_batches(logs: RunLogs, scope: Scope) -> None:
             scope.remaining |= {f"The input {url} of batch {name}." for url in head.inputs}
 
 
-async def _check_runs(store: RunStore, graph: RunGraph, scope: Scope) -> list[str]:
+async def _check_runs(store: RunStore, graph: RunGraph, scope: ErasureScope) -> list[str]:
     """Reject runs that are in use, note the related runs, and return the unfinished runs."""
     parents = {graph.parents.get(run_id, run_id) for run_id in scope.runs} - scope.runs
     run_ids, unfinished, lost = sorted(scope.runs | parents), [], set()
@@ -127,15 +132,15 @@ async def _is_executing(store: RunStore, meta: RunMeta) -> bool:
     return meta.status == "open" and await store.lease_alive(meta.token.owner)
 
 
-async def _erase_batches(logs: RunLogs, scope: Scope) -> None:
+async def _erase_batches(logs: RunLogs, scope: ErasureScope) -> None:
     """Erase rows before their runs, because a batch can replace a missing run with a new run."""
     for name in scope.batches:
         await BatchTable(logs, name).retire_name()
     for name in scope.batches | scope.jobs:
-        await StoredHandover(logs, name).delete()
+        await HandoverRecord(logs, name).delete()
         await BatchTable(logs, name).delete()
     for name, keys in scope.rows().items():
-        await StoredHandover(logs, name).delete()
+        await HandoverRecord(logs, name).delete()
         table = BatchTable(logs, name)
         with contextlib.suppress(BatchNotFound):
             await table.transact(partial(_erase_rows, logs.store, table, [*keys], scope.runs))
@@ -162,12 +167,14 @@ async def _erase_rows(
             transaction.writes[field] = b""
 
 
-async def _erase_runs(client: Client, graph: RunGraph, scope: Scope, unfinished: list[str]) -> None:
-    store = client.store
+async def _erase_runs(
+    logs: RunLogs, cancel: _Cancel, graph: RunGraph, scope: ErasureScope, unfinished: list[str]
+) -> None:
+    store = logs.store
     for run_id in unfinished:
         # Cancelling informs the run's followers. If it fails, the tombstone still fences the run.
         with contextlib.suppress(AgentRaftError):
-            await client.cancel(run_id)
+            await cancel(run_id)
     if isinstance(store, CheckpointStore):
         others = {
             name for pair in graph.task_ids.items() if pair[0] not in scope.runs for name in pair

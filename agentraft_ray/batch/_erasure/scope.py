@@ -18,12 +18,11 @@ from agentraft_ray._runtime.run_log import RunLogs
 from agentraft_ray._runtime.wait_index import batch_of
 from agentraft_ray._util.identity import CHILD_RUN_ID
 from agentraft_ray._util.in_evaluation import JOBS_PIPELINE, job_prefix
-from agentraft_ray.batch._input import key_of
-from agentraft_ray.batch._table import CHUNK_ROWS, BatchTable, batch_names
+from agentraft_ray.batch._table import CHUNK_ROWS, BatchTable, batch_names, key_of
 from agentraft_ray.errors import BatchNotFound, InvalidConfig, LogCorrupted
 
 
-class Target(NamedTuple):
+class ErasureTarget(NamedTuple):
     """The arguments of `Client.erase`."""
 
     run_id: str | None
@@ -32,7 +31,7 @@ class Target(NamedTuple):
     evaluation: str | None
 
 
-class Scope(msgspec.Struct):
+class ErasureScope(msgspec.Struct):
     """The data to erase. `jobs` has the batches of evaluations, and `remaining` other copies."""
 
     runs: set[str] = set()
@@ -129,7 +128,7 @@ class RunGraph:
             if fork_id not in self.task_ids:
                 self._join(root, fork_id)
 
-    async def select(self, target: Target, scope: Scope) -> None:
+    async def select(self, target: ErasureTarget, scope: ErasureScope) -> None:
         """Add the target to a scope, if the store has any trace of it."""
         if run_id := target.run_id:
             is_known = run_id in self._links or run_id in self.task_ids
@@ -166,7 +165,7 @@ class RunGraph:
                 found.add(run_id)
         return found
 
-    async def complete(self, scope: Scope) -> None:
+    async def complete(self, scope: ErasureScope) -> None:
         """Add everything that is linked to a scope."""
         for name in scope.batches:
             with contextlib.suppress(BatchNotFound):
@@ -186,7 +185,7 @@ class RunGraph:
             prefixes = set(map(job_prefix, scope.runs))
             scope.jobs |= {name for name, jobs in self._jobs.items() if jobs & prefixes}
 
-    async def _add_rows(self, table: BatchTable, keys: set[str], scope: Scope) -> None:
+    async def _add_rows(self, table: BatchTable, keys: set[str], scope: ErasureScope) -> None:
         with contextlib.suppress(BatchNotFound):
             for entry in await table.entries([*(await table.positions_of([*keys])).values()]):
                 scope.runs |= table.run_ids(entry)
